@@ -50,10 +50,7 @@ struct ErrorOutput<'a> {
 impl ExitReport {
     /// Creates the report settings for a command line.
     pub fn new(cli: &Cli) -> Self {
-        Self {
-            format: cli.output,
-            is_write: cli.command.is_write(),
-        }
+        Self { format: cli.output, is_write: cli.command.is_write() }
     }
 
     /// Prints the failure, if any, to stderr and returns the exit code.
@@ -109,9 +106,9 @@ impl ExitReport {
             _ => None,
         };
         let key = match failure {
-            Failure::Client(Error::OutcomeUnknown {
-                idempotency_key, ..
-            }) => idempotency_key.as_ref(),
+            Failure::Client(Error::OutcomeUnknown { idempotency_key, .. }) => {
+                idempotency_key.as_ref()
+            }
             _ => None,
         };
         let output = ErrorOutput {
@@ -149,10 +146,7 @@ const ERROR_PREFIX: &str = "hearth:";
 /// Formats an error and its hint. Replaces control characters, so that text from a server or the
 /// user stays on one line and cannot inject terminal escape sequences.
 fn format_error(error: &str, hint: Option<&str>) -> String {
-    let error: String = error
-        .chars()
-        .map(|c| if c.is_control() { ' ' } else { c })
-        .collect();
+    let error: String = error.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     match hint {
         Some(hint) => format!("{ERROR_PREFIX} {error}\n  hint: {hint}\n"),
         None => format!("{ERROR_PREFIX} {error}\n"),
@@ -171,15 +165,9 @@ mod tests {
             reason: "the request timed out".into(),
             idempotency_key: Some("k1".parse().unwrap()),
         });
-        let report = |is_write| ExitReport {
-            format: Format::Json,
-            is_write,
-        };
+        let report = |is_write| ExitReport { format: Format::Json, is_write };
         let expected = r#"{"code":"outcome_unknown","message":"the outcome is unknown: the request was sent to a:1, then the request timed out","hint":"retry with --idempotency-key k1 to apply the write exactly once","outcome":"unknown","idempotency_key":"k1"}"#;
-        assert_eq!(
-            report(true).format_failure(&failure),
-            format!("{expected}\n")
-        );
+        assert_eq!(report(true).format_failure(&failure), format!("{expected}\n"));
         assert_eq!(report(true).exit_code_for(&failure), 4);
         assert_eq!(report(false).exit_code_for(&failure), 1);
     }

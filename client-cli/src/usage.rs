@@ -60,28 +60,15 @@ where
 
 fn conflict(argument: &str, other: &str) -> Error {
     let mut error = Error::new(ErrorKind::ArgumentConflict);
-    error.insert(
-        ContextKind::InvalidArg,
-        ContextValue::String(argument.to_owned()),
-    );
-    error.insert(
-        ContextKind::PriorArg,
-        ContextValue::String(other.to_owned()),
-    );
+    error.insert(ContextKind::InvalidArg, ContextValue::String(argument.to_owned()));
+    error.insert(ContextKind::PriorArg, ContextValue::String(other.to_owned()));
     error
 }
 
 /// Returns the parser. Empty environment variables are treated as unset.
 fn command() -> Command {
     Cli::command().mut_args(|arg| {
-        let is_empty = arg
-            .get_env()
-            .and_then(env::var_os)
-            .is_some_and(|value| value.is_empty());
-        if is_empty {
-            arg.env(None::<&'static str>)
-        } else {
-            arg
-        }
+        let is_empty = arg.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());
+        if is_empty { arg.env(None::<&'static str>) } else { arg }
     })
 }

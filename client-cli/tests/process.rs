@@ -39,11 +39,7 @@ fn value(bytes: impl AsRef<[u8]>) -> Reply {
 /// Returns the exit code, stdout and stderr.
 fn decode(output: Output) -> (i32, String, String) {
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    (
-        output.status.code().unwrap(),
-        text(output.stdout),
-        text(output.stderr),
-    )
+    (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
 fn run(command: &mut Command) -> (i32, String, String) {
@@ -67,16 +63,8 @@ fn exit_codes_distinguish_failure_from_usage_error() {
             "hearth: no endpoint is reachable: 127.0.0.1:1 (connection refused)\n  hint: ",
         ),
         ("kv put k v --tll 3s", 2, "'--tll'"),
-        (
-            "kv delete --prefix ",
-            2,
-            "hearth: the prefix must not be empty\n  hint: see --help\n",
-        ),
-        (
-            "kv get ",
-            2,
-            "hearth: the key must not be empty\n  hint: see --help\n",
-        ),
+        ("kv delete --prefix ", 2, "hearth: the prefix must not be empty\n  hint: see --help\n"),
+        ("kv get ", 2, "hearth: the key must not be empty\n  hint: see --help\n"),
         ("--token s3cret\nx cpu", 2, "invalid character"),
         // Flags that would be ignored.
         ("kv export -o table", 2, "cannot be used with"),
@@ -84,10 +72,7 @@ fn exit_codes_distinguish_failure_from_usage_error() {
     ] {
         let (code, stdout, stderr) = run(&mut hearth(line));
         assert_eq!((code, stdout.as_str()), (expected_code, ""), "{line}");
-        assert!(
-            stderr.contains(expected) && !stderr.contains("s3cret"),
-            "{stderr}"
-        );
+        assert!(stderr.contains(expected) && !stderr.contains("s3cret"), "{stderr}");
     }
 }
 
@@ -103,14 +88,8 @@ async fn missing_key_and_lost_response_have_distinct_exit_codes() {
     let line = "--timeout 1s kv put k v --idempotency-key p-1 -o json";
     let (code, stdout, stderr) = run(&mut hearth_with(line, Reply::Close).await);
     assert_eq!((code, stdout.as_str()), (4, ""), "{stderr}");
-    assert!(
-        stderr.starts_with(r#"{"code":"outcome_unknown""#),
-        "{stderr}"
-    );
-    assert!(
-        stderr.contains(r#""outcome":"unknown","idempotency_key":"p-1""#),
-        "{stderr}"
-    );
+    assert!(stderr.starts_with(r#"{"code":"outcome_unknown""#), "{stderr}");
+    assert!(stderr.contains(r#""outcome":"unknown","idempotency_key":"p-1""#), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,14 +123,8 @@ async fn flags_override_environment_which_overrides_context() {
     };
     let last_token = || server.header_values("authorization").pop().unwrap();
     let endpoint = &server.endpoint;
-    stderr_of(
-        &format!("context add a --endpoints {endpoint} --token-file context"),
-        &[],
-    );
-    let (token, file) = (
-        ("HEARTH_TOKEN", "secret"),
-        ("HEARTH_TOKEN_FILE", "variable"),
-    );
+    stderr_of(&format!("context add a --endpoints {endpoint} --token-file context"), &[]);
+    let (token, file) = (("HEARTH_TOKEN", "secret"), ("HEARTH_TOKEN_FILE", "variable"));
     for (line, variables, expected) in [
         ("cpu", &[][..], "context"),
         ("cpu", &[file], "variable"),
@@ -159,25 +132,14 @@ async fn flags_override_environment_which_overrides_context() {
         ("cpu --token-file typed", &[token], "typed"),
         ("cpu --token-file typed", &[file], "typed"),
         // An explicit context overrides all connection settings from the environment.
-        (
-            "cpu --context a",
-            &[token, ("HEARTH_ENDPOINTS", "127.0.0.1:1")],
-            "context",
-        ),
+        ("cpu --context a", &[token, ("HEARTH_ENDPOINTS", "127.0.0.1:1")], "context"),
     ] {
         assert_eq!(stderr_of(line, variables), "");
-        assert_eq!(
-            last_token(),
-            format!("Bearer {expected}"),
-            "{line} {variables:?}"
-        );
+        assert_eq!(last_token(), format!("Bearer {expected}"), "{line} {variables:?}");
     }
     let stderr = stderr_of("cpu --token argument", &[file]);
     assert_eq!(last_token(), "Bearer argument");
-    assert!(
-        stderr.contains("HEARTH_TOKEN") && !stderr.contains("argument"),
-        "{stderr}"
-    );
+    assert!(stderr.contains("HEARTH_TOKEN") && !stderr.contains("argument"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -198,10 +160,7 @@ fn completions_and_man_pages_cover_commands() {
         assert!(code == 0 && script.contains("idempotency-key"), "{shell}");
     }
     let dir = tempfile::tempdir().unwrap();
-    assert_eq!(
-        finish(hearth("man man1").current_dir(&dir).spawn().unwrap()),
-        ""
-    );
+    assert_eq!(finish(hearth("man man1").current_dir(&dir).spawn().unwrap()), "");
     let page = fs::read_to_string(dir.path().join("man1/hearth-kv-put.1")).unwrap();
     assert!(page.contains("idempotency"), "{page}");
 }
@@ -209,19 +168,13 @@ fn completions_and_man_pages_cover_commands() {
 #[test]
 fn help_never_shows_token() {
     let (code, help, _) = run(hearth("--help").env("HEARTH_TOKEN", "s3cret"));
-    assert!(
-        code == 0 && help.contains("HEARTH_TOKEN") && !help.contains("s3cret"),
-        "{help}"
-    );
+    assert!(code == 0 && help.contains("HEARTH_TOKEN") && !help.contains("s3cret"), "{help}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn values_pass_through_byte_for_byte() {
     let bytes: Vec<u8> = (0..=255).cycle().take(100_000).collect();
-    let output = hearth_with("kv get k", value(&bytes))
-        .await
-        .output()
-        .unwrap();
+    let output = hearth_with("kv get k", value(&bytes)).await.output().unwrap();
     assert_eq!((output.status.code(), output.stderr), (Some(0), Vec::new()));
     assert!(output.stdout == bytes);
 }
@@ -251,9 +204,7 @@ async fn watch_prints_events_immediately_and_exits_cleanly_on_ctrl_c() {
     let stream = Reply::Stream(vec![event.to_owned()], StreamEnd::Hang);
     let mut child = hearth_with("watch -o json", stream).await.spawn().unwrap();
     // The event arrives while the stream is still open, so the output is not buffered.
-    let line = BufReader::new(child.stdout.as_mut().unwrap())
-        .lines()
-        .next();
+    let line = BufReader::new(child.stdout.as_mut().unwrap()).lines().next();
     let expected = r#"{"event":"delete","id":"7","key":"k","revision":7}"#;
     assert_eq!(line.unwrap().unwrap(), expected);
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();

@@ -22,10 +22,7 @@ pub fn client() -> Result<Client> {
         // Each call fails over and retries for this long.
         request_timeout: Duration::from_secs(30),
         token: token.filter(|token| !token.is_empty()),
-        tls: Tls {
-            ca: ca.map(Into::into),
-            identity: None,
-        },
+        tls: Tls { ca: ca.map(Into::into), identity: None },
         ..Options::default()
     };
     let endpoints = endpoints.context("invalid HEARTH_ENDPOINTS")?;
@@ -34,10 +31,7 @@ pub fn client() -> Result<Client> {
 
 /// Waits a second if a long-running program can recover from `error` by starting over. Returns any
 /// other error, such as an invalid token.
-#[allow(
-    dead_code,
-    reason = "the examples that run to completion do not use it"
-)]
+#[allow(dead_code, reason = "the examples that run to completion do not use it")]
 pub async fn recover(error: anyhow::Error) -> Result<()> {
     let is_temporary = match error.downcast_ref() {
         Some(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }) => true,

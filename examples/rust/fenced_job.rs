@@ -25,10 +25,7 @@ async fn main() -> Result<()> {
     let steps = arguments.next().map_or(Ok(100), |text| text.parse());
     let steps = steps.context("STEPS must be a number")?;
 
-    let new_session = NewSession {
-        ttl: TTL,
-        name: job.clone(),
-    };
+    let new_session = NewSession { ttl: TTL, name: job.clone() };
     let client = connection::client()?;
     let session = client.open_session_with_keepalive(&new_session).await?;
     let result = run(&session, &job, steps).await;
@@ -55,10 +52,8 @@ async fn run(session: &Session, job: &str, steps: u64) -> Result<()> {
         // systems, which must reject a token that is lower than the highest they have seen.
         tokio::time::sleep(Duration::from_millis(250)).await;
 
-        let options = PutOptions {
-            idempotency_key: Some(IdempotencyKey::random()),
-            ..PutOptions::default()
-        };
+        let options =
+            PutOptions { idempotency_key: Some(IdempotencyKey::random()), ..PutOptions::default() };
         match client.kv_put(&key, step.to_string(), &options).await {
             Err(error) if error.has_code(Code::LockLost) => {
                 bail!("step {step} was rejected: the lock is lost")

@@ -50,10 +50,7 @@ async fn campaign(
     candidate: &str,
     current: &mut Option<Session>,
 ) -> Result<()> {
-    let new_session = NewSession {
-        ttl: TTL,
-        name: candidate.to_owned(),
-    };
+    let new_session = NewSession { ttl: TTL, name: candidate.to_owned() };
     let session = &*current.insert(client.open_session_with_keepalive(&new_session).await?);
     println!("{candidate} is a candidate");
     // The client reports the loss before the session can expire, so this cancels the work before
@@ -68,10 +65,7 @@ async fn campaign(
 
 /// Waits to be elected, and then works until an error occurs.
 async fn lead(session: &Session, election: &str, candidate: &str) -> Result<()> {
-    let request = LockRequest {
-        value: Some(candidate.to_owned()),
-        ..LockRequest::default()
-    };
+    let request = LockRequest { value: Some(candidate.to_owned()), ..LockRequest::default() };
     let lock = session.lock(election, &request, None).await?;
     let lock = lock.context("the wait has no deadline")?;
     println!("{candidate} leads with token {}", lock.token);
@@ -80,10 +74,8 @@ async fn lead(session: &Session, election: &str, candidate: &str) -> Result<()> 
     let client = session.client().fenced(lock.if_fence_value().parse()?);
     let key = format!("{election}/last-run-by");
     loop {
-        let options = PutOptions {
-            idempotency_key: Some(IdempotencyKey::random()),
-            ..PutOptions::default()
-        };
+        let options =
+            PutOptions { idempotency_key: Some(IdempotencyKey::random()), ..PutOptions::default() };
         client.kv_put(&key, candidate.to_owned(), &options).await?;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

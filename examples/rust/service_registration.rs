@@ -49,10 +49,7 @@ async fn register(
     address: &str,
     current: &mut Option<Session>,
 ) -> Result<()> {
-    let new_session = NewSession {
-        ttl: TTL,
-        name: address.to_owned(),
-    };
+    let new_session = NewSession { ttl: TTL, name: address.to_owned() };
     let session = current.insert(client.open_session_with_keepalive(&new_session).await?);
     let put = Txn::new().then(Op::put(key, address.to_owned()).session(session.id()));
     client.txn(&put, Some(&IdempotencyKey::random())).await?;

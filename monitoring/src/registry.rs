@@ -18,10 +18,8 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// `version` is the version of the binary. Every series has a `node` label with the node's
 /// configured name, because the address by which a scraper discovered the node may not identify it.
 pub fn registry(version: &str, node: &str) -> Result<Registry, prometheus::Error> {
-    let registry = Registry::new_custom(
-        None,
-        Some(HashMap::from([("node".to_owned(), node.to_owned())])),
-    )?;
+    let registry =
+        Registry::new_custom(None, Some(HashMap::from([("node".to_owned(), node.to_owned())])))?;
     let build_info = IntGauge::with_opts(
         Opts::new(
             "hearth_build_info",
@@ -73,8 +71,7 @@ mod tests {
         ];
         for name in expected {
             assert!(
-                text.lines()
-                    .any(|line| line.starts_with(&format!("{name}{{node=\"n1\"}} "))),
+                text.lines().any(|line| line.starts_with(&format!("{name}{{node=\"n1\"}} "))),
                 "{name} in {text}"
             );
         }

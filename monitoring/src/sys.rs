@@ -5,9 +5,7 @@ use prometheus::core::Collector;
 /// Returns the collector of the `process_*` metrics.
 #[cfg(target_os = "linux")]
 pub(crate) fn process_collector() -> Option<Box<dyn Collector>> {
-    Some(Box::new(
-        prometheus::process_collector::ProcessCollector::for_self(),
-    ))
+    Some(Box::new(prometheus::process_collector::ProcessCollector::for_self()))
 }
 
 /// Returns `None`: the prometheus crate reads the `process_*` metrics from `/proc`.

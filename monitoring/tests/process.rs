@@ -24,10 +24,7 @@ fn run_child(dir: &std::path::Path) -> ! {
         dir: Some(dir.into()),
         files_max: 3,
         lines_max: 10_000,
-        recent_limits: RecentLogLimits {
-            lines_max: 100,
-            bytes_max: 1 << 20,
-        },
+        recent_limits: RecentLogLimits { lines_max: 100, bytes_max: 1 << 20 },
         node: "n7".to_owned(),
         colour: false,
     };
@@ -84,19 +81,11 @@ fn assert_expected_lines(lines: &[Value]) {
 }
 
 fn file_lines(dir: &std::path::Path) -> Vec<Value> {
-    let mut files: Vec<_> = fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .collect();
+    let mut files: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     // There are two files if the test ran across midnight.
     files.sort();
-    let text: String = files
-        .iter()
-        .map(|file| fs::read_to_string(file).unwrap())
-        .collect();
-    text.lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect()
+    let text: String = files.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 #[test]
@@ -108,9 +97,7 @@ fn every_line_reaches_standard_output_and_the_file() {
     // Skip the output of the child's test harness.
     let log_lines = text.lines().filter(|line| line.starts_with('{'));
     assert_expected_lines(
-        &log_lines
-            .map(|line| serde_json::from_str(line).unwrap())
-            .collect::<Vec<_>>(),
+        &log_lines.map(|line| serde_json::from_str(line).unwrap()).collect::<Vec<_>>(),
     );
     assert_expected_lines(&file_lines(dir.path()));
 }
@@ -137,19 +124,12 @@ fn panic_is_logged() {
     let (mut command, dir) = reexecute("panic_is_logged");
     let output = command.env(PANIC_ENV, "1").output().unwrap();
     assert!(output.status.success());
-    assert!(
-        String::from_utf8(output.stderr)
-            .unwrap()
-            .contains("out of luck")
-    );
+    assert!(String::from_utf8(output.stderr).unwrap().contains("out of luck"));
     let mut lines = file_lines(dir.path());
     let panic = lines.pop().unwrap();
     assert_expected_lines(&lines);
     assert_eq!(panic["level"], "ERROR");
     assert_eq!(panic["message"], "panicked: out of luck");
     assert_eq!(panic["thread"], "worker");
-    assert!(
-        panic["location"].as_str().unwrap().contains("process.rs:"),
-        "{panic}"
-    );
+    assert!(panic["location"].as_str().unwrap().contains("process.rs:"), "{panic}");
 }

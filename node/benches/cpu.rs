@@ -18,17 +18,13 @@ fn main() {
     let naive = {
         let mut rng = rand::rng();
         measure_fastest(20, || {
-            (0..SAMPLES)
-                .map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX)))
-                .sum()
+            (0..SAMPLES).map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX))).sum()
         })
     };
     let fast = {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         measure_fastest(20, || {
-            (0..SAMPLES)
-                .map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX)))
-                .sum()
+            (0..SAMPLES).map(|_| u32::from(rng.random_range(0..=SAMPLE_MAX))).sum()
         })
     };
     println!("{SAMPLES} samples in 0..={SAMPLE_MAX}, one thread   µs per sum");
@@ -39,10 +35,7 @@ fn main() {
     print("loop, xoshiro256++", fast);
     for kernel in Kernel::available().into_iter().rev() {
         let mut sampler = Sampler::from_seed(1, kernel);
-        print(
-            kernel.name(),
-            measure_fastest(SUMS_PER_ROUND, || sampler.sum()),
-        );
+        print(kernel.name(), measure_fastest(SUMS_PER_ROUND, || sampler.sum()));
     }
     println!("this node would use {}", Kernel::fastest().name());
 }

@@ -47,9 +47,6 @@ async fn main() -> Result<()> {
     while let Some(result) = callers.join_next().await {
         result??;
     }
-    println!(
-        "{:.0} runs per second",
-        f64::from(RUNS) / start.elapsed().as_secs_f64()
-    );
+    println!("{:.0} runs per second", f64::from(RUNS) / start.elapsed().as_secs_f64());
     Ok(())
 }

@@ -29,9 +29,7 @@ pub(crate) fn parse_name(text: &str) -> Result<String, String> {
     if (1..=64).contains(&text.len()) && text.chars().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err(format!(
-        "invalid name {text:?}: use 1 to 64 letters, digits, dots, dashes and underscores"
-    ))
+    Err(format!("invalid name {text:?}: use 1 to 64 letters, digits, dots, dashes and underscores"))
 }
 
 /// Validates `host:port`, where the host is a name, an IPv4 address, or an IPv6 address in
@@ -73,10 +71,7 @@ pub(crate) fn parse_host_name(text: &str) -> Result<String, String> {
 /// # Errors
 /// Returns a message that describes the expected format.
 pub(crate) fn parse_network(text: &str) -> Result<IpNet, String> {
-    let network = text
-        .parse()
-        .ok()
-        .or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)));
+    let network = text.parse().ok().or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)));
     network.ok_or_else(|| "must be an IP address or a CIDR block such as 10.0.0.0/8".to_owned())
 }
 
@@ -90,9 +85,7 @@ mod tests {
         for good in ["a:1", "10.0.0.1:65535", "[::1]:0", &longest] {
             assert_eq!(parse_address(good).unwrap(), good);
         }
-        for bad in [
-            "", "a", ":1", "a:", "a:+1", "a:65536", "a b:1", "::1:1", &longer,
-        ] {
+        for bad in ["", "a", ":1", "a:", "a:+1", "a:65536", "a b:1", "::1:1", &longer] {
             assert!(parse_address(bad).is_err(), "{bad}");
         }
     }
@@ -110,9 +103,7 @@ mod tests {
     #[test]
     fn parses_networks() {
         assert!(
-            parse_network("10.0.0.7")
-                .unwrap()
-                .contains(&"10.0.0.7".parse::<IpAddr>().unwrap())
+            parse_network("10.0.0.7").unwrap().contains(&"10.0.0.7".parse::<IpAddr>().unwrap())
         );
         for bad in ["", "10.0.0.0/33", "proxy.example", "10.0.0.1:80"] {
             assert!(parse_network(bad).is_err(), "{bad}");

@@ -57,11 +57,7 @@ fn purge() -> Result<(), i32> {
 /// Registers gauges for jemalloc's allocated and resident memory.
 pub(crate) fn register_metrics(registry: &Registry) -> Result<(), prometheus::Error> {
     let gauges = [
-        (
-            "hearth_allocator_allocated_bytes",
-            "Bytes allocated by the node.",
-            c"stats.allocated",
-        ),
+        ("hearth_allocator_allocated_bytes", "Bytes allocated by the node.", c"stats.allocated"),
         (
             "hearth_allocator_resident_bytes",
             "Bytes resident in the allocator, including fragmentation and freed pages not yet \

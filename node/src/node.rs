@@ -59,18 +59,9 @@ const EXIT_INTERRUPTED: libc::c_int = 128 + libc::SIGINT;
 /// Returns the same errors as [`run`].
 pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
     descriptors::check_limit(options)?;
-    let admin = options
-        .admin_listen
-        .iter()
-        .map(|address| ("http.admin_listen", address));
-    let etcd = options
-        .etcd
-        .iter()
-        .map(|etcd| ("etcd.listen", &etcd.listen));
-    let addresses = [
-        ("http_listen", &options.http_listen),
-        ("peer_listen", &options.peer_listen),
-    ];
+    let admin = options.admin_listen.iter().map(|address| ("http.admin_listen", address));
+    let etcd = options.etcd.iter().map(|etcd| ("etcd.listen", &etcd.listen));
+    let addresses = [("http_listen", &options.http_listen), ("peer_listen", &options.peer_listen)];
     for (key, address) in addresses.into_iter().chain(admin).chain(etcd) {
         match std::net::TcpListener::bind(address) {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
@@ -80,10 +71,8 @@ pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
         }
     }
     if let Some(path) = &options.log.dir {
-        hearth_raft::check_writable(path).map_err(|source| LogError::Dir {
-            path: path.clone(),
-            source,
-        })?;
+        hearth_raft::check_writable(path)
+            .map_err(|source| LogError::Dir { path: path.clone(), source })?;
     }
     backup_directory(options)?;
     Security::load(&options.security)?;
@@ -157,12 +146,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
     let backups = options.backups.take().zip(backup_directory);
     let backups = backups.map(|(schedule, directory)| {
         let store = Arc::clone(&store);
-        tokio::spawn(backups::run_schedule(
-            schedule,
-            directory,
-            store,
-            backup_metrics,
-        ))
+        tokio::spawn(backups::run_schedule(schedule, directory, store, backup_metrics))
     });
 
     let (code, delay) = tokio::select! {
@@ -260,20 +244,10 @@ fn new_app(
         slow_request_threshold: options.slow_request_threshold,
     };
     let traces = options.traces.as_ref();
-    let tracer = traces
-        .map(|traces| Tracer::new(traces, &registry))
-        .transpose()?;
+    let tracer = traces.map(|traces| Tracer::new(traces, &registry)).transpose()?;
     let telemetry = Telemetry { registry, tracer };
     let name = options.name.clone();
-    Ok(App::new(
-        name,
-        access,
-        compute,
-        streams,
-        diagnostics,
-        telemetry,
-        timeouts,
-    )?)
+    Ok(App::new(name, access, compute, streams, diagnostics, telemetry, timeouts)?)
 }
 
 /// Serves each API on its listener until `stopped` becomes true, and returns the listeners' tasks.
@@ -293,12 +267,7 @@ fn serve_clients(
             listener.local_addr()?.ip(),
             service,
         );
-        anyhow::Ok(tokio::spawn(listener::serve(
-            listener,
-            server,
-            limit,
-            stopped.clone(),
-        )))
+        anyhow::Ok(tokio::spawn(listener::serve(listener, server, limit, stopped.clone())))
     };
     // Registered even if the API is disabled, so that every node has the same metrics.
     let etcd_metrics = EtcdMetrics::register(&app.registry)?;
@@ -326,18 +295,10 @@ fn serve_clients(
         Some(_) => ApiSurface::ClientOnly,
         None => ApiSurface::Full,
     };
-    tasks.push(serve(
-        listeners.http,
-        router::service(app, surface, cors_origins)?,
-        client_limit,
-    )?);
+    tasks.push(serve(listeners.http, router::service(app, surface, cors_origins)?, client_limit)?);
     if let Some(listener) = listeners.admin {
         let service = router::service(app, ApiSurface::Full, cors_origins)?;
-        tasks.push(serve(
-            listener,
-            service,
-            ConnectionLimit::new(ADMIN_CONNECTIONS_MAX),
-        )?);
+        tasks.push(serve(listener, service, ConnectionLimit::new(ADMIN_CONNECTIONS_MAX))?);
     }
     Ok(tasks)
 }
@@ -375,18 +336,14 @@ fn publish_store(
     admission: AdmissionLimits,
 ) -> anyhow::Result<()> {
     let cluster_id = format!("{:032x}", store.identity().cluster_id);
-    let info = Opts::new(
-        "hearth_cluster_info",
-        "Always 1. The label is the ID of this node's cluster.",
-    );
+    let info =
+        Opts::new("hearth_cluster_info", "Always 1. The label is the ID of this node's cluster.");
     let info = IntGauge::with_opts(info.const_label("cluster_id", &cluster_id))?;
     info.set(1);
     app.registry.register(Box::new(info))?;
     // Leak the ID: every response clones the header value, which is free only if it is static.
-    app.cluster_id
-        .get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
-    app.store
-        .set(AdmissionGate::new(Arc::clone(store), admission))?;
+    app.cluster_id.get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
+    app.store.set(AdmissionGate::new(Arc::clone(store), admission))?;
     // Use a weak reference, so that the store does not keep itself alive.
     let weak_app = Arc::downgrade(app);
     store.set_query_handler(move |topic, request| {
@@ -400,11 +357,7 @@ fn publish_store(
             .await
         }
     });
-    tracing::info!(
-        cluster_id,
-        node_id = store.identity().node_id,
-        "the store is open"
-    );
+    tracing::info!(cluster_id, node_id = store.identity().node_id, "the store is open");
     notify_systemd(&[
         NotifyState::Ready,
         NotifyState::Status(&format!("member of cluster {cluster_id}")),
@@ -417,10 +370,7 @@ async fn drain(store: &Store, listener_tasks: Vec<JoinHandle<()>>, timeout: Dura
     // Watches never finish on their own. Their clients resume on another node.
     store.stop_watchers();
     store.transfer_leadership().await;
-    if tokio::time::timeout(timeout, join_all(listener_tasks))
-        .await
-        .is_err()
-    {
+    if tokio::time::timeout(timeout, join_all(listener_tasks)).await.is_err() {
         tracing::warn!("requests are still in progress after shutdown_timeout; aborting them");
     }
 }
@@ -489,9 +439,7 @@ fn ignore_harmless_signals() -> io::Result<()> {
         SignalKind::from_raw(libc::SIGXFSZ),
     ];
     // Registering a handler disables the default action permanently.
-    harmless
-        .into_iter()
-        .try_for_each(|kind| signal(kind).map(drop))
+    harmless.into_iter().try_for_each(|kind| signal(kind).map(drop))
 }
 
 /// Waits for SIGINT or SIGTERM.
@@ -506,10 +454,7 @@ async fn shutdown_signal(interrupt: &mut Signal, terminate: &mut Signal) {
 /// shutdown.
 fn exit_on_interrupt() {
     extern "C" fn handle_sigint(_: libc::c_int) {
-        #[allow(
-            unsafe_code,
-            reason = "a signal handler cannot use the safe ways to exit"
-        )]
+        #[allow(unsafe_code, reason = "a signal handler cannot use the safe ways to exit")]
         // SAFETY: `_exit` is async-signal-safe. No cleanup is needed, because acknowledged writes
         // are on disk.
         unsafe {

@@ -22,12 +22,7 @@ use crate::{audit, sys};
 #[derive(Debug, clap::Args)]
 pub struct BootstrapOptions {
     /// The data directory of the initial member whose name sorts first
-    #[arg(
-        long,
-        env = "HEARTH_DATA_DIR",
-        default_value = "./hearth-data",
-        value_name = "DIR"
-    )]
+    #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
     data_dir: PathBuf,
 }
 
@@ -39,12 +34,7 @@ pub struct RestoreOptions {
     #[arg(value_name = "BACKUP")]
     backup: BackupLocation,
     /// The node's data directory, new or empty
-    #[arg(
-        long,
-        env = "HEARTH_DATA_DIR",
-        default_value = "./hearth-data",
-        value_name = "DIR"
-    )]
+    #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
     data_dir: PathBuf,
     /// The node's name
     #[arg(long, env = "HEARTH_NAME", default_value = "n1", value_parser = parse_name)]
@@ -70,12 +60,7 @@ pub struct RestoreOptions {
 #[derive(Debug, clap::Args)]
 pub struct RecoverOptions {
     /// The data directory of the surviving node
-    #[arg(
-        long,
-        env = "HEARTH_DATA_DIR",
-        default_value = "./hearth-data",
-        value_name = "DIR"
-    )]
+    #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
     data_dir: PathBuf,
     /// Skip the confirmation prompt
     #[arg(long)]
@@ -145,20 +130,11 @@ pub(crate) async fn restore_at_startup(
     store: &StoreOptions,
 ) -> anyhow::Result<()> {
     let (reader, source) = backup.open().await.context("bootstrap_backup")?;
-    check_clock(
-        reader.header.clock_ms,
-        "use `hearthd restore --trust-clock`",
-    )
-    .context("bootstrap_backup")?;
-    tracing::info!(
-        source,
-        taken = format_timestamp(reader.header.clock_ms),
-        "restoring a backup"
-    );
-    let (data_dir, member) = (
-        store.data_dir.clone(),
-        Member::new(&store.name, &store.peer_advertise),
-    );
+    check_clock(reader.header.clock_ms, "use `hearthd restore --trust-clock`")
+        .context("bootstrap_backup")?;
+    tracing::info!(source, taken = format_timestamp(reader.header.clock_ms), "restoring a backup");
+    let (data_dir, member) =
+        (store.data_dir.clone(), Member::new(&store.name, &store.peer_advertise));
     // Restore on a separate thread, so that the node still responds to signals.
     let restore = move || {
         Handle::current().block_on(hearth_raft::restore(
@@ -206,12 +182,7 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
          --omit-damaged to leave out the unreadable keys",
         data_dir.display()
     );
-    if let SurvivingState {
-        name,
-        cluster_id,
-        is_sole_voter: true,
-        ..
-    } = &survivor.summary
+    if let SurvivingState { name, cluster_id, is_sole_voter: true, .. } = &survivor.summary
         && is_complete
         && !survivor.has_damaged_files
     {
@@ -227,28 +198,17 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         check_clock(survivor.summary.clock_ms, "pass --trust-clock")?;
     }
     // Only the result goes to stdout. Other output goes to stderr.
-    write!(
-        io::stderr(),
-        "{}",
-        format_surviving_state(&survivor.summary)
-    )
-    .context("standard error")?;
+    write!(io::stderr(), "{}", format_surviving_state(&survivor.summary))
+        .context("standard error")?;
     if !options.yes {
         confirm(&survivor.summary.name)?;
     }
     let cluster = survivor.recover(token_policy(options.keep_tokens)).await?;
     print_warnings(&cluster, data_dir)?;
-    let mut text = format!(
-        "{}\n{}",
-        format_summary(&cluster),
-        format_next_steps(&cluster, data_dir)
-    );
+    let mut text =
+        format!("{}\n{}", format_summary(&cluster), format_next_steps(&cluster, data_dir));
     if let Some(previous_data) = &cluster.previous_data {
-        writeln!(
-            text,
-            "The previous data is kept in {}",
-            previous_data.display()
-        )?;
+        writeln!(text, "The previous data is kept in {}", previous_data.display())?;
     }
     Ok(text)
 }
@@ -274,26 +234,16 @@ fn check_clock(saved_ms: u64, remedy: &str) -> anyhow::Result<()> {
 }
 
 fn token_policy(keep_tokens: bool) -> TokenPolicy {
-    if keep_tokens {
-        TokenPolicy::Keep
-    } else {
-        TokenPolicy::Drop
-    }
+    if keep_tokens { TokenPolicy::Keep } else { TokenPolicy::Drop }
 }
 
 /// Switches from root to the owner of `data_dir`, or of its closest existing parent, so that the
 /// node can use the files that this process creates.
 fn switch_to_owner(data_dir: &Path) -> anyhow::Result<()> {
-    let owner = std::path::absolute(data_dir)?
-        .ancestors()
-        .find_map(|path| path.metadata().ok());
+    let owner = std::path::absolute(data_dir)?.ancestors().find_map(|path| path.metadata().ok());
     match owner.filter(|owner| owner.uid() != 0 && rustix::process::geteuid().is_root()) {
         Some(owner) => sys::switch_user(owner.uid(), owner.gid()).with_context(|| {
-            format!(
-                "cannot switch to user {}, the owner of {}",
-                owner.uid(),
-                data_dir.display()
-            )
+            format!("cannot switch to user {}, the owner of {}", owner.uid(), data_dir.display())
         }),
         None => Ok(()),
     }
@@ -366,14 +316,7 @@ fn print_warnings(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
 }
 
 fn format_summary(cluster: &NewCluster) -> String {
-    let NewCluster {
-        cluster_id,
-        name,
-        revision,
-        source_revision,
-        counts,
-        ..
-    } = cluster;
+    let NewCluster { cluster_id, name, revision, source_revision, counts, .. } = cluster;
     let RestoreCounts {
         keys,
         age_lists,
@@ -412,10 +355,7 @@ fn confirm(name: &str) -> anyhow::Result<()> {
              Pass --yes to proceed"
         );
     }
-    write!(
-        io::stderr(),
-        "Make {name} the only member of a new cluster? [y/N] "
-    )?;
+    write!(io::stderr(), "Make {name} the only member of a new cluster? [y/N] ")?;
     let mut input = String::new();
     stdin.lock().read_line(&mut input)?;
     match input.trim().to_ascii_lowercase().as_str() {

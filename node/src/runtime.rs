@@ -10,8 +10,5 @@ use tokio::runtime::{Builder, Runtime};
 /// # Errors
 /// Fails if the threads or the epoll instance cannot be created.
 pub fn new() -> io::Result<Runtime> {
-    Builder::new_multi_thread()
-        .enable_all()
-        .on_thread_park(hearth_raft::yield_to_others)
-        .build()
+    Builder::new_multi_thread().enable_all().on_thread_park(hearth_raft::yield_to_others).build()
 }

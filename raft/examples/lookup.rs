@@ -130,11 +130,9 @@ fn describe(record: &Record) -> String {
     };
     let value = match &record.value {
         Value::Inline(value) => format!("\"{}\"", value.escape_ascii()),
-        Value::Stored {
-            address,
-            bytes,
-            digest,
-        } => format!("{bytes} bytes at address {address} of the value log, XXH3 {digest:016x}"),
+        Value::Stored { address, bytes, digest } => {
+            format!("{bytes} bytes at address {address} of the value log, XXH3 {digest:016x}")
+        }
     };
     format!(
         "revision: {}\ncreated revision: {}\nversion: {}\nexpires: {expiry}\ncontent type: {}\n\

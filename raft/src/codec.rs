@@ -137,9 +137,7 @@ fn decode_record<'a, T: Deserialize<'a>>(
     if found != known {
         return Err(CodecError::UnknownFormat { what, found, known });
     }
-    options
-        .deserialize(body)
-        .map_err(|source| CodecError::Malformed { what, source })
+    options.deserialize(body).map_err(|source| CodecError::Malformed { what, source })
 }
 
 /// Like [`encode`], but uses layout version 2.
@@ -198,9 +196,7 @@ pub(crate) fn append_frame<T: Serialize>(
     out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
     // A limit would cost a second pass to measure the record.
     let options = options_v2().with_no_limit();
-    options
-        .serialize_into(&mut *out, record)
-        .map_err(malformed)?;
+    options.serialize_into(&mut *out, record).map_err(malformed)?;
     let (header, body) = out[start..].split_at_mut(FRAME_HEADER_BYTES);
     let len = u32::try_from(body.len());
     let len = len.map_err(|_| malformed(bincode::ErrorKind::SizeLimit.into()))?;
@@ -248,20 +244,13 @@ mod tests {
     /// These bytes are frozen, so that data written by version 1 stays readable.
     #[test]
     fn golden_bytes() {
-        let log_id = LogIdV1 {
-            term: 3,
-            index: 258,
-        };
+        let log_id = LogIdV1 { term: 3, index: 258 };
         assert_eq!(
             encode("log id", &log_id).unwrap(),
             [1, 3, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]
         );
 
-        let vote = VoteV1 {
-            term: 2,
-            node_id: 1,
-            committed: true,
-        };
+        let vote = VoteV1 { term: 2, node_id: 1, committed: true };
         assert_eq!(
             encode("vote", &vote).unwrap(),
             [1, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1]
@@ -287,21 +276,13 @@ mod tests {
         let cases: [(&[u8], &str); 6] = [
             (&[], "log id: empty record"),
             (&[0], "log id: format 0 is not supported (expected 2)"),
-            (
-                &[3, 0],
-                "log id: format 3 is not supported (expected 2); a newer Hearth",
-            ),
-            (
-                &[1, 3, 2],
-                "log id: format 1 is not supported (expected 2); an older Hearth",
-            ),
+            (&[3, 0], "log id: format 3 is not supported (expected 2); a newer Hearth"),
+            (&[1, 3, 2], "log id: format 1 is not supported (expected 2); an older Hearth"),
             (&[2, 3], "log id: io error: unexpected end of file"),
             (&[2, 3, 2, 2], "log id: Slice had bytes remaining"),
         ];
         for (bytes, message) in cases {
-            let error = decode_v2::<LogIdV1>("log id", bytes)
-                .unwrap_err()
-                .to_string();
+            let error = decode_v2::<LogIdV1>("log id", bytes).unwrap_err().to_string();
             assert!(error.starts_with(message), "{error}");
         }
     }

@@ -76,36 +76,20 @@ pub(crate) fn set_unacknowledged_timeout(socket: &Socket, timeout: Duration) -> 
     #[allow(unsafe_code, reason = "there is no safe wrapper")]
     // SAFETY: `value` points to `length` bytes that outlive the call.
     let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            TCP_RXT_CONNDROPTIME,
-            value,
-            length,
-        )
+        libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, TCP_RXT_CONNDROPTIME, value, length)
     };
-    if result == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Returns whether an error indicates that the disk or quota is full.
 pub(crate) fn is_disk_full_error(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-    )
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Removes a file, or a directory with its contents, unless it does not exist.
 pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
-    let removed = if path.is_dir() {
-        std::fs::remove_dir_all(path)
-    } else {
-        std::fs::remove_file(path)
-    };
+    let removed =
+        if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,

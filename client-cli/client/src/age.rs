@@ -20,10 +20,8 @@ impl Client {
         age: u8,
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Result<WriteResult<AppendResponse>, Error> {
-        let call = Call::write(Method::PUT, "/age", idempotency_key).json(&AppendRequest {
-            name: name.to_owned(),
-            age,
-        })?;
+        let call = Call::write(Method::PUT, "/age", idempotency_key)
+            .json(&AppendRequest { name: name.to_owned(), age })?;
         self.write(call).await
     }
 
@@ -34,9 +32,8 @@ impl Client {
         name: &str,
         consistency: Consistency,
     ) -> Result<Vec<(String, u8)>, Error> {
-        let path = consistency
-            .add_to_query(Query::new(resource_path("/age", "name", name)?))
-            .finish();
+        let path =
+            consistency.add_to_query(Query::new(resource_path("/age", "name", name)?)).finish();
         self.read(path).await
     }
 

@@ -37,16 +37,9 @@ impl FailedAttempts {
 
     /// Records that `endpoint` did not respond. Does not affect the outcome of the request.
     pub(crate) fn record_unresponsive(&mut self, endpoint: &Endpoint, reason: String) {
-        match self
-            .unresponsive
-            .iter_mut()
-            .find(|tried| tried.endpoint == *endpoint)
-        {
+        match self.unresponsive.iter_mut().find(|tried| tried.endpoint == *endpoint) {
             Some(tried) => tried.reason = reason,
-            None => self.unresponsive.push(EndpointFailure {
-                endpoint: endpoint.clone(),
-                reason,
-            }),
+            None => self.unresponsive.push(EndpointFailure { endpoint: endpoint.clone(), reason }),
         }
     }
 
@@ -62,11 +55,10 @@ impl FailedAttempts {
     }
 
     fn record_unknown_outcome(&mut self, endpoint: &Endpoint, reason: &str) {
-        self.unknown_outcome_attempt
-            .get_or_insert_with(|| EndpointFailure {
-                endpoint: endpoint.clone(),
-                reason: reason.to_owned(),
-            });
+        self.unknown_outcome_attempt.get_or_insert_with(|| EndpointFailure {
+            endpoint: endpoint.clone(),
+            reason: reason.to_owned(),
+        });
     }
 
     /// Returns whether a write may have been applied.
@@ -108,9 +100,7 @@ impl FailedAttempts {
             ),
             // A rejection is more informative than a connection failure.
             (None, Some(problem)) => Error::Api(problem),
-            (None, None) => Error::Unreachable {
-                tried: self.unresponsive,
-            },
+            (None, None) => Error::Unreachable { tried: self.unresponsive },
         }
     }
 }
@@ -148,18 +138,14 @@ mod tests {
     use crate::error::{Error, Outcome, Problem};
 
     fn problem(status: u16, code: &str) -> Box<Problem> {
-        Box::new(Problem {
-            title: "Title".into(),
-            ..Problem::new(status, code)
-        })
+        Box::new(Problem { title: "Title".into(), ..Problem::new(status, code) })
     }
 
     #[test]
     fn only_definitive_rejection_overrides_unknown_outcome() {
-        for (status, code, is_definitive) in [
-            (412, "precondition_failed", true),
-            (503, "no_leader", false),
-        ] {
+        for (status, code, is_definitive) in
+            [(412, "precondition_failed", true), (503, "no_leader", false)]
+        {
             let mut attempts = FailedAttempts::default();
             attempts.record_lost_response(
                 &"a:1".parse().unwrap(),
@@ -169,11 +155,7 @@ mod tests {
             let key = "k".parse().unwrap();
             match attempts.rejection_error(problem(status, code), Some(&key)) {
                 Error::Api(found) => assert!(is_definitive && found.code == code, "{code}"),
-                Error::OutcomeUnknown {
-                    reason,
-                    idempotency_key,
-                    ..
-                } => {
+                Error::OutcomeUnknown { reason, idempotency_key, .. } => {
                     assert!(!is_definitive, "{code}");
                     assert_eq!(idempotency_key, Some(key));
                     let expected =

@@ -111,11 +111,7 @@ impl BackupVerifier {
     /// Processes the next chunk.
     pub fn update(&mut self, chunk: &[u8]) {
         self.bytes += chunk.len() as u64;
-        self.head.extend(
-            chunk
-                .iter()
-                .take(HEADER_BYTES_MAX.saturating_sub(self.head.len())),
-        );
+        self.head.extend(chunk.iter().take(HEADER_BYTES_MAX.saturating_sub(self.head.len())));
         self.tail.extend_from_slice(chunk);
         let hashable_bytes = self.tail.len().saturating_sub(CHECKSUM_LINE_BYTES);
         self.hasher.update(&self.tail[..hashable_bytes]);
@@ -149,10 +145,7 @@ impl BackupVerifier {
         {
             return Err(InvalidBackup::Damaged);
         }
-        match self
-            .header_lines()
-            .and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok())
-        {
+        match self.header_lines().and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok()) {
             Some(found) if found > FORMAT_VERSION_MAX => {
                 Err(InvalidBackup::UnsupportedFormat { found })
             }
@@ -162,10 +155,7 @@ impl BackupVerifier {
 
     /// Returns the first two lines.
     fn header_lines(&self) -> Option<(&str, &str)> {
-        let mut lines = self
-            .head
-            .split(|byte| *byte == b'\n')
-            .map(std::str::from_utf8);
+        let mut lines = self.head.split(|byte| *byte == b'\n').map(std::str::from_utf8);
         let both = (lines.next()?.ok()?, lines.next()?.ok()?);
         // The second line is complete only if a newline follows it.
         lines.next().map(|_| both)
@@ -193,8 +183,7 @@ impl Client {
     /// # Errors
     /// No endpoint provides a backup.
     pub async fn backup(&self, consistency: Consistency) -> Result<BackupDownload, Error> {
-        self.download_backup(consistency.add_to_query(Query::new("/v1/backup")))
-            .await
+        self.download_backup(consistency.add_to_query(Query::new("/v1/backup"))).await
     }
 
     /// Like [`Client::backup`], but leaves out the keys whose values no member can read. See
@@ -217,8 +206,7 @@ impl Client {
         let pools = self.endpoint_set().rotation();
         for (attempted, pool) in pools.iter().enumerate() {
             let attempt_deadline =
-                call.kind
-                    .deadline_for_attempt(Instant::now(), deadline, pools.len() - attempted);
+                call.kind.deadline_for_attempt(Instant::now(), deadline, pools.len() - attempted);
             match self.open_stream(pool, &call, attempt_deadline).await {
                 Ok((_, body)) => return Ok(BackupDownload(body)),
                 Err(failure) => failure.record(&mut attempts, &pool.endpoint, &call)?,
@@ -235,9 +223,7 @@ mod tests {
 
     fn check(bytes: &[u8], chunk_bytes: usize) -> Result<Header, InvalidBackup> {
         let mut check = BackupVerifier::default();
-        bytes
-            .chunks(chunk_bytes)
-            .for_each(|part| check.update(part));
+        bytes.chunks(chunk_bytes).for_each(|part| check.update(part));
         assert_eq!(check.bytes_processed(), bytes.len() as u64);
         check.finish()
     }
@@ -246,10 +232,7 @@ mod tests {
     fn accepts_intact_backup_with_any_chunk_size() {
         for (format, chunk_bytes) in [(1, 1), (2, 7), (1, 40), (2, 1000)] {
             let header = check(&sample_backup(format), chunk_bytes).unwrap();
-            assert_eq!(
-                (header.node.as_str(), header.revision, header.keys),
-                ("n2", 9, 2)
-            );
+            assert_eq!((header.node.as_str(), header.revision, header.keys), ("n2", 9, 2));
         }
     }
 
@@ -261,10 +244,7 @@ mod tests {
             for bit in 0..8 {
                 let mut damaged = good.clone();
                 damaged[offset] ^= 1 << bit;
-                assert!(
-                    check(&damaged, 64).is_err(),
-                    "bit {bit} flipped at {offset}"
-                );
+                assert!(check(&damaged, 64).is_err(), "bit {bit} flipped at {offset}");
             }
         }
     }

@@ -52,11 +52,7 @@ pub struct Operation {
 #[serde(untagged)]
 enum Body {
     Key(Op),
-    Age {
-        op: &'static str,
-        name: String,
-        age: u8,
-    },
+    Age { op: &'static str, name: String, age: u8 },
 }
 
 #[derive(Serialize)]
@@ -66,22 +62,12 @@ struct BatchRequest<'a> {
 
 impl Operation {
     fn new(body: Body) -> Self {
-        Self {
-            body,
-            exists: None,
-            revision: None,
-        }
+        Self { body, exists: None, revision: None }
     }
 
     /// Sets a key unconditionally.
     pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> Self {
-        Self::new(Body::Key(Op::put(
-            key.into(),
-            value.into(),
-            None,
-            None,
-            None,
-        )))
+        Self::new(Body::Key(Op::put(key.into(), value.into(), None, None, None)))
     }
 
     /// Deletes a key.
@@ -97,11 +83,7 @@ impl Operation {
 
     /// Appends an age to a list.
     pub fn append_age(name: impl Into<String>, age: u8) -> Self {
-        Self::new(Body::Age {
-            op: "age",
-            name: name.into(),
-            age,
-        })
+        Self::new(Body::Age { op: "age", name: name.into(), age })
     }
 
     /// Reads a key.
@@ -154,13 +136,7 @@ impl Operation {
 
 /// Combines an earlier result with the result of a retry.
 fn merge_retry(previous: BatchOpResult, retried: BatchOpResult) -> BatchOpResult {
-    let is_unknown = matches!(
-        &previous,
-        BatchOpResult::Failed {
-            outcome: Outcome::Unknown,
-            ..
-        }
-    );
+    let is_unknown = matches!(&previous, BatchOpResult::Failed { outcome: Outcome::Unknown, .. });
     match (previous.is_inconclusive(), is_unknown) {
         (false, _) => previous,
         (true, true) => with_unknown_outcome(retried),
@@ -171,12 +147,7 @@ fn merge_retry(previous: BatchOpResult, retried: BatchOpResult) -> BatchOpResult
 /// Marks a retryable failure as having an unknown outcome. Used when an earlier response was
 /// lost, because that attempt may have been applied.
 fn with_unknown_outcome(mut result: BatchOpResult) -> BatchOpResult {
-    if let BatchOpResult::Failed {
-        retryable: true,
-        outcome,
-        ..
-    } = &mut result
-    {
+    if let BatchOpResult::Failed { retryable: true, outcome, .. } = &mut result {
         *outcome = Outcome::Unknown;
     }
     result
@@ -231,9 +202,8 @@ impl Client {
                     }
                     if let Some(known_results) = known_results {
                         let pairs = known_results.into_iter().zip(results);
-                        results = pairs
-                            .map(|(before, retried)| merge_retry(before, retried))
-                            .collect();
+                        results =
+                            pairs.map(|(before, retried)| merge_retry(before, retried)).collect();
                     }
                     if is_last || !results.iter().any(BatchOpResult::is_inconclusive) {
                         return Ok(results);
@@ -272,11 +242,7 @@ pub fn build_request(
     is_json: bool,
 ) -> Result<Call, Error> {
     let call = Call::write(Method::POST, "/v1/batch", idempotency_key);
-    if is_json {
-        call.json(&BatchRequest { operations })
-    } else {
-        call.cbor(to_cbor(operations)?)
-    }
+    if is_json { call.json(&BatchRequest { operations }) } else { call.cbor(to_cbor(operations)?) }
 }
 
 fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<BatchOpResult>, Error> {
@@ -284,10 +250,8 @@ fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<Batch
     if results.len() == operations {
         Ok(results)
     } else {
-        Err(response.protocol_error(format!(
-            "{} results for {operations} operations",
-            results.len()
-        )))
+        Err(response
+            .protocol_error(format!("{} results for {operations} operations", results.len())))
     }
 }
 
@@ -296,29 +260,20 @@ mod tests {
     use super::*;
     use crate::mock_server::{MockServer, response};
 
-    const WRITTEN: BatchOpResult = BatchOpResult::Written {
-        status: 200,
-        revision: 5,
-        result: None,
-        replayed: false,
-    };
+    const WRITTEN: BatchOpResult =
+        BatchOpResult::Written { status: 200, revision: 5, result: None, replayed: false };
 
     #[test]
     fn serializes_operations_as_json() {
         let operations = [
-            Operation::put("a", "x")
-                .ttl(Duration::from_secs(1))
-                .only_if(Condition::Absent),
+            Operation::put("a", "x").ttl(Duration::from_secs(1)).only_if(Condition::Absent),
             Operation::delete("a").only_if(Condition::Revision(7)),
             Operation::add("n", -1),
             Operation::append_age("Ada", 36),
             Operation::get("a"),
         ];
         assert_eq!(
-            serde_json::to_string(&BatchRequest {
-                operations: &operations
-            })
-            .unwrap(),
+            serde_json::to_string(&BatchRequest { operations: &operations }).unwrap(),
             r#"{"operations":[{"op":"put","key":"a","value":"eA==","ttl":"1000ms","exists":false},{"op":"delete","key":"a","revision":7},{"op":"add","key":"n","by":-1},{"op":"age","name":"Ada","age":36},{"op":"get","key":"a"}]}"#
         );
     }
@@ -347,10 +302,8 @@ mod tests {
             retryable,
             outcome,
         };
-        let (retryable_failure, unknown) = (
-            failed(true, Outcome::NotApplied),
-            failed(true, Outcome::Unknown),
-        );
+        let (retryable_failure, unknown) =
+            (failed(true, Outcome::NotApplied), failed(true, Outcome::Unknown));
         let rejected = failed(false, Outcome::NotApplied);
         for (before, now, expected) in [
             (&WRITTEN, &retryable_failure, &WRITTEN),
@@ -380,19 +333,11 @@ mod tests {
         assert_eq!(results[0], WRITTEN);
         assert_eq!(
             results[1],
-            BatchOpResult::Written {
-                status: 200,
-                revision: 6,
-                result: Some(-1),
-                replayed: true
-            }
+            BatchOpResult::Written { status: 200, revision: 6, result: Some(-1), replayed: true }
         );
         assert!(matches!(&results[2], BatchOpResult::Read { value, .. } if value == "x"));
         assert_eq!(
-            results
-                .iter()
-                .map(BatchOpResult::is_inconclusive)
-                .collect::<Vec<_>>(),
+            results.iter().map(BatchOpResult::is_inconclusive).collect::<Vec<_>>(),
             [false, false, false, true]
         );
     }

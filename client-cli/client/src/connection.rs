@@ -83,12 +83,7 @@ pub(crate) enum TransportError {
 
 impl ConnectionPool {
     pub(crate) fn new(endpoint: Endpoint, connector: Option<TlsConnector>) -> Self {
-        Self {
-            endpoint,
-            connector,
-            cluster_id: Mutex::new(None),
-            idle: Mutex::new(Vec::new()),
-        }
+        Self { endpoint, connector, cluster_id: Mutex::new(None), idle: Mutex::new(Vec::new()) }
     }
 
     /// Returns the cluster ID that each new connection must report, if any.
@@ -112,8 +107,7 @@ impl ConnectionPool {
         options: &Options,
     ) -> Result<HttpResponse, TransportError> {
         let (connection, response) = self.send(request, deadline, options).await?;
-        self.read_response(connection, response, deadline, options)
-            .await
+        self.read_response(connection, response, deadline, options).await
     }
 
     /// Sends `request` and streams the body if the status is 200. Any other response is read
@@ -132,13 +126,7 @@ impl ConnectionPool {
                 .map(StreamResponse::Complete);
         }
         let (parts, body) = response.into_parts();
-        Ok(StreamResponse::Stream(
-            parts.headers,
-            StreamingBody {
-                body,
-                _connection: connection,
-            },
-        ))
+        Ok(StreamResponse::Stream(parts.headers, StreamingBody { body, _connection: connection }))
     }
 
     /// Sends `request` and waits for the response headers.
@@ -153,16 +141,11 @@ impl ConnectionPool {
             let is_new_connection = reused.is_none();
             let mut connection = match reused {
                 Some(connection) => connection,
-                None => self
-                    .connect(deadline, options)
-                    .await
-                    .map_err(TransportError::NotSent)?,
+                None => self.connect(deadline, options).await.map_err(TransportError::NotSent)?,
             };
             match timeout_at(deadline, connection.try_send_request(request)).await {
                 Err(_) => {
-                    return Err(TransportError::MaybeSent(
-                        "the request timed out".to_owned(),
-                    ));
+                    return Err(TransportError::MaybeSent("the request timed out".to_owned()));
                 }
                 Ok(Ok(response)) => return Ok((connection, response)),
                 Ok(Err(mut send_error)) => match send_error.take_message() {
@@ -211,10 +194,7 @@ impl ConnectionPool {
                     "the response exceeds the limit of {} bytes",
                     options.response_bytes_max
                 );
-                return Err(TransportError::ResponseTooLarge(
-                    self.endpoint.clone(),
-                    reason,
-                ));
+                return Err(TransportError::ResponseTooLarge(self.endpoint.clone(), reason));
             }
             Ok(Err(error)) => {
                 return Err(TransportError::MaybeSent(format!(
@@ -235,11 +215,7 @@ impl ConnectionPool {
     /// Takes an idle connection that is still open from the pool.
     async fn take_idle(&self, deadline: Instant) -> Option<SendRequest<Body>> {
         loop {
-            let mut connection = self
-                .idle
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .pop()?;
+            let mut connection = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
             if let Ok(Ok(())) = timeout_at(deadline, connection.ready()).await {
                 return Some(connection);
             }
@@ -253,16 +229,13 @@ impl ConnectionPool {
         deadline: Instant,
         options: &Options,
     ) -> Result<SendRequest<Body>, String> {
-        let connect_timeout = options
-            .connect_timeout
-            .min(deadline.saturating_duration_since(Instant::now()));
+        let connect_timeout =
+            options.connect_timeout.min(deadline.saturating_duration_since(Instant::now()));
         let connecting = async {
             let stream = TcpStream::connect((self.endpoint.host(), self.endpoint.port()))
                 .await
                 .map_err(|error| describe_io_error(&error))?;
-            stream
-                .set_nodelay(true)
-                .map_err(|error| describe_io_error(&error))?;
+            stream.set_nodelay(true).map_err(|error| describe_io_error(&error))?;
             let mut connection = match &self.connector {
                 Some(connector) => {
                     start_http(tls::connect_tls(connector, &self.endpoint, stream).await?).await?
@@ -276,10 +249,7 @@ impl ConnectionPool {
         };
         match timeout(connect_timeout, connecting).await {
             Ok(connected) => connected,
-            Err(_) => Err(format!(
-                "connect timed out after {}",
-                format_duration(connect_timeout)
-            )),
+            Err(_) => Err(format!("connect timed out after {}", format_duration(connect_timeout))),
         }
     }
 
@@ -327,9 +297,8 @@ async fn start_http<S>(stream: S) -> Result<SendRequest<Body>, String>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let (sender, connection) = handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| describe_error(&error))?;
+    let (sender, connection) =
+        handshake(TokioIo::new(stream)).await.map_err(|error| describe_error(&error))?;
     // The task ends when the server closes the connection or the sender is dropped.
     tokio::spawn(connection);
     Ok(sender)
@@ -345,10 +314,7 @@ impl StreamingBody {
         loop {
             let frame = match timeout(idle_timeout, self.body.frame()).await {
                 Err(_) => {
-                    return Err(format!(
-                        "no data received for {}",
-                        format_duration(idle_timeout)
-                    ));
+                    return Err(format!("no data received for {}", format_duration(idle_timeout)));
                 }
                 Ok(None) => return Ok(None),
                 Ok(Some(Err(error))) => return Err(describe_error(&error)),
@@ -365,10 +331,7 @@ impl StreamingBody {
 impl HttpResponse {
     /// Returns a header value, or an empty string if it is missing or not ASCII.
     pub fn header(&self, name: &HeaderName) -> &str {
-        self.headers
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or_default()
+        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
     /// Returns the media type of the body, or an empty string.
@@ -390,10 +353,7 @@ fn describe_error(error: &hyper::Error) -> String {
 fn tls_rejection(error: &hyper::Error, endpoint: &Endpoint) -> Option<String> {
     let error = find_io_error(error)?;
     if is_tls_expected(error) {
-        return Some(format!(
-            "the endpoint requires TLS: use https://{}",
-            endpoint.authority()
-        ));
+        return Some(format!("the endpoint requires TLS: use https://{}", endpoint.authority()));
     }
     tls::client_auth_failure(error)
 }

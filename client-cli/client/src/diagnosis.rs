@@ -18,9 +18,8 @@ impl Client {
     /// Fetches the diagnostics of the node at `endpoint` directly, for use when the cluster has not
     /// formed.
     pub async fn diagnose_at(&self, endpoint: &Endpoint) -> Result<Diagnosis, Error> {
-        let response = self
-            .send_to(endpoint, &Call::get(RequestKind::Read, "/v1/diagnose"))
-            .await?;
+        let response =
+            self.send_to(endpoint, &Call::get(RequestKind::Read, "/v1/diagnose")).await?;
         let status = response.status.as_u16();
         match Problem::parse(status, &response.headers, &response.body) {
             Some(problem) => Err(Error::Api(Box::new(problem))),

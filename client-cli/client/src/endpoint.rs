@@ -70,22 +70,14 @@ impl Endpoint {
     /// Returns `host:port` without a scheme, with brackets around an IPv6 address.
     pub fn authority(&self) -> String {
         let Self { host, port, .. } = self;
-        if host.contains(':') {
-            format!("[{host}]:{port}")
-        } else {
-            format!("{host}:{port}")
-        }
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 }
 
 /// Creates a plaintext endpoint.
 impl From<SocketAddr> for Endpoint {
     fn from(address: SocketAddr) -> Self {
-        Self {
-            is_tls: false,
-            host: address.ip().to_string(),
-            port: address.port(),
-        }
+        Self { is_tls: false, host: address.ip().to_string(), port: address.port() }
     }
 }
 
@@ -124,10 +116,7 @@ impl FromStr for Endpoint {
         let (host, port) = match address.strip_prefix('[') {
             Some(rest) => {
                 let (host, after) = rest.split_once(']').ok_or(EndpointError::BracketsMissing)?;
-                (
-                    host,
-                    after.strip_prefix(':').ok_or(EndpointError::PortMissing)?,
-                )
+                (host, after.strip_prefix(':').ok_or(EndpointError::PortMissing)?)
             }
             None if address.is_empty() => return Err(EndpointError::HostMissing),
             None => {
@@ -141,18 +130,11 @@ impl FromStr for Endpoint {
         if host.is_empty() {
             return Err(EndpointError::HostMissing);
         }
-        if !host
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b".-_:%".contains(&byte))
-        {
+        if !host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:%".contains(&byte)) {
             return Err(EndpointError::HostInvalid);
         }
         match port.parse::<u16>() {
-            Ok(port) if port > 0 => Ok(Self {
-                is_tls,
-                host: host.to_owned(),
-                port,
-            }),
+            Ok(port) if port > 0 => Ok(Self { is_tls, host: host.to_owned(), port }),
             _ => Err(EndpointError::PortInvalid),
         }
     }
@@ -160,12 +142,7 @@ impl FromStr for Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}{}",
-            if self.is_tls { "https://" } else { "" },
-            self.authority()
-        )
+        write!(f, "{}{}", if self.is_tls { "https://" } else { "" }, self.authority())
     }
 }
 
@@ -178,26 +155,11 @@ mod tests {
         for (text, host, port, displayed) in [
             ("127.0.0.1:8080", "127.0.0.1", 8080, "127.0.0.1:8080"),
             ("http://127.0.0.1:8080", "127.0.0.1", 8080, "127.0.0.1:8080"),
-            (
-                "HTTP://node-1.example:80/",
-                "node-1.example",
-                80,
-                "node-1.example:80",
-            ),
+            ("HTTP://node-1.example:80/", "node-1.example", 80, "node-1.example:80"),
             (" localhost:1 ", "localhost", 1, "localhost:1"),
             ("[::1]:8080", "::1", 8080, "[::1]:8080"),
-            (
-                "http://[fe80::1%eth0]:65535",
-                "fe80::1%eth0",
-                65535,
-                "[fe80::1%eth0]:65535",
-            ),
-            (
-                "https://localhost:8443",
-                "localhost",
-                8443,
-                "https://localhost:8443",
-            ),
+            ("http://[fe80::1%eth0]:65535", "fe80::1%eth0", 65535, "[fe80::1%eth0]:65535"),
+            ("https://localhost:8443", "localhost", 8443, "https://localhost:8443"),
             ("HTTPS://[::1]:8443/", "::1", 8443, "https://[::1]:8443"),
         ] {
             let endpoint: Endpoint = text.parse().unwrap();

@@ -26,14 +26,8 @@ struct Current {
 
 impl EndpointSet {
     pub(crate) fn new(configured: Pools) -> Self {
-        let current = Mutex::new(Current {
-            pools: Arc::clone(&configured),
-            preferred_index: 0,
-        });
-        Self {
-            configured,
-            current,
-        }
+        let current = Mutex::new(Current { pools: Arc::clone(&configured), preferred_index: 0 });
+        Self { configured, current }
     }
 
     /// Returns the endpoints that the client was created with.
@@ -91,10 +85,7 @@ impl EndpointSet {
         }
         let preferred = current.pools.get(current.preferred_index);
         let preferred_index = preferred.and_then(|pool| position(&pools, &pool.endpoint));
-        *current = Current {
-            pools: pools.into(),
-            preferred_index: preferred_index.unwrap_or(0),
-        };
+        *current = Current { pools: pools.into(), preferred_index: preferred_index.unwrap_or(0) };
     }
 
     fn lock(&self) -> MutexGuard<'_, Current> {

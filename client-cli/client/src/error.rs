@@ -148,16 +148,9 @@ impl Problem {
     /// fields default to the response's status, not retryable, and an unknown outcome for a 5xx.
     pub fn parse(status: u16, headers: &HeaderMap, body: &[u8]) -> Option<Self> {
         let header = |name: HeaderName| {
-            headers
-                .get(name)
-                .and_then(|value| value.to_str().ok())
-                .unwrap_or_default()
+            headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
         };
-        let media_type = header(CONTENT_TYPE)
-            .split(';')
-            .next()
-            .unwrap_or_default()
-            .trim();
+        let media_type = header(CONTENT_TYPE).split(';').next().unwrap_or_default().trim();
         if !media_type.eq_ignore_ascii_case(PROBLEM_JSON) {
             return None;
         }
@@ -309,23 +302,15 @@ mod tests {
         );
 
         for (status, outcome) in [(404, Outcome::NotApplied), (502, Outcome::Unknown)] {
-            let fields = headers(&[
-                (CONTENT_TYPE, PROBLEM),
-                (RETRY_AFTER, "Tue, 24 Nov 2026 12:00:00 GMT"),
-            ]);
+            let fields =
+                headers(&[(CONTENT_TYPE, PROBLEM), (RETRY_AFTER, "Tue, 24 Nov 2026 12:00:00 GMT")]);
             let problem = Problem::parse(status, &fields, b"{}").unwrap();
-            assert_eq!(
-                (problem.retry_after, problem.current_revision),
-                (None, None)
-            );
+            assert_eq!((problem.retry_after, problem.current_revision), (None, None));
             assert_eq!(
                 (problem.status, problem.retryable, problem.outcome),
                 (status, false, outcome)
             );
-            assert_eq!(
-                problem.to_string(),
-                format!("status {status} (status {status})")
-            );
+            assert_eq!(problem.to_string(), format!("status {status} (status {status})"));
         }
     }
 
@@ -340,11 +325,7 @@ mod tests {
             ("", ""),
         ] {
             let fields = headers(&[(CONTENT_TYPE, content_type)]);
-            assert_eq!(
-                Problem::parse(500, &fields, body.as_bytes()),
-                None,
-                "{body}"
-            );
+            assert_eq!(Problem::parse(500, &fields, body.as_bytes()), None, "{body}");
         }
     }
 }

@@ -27,10 +27,6 @@ impl FromStr for Fence {
         let (name, token) = text.rsplit_once('/').ok_or(InvalidFence)?;
         let valid_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic());
         let valid_token = !token.starts_with('+') && token.parse::<u64>().is_ok();
-        if valid_name && valid_token {
-            Ok(Self(text.to_owned()))
-        } else {
-            Err(InvalidFence)
-        }
+        if valid_name && valid_token { Ok(Self(text.to_owned())) } else { Err(InvalidFence) }
     }
 }

@@ -37,9 +37,8 @@ impl Client {
     /// if it does not respond.
     pub async fn check_readiness(&self, endpoint: &Endpoint) -> Result<Health, Error> {
         let started = Instant::now();
-        let response = self
-            .send_to(endpoint, &Call::get(RequestKind::Read, "/readyz?verbose"))
-            .await?;
+        let response =
+            self.send_to(endpoint, &Call::get(RequestKind::Read, "/readyz?verbose")).await?;
         let latency = started.elapsed();
         let cluster_id = response
             .headers
@@ -50,20 +49,13 @@ impl Client {
             200 => parse_checks(&response.body),
             503 => parse_not_ready_checks(&response),
             status => {
-                return Err(
-                    match Problem::parse(status, &response.headers, &response.body) {
-                        Some(problem) => Error::Api(Box::new(problem)),
-                        None => response.protocol_error(format!("status {status}")),
-                    },
-                );
+                return Err(match Problem::parse(status, &response.headers, &response.body) {
+                    Some(problem) => Error::Api(Box::new(problem)),
+                    None => response.protocol_error(format!("status {status}")),
+                });
             }
         };
-        Ok(Health {
-            healthy: response.status == 200,
-            checks,
-            cluster_id,
-            latency,
-        })
+        Ok(Health { healthy: response.status == 200, checks, cluster_id, latency })
     }
 }
 
@@ -79,26 +71,18 @@ impl Health {
 /// Parses lines of the form `[+]name ok` and `[-]name failed: reason`. Other lines are skipped.
 fn parse_checks(body: &[u8]) -> Vec<Check> {
     let text = String::from_utf8_lossy(body);
-    text.lines()
-        .filter_map(|line| parse_check(line.trim()))
-        .collect()
+    text.lines().filter_map(|line| parse_check(line.trim())).collect()
 }
 
 fn parse_check(line: &str) -> Option<Check> {
     if let Some(rest) = line.strip_prefix("[+]") {
         let name = rest.strip_suffix(" ok").unwrap_or(rest).trim().to_owned();
-        return Some(Check {
-            name,
-            failure: None,
-        });
+        return Some(Check { name, failure: None });
     }
     let rest = line.strip_prefix("[-]")?;
     let (name, reason) = rest.split_once(' ').unwrap_or((rest, "failed"));
     let reason = reason.strip_prefix("failed:").unwrap_or(reason).trim();
-    Some(Check {
-        name: name.trim_end_matches(':').to_owned(),
-        failure: Some(reason.to_owned()),
-    })
+    Some(Check { name: name.trim_end_matches(':').to_owned(), failure: Some(reason.to_owned()) })
 }
 
 /// Parses the checks of a not-ready response. The result always contains at least one failing
@@ -111,10 +95,7 @@ fn parse_not_ready_checks(response: &HttpResponse) -> Vec<Check> {
             Some(problem) => problem.title,
             None => "status 503".to_owned(),
         };
-        results.push(Check {
-            name: "ready".to_owned(),
-            failure: Some(reason),
-        });
+        results.push(Check { name: "ready".to_owned(), failure: Some(reason) });
     }
     results
 }
@@ -130,17 +111,12 @@ mod tests {
             [-]disk: full\n\
             [-]bare\n\
             not ready\n";
-        let failed = |name: &str, reason: &str| Check {
-            name: name.into(),
-            failure: Some(reason.into()),
-        };
+        let failed =
+            |name: &str, reason: &str| Check { name: name.into(), failure: Some(reason.into()) };
         assert_eq!(
             parse_checks(body.as_bytes()),
             [
-                Check {
-                    name: "storage".into(),
-                    failure: None
-                },
+                Check { name: "storage".into(), failure: None },
                 failed("leader", "no leader for 1.2 s"),
                 failed("disk", "full"),
                 failed("bare", "failed"),

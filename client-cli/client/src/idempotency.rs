@@ -39,11 +39,7 @@ impl FromStr for IdempotencyKey {
     fn from_str(text: &str) -> Result<Self, IdempotencyKeyError> {
         let is_valid = (1..=BYTES_MAX).contains(&text.len())
             && text.bytes().all(|byte| byte.is_ascii_graphic());
-        if is_valid {
-            Ok(Self(text.to_owned()))
-        } else {
-            Err(IdempotencyKeyError)
-        }
+        if is_valid { Ok(Self(text.to_owned())) } else { Err(IdempotencyKeyError) }
     }
 }
 

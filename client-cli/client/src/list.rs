@@ -228,19 +228,13 @@ mod tests {
         };
         let last = r#"{"key":"c","revision":4,"created_revision":4,"version":1,"size":2,"content_type":"x/y","expires_in_ms":1500,"value":"AP8="}"#;
         let server = MockServer::start(vec![
-            json(&format!(
-                r#"{{"revision":9,"items":[{},{}],"next":"b"}}"#,
-                item("a"),
-                item("b")
-            )),
+            json(&format!(r#"{{"revision":9,"items":[{},{}],"next":"b"}}"#, item("a"), item("b"))),
             json(r#"{"revision":9,"items":[],"next":"bb"}"#),
             json(&format!(r#"{{"revision":9,"items":[{last}],"next":null}}"#)),
         ])
         .await;
-        let mut paginator = server.client().kv_paginate(ListOptions {
-            count: true,
-            ..ListOptions::default()
-        });
+        let mut paginator =
+            server.client().kv_paginate(ListOptions { count: true, ..ListOptions::default() });
         let mut keys = Vec::new();
         let mut found = None;
         while let Some(item) = paginator.next().await.unwrap() {

@@ -35,10 +35,7 @@ pub struct LockRequest {
 impl Default for LockRequest {
     /// Returns a request for an exclusive lock.
     fn default() -> Self {
-        Self {
-            permits: 1,
-            value: None,
-        }
+        Self { permits: 1, value: None }
     }
 }
 
@@ -88,11 +85,7 @@ impl Client {
                 request.permits
             )));
         }
-        let base = if request.value.is_some() {
-            "/v1/elections"
-        } else {
-            "/v1/locks"
-        };
+        let base = if request.value.is_some() { "/v1/elections" } else { "/v1/locks" };
         let mut path = Query::new(resource_path(base, "lock", name)?).with("session", session);
         if request.permits != 1 {
             path = path.with("permits", request.permits);
@@ -100,10 +93,8 @@ impl Client {
         if !wait.is_zero() {
             path = path.with("wait", format_ms(wait)).with("keep", "true");
         }
-        let mut call = Call {
-            method: Method::PUT,
-            ..Call::get(RequestKind::AcquireLock, path.finish())
-        };
+        let mut call =
+            Call { method: Method::PUT, ..Call::get(RequestKind::AcquireLock, path.finish()) };
         call.body = request.value.clone().unwrap_or_default().into();
         let deadline = Instant::now() + wait + self.options().request_timeout;
         let response = none_if(Code::LockTaken, self.call_until(call, deadline).await)?;
@@ -113,9 +104,8 @@ impl Client {
     /// Releases a lock or cancels the session's queue entry. Returns `false` if the session had
     /// neither.
     pub async fn release_lock(&self, name: &str, session: u64) -> Result<bool, Error> {
-        let path = Query::new(resource_path("/v1/locks", "lock", name)?)
-            .with("session", session)
-            .finish();
+        let path =
+            Query::new(resource_path("/v1/locks", "lock", name)?).with("session", session).finish();
         let result = self.write_idempotent(Method::DELETE, path).await;
         Ok(none_if(Code::LockLost, result)?.is_some())
     }
@@ -135,14 +125,9 @@ impl Session {
         loop {
             let remaining =
                 deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let wait = remaining.map_or(WAIT_PER_REQUEST_MAX, |remaining| {
-                remaining.min(WAIT_PER_REQUEST_MAX)
-            });
-            match self
-                .client()
-                .acquire_lock(name, self.id(), request, wait)
-                .await
-            {
+            let wait = remaining
+                .map_or(WAIT_PER_REQUEST_MAX, |remaining| remaining.min(WAIT_PER_REQUEST_MAX));
+            match self.client().acquire_lock(name, self.id(), request, wait).await {
                 Ok(None) => {}
                 // Another request cancelled the queue entry. If the session has expired or was
                 // closed, the next attempt reports that.
@@ -179,21 +164,10 @@ mod tests {
         let second = MockServer::start(vec![json(r#"{"name":"job","token":5,"session":2}"#)]).await;
         let client = client_with(&[&first.endpoint, &second.endpoint], Options::default());
         let client = client.fenced("outer/1".parse().unwrap());
-        let new_session = NewSession {
-            ttl: Duration::from_secs(3600),
-            name: String::new(),
-        };
-        let session = client
-            .open_session_with_keepalive(&new_session)
-            .await
-            .unwrap();
+        let new_session = NewSession { ttl: Duration::from_secs(3600), name: String::new() };
+        let session = client.open_session_with_keepalive(&new_session).await.unwrap();
         assert_eq!(
-            session
-                .lock("job", &LockRequest::default(), None)
-                .await
-                .unwrap()
-                .unwrap()
-                .token,
+            session.lock("job", &LockRequest::default(), None).await.unwrap().unwrap().token,
             5
         );
         assert!(

@@ -107,12 +107,7 @@ impl Client {
     /// Creates a log stream. No request is sent until the first call to [`LogStream::next`].
     pub fn logs(&self, options: LogsOptions) -> LogStream {
         let opener = StreamOpener::new(self, options.reconnect_timeout);
-        LogStream {
-            options,
-            stream: None,
-            opener,
-            delivered: DeliveredLines::default(),
-        }
+        LogStream { options, stream: None, opener, delivered: DeliveredLines::default() }
     }
 }
 
@@ -134,10 +129,7 @@ impl LogStream {
                     }
                     let Ok(Value::Object(fields)) = serde_json::from_str(&json) else {
                         let reason = format!("invalid log line: {json:?}");
-                        return Err(Error::Protocol {
-                            endpoint: stream.endpoint.clone(),
-                            reason,
-                        });
+                        return Err(Error::Protocol { endpoint: stream.endpoint.clone(), reason });
                     };
                     stream.has_delivered = true;
                     self.delivered.add(&json, &fields);
@@ -151,10 +143,7 @@ impl LogStream {
         let endpoint = stream.endpoint.clone();
         self.opener.prepare_reconnect(stream.has_delivered);
         self.stream = None;
-        Ok(LogEvent::Disconnected {
-            endpoint,
-            reason: end_reason,
-        })
+        Ok(LogEvent::Disconnected { endpoint, reason: end_reason })
     }
 
     /// Tries the endpoints in turn until one opens the stream.
@@ -199,9 +188,7 @@ impl Stream {
                 return Ok(Some(String::from_utf8_lossy(&line).into_owned()));
             }
             if self.buffer.len() > LINE_BYTES_MAX {
-                return Err(format!(
-                    "log line exceeds the limit of {LINE_BYTES_MAX} bytes"
-                ));
+                return Err(format!("log line exceeds the limit of {LINE_BYTES_MAX} bytes"));
             }
             match self.body.next_chunk(IDLE_TIMEOUT).await? {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
@@ -227,11 +214,7 @@ impl DeliveredLines {
             self.hashes.pop_front();
         }
         self.hashes.push_back(Self::hash(line));
-        let Some(time) = fields
-            .get("timestamp")
-            .and_then(Value::as_str)
-            .map(str::to_owned)
-        else {
+        let Some(time) = fields.get("timestamp").and_then(Value::as_str).map(str::to_owned) else {
             return;
         };
         self.time_range = Some(match self.time_range.take() {
@@ -268,9 +251,7 @@ mod tests {
 
     #[tokio::test]
     async fn resumes_broken_stream_without_loss_or_duplicates() {
-        let lines: Vec<String> = [20, 31, 32, 33, 34, 35]
-            .map(|second| line(second, "m"))
-            .to_vec();
+        let lines: Vec<String> = [20, 31, 32, 33, 34, 35].map(|second| line(second, "m")).to_vec();
         // The second stream breaks in the middle of a line.
         let truncated = [lines[3].clone(), lines[4][..20].to_owned()];
         let server = MockServer::start(vec![

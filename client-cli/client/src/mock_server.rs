@@ -98,9 +98,7 @@ impl MockServer {
     async fn listen(address: &str, acceptor: Option<TlsAcceptor>, replies: Vec<Reply>) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let scheme = if acceptor.is_some() { "https" } else { "http" };
-        let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap())
-            .parse()
-            .unwrap();
+        let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap()).parse().unwrap();
         let requests = Arc::new(Mutex::new(Vec::new()));
         let replies = Arc::new(Mutex::new(VecDeque::from(replies)));
         let log = requests.clone();
@@ -131,10 +129,7 @@ impl MockServer {
 
     /// Returns the request lines received so far.
     pub fn request_lines(&self) -> Vec<String> {
-        self.requests()
-            .into_iter()
-            .map(|request| request.line)
-            .collect()
+        self.requests().into_iter().map(|request| request.line).collect()
     }
 
     /// Returns the value of the header `name` in each request, or an empty string if it is absent.
@@ -215,12 +210,7 @@ pub fn cluster_status(fields: Value) -> Value {
     let defaults = json!({"cluster_id": "ab", "node": "n1", "leader": "n1", "term": 1,
         "revision": 9, "level": 4, "changing": false, "quorum": 2, "failures_left": 0});
     let mut status = merge(defaults, &fields);
-    for (member, id) in status["members"]
-        .as_array_mut()
-        .unwrap()
-        .iter_mut()
-        .zip(1..)
-    {
+    for (member, id) in status["members"].as_array_mut().unwrap().iter_mut().zip(1..) {
         let defaults = json!({"id": id, "name": format!("n{id}"), "role": "voter",
             "wanted_role": "voter", "awaited": false, "state": "follower",
             "peer": format!("host{id}:7080")});
@@ -284,10 +274,7 @@ async fn serve(
                     head.push_str(&format!("{header}\r\n"));
                 }
                 head.push_str("\r\n");
-                stream
-                    .write_all(&[head.into_bytes(), body].concat())
-                    .await
-                    .unwrap();
+                stream.write_all(&[head.into_bytes(), body].concat()).await.unwrap();
                 stream.flush().await.unwrap();
                 if should_close {
                     return;
@@ -307,25 +294,14 @@ async fn read_request(
     while let Some((name, value)) = read_line(stream).await?.split_once(": ") {
         headers.push(format!("{}: {value}", name.to_ascii_lowercase()));
     }
-    let length = headers
-        .iter()
-        .find_map(|header| header.strip_prefix("content-length: "));
+    let length = headers.iter().find_map(|header| header.strip_prefix("content-length: "));
     let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
     stream.read_exact(&mut body).await.ok()?;
-    Some(RecordedRequest {
-        connection,
-        line,
-        headers,
-        body,
-    })
+    Some(RecordedRequest { connection, line, headers, body })
 }
 
 async fn read_line(stream: &mut BufReader<impl AsyncRead + Unpin>) -> Option<String> {
     let mut line = String::new();
-    stream
-        .read_line(&mut line)
-        .await
-        .ok()
-        .filter(|read| *read > 0)?;
+    stream.read_line(&mut line).await.ok().filter(|read| *read > 0)?;
     Some(line.trim_end().to_owned())
 }

@@ -7,11 +7,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use crate::error::Error;
 
 /// All characters except the unreserved characters of RFC 3986.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Appends `name` to `base` as a single path segment.
 ///
@@ -21,9 +17,7 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
 /// Fails with [`Error::Usage`] if `name` is empty, because the path would match a different route.
 pub fn resource_path(base: &str, resource_kind: &str, name: &str) -> Result<String, Error> {
     if name.is_empty() {
-        return Err(Error::Usage(format!(
-            "the {resource_kind} must not be empty"
-        )));
+        return Err(Error::Usage(format!("the {resource_kind} must not be empty")));
     }
     let parts: Vec<String> = name.split('/').map(encode_component).collect();
     Ok(format!("{base}/{}", parts.join("%2F")))
@@ -52,8 +46,7 @@ impl Query {
         self.0.push(if self.0.contains('?') { '&' } else { '?' });
         self.0.push_str(name);
         self.0.push('=');
-        self.0
-            .extend(utf8_percent_encode(&value.to_string(), RESERVED));
+        self.0.extend(utf8_percent_encode(&value.to_string(), RESERVED));
         self
     }
 
@@ -110,9 +103,7 @@ mod tests {
             let encoded = resource_path("/v1/kv", "key", key).unwrap();
             assert_eq!(encoded, path, "{key:?}");
             let segment = encoded.strip_prefix("/v1/kv/").unwrap();
-            let decoded = percent_encoding::percent_decode_str(segment)
-                .decode_utf8()
-                .unwrap();
+            let decoded = percent_encoding::percent_decode_str(segment).decode_utf8().unwrap();
             assert_eq!(decoded, key);
         }
     }

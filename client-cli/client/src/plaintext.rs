@@ -28,18 +28,13 @@ struct TlsExpectedError;
 
 impl PlaintextStream {
     pub(crate) fn new(stream: TcpStream) -> Self {
-        Self {
-            stream,
-            has_received: false,
-        }
+        Self { stream, has_received: false }
     }
 }
 
 /// Returns whether the connection failed because the server expects TLS.
 pub(crate) fn is_tls_expected(error: &io::Error) -> bool {
-    error
-        .get_ref()
-        .is_some_and(|inner| inner.is::<TlsExpectedError>())
+    error.get_ref().is_some_and(|inner| inner.is::<TlsExpectedError>())
 }
 
 impl AsyncRead for PlaintextStream {

@@ -46,11 +46,7 @@ impl Client {
             .with("ttl", format_ms(new_session.ttl))
             .with("name", &new_session.name)
             .finish();
-        Ok(self
-            .write_idempotent(Method::POST, path)
-            .await?
-            .json::<OpenedSession>()?
-            .session)
+        Ok(self.write_idempotent(Method::POST, path).await?.json::<OpenedSession>()?.session)
     }
 
     /// Renews a session for a full TTL, measured from the time the request is sent. Returns `false`
@@ -58,10 +54,7 @@ impl Client {
     pub async fn renew_session(&self, id: u64, deadline: Instant) -> Result<bool, Error> {
         let path = format!("{SESSIONS_PATH}/{id}/keepalive");
         // A renewal is as safe to retry as a read.
-        let call = Call {
-            method: Method::POST,
-            ..Call::get(RequestKind::Read, path)
-        };
+        let call = Call { method: Method::POST, ..Call::get(RequestKind::Read, path) };
         let result = self.call_until(call, deadline).await;
         Ok(none_if(Code::SessionNotFound, result)?.is_some())
     }
@@ -78,10 +71,8 @@ impl Client {
     pub async fn list_sessions(&self) -> Result<Vec<SessionInfo>, Error> {
         let (mut all, mut after) = (Vec::new(), 0);
         loop {
-            let path = Query::new(SESSIONS_PATH)
-                .with("after", after)
-                .with("limit", "1000")
-                .finish();
+            let path =
+                Query::new(SESSIONS_PATH).with("after", after).with("limit", "1000").finish();
             let page: SessionPage<'_> = self.read(path).await?;
             all.extend(page.items);
             match page.next {
@@ -101,19 +92,11 @@ impl Client {
         let grace_period = default_grace_period(new_session.ttl);
         // A slow endpoint may have used up much of the session's guaranteed lifetime.
         if sent_at.elapsed() >= renewal_interval(new_session.ttl, grace_period)
-            && let Some(session) = self
-                .resume_session(id, new_session.ttl, grace_period)
-                .await?
+            && let Some(session) = self.resume_session(id, new_session.ttl, grace_period).await?
         {
             return Ok(session);
         }
-        Ok(Session::start(
-            self,
-            id,
-            sent_at,
-            new_session.ttl,
-            grace_period,
-        ))
+        Ok(Session::start(self, id, sent_at, new_session.ttl, grace_period))
     }
 
     /// Renews an existing session immediately and keeps renewing it in the background. Returns
@@ -128,10 +111,7 @@ impl Client {
         let mut sent_at = Instant::now();
         for _ in 0..INITIAL_RENEWALS_MAX {
             sent_at = Instant::now();
-            if !self
-                .renew_session(id, sent_at + self.options().request_timeout)
-                .await?
-            {
+            if !self.renew_session(id, sent_at + self.options().request_timeout).await? {
                 return Ok(None);
             }
             if sent_at.elapsed() < renewal_interval(ttl, grace_period) {
@@ -161,10 +141,7 @@ enum SessionState {
     Alive(Instant),
     /// The session no longer exists, or may expire before it can be renewed. No other session can
     /// acquire its locks before `valid_until`.
-    Lost {
-        reason: String,
-        valid_until: Instant,
-    },
+    Lost { reason: String, valid_until: Instant },
 }
 
 impl SessionState {
@@ -193,12 +170,7 @@ impl Session {
     ) -> Self {
         let (sender, state) = watch::channel(SessionState::Alive(renewed_at + ttl));
         let task = tokio::spawn(run_keepalive(client.clone(), id, ttl, grace_period, sender));
-        Self {
-            client: client.clone(),
-            id,
-            state,
-            task,
-        }
+        Self { client: client.clone(), id, state, task }
     }
 
     /// Returns the earliest time at which the cluster may expire the session.
@@ -208,13 +180,7 @@ impl Session {
 
     /// Waits until the expiry differs from `known`, and returns it.
     pub async fn expiry_changed(&self, known: Instant) -> Instant {
-        if self
-            .state
-            .clone()
-            .wait_for(|state| state.expiry() != known)
-            .await
-            .is_err()
-        {
+        if self.state.clone().wait_for(|state| state.expiry() != known).await.is_err() {
             // The session is lost, so its expiry is final.
             return std::future::pending().await;
         }
@@ -238,20 +204,10 @@ impl Session {
     /// that depends on the session must stop by then.
     pub async fn wait_lost(&self) -> (String, Instant) {
         let mut state = self.state.clone();
-        match state
-            .wait_for(|state| matches!(state, SessionState::Lost { .. }))
-            .await
-            .as_deref()
-        {
-            Ok(SessionState::Lost {
-                reason,
-                valid_until,
-            }) => (reason.clone(), *valid_until),
+        match state.wait_for(|state| matches!(state, SessionState::Lost { .. })).await.as_deref() {
+            Ok(SessionState::Lost { reason, valid_until }) => (reason.clone(), *valid_until),
             // The renewal task normally reports the loss before it exits.
-            _ => (
-                "the session is no longer being renewed".to_owned(),
-                Instant::now(),
-            ),
+            _ => ("the session is no longer being renewed".to_owned(), Instant::now()),
         }
     }
 
@@ -279,10 +235,7 @@ async fn run_keepalive(
         return;
     };
     let mark_lost = |reason: String, valid_until| {
-        state.send_replace(SessionState::Lost {
-            reason,
-            valid_until,
-        })
+        state.send_replace(SessionState::Lost { reason, valid_until })
     };
     let interval = renewal_interval(ttl, grace_period);
     let mut next_renewal = valid_until - ttl + interval;
@@ -293,13 +246,8 @@ async fn run_keepalive(
         let sent_at = Instant::now();
         if sent_at >= deadline {
             let reason = last_error
-                .map_or("this process was suspended".to_owned(), |error: Error| {
-                    error.to_string()
-                });
-            mark_lost(
-                format!("the session was not renewed in time: {reason}"),
-                valid_until,
-            );
+                .map_or("this process was suspended".to_owned(), |error: Error| error.to_string());
+            mark_lost(format!("the session was not renewed in time: {reason}"), valid_until);
             return;
         }
         match client.renew_session(id, deadline).await {
@@ -308,10 +256,7 @@ async fn run_keepalive(
                 state.send_replace(SessionState::Alive(valid_until));
             }
             Ok(false) => {
-                mark_lost(
-                    "the session expired or was closed".to_owned(),
-                    Instant::now(),
-                );
+                mark_lost("the session expired or was closed".to_owned(), Instant::now());
                 return;
             }
             Err(error) => {

@@ -68,8 +68,7 @@ impl StreamOpener {
             let count = self.pools.len();
             self.backoff = EndpointBackoff::new(count, (index + 1) % count, now);
         } else {
-            self.backoff
-                .schedule_retry(index, now, None, rand::random());
+            self.backoff.schedule_retry(index, now, None, rand::random());
         }
         self.reset();
     }
@@ -121,11 +120,8 @@ impl StreamOpener {
         // The timeout starts at the first attempt, not when the watch was created.
         let started = *self.first_attempt_at.get_or_insert_with(Instant::now);
         let delay = attempt_at.saturating_duration_since(started);
-        let time_limit = if all_unreachable {
-            self.unreachable_timeout.min(self.timeout)
-        } else {
-            self.timeout
-        };
+        let time_limit =
+            if all_unreachable { self.unreachable_timeout.min(self.timeout) } else { self.timeout };
         (delay.is_zero() || delay < time_limit).then_some((index, attempt_at))
     }
 
@@ -139,18 +135,14 @@ impl StreamOpener {
     ) -> Result<(), Error> {
         match failure.retry_decision(call.kind) {
             RetryDecision::Retry(after) => {
-                self.backoff
-                    .schedule_retry(index, Instant::now(), after, rand::random())
+                self.backoff.schedule_retry(index, Instant::now(), after, rand::random())
             }
             RetryDecision::Failover | RetryDecision::Stop => self.backoff.exclude(index),
         }
         match failure {
             AttemptError::Rejected(problem) if problem.has_code(Code::Compacted) => {
                 let previous_oldest = self.compacted.take().and_then(|(_, oldest)| oldest);
-                let oldest = [previous_oldest, problem.oldest_revision]
-                    .into_iter()
-                    .flatten()
-                    .min();
+                let oldest = [previous_oldest, problem.oldest_revision].into_iter().flatten().min();
                 self.compacted = Some((problem, oldest));
             }
             failure => failure.record(&mut self.attempts, endpoint, call)?,
@@ -165,10 +157,7 @@ impl StreamOpener {
         self.restart_backoff();
         self.reset();
         match compacted {
-            Some((problem, oldest)) => Error::Compacted {
-                oldest_revision: oldest,
-                problem,
-            },
+            Some((problem, oldest)) => Error::Compacted { oldest_revision: oldest, problem },
             None => attempts.into_error(None),
         }
     }

@@ -51,10 +51,7 @@ impl Client {
         };
         let call = Call::write(Method::POST, TOKENS, None).json(&body)?;
         let api::CreatedToken { info, token } = self.call(call).await?.json()?;
-        Ok(CreatedToken {
-            info,
-            token: Token::new(&token),
-        })
+        Ok(CreatedToken { info, token: Token::new(&token) })
     }
 
     /// Returns all tokens stored in the cluster, plus those configured on the responding node.
@@ -65,12 +62,8 @@ impl Client {
     /// Revokes a token by name or ID. Fails with `token_not_found` if it does not exist, or with
     /// `token_configured` if it is defined in a node's configuration.
     pub async fn revoke_token(&self, token: &str) -> Result<(), Error> {
-        self.call(Call::write(
-            Method::DELETE,
-            resource_path(TOKENS, "token", token)?,
-            None,
-        ))
-        .await?;
+        self.call(Call::write(Method::DELETE, resource_path(TOKENS, "token", token)?, None))
+            .await?;
         Ok(())
     }
 }

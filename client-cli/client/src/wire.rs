@@ -9,10 +9,7 @@ pub fn format_ms(duration: Duration) -> String {
 
 /// Parses a duration such as `1500ms` from a header value.
 pub(crate) fn parse_ms(text: &str) -> Option<Duration> {
-    text.strip_suffix("ms")?
-        .parse()
-        .ok()
-        .map(Duration::from_millis)
+    text.strip_suffix("ms")?.parse().ok().map(Duration::from_millis)
 }
 
 #[cfg(test)]
@@ -25,9 +22,6 @@ mod tests {
     fn durations_are_milliseconds() {
         assert_eq!(format_ms(Duration::from_micros(1500)), "2ms");
         assert_eq!(parse_ms("1500ms"), Some(Duration::from_millis(1500)));
-        assert_eq!(
-            (parse_ms("1500"), parse_ms("xms"), parse_ms("")),
-            (None, None, None)
-        );
+        assert_eq!((parse_ms("1500"), parse_ms("xms"), parse_ms("")), (None, None, None));
     }
 }

@@ -18,8 +18,6 @@ async fn main() -> ExitCode {
     };
     let exit_report = ExitReport::new(&cli);
     let mut output = Output::to_stdout(cli.output);
-    let result = commands::run(cli, &mut output)
-        .await
-        .and_then(|()| output.flush());
+    let result = commands::run(cli, &mut output).await.and_then(|()| output.flush());
     exit_report.report(result)
 }

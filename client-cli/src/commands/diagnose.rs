@@ -62,13 +62,9 @@ impl Diagnose {
     /// Collects the diagnostics and writes the archive.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let now = SystemTime::now();
-        let time = humantime::format_rfc3339_seconds(now)
-            .to_string()
-            .replace(':', "");
+        let time = humantime::format_rfc3339_seconds(now).to_string().replace(':', "");
         let directory = format!("hearth-diagnosis-{time}");
-        let path = self
-            .out_file
-            .unwrap_or_else(|| format!("{directory}.tar.gz").into());
+        let path = self.out_file.unwrap_or_else(|| format!("{directory}.tar.gz").into());
         let write_error = |error: io::Error| Failure::file("write", &path, error);
         // Create the file first, so that an invalid path fails before any request is sent.
         let file = File::options()
@@ -83,10 +79,7 @@ impl Diagnose {
             write_archive(file, &directory, now, &diagnoses).map_err(write_error)
         } else {
             let reasons: Vec<String> = diagnoses.iter().map(summary_line).collect();
-            Err(Failure::Failed(format!(
-                "no node returned diagnostics: {}",
-                reasons.join("; ")
-            )))
+            Err(Failure::Failed(format!("no node returned diagnostics: {}", reasons.join("; "))))
         };
         if let Err(error) = written {
             // Remove the incomplete archive. The original error matters more than a failure to
@@ -146,12 +139,7 @@ fn summary_line(diagnosis: &Diagnosis) -> String {
         Some(error) => format!("{}: unreachable: {error}", diagnosis.node),
         None => {
             let bytes = diagnosis.files.values().map(|text| text.len() as u64).sum();
-            format!(
-                "{}: {} files, {}",
-                diagnosis.node,
-                diagnosis.files.len(),
-                format_size(bytes)
-            )
+            format!("{}: {} files, {}", diagnosis.node, diagnosis.files.len(), format_size(bytes))
         }
     }
 }
@@ -170,30 +158,17 @@ fn write_archive(
         // Accessible only to the owner.
         header.set_mode(0o600);
         header.set_mtime(seconds);
-        archive.append_data(
-            &mut header,
-            Path::new(directory).join(name),
-            text.as_bytes(),
-        )
+        archive.append_data(&mut header, Path::new(directory).join(name), text.as_bytes())
     };
-    let summary: String = diagnoses
-        .iter()
-        .map(|diagnosis| summary_line(diagnosis) + "\n")
-        .collect();
+    let summary: String =
+        diagnoses.iter().map(|diagnosis| summary_line(diagnosis) + "\n").collect();
     let version = env!("CARGO_PKG_VERSION");
     let time = humantime::format_rfc3339_seconds(now);
-    append_file(
-        "summary.txt",
-        &format!("collected at {time} by hearth {version}\n{summary}"),
-    )?;
+    append_file("summary.txt", &format!("collected at {time} by hearth {version}\n{summary}"))?;
     for diagnosis in diagnoses {
         for (name, text) in &diagnosis.files {
             append_file(
-                &format!(
-                    "{}/{}",
-                    sanitize_component(&diagnosis.node),
-                    sanitize_component(name)
-                ),
+                &format!("{}/{}", sanitize_component(&diagnosis.node), sanitize_component(name)),
                 text,
             )?;
         }
@@ -203,15 +178,8 @@ fn write_archive(
 
 /// Turns an untrusted name into a safe path component.
 fn sanitize_component(name: &str) -> String {
-    let part = name.replace(
-        |c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c),
-        "_",
-    );
-    if part.starts_with('.') {
-        format!("_{part}")
-    } else {
-        part
-    }
+    let part = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "_");
+    if part.starts_with('.') { format!("_{part}") } else { part }
 }
 
 #[cfg(test)]
@@ -250,32 +218,21 @@ mod tests {
         let file = path.to_str().unwrap();
         let cluster = cluster_reply(serde_json::json!({"members": [{}, {"state": "unreachable"}]}));
         let line = format!("diagnose --out-file {file}");
-        let output = run(
-            &line,
-            vec![cluster, json(N1_DIAGNOSIS), json(N2_UNREACHABLE)],
-        )
-        .await;
+        let output = run(&line, vec![cluster, json(N1_DIAGNOSIS), json(N2_UNREACHABLE)]).await;
         output.result.unwrap();
         let nodes = "n1: 2 files, 13 B\nn2: unreachable: not sent: b:1: connection refused\n";
         let bytes = path.metadata().unwrap().len();
         assert_eq!(output.stdout, format!("{nodes}wrote {file}, {bytes} B\n"));
         assert_eq!(
             output.server.request_lines(),
-            [
-                "GET /v1/cluster",
-                "GET /v1/diagnose?node=n1",
-                "GET /v1/diagnose?node=n2"
-            ]
+            ["GET /v1/cluster", "GET /v1/diagnose?node=n1", "GET /v1/diagnose?node=n2"]
         );
         let mut files = unpack(file);
         let (name, summary) = files.remove(0);
         let (_, summary) = summary.split_once('\n').unwrap();
         assert_eq!((name.as_str(), summary), ("summary.txt", nodes));
         let expected = [("n1/_.._evil", "x"), ("n1/config.toml", "name = \"n1\"\n")];
-        assert_eq!(
-            files,
-            expected.map(|(name, text)| (name.to_owned(), text.to_owned()))
-        );
+        assert_eq!(files, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
 
         let output = run(&line, vec![]).await;
         let expected = format!("cannot write {file}: File exists (os error 17)");
@@ -288,10 +245,8 @@ mod tests {
         let path = dir.path().join("d.tar.gz");
         let file = path.to_str().unwrap();
         let starting = rejection(503, "no_leader");
-        let (server, closed) = (
-            MockServer::start(vec![starting, json(N1_DIAGNOSIS)]).await,
-            closed_endpoint().await,
-        );
+        let (server, closed) =
+            (MockServer::start(vec![starting, json(N1_DIAGNOSIS)]).await, closed_endpoint().await);
         let line = format!("diagnose --out-file {file} -o json --endpoints");
         let (text, result) = hearth(&format!("{line} {},{closed}", server.endpoint)).await;
         result.unwrap();
@@ -309,10 +264,7 @@ mod tests {
             "no node returned diagnostics: {closed}: unreachable: no endpoint is reachable: \
              {closed} (connection refused)"
         );
-        assert_eq!(
-            (text.as_str(), result.unwrap_err().to_string()),
-            ("", expected)
-        );
+        assert_eq!((text.as_str(), result.unwrap_err().to_string()), ("", expected));
         assert!(!path.exists(), "an empty archive was left behind");
     }
 }

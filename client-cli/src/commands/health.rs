@@ -60,11 +60,7 @@ impl Health {
             }
         }
         check_cluster_ids(&results)?;
-        if results.iter().all(|line| line.healthy) {
-            Ok(())
-        } else {
-            Err(Failure::Reported)
-        }
+        if results.iter().all(|line| line.healthy) { Ok(()) } else { Err(Failure::Reported) }
     }
 }
 
@@ -104,9 +100,8 @@ async fn probe_all(client: &Client, timeout: Duration) -> Vec<EndpointHealth> {
     for (index, endpoint) in client.endpoints().cloned().enumerate() {
         let client = client.clone();
         probes.spawn(async move {
-            let result = tokio::time::timeout(timeout, client.check_readiness(&endpoint))
-                .await
-                .ok()?;
+            let result =
+                tokio::time::timeout(timeout, client.check_readiness(&endpoint)).await.ok()?;
             Some((index, EndpointHealth::new(&endpoint, result)))
         });
     }
@@ -137,25 +132,12 @@ impl EndpointHealth {
                     // The output already names the endpoint.
                     Error::Unreachable { tried } => (
                         REACHABILITY_CHECK,
-                        tried
-                            .into_iter()
-                            .map(|tried| tried.reason)
-                            .collect::<Vec<_>>()
-                            .join(", "),
+                        tried.into_iter().map(|tried| tried.reason).collect::<Vec<_>>().join(", "),
                     ),
                     other => ("ready", other.to_string()),
                 };
-                let failing = vec![FailedCheck {
-                    name: name.to_owned(),
-                    reason,
-                }];
-                Self {
-                    endpoint,
-                    healthy: false,
-                    cluster_id: None,
-                    took_ms: None,
-                    failing,
-                }
+                let failing = vec![FailedCheck { name: name.to_owned(), reason }];
+                Self { endpoint, healthy: false, cluster_id: None, took_ms: None, failing }
             }
         }
     }
@@ -164,15 +146,9 @@ impl EndpointHealth {
     /// `127.0.0.1:8080 is unreachable: connection refused`.
     fn format_line(&self, output: &Output<'_>) -> String {
         let endpoint = escape_control_chars(&self.endpoint);
-        let latency = self
-            .took_ms
-            .map(|ms| format!(" ({:.0} ms)", ms.ceil()))
-            .unwrap_or_default();
+        let latency = self.took_ms.map(|ms| format!(" ({:.0} ms)", ms.ceil())).unwrap_or_default();
         if self.healthy {
-            return format!(
-                "{endpoint} is {}{latency}",
-                output.paint(Colour::Green, "healthy")
-            );
+            return format!("{endpoint} is {}{latency}", output.paint(Colour::Green, "healthy"));
         }
         if let [FailedCheck { name, reason }] = &self.failing[..]
             && name == REACHABILITY_CHECK
@@ -183,10 +159,7 @@ impl EndpointHealth {
                 escape_control_chars(reason)
             );
         }
-        let failing = self
-            .failing
-            .iter()
-            .map(|check| format!("{}: {}", check.name, check.reason));
+        let failing = self.failing.iter().map(|check| format!("{}: {}", check.name, check.reason));
         let failing = failing.collect::<Vec<_>>().join("; ");
         format!(
             "{endpoint} is {}: {}{latency}",

@@ -45,18 +45,9 @@ pub struct Lock {
 impl Lock {
     /// Runs the command under the lock, or lists holders and waiters.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let Self {
-            name,
-            options,
-            permits,
-            command,
-            has_separator,
-        } = self;
+        let Self { name, options, permits, command, has_separator } = self;
         if has_separator || !command.is_empty() {
-            let request = LockRequest {
-                permits,
-                value: None,
-            };
+            let request = LockRequest { permits, value: None };
             return LockedCommand::new(
                 client,
                 name.unwrap_or_default(),

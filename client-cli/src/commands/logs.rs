@@ -118,20 +118,12 @@ fn format_line(
     nodes: &mut Vec<String>,
     paint: impl Fn(Colour, &str) -> String,
 ) -> String {
-    let text = |name: &str| {
-        line.fields
-            .get(name)
-            .and_then(Value::as_str)
-            .unwrap_or_default()
-    };
+    let text = |name: &str| line.fields.get(name).and_then(Value::as_str).unwrap_or_default();
     let node = text("node");
-    let index = nodes
-        .iter()
-        .position(|known| known == node)
-        .unwrap_or_else(|| {
-            nodes.push(node.to_owned());
-            nodes.len() - 1
-        });
+    let index = nodes.iter().position(|known| known == node).unwrap_or_else(|| {
+        nodes.push(node.to_owned());
+        nodes.len() - 1
+    });
     let level = format!("{:>5}", text("level"));
     let level = match text("level") {
         "ERROR" => paint(Colour::Red, &level),
@@ -141,17 +133,12 @@ fn format_line(
     let mut formatted = format!(
         "{} {level} {} {}: {}",
         escape_control_chars(text("timestamp")),
-        paint(
-            NODE_COLOURS[index % NODE_COLOURS.len()],
-            &escape_control_chars(node)
-        ),
+        paint(NODE_COLOURS[index % NODE_COLOURS.len()], &escape_control_chars(node)),
         escape_control_chars(text("target")),
         escape_control_chars(text("message")),
     );
-    for (name, value) in line
-        .fields
-        .iter()
-        .filter(|(name, _)| !FIXED_FIELDS.contains(&name.as_str()))
+    for (name, value) in
+        line.fields.iter().filter(|(name, _)| !FIXED_FIELDS.contains(&name.as_str()))
     {
         let value = match value {
             Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => {
@@ -185,10 +172,7 @@ mod tests {
         let cases = [
             (filtered, vec![stream()]),
             ("logs -o json", vec![stream()]),
-            (
-                "logs --follow",
-                vec![stream(), rejection(400, "invalid_parameter")],
-            ),
+            ("logs --follow", vec![stream(), rejection(400, "invalid_parameter")]),
         ];
         Transcript::check("transcripts/logs.txt", cases).await;
     }
@@ -198,18 +182,8 @@ mod tests {
         let mut nodes = Vec::new();
         for (node, colour) in [("n1", 36), ("n2", 33), ("n1", 36)] {
             let fields = serde_json::Map::from_iter([("node".to_owned(), node.into())]);
-            let text = format_line(
-                &LogLine {
-                    fields,
-                    json: String::new(),
-                },
-                &mut nodes,
-                colourize,
-            );
-            assert!(
-                text.contains(&format!("\x1b[{colour}m{node}\x1b[0m")),
-                "{text:?}"
-            );
+            let text = format_line(&LogLine { fields, json: String::new() }, &mut nodes, colourize);
+            assert!(text.contains(&format!("\x1b[{colour}m{node}\x1b[0m")), "{text:?}");
         }
     }
 }

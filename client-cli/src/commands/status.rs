@@ -17,8 +17,7 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Prints a table with one row per member and a summary, or the server's JSON response.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "ROLE   voter: a write needs a majority of the voters\n       learner: \
+#[command(after_help = "ROLE   voter: a write needs a majority of the voters\n       learner: \
         replicates all data but does not vote\n       standby: a learner that is promoted when \
         doing so results in an odd number of voters\n\
         STATE  leader, follower, learner, or candidate (campaigning for leadership)\n       \
@@ -34,8 +33,7 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
         upgrade` after an upgrade.\n\n\
         Exits with code 1 if there is no quorum, a member is quarantined or has lost values, the \
         node was removed, or the endpoints belong to different clusters.\n\
-        With -o json: the response of GET /v1/cluster."
-)]
+        With -o json: the response of GET /v1/cluster.")]
 pub struct Status {
     /// Show all available columns
     #[arg(long)]
@@ -86,29 +84,22 @@ impl Status {
                 output.line(&format!("{name} has repaired {files}. Check its disk"))?;
             }
             if let Some(count) = member.lost_values {
-                let heading = format!(
-                    "{name} HAS {count} LOST VALUE{}: ",
-                    plural(count).to_uppercase()
-                );
+                let heading =
+                    format!("{name} HAS {count} LOST VALUE{}: ", plural(count).to_uppercase());
                 let remedy = "no member supplied a copy. Its log names the keys";
                 output.line(&(output.paint(Colour::Red, &heading) + remedy))?;
             }
         }
         output.line("")?;
         if let Some(reason) = &cluster.removed {
-            let heading = format!(
-                "{} IS NO LONGER A MEMBER: ",
-                escape_control_chars(&cluster.node)
-            );
+            let heading =
+                format!("{} IS NO LONGER A MEMBER: ", escape_control_chars(&cluster.node));
             return output
                 .line(&(output.paint(Colour::Red, &heading) + &escape_control_chars(reason)));
         }
         let is_quorum_lost = cluster.reachable_voter_count() < cluster.quorum;
-        let quorum_warning = if is_quorum_lost {
-            output.paint(Colour::Red, "QUORUM LOST: ")
-        } else {
-            String::new()
-        };
+        let quorum_warning =
+            if is_quorum_lost { output.paint(Colour::Red, "QUORUM LOST: ") } else { String::new() };
         output.line(&(quorum_warning + &summary(cluster)))?;
         if let Some(quota) = cluster.quota {
             let data = format_usage(quota.data_bytes, quota.data_bytes_max);
@@ -149,12 +140,7 @@ fn row(member: &Member) -> [String; 5] {
     [
         member.name.clone(),
         format_role(member),
-        if member.awaited {
-            "reserved"
-        } else {
-            state_name(member.state)
-        }
-        .to_owned(),
+        if member.awaited { "reserved" } else { state_name(member.state) }.to_owned(),
         member.http.clone().unwrap_or_else(placeholder),
         format_number(member.lag),
     ]
@@ -187,11 +173,7 @@ fn format_number(value: Option<u64>) -> String {
 /// Formats the usage of a quota, such as `16 MiB of 64 MiB (25%)`.
 fn format_usage(bytes: u64, bytes_max: u64) -> String {
     let percent = bytes.saturating_mul(100) / bytes_max.max(1);
-    format!(
-        "{} of {} ({percent}%)",
-        format_size(bytes),
-        format_size(bytes_max)
-    )
+    format!("{} of {} ({percent}%)", format_size(bytes), format_size(bytes_max))
 }
 
 fn placeholder() -> String {
@@ -202,9 +184,7 @@ fn placeholder() -> String {
 /// 111)` as `n4 is unreachable at 127.0.0.1:7083: Connection refused`.
 fn unreachable_line(member: &Member, error: &str) -> String {
     let Member { name, peer, .. } = member;
-    let cause = error
-        .trim_start_matches("not sent: ")
-        .trim_start_matches(&format!("{peer}: "));
+    let cause = error.trim_start_matches("not sent: ").trim_start_matches(&format!("{peer}: "));
     let cause = cause.split(" (os error ").next().unwrap_or(cause);
     format!("{name} is unreachable at {peer}: {cause}")
 }
@@ -240,11 +220,8 @@ fn state_name(state: MemberState) -> &'static str {
 /// Formats a line such as `quorum 2 of 3, 3 voters reachable; leader n2; term 3; revision 123;
 /// level 4 (as seen by n1)`.
 fn summary(cluster: &ClusterStatus) -> String {
-    let (voters, reachable, quorum) = (
-        cluster.voter_count(),
-        cluster.reachable_voter_count(),
-        cluster.quorum,
-    );
+    let (voters, reachable, quorum) =
+        (cluster.voter_count(), cluster.reachable_voter_count(), cluster.quorum);
     let leader = cluster
         .leader
         .as_deref()

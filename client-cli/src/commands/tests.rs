@@ -63,12 +63,7 @@ pub(crate) async fn run(line: &str, replies: Vec<Reply>) -> Run {
     let server = MockServer::start(replies).await;
     let cli = parse_line(&format!("--endpoints {} {line}", server.endpoint));
     let (stdout, stderr, result) = run_parsed(cli.unwrap()).await;
-    Run {
-        stdout,
-        stderr,
-        server,
-        result,
-    }
+    Run { stdout, stderr, server, result }
 }
 
 /// Asserts that `hearth LINE` prints the JSON that the server sent.
@@ -107,13 +102,7 @@ impl Transcript {
     pub(crate) fn with_directory() -> (Self, TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let directory = Some(dir.path().display().to_string());
-        (
-            Self {
-                directory,
-                ..Self::default()
-            },
-            dir,
-        )
+        (Self { directory, ..Self::default() }, dir)
     }
 
     /// Runs the script in the file `path`, and compares the result with the same file.
@@ -163,9 +152,8 @@ impl Transcript {
             // The help lists the variables, so it needs the complete parser. A fixed width and
             // hidden values make it the same everywhere.
             Err(_) => {
-                let command = Cli::command()
-                    .term_width(100)
-                    .mut_args(|arg| arg.hide_env_values(true));
+                let command =
+                    Cli::command().term_width(100).mut_args(|arg| arg.hide_env_values(true));
                 let help = parse(command, format!("hearth {line}").split(' ')).unwrap_err();
                 entry += &strip_connection_options(&help.to_string());
             }
@@ -182,12 +170,8 @@ impl Transcript {
                     writeln!(entry, "> {} {body}", request.line).unwrap();
                 }
                 for name in headers {
-                    writeln!(
-                        entry,
-                        "> {name}: {}",
-                        server.header_values(&name).join(", ")
-                    )
-                    .unwrap();
+                    writeln!(entry, "> {name}: {}", server.header_values(&name).join(", "))
+                        .unwrap();
                 }
                 entry += &(stdout + &notes);
                 if let Err(failure) = result {
@@ -246,19 +230,13 @@ fn strip_connection_options(help: &str) -> String {
     let Some((before, rest)) = help.split_once("\nConnection:\n") else {
         return help.to_owned();
     };
-    format!(
-        "{before}\n{}",
-        rest.split_once("\n\n").map_or("", |(_, after)| after)
-    )
+    format!("{before}\n{}", rest.split_once("\n\n").map_or("", |(_, after)| after))
 }
 
 #[tokio::test]
 async fn scripts_match_their_transcripts() {
     for file in fs::read_dir(golden_path("transcripts/scripts")).unwrap() {
-        let path = format!(
-            "transcripts/scripts/{}",
-            file.unwrap().file_name().to_str().unwrap()
-        );
+        let path = format!("transcripts/scripts/{}", file.unwrap().file_name().to_str().unwrap());
         let (transcript, _dir) = Transcript::with_directory();
         transcript.replay(&path).await;
     }
@@ -282,27 +260,11 @@ fn cli_reference_is_current() {
             let is_hidden = arg.is_hide_set() || is_repeated;
             arg.hide(is_hidden).hide_env_values(true)
         });
-        let level = if path.split(' ').count() > 2 {
-            "###"
-        } else {
-            "##"
-        };
+        let level = if path.split(' ').count() > 2 { "###" } else { "##" };
         let help = command.render_long_help().to_string();
-        writeln!(
-            page,
-            "\n{level} {path}\n\n```text\n{}\n```",
-            help.trim_end()
-        )
-        .unwrap();
-        for subcommand in command
-            .get_subcommands()
-            .filter(|subcommand| !subcommand.is_hide_set())
-        {
-            render(
-                subcommand,
-                &format!("{path} {}", subcommand.get_name()),
-                page,
-            );
+        writeln!(page, "\n{level} {path}\n\n```text\n{}\n```", help.trim_end()).unwrap();
+        for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+            render(subcommand, &format!("{path} {}", subcommand.get_name()), page);
         }
     }
     let mut hearth = Cli::command().term_width(100).disable_help_subcommand(true);
@@ -318,9 +280,8 @@ fn cli_reference_is_current() {
 fn no_argument_id_collides_with_a_global_option() {
     fn check(command: &clap::Command, taken: &[&str]) {
         for subcommand in command.get_subcommands() {
-            let mut arguments = subcommand
-                .get_arguments()
-                .map(|argument| argument.get_id().as_str());
+            let mut arguments =
+                subcommand.get_arguments().map(|argument| argument.get_id().as_str());
             assert_eq!(
                 arguments.find(|id| taken.contains(id)),
                 None,
@@ -331,15 +292,8 @@ fn no_argument_id_collides_with_a_global_option() {
         }
     }
     let hearth = Cli::command();
-    let global = hearth
-        .get_arguments()
-        .filter(|argument| argument.is_global_set());
-    check(
-        &hearth,
-        &global
-            .map(|argument| argument.get_id().as_str())
-            .collect::<Vec<_>>(),
-    );
+    let global = hearth.get_arguments().filter(|argument| argument.is_global_set());
+    check(&hearth, &global.map(|argument| argument.get_id().as_str()).collect::<Vec<_>>());
 }
 
 #[test]
@@ -381,10 +335,7 @@ fn global_options_may_follow_command_and_token_is_redacted() {
     let line = "hearth kv get k --endpoints a:1,[::1]:2 -o json --timeout 500ms --token s3cret";
     let cli = Cli::try_parse_from(line.split(' ')).unwrap();
     assert_eq!(cli.connection.endpoints.len(), 2);
-    assert_eq!(
-        cli.connection.timeout,
-        Some(std::time::Duration::from_millis(500))
-    );
+    assert_eq!(cli.connection.timeout, Some(std::time::Duration::from_millis(500)));
     assert_eq!(cli.output, Format::Json);
     assert!(!format!("{cli:?}").contains("s3cret"));
 }
@@ -442,45 +393,23 @@ async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     let (text, result) = hearth(&line).await;
     assert!(matches!(result, Err(Failure::Reported)));
     let lines: Vec<&str> = text.lines().collect();
-    assert!(
-        lines[0].starts_with(&format!("{good} is healthy (")),
-        "{text}"
-    );
-    assert!(
-        lines[1].starts_with(&format!("{bad} is unhealthy: leader: none for 2 s (")),
-        "{text}"
-    );
-    assert_eq!(
-        lines[2],
-        format!("{down} is unreachable: connection refused")
-    );
+    assert!(lines[0].starts_with(&format!("{good} is healthy (")), "{text}");
+    assert!(lines[1].starts_with(&format!("{bad} is unhealthy: leader: none for 2 s (")), "{text}");
+    assert_eq!(lines[2], format!("{down} is unreachable: connection refused"));
     assert!(lines[0].ends_with(" ms)"), "{text}");
 
     let (text, result) = hearth(&format!("{line} -o json")).await;
     assert!(matches!(result, Err(Failure::Reported)));
     let mut list: Value = serde_json::from_str(&text).unwrap();
-    assert!(
-        list[0]
-            .as_object_mut()
-            .unwrap()
-            .remove("took_ms")
-            .unwrap()
-            .is_f64()
-    );
-    assert_eq!(
-        list[0],
-        json!({"endpoint": good.to_string(), "healthy": true, "failing": []})
-    );
+    assert!(list[0].as_object_mut().unwrap().remove("took_ms").unwrap().is_f64());
+    assert_eq!(list[0], json!({"endpoint": good.to_string(), "healthy": true, "failing": []}));
     assert_eq!(
         list[2],
         json!({"endpoint": down.to_string(), "healthy": false,
             "failing": [{"name": "reachable", "reason": "connection refused"}]})
     );
 
-    hearth(&format!("health --endpoints {good}"))
-        .await
-        .1
-        .unwrap();
+    hearth(&format!("health --endpoints {good}")).await.1.unwrap();
 }
 
 #[tokio::test]

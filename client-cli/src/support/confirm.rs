@@ -9,9 +9,7 @@ pub(crate) fn require_terminal(reason: &str) -> Result<(), Failure> {
     if io::stdin().is_terminal() {
         return Ok(());
     }
-    Err(Failure::Usage(format!(
-        "{reason}, but stdin is not a terminal: pass --yes"
-    )))
+    Err(Failure::Usage(format!("{reason}, but stdin is not a terminal: pass --yes")))
 }
 
 /// Prompts on stderr and fails unless the user confirms. Returns [`Failure::Usage`] if stdin is not
@@ -45,13 +43,9 @@ mod tests {
 
     #[test]
     fn accepts_only_y_or_yes() {
-        for (answer, expected) in [
-            ("y\n", true),
-            ("YES\n", true),
-            ("\n", false),
-            ("", false),
-            ("yep", false),
-        ] {
+        for (answer, expected) in
+            [("y\n", true), ("YES\n", true), ("\n", false), ("", false), ("yep", false)]
+        {
             assert_eq!(is_yes(answer), expected, "{answer:?}");
         }
     }

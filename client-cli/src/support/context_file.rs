@@ -70,16 +70,9 @@ impl Contexts {
             },
         };
         toml::from_str(&text).map_err(|error| {
-            let before = error
-                .span()
-                .and_then(|span| text.get(..span.start))
-                .unwrap_or_default();
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             let line = before.matches('\n').count() + 1;
-            Failure::Failed(format!(
-                "{}, line {line}: {}",
-                file.display(),
-                error.message()
-            ))
+            Failure::Failed(format!("{}, line {line}: {}", file.display(), error.message()))
         })
     }
 

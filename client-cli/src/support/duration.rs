@@ -18,11 +18,7 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
 pub(crate) fn parse_or_zero(text: &str) -> Result<Duration, String> {
     let is_zero =
         text.trim().parse() == Ok(0_u64) || humantime::parse_duration(text) == Ok(Duration::ZERO);
-    if is_zero {
-        Ok(Duration::ZERO)
-    } else {
-        parse(text)
-    }
+    if is_zero { Ok(Duration::ZERO) } else { parse(text) }
 }
 
 /// Like [`parse`], but accepts up to 100 years, the maximum TTL of a key.
@@ -60,21 +56,14 @@ mod tests {
             ("99999999999999999999", None),
             ("9999999999h", None),
         ] {
-            assert_eq!(
-                parse(text).ok().map(|duration| duration.as_millis()),
-                ms,
-                "{text:?}"
-            );
+            assert_eq!(parse(text).ok().map(|duration| duration.as_millis()), ms, "{text:?}");
         }
     }
 
     #[test]
     fn long_durations_are_limited_to_100_years() {
         assert_eq!(parse_long("36600d").unwrap().as_secs(), 36_600 * 24 * 3600);
-        assert_eq!(
-            parse_long("36601d").unwrap_err(),
-            "must be at most 100 years"
-        );
+        assert_eq!(parse_long("36601d").unwrap_err(), "must be at most 100 years");
         assert_eq!(parse("366d").unwrap_err(), "must be at most one year");
     }
 }

@@ -83,18 +83,14 @@ impl Failure {
             Self::Client(Error::Unreachable { .. }) => {
                 "start a cluster with `hearthd dev`, or specify its nodes with --endpoints"
             }
-            Self::Client(Error::OutcomeUnknown {
-                idempotency_key: Some(key),
-                ..
-            }) => {
+            Self::Client(Error::OutcomeUnknown { idempotency_key: Some(key), .. }) => {
                 return Some(format!(
                     "retry with --idempotency-key {key} to apply the write exactly once"
                 ));
             }
-            Self::Client(Error::OutcomeUnknown {
-                idempotency_key: None,
-                ..
-            }) => UNKNOWN_OUTCOME_HINT,
+            Self::Client(Error::OutcomeUnknown { idempotency_key: None, .. }) => {
+                UNKNOWN_OUTCOME_HINT
+            }
             Self::Client(Error::Compacted { .. }) => COMPACTED_HINT,
             Self::Client(Error::Api(problem)) => return problem_hint(problem),
             Self::Client(Error::Protocol { .. }) => {

@@ -21,8 +21,5 @@ pub(crate) fn exec_hearthd(args: impl IntoIterator<Item = OsString>) -> Failure 
 /// Returns the path of the `hearthd` next to this executable, or the bare name for a PATH lookup.
 pub(crate) fn hearthd_path() -> PathBuf {
     let sibling = std::env::current_exe().map(|program| program.with_file_name("hearthd"));
-    sibling
-        .ok()
-        .filter(|program| program.is_file())
-        .unwrap_or_else(|| PathBuf::from("hearthd"))
+    sibling.ok().filter(|program| program.is_file()).unwrap_or_else(|| PathBuf::from("hearthd"))
 }

@@ -10,7 +10,5 @@ pub(crate) fn write_page(path: &Path, page: &str) -> Result<(), Failure> {
 }
 
 pub(crate) fn escape_html(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

@@ -107,12 +107,7 @@ impl Input {
         }
         let position = Rc::<Position>::default();
         let reader = LimitedReader(Cursor::new(head.clone()).chain(source), position.clone());
-        Ok(Self {
-            head,
-            has_byte_order_mark,
-            reader: BufReader::new(Box::new(reader)),
-            position,
-        })
+        Ok(Self { head, has_byte_order_mark, reader: BufReader::new(Box::new(reader)), position })
     }
 }
 
@@ -140,10 +135,7 @@ pub(crate) async fn write_batch(
         Ok(results) => Ok(results.into_iter().map(to_result).collect()),
         Err(mut error) => {
             // The hint would suggest reusing the key, which the user cannot do.
-            if let Error::OutcomeUnknown {
-                idempotency_key, ..
-            } = &mut error
-            {
+            if let Error::OutcomeUnknown { idempotency_key, .. } = &mut error {
                 *idempotency_key = None;
             }
             Err(error.into())
@@ -164,11 +156,7 @@ pub(crate) fn is_temporary(failure: &Failure) -> bool {
 
 /// Returns the sentence to append to the note about an incomplete import, if there is one.
 pub(crate) fn repeat_advice(can_help: bool) -> &'static str {
-    if can_help {
-        ". Repeat the command to finish it"
-    } else {
-        ""
-    }
+    if can_help { ". Repeat the command to finish it" } else { "" }
 }
 
 /// Converts the problem of one operation into a failure that names its key or age list.
@@ -178,20 +166,8 @@ pub(crate) fn write_failure(target: &str, mut problem: Box<Problem>) -> Failure 
 }
 
 fn to_result(result: BatchOpResult) -> Result<(), Box<Problem>> {
-    let BatchOpResult::Failed {
-        status,
-        code,
-        detail,
-        retryable,
-        outcome,
-    } = result
-    else {
+    let BatchOpResult::Failed { status, code, detail, retryable, outcome } = result else {
         return Ok(());
     };
-    Err(Box::new(Problem {
-        detail,
-        retryable,
-        outcome,
-        ..Problem::new(status, &code)
-    }))
+    Err(Box::new(Problem { detail, retryable, outcome, ..Problem::new(status, &code) }))
 }

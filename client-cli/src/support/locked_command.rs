@@ -84,11 +84,7 @@ pub(crate) struct LockOptions {
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = duration::parse(text)?;
     let valid = Duration::from_secs(1)..=duration::DAY;
-    if valid.contains(&ttl) {
-        Ok(ttl)
-    } else {
-        Err("must be between 1s and 1d".to_owned())
-    }
+    if valid.contains(&ttl) { Ok(ttl) } else { Err("must be between 1s and 1d".to_owned()) }
 }
 
 impl LockOptions {
@@ -207,9 +203,7 @@ impl<'a> LockedCommand<'a> {
                 if signal != Signal::QUIT {
                     raise_default(signal).map_err(supervise_error)?;
                 }
-                Err(Failure::Exit(exit_code(ExitStatus::from_raw(
-                    signal.as_raw(),
-                ))))
+                Err(Failure::Exit(exit_code(ExitStatus::from_raw(signal.as_raw()))))
             }
             Completion::Failed(Failure::LockTaken(_)) if self.options.quiet => {
                 Err(Failure::Exit(EXIT_LOCK_UNAVAILABLE))
@@ -281,10 +275,7 @@ impl<'a> LockedCommand<'a> {
         }
         let id = self
             .client
-            .open_session(&NewSession {
-                ttl,
-                name: session_name(&self.program),
-            })
+            .open_session(&NewSession { ttl, name: session_name(&self.program) })
             .await?;
         self.session_id = Some(id);
         let session = self.client.resume_session(id, ttl, notice).await?;
@@ -301,16 +292,8 @@ impl<'a> LockedCommand<'a> {
         deadline: Option<Instant>,
         output: &mut Output<'_>,
     ) -> Result<Option<AcquiredLock>, Error> {
-        let Self {
-            client,
-            name,
-            request,
-            options,
-            ..
-        } = self;
-        let held = client
-            .acquire_lock(name, session.id(), request, Duration::ZERO)
-            .await?;
+        let Self { client, name, request, options, .. } = self;
+        let held = client.acquire_lock(name, session.id(), request, Duration::ZERO).await?;
         if held.is_some() || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Ok(held);
         }
@@ -401,21 +384,13 @@ impl<'a> LockedCommand<'a> {
         Ok(match report {
             Some(Report::Exited(status)) => {
                 let status = ExitStatus::from_raw(status);
-                let signal = forwarded
-                    .into_iter()
-                    .find(|signal| status.signal() == Some(signal.as_raw()));
-                signal.map_or(
-                    Completion::Exited(exit_code(status)),
-                    Completion::Interrupted,
-                )
+                let signal =
+                    forwarded.into_iter().find(|signal| status.signal() == Some(signal.as_raw()));
+                signal.map_or(Completion::Exited(exit_code(status)), Completion::Interrupted)
             }
             Some(Report::NotStarted { not_found, reason }) => {
                 output.note(&format!("cannot run {}: {reason}", self.program.display()));
-                Completion::Exited(if not_found {
-                    EXIT_NOT_FOUND
-                } else {
-                    EXIT_NOT_EXECUTABLE
-                })
+                Completion::Exited(if not_found { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE })
             }
             Some(Report::Expired) => {
                 let reason = match timeout(Duration::ZERO, session.wait_lost()).await {
@@ -444,10 +419,7 @@ impl<'a> LockedCommand<'a> {
             program: self.program.clone(),
             arguments: self.arguments.clone(),
             deadlines: self.options.deadlines(session.expiry()),
-            grace: self
-                .options
-                .grace
-                .unwrap_or(DEFAULT_GRACE_MAX.min(self.options.ttl / 5)),
+            grace: self.options.grace.unwrap_or(DEFAULT_GRACE_MAX.min(self.options.ttl / 5)),
         };
         let environment = vec![
             ("HEARTH_LOCK", held.name.clone()),
@@ -515,12 +487,7 @@ impl<'a> LockedCommand<'a> {
 }
 
 async fn is_held(client: &Client, held: &AcquiredLock) -> Result<bool, Error> {
-    Ok(client
-        .get_lock(&held.name)
-        .await?
-        .holders
-        .iter()
-        .any(|holder| holder.token == held.token))
+    Ok(client.get_lock(&held.name).await?.holders.iter().any(|holder| holder.token == held.token))
 }
 
 async fn wait_for_deadline(deadline: Option<Instant>) {
@@ -546,9 +513,7 @@ fn is_transient(failure: &Failure) -> bool {
 }
 
 fn exit_code(status: ExitStatus) -> u8 {
-    let code = status
-        .code()
-        .or(status.signal().map(|signal| EXIT_SIGNAL_BASE + signal));
+    let code = status.code().or(status.signal().map(|signal| EXIT_SIGNAL_BASE + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
@@ -556,11 +521,8 @@ fn exit_code(status: ExitStatus) -> u8 {
 /// is truncated first.
 fn session_name(program: &OsStr) -> String {
     let uname = rustix::system::uname();
-    let mut origin = format!(
-        " (process {} on {})",
-        std::process::id(),
-        uname.nodename().to_string_lossy()
-    );
+    let mut origin =
+        format!(" (process {} on {})", std::process::id(), uname.nodename().to_string_lossy());
     origin.truncate(origin.floor_char_boundary(SESSION_NAME_BYTES_MAX));
     let program = Path::new(program).file_name().unwrap_or(program);
     let mut name = program.to_string_lossy().replace(char::is_control, " ");

@@ -119,9 +119,7 @@ impl Output<'_> {
     /// but plain text, which could contain escape sequences.
     pub fn value(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         if self.is_terminal && !is_plain_text(bytes) {
-            return Err(Failure::BinaryValue {
-                bytes: bytes.len() as u64,
-            });
+            return Err(Failure::BinaryValue { bytes: bytes.len() as u64 });
         }
         self.bytes(bytes)?;
         if self.is_terminal && !bytes.ends_with(b"\n") {
@@ -137,20 +135,12 @@ impl Output<'_> {
 
     /// Writes a key on its own line. Control characters are escaped only on a terminal.
     pub fn write_key(&mut self, key: &str) -> Result<(), Failure> {
-        if self.is_terminal {
-            self.line(&escape_control_chars(key))
-        } else {
-            self.line(key)
-        }
+        if self.is_terminal { self.line(&escape_control_chars(key)) } else { self.line(key) }
     }
 
     /// Returns `text` in the given colour, if colours are enabled.
     pub(crate) fn paint(&self, colour: Colour, text: &str) -> String {
-        if self.coloured {
-            colourize(colour, text)
-        } else {
-            text.to_owned()
-        }
+        if self.coloured { colourize(colour, text) } else { text.to_owned() }
     }
 
     /// Writes a complete table. Cells are never wrapped, even if a line gets too long, so that
@@ -172,12 +162,7 @@ impl Output<'_> {
 impl<const N: usize> StreamingTable<N> {
     /// Creates a table whose columns are initially as wide as their headers.
     pub fn new(header: [&'static str; N]) -> Self {
-        Self {
-            header,
-            widths: header.map(str::len),
-            visible: N,
-            header_written: false,
-        }
+        Self { header, widths: header.map(str::len), visible: N, header_written: false }
     }
 
     /// Sets minimum column widths, for rows that arrive one at a time.
@@ -199,10 +184,8 @@ impl<const N: usize> StreamingTable<N> {
         rows: Vec<[String; N]>,
         output: &mut Output<'_>,
     ) -> Result<(), Failure> {
-        let rows: Vec<_> = rows
-            .into_iter()
-            .map(|row| row.map(|cell| escape_control_chars(&cell)))
-            .collect();
+        let rows: Vec<_> =
+            rows.into_iter().map(|row| row.map(|cell| escape_control_chars(&cell))).collect();
         for row in &rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
                 *width = (*width).max(cell.chars().count());
@@ -255,11 +238,7 @@ mod tests {
     /// Returns what `write` prints.
     fn printed(write: impl FnOnce(&mut Output<'_>)) -> String {
         let mut written = Vec::new();
-        write(&mut Output::to_writers(
-            Format::Table,
-            &mut written,
-            std::io::sink(),
-        ));
+        write(&mut Output::to_writers(Format::Table, &mut written, std::io::sink()));
         String::from_utf8(written).unwrap()
     }
 
@@ -291,9 +270,7 @@ mod tests {
         let text = printed(|output| {
             let first = vec![row(["1", "long\nkey", "x"]), row(["é2", "k", ""])];
             table.write(first, output).unwrap();
-            table
-                .write(vec![row(["3", "k", "a\x1bb"])], output)
-                .unwrap();
+            table.write(vec![row(["3", "k", "a\x1bb"])], output).unwrap();
             table.hide_last();
             table.write(vec![row(["4", "k", "x"])], output).unwrap();
         });

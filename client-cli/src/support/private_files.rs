@@ -33,11 +33,7 @@ pub(crate) fn create_file(file: &Path) -> io::Result<fs::File> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(file)
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)
 }
 
 fn write_new(file: &Path, text: &str) -> io::Result<()> {
@@ -54,10 +50,7 @@ pub(crate) fn create_dir(dir: &Path) -> Result<(), Failure> {
 
 /// Creates a directory and any missing parents with mode 0700.
 pub(crate) fn create_dirs(dir: &Path) -> Result<(), Failure> {
-    with_context(
-        dir,
-        DirBuilder::new().recursive(true).mode(0o700).create(dir),
-    )
+    with_context(dir, DirBuilder::new().recursive(true).mode(0o700).create(dir))
 }
 
 fn with_context(dir: &Path, result: io::Result<()>) -> Result<(), Failure> {
@@ -67,10 +60,7 @@ fn with_context(dir: &Path, result: io::Result<()>) -> Result<(), Failure> {
 /// Makes `path` absolute, so that it does not depend on the working directory.
 pub(crate) fn absolute_path(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|error| {
-        Failure::Usage(format!(
-            "invalid path {:?}: {error}",
-            path.display().to_string()
-        ))
+        Failure::Usage(format!("invalid path {:?}: {error}", path.display().to_string()))
     })
 }
 
@@ -86,27 +76,18 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("a/b");
         let mode = |path: &std::path::Path| path.metadata().unwrap().permissions().mode() & 0o777;
-        assert!(
-            create_dir(&dir).is_err(),
-            "created a directory whose parent does not exist"
-        );
+        assert!(create_dir(&dir).is_err(), "created a directory whose parent does not exist");
         create_dirs(&dir).unwrap();
         create_dirs(&dir).unwrap();
         let error = create_dir(&dir).unwrap_err().to_string();
-        assert_eq!(
-            error,
-            format!("cannot create {}: File exists (os error 17)", dir.display())
-        );
+        assert_eq!(error, format!("cannot create {}: File exists (os error 17)", dir.display()));
         assert_eq!(mode(&dir), 0o700);
 
         let file = dir.join("f");
         fs::write(dir.join("f.new"), "left by a run that was killed").unwrap();
         for text in ["one", "two"] {
             write(&file, text).unwrap();
-            assert_eq!(
-                (fs::read_to_string(&file).unwrap().as_str(), mode(&file)),
-                (text, 0o600)
-            );
+            assert_eq!((fs::read_to_string(&file).unwrap().as_str(), mode(&file)), (text, 0o600));
         }
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
         assert!(write(&dir.join("none/f"), "").is_err());

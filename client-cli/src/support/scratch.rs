@@ -27,15 +27,11 @@ pub(crate) async fn reachable_endpoints(
     let (mut endpoints, mut last_error) = (Vec::new(), None);
     for endpoint in client.endpoints() {
         let call = Call::get(RequestKind::Read, "/livez");
-        let result = timeout(PROBE_TIMEOUT, client.send_to(endpoint, &call))
-            .await
-            .unwrap_or_else(|_| {
+        let result =
+            timeout(PROBE_TIMEOUT, client.send_to(endpoint, &call)).await.unwrap_or_else(|_| {
                 let reason = "the liveness probe timed out".to_owned();
                 Err(Error::Unreachable {
-                    tried: vec![EndpointFailure {
-                        endpoint: endpoint.clone(),
-                        reason,
-                    }],
+                    tried: vec![EndpointFailure { endpoint: endpoint.clone(), reason }],
                 })
             });
         match result {
@@ -61,18 +57,11 @@ pub(crate) fn unique_prefix(prefix: &str) -> String {
 pub(crate) async fn delete_prefix(client: &Client, prefix: &str) -> Result<(), Failure> {
     let mut pending = vec![prefix.to_owned()];
     while let Some(subprefix) = pending.pop() {
-        match client
-            .kv_delete_prefix(&subprefix, Some(&IdempotencyKey::random()))
-            .await
-        {
+        match client.kv_delete_prefix(&subprefix, Some(&IdempotencyKey::random())).await {
             Ok(_) => {}
             // A node limits the number of keys deleted at once, so split the prefix.
             Err(error) if error.has_code(Code::PrefixTooLarge) => {
-                pending.extend(
-                    KEY_ALPHABET
-                        .chars()
-                        .map(|next| format!("{subprefix}{next}")),
-                );
+                pending.extend(KEY_ALPHABET.chars().map(|next| format!("{subprefix}{next}")));
             }
             Err(error) => {
                 return Err(Failure::Failed(format!(

@@ -133,11 +133,7 @@ impl Supervisor {
             .envs(environment)
             .spawn()?;
         channel.send(job).await?;
-        Ok(Self {
-            pid: Pid::from_child(&child),
-            channel,
-            descendants,
-        })
+        Ok(Self { pid: Pid::from_child(&child), channel, descendants })
     }
 
     pub(crate) async fn send(&mut self, request: Request) -> io::Result<()> {
@@ -155,11 +151,7 @@ impl Supervisor {
     pub(crate) async fn finish(mut self, report: Option<&Report>) -> io::Result<()> {
         send_signal(self.pid, Signal::KILL)?;
         waitpid(Some(self.pid), WaitOptions::empty())?;
-        if report.is_some() {
-            Ok(())
-        } else {
-            kill_all(&mut self.descendants).await
-        }
+        if report.is_some() { Ok(()) } else { kill_all(&mut self.descendants).await }
     }
 }
 
@@ -196,12 +188,7 @@ async fn supervise(
     channel: &mut Channel,
     descendants: &mut Descendants,
 ) -> io::Result<Report> {
-    let Job {
-        program,
-        arguments,
-        mut deadlines,
-        grace,
-    } = job;
+    let Job { program, arguments, mut deadlines, grace } = job;
     let mut child_exited = signal(SignalKind::child())?;
     if monotonic_time() >= deadlines.terminate {
         return Ok(Report::Expired);
@@ -209,18 +196,10 @@ async fn supervise(
     let (mut command, group) = (Command::new(program), getpgrp());
     command.args(arguments);
     let mut tree = match spawn_and_detach(command) {
-        Ok(command) => ProcessTree {
-            descendants,
-            command,
-            group,
-            terminated_group: None,
-        },
+        Ok(command) => ProcessTree { descendants, command, group, terminated_group: None },
         Err(error) => {
             let not_found = error.kind() == io::ErrorKind::NotFound;
-            return Ok(Report::NotStarted {
-                not_found,
-                reason: error.to_string(),
-            });
+            return Ok(Report::NotStarted { not_found, reason: error.to_string() });
         }
     };
     let (mut report, mut connected, mut grace_deadline) = (None, true, Duration::MAX);
@@ -306,12 +285,7 @@ struct ProcessTree<'a> {
 
 impl ProcessTree<'_> {
     fn signal(&mut self, signal: Signal, selected: impl Fn(Pid) -> bool) -> io::Result<()> {
-        for pid in self
-            .descendants
-            .scan()?
-            .into_iter()
-            .filter(|pid| selected(*pid))
-        {
+        for pid in self.descendants.scan()?.into_iter().filter(|pid| selected(*pid)) {
             send_signal(pid, signal)?;
             if signal == Signal::TERM {
                 // A stopped process cannot handle the signal.
@@ -323,20 +297,12 @@ impl ProcessTree<'_> {
 
     fn terminate(&mut self) -> io::Result<()> {
         let skipped = self.terminated_group;
-        self.signal(Signal::TERM, |pid| {
-            skipped.is_none_or(|group| getpgid(Some(pid)) != Ok(group))
-        })
+        self.signal(Signal::TERM, |pid| skipped.is_none_or(|group| getpgid(Some(pid)) != Ok(group)))
     }
 
     /// Like `timeout`, sends termination signals to the command's process group: a shell does not
     /// pass them on.
-    fn forward(
-        &mut self,
-        Received {
-            signal,
-            from_keyboard,
-        }: Received,
-    ) -> io::Result<()> {
+    fn forward(&mut self, Received { signal, from_keyboard }: Received) -> io::Result<()> {
         let command = self.command;
         let group = getpgid(Some(command)).unwrap_or(self.group);
         if from_keyboard && group == self.group {
@@ -346,9 +312,7 @@ impl ProcessTree<'_> {
             self.terminated_group = Some(group);
         }
         let to_group = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM].contains(&signal);
-        self.signal(signal, |pid| {
-            pid == command || to_group && getpgid(Some(pid)) == Ok(group)
-        })
+        self.signal(signal, |pid| pid == command || to_group && getpgid(Some(pid)) == Ok(group))
     }
 }
 
@@ -372,9 +336,7 @@ async fn kill_all(descendants: &mut Descendants) -> io::Result<()> {
         if remaining.is_empty() {
             return Ok(());
         }
-        remaining
-            .into_iter()
-            .try_for_each(|pid| send_signal(pid, Signal::KILL))?;
+        remaining.into_iter().try_for_each(|pid| send_signal(pid, Signal::KILL))?;
         sleep(pause).await;
         pause = POLL_INTERVAL_MAX.min(pause * 2);
     }

@@ -85,11 +85,7 @@ mod tests {
             (86_399_900, "24 h"),
             (604_799_900, "7 d"),
         ] {
-            assert_eq!(
-                format_ttl(Some(Duration::from_millis(ms))),
-                expected,
-                "{ms}"
-            );
+            assert_eq!(format_ttl(Some(Duration::from_millis(ms))), expected, "{ms}");
         }
         assert_eq!(format_ttl(None), "");
     }

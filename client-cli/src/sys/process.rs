@@ -19,17 +19,13 @@ use super::signals::ignore_forwarded;
 /// Finds the child of process `parent` whose command line contains `arguments` consecutively.
 #[cfg(target_os = "linux")]
 pub(crate) fn find_child(parent: u32, arguments: &[&str]) -> io::Result<Option<Pid>> {
-    let children = parents()?
-        .into_iter()
-        .filter(|(_, actual)| actual.as_raw_pid().unsigned_abs() == parent);
+    let children =
+        parents()?.into_iter().filter(|(_, actual)| actual.as_raw_pid().unsigned_abs() == parent);
     // A process can exit during the scan.
     let has_arguments = |pid: &Pid| {
         Process::new(pid.as_raw_pid())
             .and_then(|process| process.cmdline())
-            .is_ok_and(|line| {
-                line.windows(arguments.len())
-                    .any(|window| window == arguments)
-            })
+            .is_ok_and(|line| line.windows(arguments.len()).any(|window| window == arguments))
     };
     Ok(children.map(|(pid, _)| pid).find(has_arguments))
 }
@@ -38,37 +34,29 @@ pub(crate) fn find_child(parent: u32, arguments: &[&str]) -> io::Result<Option<P
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn find_child(parent: u32, arguments: &[&str]) -> io::Result<Option<Pid>> {
     let mut ps = Command::new("/bin/ps");
-    let output = ps
-        .args(["-Aww", "-o", "pid=", "-o", "ppid=", "-o", "args="])
-        .output()?;
+    let output = ps.args(["-Aww", "-o", "pid=", "-o", "ppid=", "-o", "args="]).output()?;
     if !output.status.success() {
         return Err(io::Error::other(format!(
             "cannot list processes: ps failed with {}",
             output.status
         )));
     }
-    Ok(String::from_utf8_lossy(&output.stdout)
-        .lines()
-        .find_map(|line| {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            let [pid, actual_parent, command @ ..] = &words[..] else {
-                return None;
-            };
-            let matches = actual_parent.parse() == Ok(parent)
-                && command
-                    .windows(arguments.len())
-                    .any(|window| window == arguments);
-            Pid::from_raw(pid.parse().ok()?).filter(|_| matches)
-        }))
+    Ok(String::from_utf8_lossy(&output.stdout).lines().find_map(|line| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let [pid, actual_parent, command @ ..] = &words[..] else {
+            return None;
+        };
+        let matches = actual_parent.parse() == Ok(parent)
+            && command.windows(arguments.len()).any(|window| window == arguments);
+        Pid::from_raw(pid.parse().ok()?).filter(|_| matches)
+    }))
 }
 
 /// Returns every process and its parent, including zombies, which can still have running threads.
 #[cfg(target_os = "linux")]
 fn parents() -> io::Result<Vec<(Pid, Pid)>> {
     if Process::myself().map_err(io::Error::other)?.pid != getpid().as_raw_pid() {
-        return Err(io::Error::other(
-            "/proc belongs to another PID namespace; mount a new /proc",
-        ));
+        return Err(io::Error::other("/proc belongs to another PID namespace; mount a new /proc"));
     }
     // A process can exit during the scan.
     let processes = all_processes().map_err(io::Error::other)?;
@@ -127,31 +115,18 @@ impl Descendants {
     pub(crate) fn track() -> io::Result<Self> {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(getpid()))?;
-        let unrelated = Self {
-            unrelated: Vec::new(),
-            known: Vec::new(),
-        }
-        .scan()?;
-        Ok(Self {
-            unrelated,
-            known: Vec::new(),
-        })
+        let unrelated = Self { unrelated: Vec::new(), known: Vec::new() }.scan()?;
+        Ok(Self { unrelated, known: Vec::new() })
     }
 
     /// Returns the current descendants, parents first.
     pub(crate) fn scan(&mut self) -> io::Result<Vec<Pid>> {
         let root = getpid();
         let mut children: HashMap<Pid, Vec<Pid>> = HashMap::new();
-        for (pid, parent) in parents()?
-            .into_iter()
-            .filter(|(pid, _)| !self.unrelated.contains(pid))
+        for (pid, parent) in parents()?.into_iter().filter(|(pid, _)| !self.unrelated.contains(pid))
         {
             children
-                .entry(if self.known.contains(&pid) {
-                    root
-                } else {
-                    parent
-                })
+                .entry(if self.known.contains(&pid) { root } else { parent })
                 .or_default()
                 .push(pid);
         }
@@ -182,11 +157,8 @@ pub(crate) fn send_signal(pid: Pid, signal: Signal) -> io::Result<()> {
 #[allow(unsafe_code, reason = "only the child may inherit the descriptor")]
 pub(crate) fn reexecute(socket: UnixStream) -> io::Result<Command> {
     // The link still works after an upgrade has replaced the file.
-    let path = if cfg!(target_os = "linux") {
-        "/proc/self/exe".into()
-    } else {
-        std::env::current_exe()?
-    };
+    let path =
+        if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
     let mut command = Command::new(path);
     // SAFETY: the closure makes one async-signal-safe system call.
     unsafe { command.pre_exec(move || Ok(fcntl_setfd(&socket, FdFlags::empty())?)) };
@@ -210,10 +182,7 @@ pub(crate) fn set_name(name: &str) -> io::Result<()> {
 }
 
 /// Takes ownership of the socket passed by [`reexecute`]. Must be called at most once.
-#[allow(
-    unsafe_code,
-    reason = "an inherited descriptor is only known by its number"
-)]
+#[allow(unsafe_code, reason = "an inherited descriptor is only known by its number")]
 pub(crate) fn inherited_socket(descriptor: RawFd) -> io::Result<UnixStream> {
     // SAFETY: `fcntl` rejects a descriptor that is not open, and nothing else owns an inherited
     // one.
@@ -251,9 +220,7 @@ pub(crate) fn spawn_and_detach(mut command: Command) -> io::Result<Pid> {
         parent_end.write_all(&[0])
     })?;
     let pid = Pid::from_child(&command.spawn()?);
-    detach
-        .join()
-        .map_err(|_| io::Error::other("the thread that calls setsid panicked"))??;
+    detach.join().map_err(|_| io::Error::other("the thread that calls setsid panicked"))??;
     Ok(pid)
 }
 

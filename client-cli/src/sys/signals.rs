@@ -67,18 +67,13 @@ impl Signals {
             .ok_or(io::ErrorKind::InvalidData)?;
         let from_keyboard =
             byte & FROM_KERNEL != 0 && [Signal::INT, Signal::QUIT].contains(&signal);
-        Ok(Received {
-            signal,
-            from_keyboard,
-        })
+        Ok(Received { signal, from_keyboard })
     }
 }
 
 /// Ignores every signal that [`Signals`] would report.
 pub(crate) fn ignore_forwarded() -> io::Result<()> {
-    FORWARDED
-        .into_iter()
-        .try_for_each(|signal| disposition(signal, Some(libc::SIG_IGN)).map(drop))
+    FORWARDED.into_iter().try_for_each(|signal| disposition(signal, Some(libc::SIG_IGN)).map(drop))
 }
 
 /// Takes the default action of `signal`. Returns if this process is PID 1, which is immune to it.
@@ -95,11 +90,7 @@ fn disposition(signal: Signal, new: Option<libc::sighandler_t>) -> io::Result<li
     if ![libc::SIG_DFL, libc::SIG_IGN].contains(&action.sa_sigaction) {
         action.sa_flags = libc::SA_SIGINFO | libc::SA_RESTART;
     }
-    let action = if new.is_some() {
-        &raw const action
-    } else {
-        ptr::null()
-    };
+    let action = if new.is_some() { &raw const action } else { ptr::null() };
     // SAFETY: the pointers are valid or null, and `handler` is async-signal-safe.
     match unsafe { libc::sigaction(signal.as_raw(), action, &raw mut previous) } {
         0 => Ok(previous.sa_sigaction),
@@ -114,13 +105,7 @@ extern "C" fn handler(signal: c_int, info: &libc::siginfo_t, _context: *mut c_vo
     let from_kernel = info.si_pid == 0;
     if let (Some(socket), Ok(number)) = (HANDLER_SOCKET.get(), u8::try_from(signal)) {
         // A full socket already holds hundreds of signals, and signals may coalesce.
-        let _ = rustix::io::write(
-            socket,
-            &[if from_kernel {
-                number | FROM_KERNEL
-            } else {
-                number
-            }],
-        );
+        let _ =
+            rustix::io::write(socket, &[if from_kernel { number | FROM_KERNEL } else { number }]);
     }
 }

@@ -42,16 +42,11 @@ pub fn free_address() -> Result<SocketAddr> {
         match probe.bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {}
             result => {
-                return result
-                    .map(|()| address)
-                    .with_context(|| format!("bind {address}"));
+                return result.map(|()| address).with_context(|| format!("bind {address}"));
             }
         }
     }
-    bail!(
-        "all ports in {PORTS:?} on {} are in use",
-        process_loopback()
-    )
+    bail!("all ports in {PORTS:?} on {} are in use", process_loopback())
 }
 
 /// Listens on a [`free_address`].

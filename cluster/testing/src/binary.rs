@@ -34,9 +34,7 @@ pub fn use_hearthd(program: &Path) -> Result<()> {
 /// Compiler messages go to stderr.
 pub fn hearthd() -> Result<&'static Path> {
     let built = HEARTHD.get_or_init(|| build().map_err(|error| format!("{error:#}")));
-    built
-        .as_deref()
-        .map_err(|message| anyhow!("build hearthd: {message}"))
+    built.as_deref().map_err(|message| anyhow!("build hearthd: {message}"))
 }
 
 /// Returns the path of the `hearth` CLI, which is next to [`hearthd`].
@@ -56,9 +54,7 @@ fn build() -> Result<PathBuf> {
     let program = std::env::current_exe().context("locate the running executable")?;
     let output = profile_directory(&program)
         .with_context(|| format!("{} is not in a Cargo target directory", program.display()))?;
-    let target = output
-        .parent()
-        .context("the profile directory has no parent")?;
+    let target = output.parent().context("the profile directory has no parent")?;
     let profile = match output.file_name().and_then(|name| name.to_str()) {
         Some("debug") => "test",
         Some(profile) => profile,
@@ -82,14 +78,7 @@ fn build() -> Result<PathBuf> {
         command.args(["--workspace", "--examples"]);
     }
     let status = command
-        .args([
-            "--bin",
-            "hearthd",
-            "--bin",
-            "hearth",
-            "--bin",
-            "very_important_value",
-        ])
+        .args(["--bin", "hearthd", "--bin", "hearth", "--bin", "very_important_value"])
         .arg("--target-dir")
         .arg(target)
         .current_dir(workspace)
@@ -117,11 +106,7 @@ mod tests {
 
     #[test]
     fn finds_profile_directory_of_tests_and_binaries() {
-        for program in [
-            "/t/debug/deps/durability-1f",
-            "/t/debug/idle",
-            "/t/debug/examples/x",
-        ] {
+        for program in ["/t/debug/deps/durability-1f", "/t/debug/idle", "/t/debug/examples/x"] {
             assert_eq!(
                 profile_directory(Path::new(program)),
                 Some(Path::new("/t/debug")),

@@ -30,11 +30,7 @@ impl CheckpointMonitor {
         for client in clients {
             pollers.spawn(poll_metrics(client.clone(), Arc::clone(&completed)));
         }
-        Self {
-            clients: clients.to_vec(),
-            completed,
-            _pollers: pollers,
-        }
+        Self { clients: clients.to_vec(), completed, _pollers: pollers }
     }
 
     /// Returns the durations of all checkpoints that have completed so far.
@@ -48,24 +44,18 @@ impl CheckpointMonitor {
     /// # Errors
     /// Fails if that takes longer than `timeout`.
     pub async fn wait_checkpointed(&self, timeout: Duration) -> Result<()> {
-        wait::until(
-            timeout,
-            "all applied entries are checkpointed",
-            async || {
-                for client in &self.clients {
-                    let text = client.metrics().await?;
-                    let index = |name| metric_sum::<u64>(&text, name).unwrap_or(0);
-                    let (applied, written) = (
-                        index("hearth_raft_applied_index"),
-                        index("hearth_raft_snapshot_index"),
-                    );
-                    if written < applied {
-                        bail!("applied {applied}, written {written}");
-                    }
+        wait::until(timeout, "all applied entries are checkpointed", async || {
+            for client in &self.clients {
+                let text = client.metrics().await?;
+                let index = |name| metric_sum::<u64>(&text, name).unwrap_or(0);
+                let (applied, written) =
+                    (index("hearth_raft_applied_index"), index("hearth_raft_snapshot_index"));
+                if written < applied {
+                    bail!("applied {applied}, written {written}");
                 }
-                Ok(())
-            },
-        )
+            }
+            Ok(())
+        })
         .await
         .context("wait for checkpoints")
     }

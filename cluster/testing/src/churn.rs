@@ -123,17 +123,10 @@ impl Churn {
         let (action, fault) = (self.choose_action(&before), self.choose_fault());
         let description = format!("step {}: {action:?} with {fault:?}", self.steps);
         let started = Instant::now();
-        self.run_action(action, fault)
-            .await
-            .with_context(|| description.clone())?;
+        self.run_action(action, fault).await.with_context(|| description.clone())?;
         let change_time = started.elapsed();
-        self.wait_healthy()
-            .await
-            .with_context(|| description.clone())?;
-        println!(
-            "{description}: {change_time:.1?}, healthy after {:.1?}",
-            started.elapsed()
-        );
+        self.wait_healthy().await.with_context(|| description.clone())?;
+        println!("{description}: {change_time:.1?}, healthy after {:.1?}", started.elapsed());
         self.steps += 1;
         if self.steps.is_multiple_of(STEPS_PER_ROUND) {
             self.check().await?;
@@ -167,11 +160,8 @@ impl Churn {
     fn start_writers(&mut self) {
         let present = self.cluster.active_indexes();
         let clients: Vec<_> = present.iter().map(|i| self.cluster.client(*i)).collect();
-        self.writes = Some(Workload::start(
-            &clients,
-            WRITERS_PER_NODE,
-            &format!("step{}", self.steps),
-        ));
+        self.writes =
+            Some(Workload::start(&clients, WRITERS_PER_NODE, &format!("step{}", self.steps)));
     }
 
     fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
@@ -179,31 +169,21 @@ impl Churn {
     }
 
     fn choose_action(&mut self, status: &ClusterStatus) -> OperatorAction {
-        let names: Vec<String> = status
-            .members
-            .iter()
-            .map(|member| member.name.clone())
-            .collect();
+        let names: Vec<String> = status.members.iter().map(|member| member.name.clone()).collect();
         let random_member = self.pick(&names).cloned().unwrap_or_default();
         let can_grow = names.len() < *MEMBER_COUNT_RANGE.end();
         let can_shrink = names.len() > *MEMBER_COUNT_RANGE.start();
-        let learners = status
-            .members
-            .iter()
-            .filter(|member| member.role == Role::Learner);
+        let learners = status.members.iter().filter(|member| member.role == Role::Learner);
         let learners: Vec<String> = learners.map(|member| member.name.clone()).collect();
         let learner = self.pick(&learners).cloned();
-        if let Some(learner) = learner
-            .as_ref()
-            .filter(|_| voters(status).len() < *MEMBER_COUNT_RANGE.start())
+        if let Some(learner) =
+            learner.as_ref().filter(|_| voters(status).len() < *MEMBER_COUNT_RANGE.start())
         {
             return OperatorAction::Request(MembershipChange::Promote(learner.clone()));
         }
         match self.rng.random_range(0..10) {
             0..3 if can_grow => OperatorAction::Join { replaces: None },
-            3..5 if can_grow => OperatorAction::Join {
-                replaces: Some(random_member),
-            },
+            3..5 if can_grow => OperatorAction::Join { replaces: Some(random_member) },
             0..5 if can_shrink => OperatorAction::Request(MembershipChange::Remove(random_member)),
             5 => OperatorAction::Request(MembershipChange::Demote(random_member)),
             6 => {
@@ -230,10 +210,8 @@ impl Churn {
     }
 
     async fn run_action(&mut self, action: OperatorAction, fault: Fault) -> Result<()> {
-        let (delay_ms, duration_ms) = (
-            self.rng.random_range(0..300),
-            self.rng.random_range(0..FAULT_MS_MAX),
-        );
+        let (delay_ms, duration_ms) =
+            (self.rng.random_range(0..300), self.rng.random_range(0..FAULT_MS_MAX));
         if let OperatorAction::ChangeAddress(i) = action {
             self.cluster.kill(i)?;
             self.cluster.change_addresses(&[i])?;
@@ -244,9 +222,8 @@ impl Churn {
             self.nodes_created += 1;
             let name = format!("n{}", self.nodes_created);
             let flags = replaces.as_ref().map(|old| ["--replace", old.as_str()]);
-            let node = self
-                .cluster
-                .add_node(&name, flags.as_ref().map_or(&[], |flags| &flags[..]))?;
+            let node =
+                self.cluster.add_node(&name, flags.as_ref().map_or(&[], |flags| &flags[..]))?;
             self.cluster.spawn(node)?;
             self.changes_applied += 1;
         }
@@ -255,10 +232,8 @@ impl Churn {
         let outcome = match action {
             OperatorAction::Request(requested) => {
                 let accept_risk = self.rng.random_range(0..2) == 0;
-                let (result, injected) = tokio::join!(
-                    request_change(&self.cluster, &requested, accept_risk),
-                    injection
-                );
+                let (result, injected) =
+                    tokio::join!(request_change(&self.cluster, &requested, accept_risk), injection);
                 injected?;
                 Some(result)
             }
@@ -282,10 +257,7 @@ impl Churn {
                 println!("  rejected: {problem}");
                 let is_explained =
                     !problem.code.is_empty() && !problem.detail.is_empty() && problem.status != 500;
-                ensure!(
-                    is_explained,
-                    "rejection without an explanation: {problem:?}"
-                );
+                ensure!(is_explained, "rejection without an explanation: {problem:?}");
                 *self.rejections.entry(problem.code).or_default() += 1;
             }
             Err(error) if error.outcome() == WriteOutcome::Unknown => {
@@ -304,10 +276,8 @@ impl Churn {
         let members = wait::until(READY_TIMEOUT, "the cluster is healthy", async || {
             let status = status_from_leader(cluster).await?;
             ensure!(!status.changing, "a membership change is in progress");
-            let pending = status
-                .members
-                .iter()
-                .find(|member| member.awaited || member.replaces.is_some());
+            let pending =
+                status.members.iter().find(|member| member.awaited || member.replaces.is_some());
             if let Some(pending) = pending {
                 bail!(
                     "{} has not joined yet or is still replacing {:?}",
@@ -315,17 +285,11 @@ impl Churn {
                     pending.replaces
                 );
             }
-            let members: BTreeSet<String> = status
-                .members
-                .iter()
-                .map(|member| member.name.clone())
-                .collect();
+            let members: BTreeSet<String> =
+                status.members.iter().map(|member| member.name.clone()).collect();
             for node in cluster.running_nodes() {
-                let is_ready = node
-                    .client
-                    .get("readyz")
-                    .await
-                    .is_ok_and(|reply| reply.status == 200);
+                let is_ready =
+                    node.client.get("readyz").await.is_ok_and(|reply| reply.status == 200);
                 match members.contains(&node.name) {
                     true if !is_ready => bail!("{} is not ready", node.name),
                     // The node may still be joining.
@@ -370,9 +334,7 @@ async fn request_change(
 }
 
 async fn is_removed(node: &Node) -> bool {
-    status_from(node)
-        .await
-        .is_ok_and(|status| status.removed.is_some())
+    status_from(node).await.is_ok_and(|status| status.removed.is_some())
 }
 
 /// Injects the fault after `delay_ms` and removes it `duration_ms` later. A killed node is not

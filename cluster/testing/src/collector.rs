@@ -78,11 +78,7 @@ impl Collector {
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
             }
         });
-        Ok(Self {
-            address,
-            spans,
-            task,
-        })
+        Ok(Self { address, spans, task })
     }
 
     /// Returns the flag that makes a node export its traces to this collector.
@@ -95,11 +91,7 @@ impl Collector {
     #[must_use]
     pub fn spans(&self, trace_id: Option<&str>) -> Vec<Span> {
         let spans = self.spans.lock();
-        spans
-            .iter()
-            .filter(|span| trace_id.is_none_or(|id| span.trace_id == id))
-            .cloned()
-            .collect()
+        spans.iter().filter(|span| trace_id.is_none_or(|id| span.trace_id == id)).cloned().collect()
     }
 }
 
@@ -109,12 +101,7 @@ async fn handle_export(
 ) -> Result<Response<String>, Infallible> {
     let is_expected = request.uri().path() == "/v1/traces"
         && request.headers()["content-type"] == "application/x-protobuf";
-    let body = request
-        .into_body()
-        .collect()
-        .await
-        .map(|body| body.to_bytes())
-        .unwrap_or_default();
+    let body = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     let mut response = Response::new(String::new());
     match ExportTraceServiceRequest::decode(body) {
         Ok(export) if is_expected => {
@@ -128,33 +115,16 @@ async fn handle_export(
 fn extract_spans(export: ExportTraceServiceRequest) -> Vec<Span> {
     let mut spans = Vec::new();
     for node_spans in export.resource_spans {
-        let resource_attributes = attributes(
-            node_spans
-                .resource
-                .map(|resource| resource.attributes)
-                .unwrap_or_default(),
-        );
-        let node = resource_attributes
-            .get("service.instance.id")
-            .cloned()
-            .unwrap_or_default();
-        for span in node_spans
-            .scope_spans
-            .into_iter()
-            .flat_map(|scope| scope.spans)
-        {
+        let resource_attributes =
+            attributes(node_spans.resource.map(|resource| resource.attributes).unwrap_or_default());
+        let node = resource_attributes.get("service.instance.id").cloned().unwrap_or_default();
+        for span in node_spans.scope_spans.into_iter().flat_map(|scope| scope.spans) {
             spans.push(Span {
                 node: node.clone(),
-                trace_id: span
-                    .trace_id
-                    .iter()
-                    .map(|byte| format!("{byte:02x}"))
-                    .collect(),
+                trace_id: span.trace_id.iter().map(|byte| format!("{byte:02x}")).collect(),
                 kind: span.kind(),
                 time_ns: (span.start_time_unix_nano, span.end_time_unix_nano),
-                has_failed: span
-                    .status
-                    .is_some_and(|status| status.code() == SpanStatus::Error),
+                has_failed: span.status.is_some_and(|status| status.code() == SpanStatus::Error),
                 name: span.name,
                 id: span.span_id,
                 parent_id: span.parent_span_id,
@@ -171,8 +141,5 @@ fn attributes(pairs: Vec<KeyValue>) -> Attributes {
         Some(Value::IntValue(number)) => number.to_string(),
         other => format!("{other:?}"),
     };
-    pairs
-        .into_iter()
-        .map(|pair| (pair.key, text(pair.value)))
-        .collect()
+    pairs.into_iter().map(|pair| (pair.key, text(pair.value))).collect()
 }

@@ -50,20 +50,14 @@ pub async fn contend(
     for number in 0..contenders {
         let (client, lock, done) = (client.clone(), lock.to_owned(), Arc::clone(&done));
         tasks.spawn(async move {
-            let new_session = NewSession {
-                ttl: TTL,
-                name: format!("contender {number}"),
-            };
+            let new_session = NewSession { ttl: TTL, name: format!("contender {number}") };
             let mut holds: Vec<HoldInterval> = Vec::new();
             while !done.load(Ordering::Relaxed) {
                 let Ok(session) = client.open_session_with_keepalive(&new_session).await else {
                     sleep(RETRY_DELAY).await;
                     continue;
                 };
-                let request = LockRequest {
-                    permits,
-                    value: None,
-                };
+                let request = LockRequest { permits, value: None };
                 let acquired = tokio::select! {
                     acquired = session.lock(&lock, &request, None) => acquired,
                     _ = session.wait_lost() => continue,
@@ -78,11 +72,7 @@ pub async fn contend(
                     () = sleep(HOLD_TIME) => Instant::now(),
                     (_, valid_until) = session.wait_lost() => valid_until.min(Instant::now()),
                 };
-                holds.push(HoldInterval {
-                    token,
-                    acquired_at: from,
-                    released_at: to,
-                });
+                holds.push(HoldInterval { token, acquired_at: from, released_at: to });
                 // Never abandon the session in the last round, which would only delay the end.
                 if holds.len() % ABANDON_ONE_IN == ABANDON_ONE_IN - 1
                     && !done.load(Ordering::Relaxed)
@@ -113,9 +103,8 @@ pub fn check_holds(holds: &[Vec<HoldInterval>], permits: u32) -> Result<(usize, 
     holds.sort_by_key(|hold| hold.acquired_at);
     let mut concurrent_max = 0;
     for (number, hold) in holds.iter().enumerate() {
-        let before = holds[..number]
-            .iter()
-            .filter(|earlier| hold.acquired_at < earlier.released_at);
+        let before =
+            holds[..number].iter().filter(|earlier| hold.acquired_at < earlier.released_at);
         let concurrent: Vec<_> = before.chain([hold]).collect();
         ensure!(
             concurrent.len() <= permits as usize,
@@ -125,10 +114,7 @@ pub fn check_holds(holds: &[Vec<HoldInterval>], permits: u32) -> Result<(usize, 
     }
     if permits == 1 {
         for pair in holds.windows(2) {
-            ensure!(
-                pair[0].token < pair[1].token,
-                "the lock was granted out of order: {pair:?}"
-            );
+            ensure!(pair[0].token < pair[1].token, "the lock was granted out of order: {pair:?}");
         }
     }
     Ok((holds.len(), concurrent_max))
@@ -142,33 +128,17 @@ mod tests {
     fn detects_concurrent_holders_and_wrong_order() {
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
-        let hold = |token, from, to| HoldInterval {
-            token,
-            acquired_at: at(from),
-            released_at: at(to),
-        };
+        let hold =
+            |token, from, to| HoldInterval { token, acquired_at: at(from), released_at: at(to) };
         let valid = vec![vec![hold(1, 0, 5), hold(7, 20, 25)], vec![hold(4, 5, 10)]];
         assert_eq!(check_holds(&valid, 1).unwrap(), (3, 1));
         let two = vec![vec![hold(1, 0, 5)], vec![hold(4, 4, 10)]];
-        assert!(
-            check_holds(&two, 1)
-                .unwrap_err()
-                .to_string()
-                .contains("more than 1")
-        );
+        assert!(check_holds(&two, 1).unwrap_err().to_string().contains("more than 1"));
         assert_eq!(check_holds(&two, 2).unwrap(), (2, 2));
         // One interval that spans several later ones.
-        let long = vec![
-            vec![hold(1, 0, 50)],
-            vec![hold(2, 1, 2), hold(3, 3, 4), hold(4, 5, 6)],
-        ];
+        let long = vec![vec![hold(1, 0, 50)], vec![hold(2, 1, 2), hold(3, 3, 4), hold(4, 5, 6)]];
         assert_eq!(check_holds(&long, 2).unwrap(), (4, 2));
         let overtaken = vec![vec![hold(9, 0, 5)], vec![hold(4, 5, 10)]];
-        assert!(
-            check_holds(&overtaken, 1)
-                .unwrap_err()
-                .to_string()
-                .contains("out of order")
-        );
+        assert!(check_holds(&overtaken, 1).unwrap_err().to_string().contains("out of order"));
     }
 }

@@ -32,11 +32,7 @@ hash = "013e60350b8e6efb013b5dda71a4803f2963e371d6b9bdd2d7e52e8c66e2f47d"
 
 /// Creates a `security.tokens` file that accepts [`ADMIN_TOKEN`].
 pub(crate) fn write_token_file(path: &Path) -> Result<()> {
-    let file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path);
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     file.and_then(|mut file| file.write_all(ADMIN_ENTRY.as_bytes()))
         .with_context(|| format!("write {}", path.display()))
 }
@@ -49,16 +45,10 @@ pub(crate) fn write_token_file(path: &Path) -> Result<()> {
 pub async fn generate(nodes: &[String], dir: &Path) -> Result<()> {
     let dir = dir.display().to_string();
     let arguments = ["hearth", "security", "init", "--dir", &dir];
-    let cli = Cli::try_parse_from(
-        arguments
-            .into_iter()
-            .chain(nodes.iter().map(String::as_str)),
-    )?;
+    let cli = Cli::try_parse_from(arguments.into_iter().chain(nodes.iter().map(String::as_str)))?;
     // Discard the instructions that the command prints for the user.
     let mut output = Output::to_writers(cli.output, std::io::sink(), std::io::sink());
-    commands::run(cli, &mut output)
-        .await
-        .context("hearth security init")
+    commands::run(cli, &mut output).await.context("hearth security init")
 }
 
 /// Returns a TLS connector without a client certificate that trusts the CAs in the file `ca`.
@@ -66,9 +56,7 @@ pub async fn generate(nodes: &[String], dir: &Path) -> Result<()> {
 /// # Errors
 /// Fails if the file is unreadable or invalid.
 pub fn client_tls(ca: &Path) -> Result<TlsConnector> {
-    Ok(TlsConnector::from(Arc::new(
-        config_with_roots(ca)?.with_no_client_auth(),
-    )))
+    Ok(TlsConnector::from(Arc::new(config_with_roots(ca)?.with_no_client_auth())))
 }
 
 /// Returns the TLS configuration of a client with the certificate `name` in the directory `dir`
@@ -77,9 +65,7 @@ pub fn client_tls(ca: &Path) -> Result<TlsConnector> {
 /// # Errors
 /// Fails if a file in the directory is unreadable or invalid.
 pub fn client_certificate_tls(dir: &Path, name: &str) -> Result<Arc<ClientConfig>> {
-    let chain = vec![CertificateDer::from_pem_file(
-        dir.join(format!("{name}.crt")),
-    )?];
+    let chain = vec![CertificateDer::from_pem_file(dir.join(format!("{name}.crt")))?];
     let key = PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key")))?;
     let config = config_with_roots(&dir.join("ca.crt"))?.with_client_auth_cert(chain, key)?;
     Ok(Arc::new(config))

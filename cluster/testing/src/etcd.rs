@@ -67,14 +67,10 @@ impl EtcdCluster {
     }
 
     fn prepare(program: &Path, directory: &Path, names: &[&str], flags: &[String]) -> Result<Self> {
-        let peers = names
-            .iter()
-            .map(|name| Ok((name, free_address()?)))
-            .collect::<Result<Vec<_>>>()?;
-        let initial: Vec<_> = peers
-            .iter()
-            .map(|(name, peer)| format!("{name}=http://{peer}"))
-            .collect();
+        let peers =
+            names.iter().map(|name| Ok((name, free_address()?))).collect::<Result<Vec<_>>>()?;
+        let initial: Vec<_> =
+            peers.iter().map(|(name, peer)| format!("{name}=http://{peer}")).collect();
         let mut members = Vec::new();
         for (name, peer) in peers {
             let address = free_address()?;
@@ -97,11 +93,7 @@ impl EtcdCluster {
                 arguments,
             });
         }
-        Ok(Self {
-            members,
-            program: program.to_owned(),
-            environment: Vec::new(),
-        })
+        Ok(Self { members, program: program.to_owned(), environment: Vec::new() })
     }
 
     /// Starts the members that are not running, and waits until all serve linearizable reads.
@@ -109,11 +101,7 @@ impl EtcdCluster {
     /// # Errors
     /// If a member cannot be started, exits, or is not ready within [`READY_TIMEOUT`].
     pub async fn restart_all(&mut self) -> Result<()> {
-        for member in self
-            .members
-            .iter_mut()
-            .filter(|member| member.process.is_none())
-        {
+        for member in self.members.iter_mut().filter(|member| member.process.is_none()) {
             member.process = Some(Process::start_program(
                 &self.program,
                 &member.arguments,
@@ -145,18 +133,15 @@ impl EtcdMember {
     pub async fn is_leader(&self) -> Result<bool> {
         let status = call(&self.client, "maintenance/status", &json!({})).await?;
         Ok(status["leader"]
-            == *status["header"]
-                .get("member_id")
-                .context("etcd status has no member ID")?)
+            == *status["header"].get("member_id").context("etcd status has no member ID")?)
     }
 }
 
 /// Calls `method`, for example `kv/put`, through etcd's JSON gateway. Keys and values are in
 /// base64.
 async fn call(client: &Client, method: &str, body: &Value) -> Result<Value> {
-    let reply = client
-        .request(Method::POST, &format!("v3/{method}"), &[], body.to_string())
-        .await?;
+    let reply =
+        client.request(Method::POST, &format!("v3/{method}"), &[], body.to_string()).await?;
     ensure!(reply.status == 200, "etcd {method}: {reply}");
     reply.json()
 }

@@ -43,13 +43,7 @@ impl EventStream {
     /// Fails if the status is not 200.
     pub(crate) fn new(response: Response<Incoming>) -> Result<Self> {
         ensure!(response.status() == 200, "status {}", response.status());
-        Ok(Self {
-            response,
-            received: Vec::new(),
-            scanned: 0,
-            id: String::new(),
-            heartbeats: 0,
-        })
+        Ok(Self { response, received: Vec::new(), scanned: 0, id: String::new(), heartbeats: 0 })
     }
 
     /// Returns the last ID received, with or without an event, which is the position to resume
@@ -111,10 +105,7 @@ impl EventStream {
     fn parse_block(&mut self, block: &str) -> Result<Option<Event>> {
         let (mut kind, mut data) = (None, None);
         for line in block.lines().filter(|line| !line.is_empty()) {
-            match line
-                .split_once(": ")
-                .with_context(|| format!("malformed line {line:?}"))?
-            {
+            match line.split_once(": ").with_context(|| format!("malformed line {line:?}"))? {
                 ("", "heartbeat") => self.heartbeats += 1,
                 ("" | "retry", _) => {}
                 ("event", name) => kind = Some(name.to_owned()),
@@ -126,11 +117,7 @@ impl EventStream {
             }
         }
         match (kind, data) {
-            (Some(kind), Some(data)) => Ok(Some(Event {
-                kind,
-                id: self.id.clone(),
-                data,
-            })),
+            (Some(kind), Some(data)) => Ok(Some(Event { kind, id: self.id.clone(), data })),
             (None, None) => Ok(None),
             _ => bail!("incomplete event: {block:?}"),
         }

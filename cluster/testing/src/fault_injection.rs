@@ -92,11 +92,7 @@ pub struct Injection {
 
 impl fmt::Display for Injection {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            phase,
-            fault,
-            target,
-        } = self;
+        let Self { phase, fault, target } = self;
         write!(out, "{phase:?}, {fault}, {target:?}")
     }
 }
@@ -165,16 +161,10 @@ impl Trial {
         let (writes, target_node) = reached.with_context(|| format!("reach {injection}"))?;
         self.apply_fault(injection, target_node)?;
 
-        self.cluster
-            .restart_all()
-            .await
-            .context("restart the cluster")?;
+        self.cluster.restart_all().await.context("restart the cluster")?;
         let writes = match writes {
             Some(writes) => {
-                writes
-                    .wait_acknowledged(&[0, 1, 2], 3)
-                    .await
-                    .context("write after the restart")?;
+                writes.wait_acknowledged(&[0, 1, 2], 3).await.context("write after the restart")?;
                 writes.stop().await?
             }
             None => WriteHistory::default(),
@@ -310,19 +300,14 @@ impl Trial {
             Phase::Snapshot => ("", ".part", 40),
             _ => ("checkpoint", "", 8),
         };
-        let trigger = Trigger {
-            thread,
-            first_file,
-            steps: self.rng.random_range(0..steps),
-        };
+        let trigger = Trigger { thread, first_file, steps: self.rng.random_range(0..steps) };
         self.disk(node)?.set_trigger(Some(trigger));
         if !self.cluster.node(node).is_started() {
             self.cluster.spawn(node)?;
         }
         let disk = self.disk(node)?;
         let step = wait::until(WAIT_TIMEOUT, "the disk stalls", async || {
-            disk.take_interrupted_step()
-                .ok_or_else(|| format!("{trigger:?} has not fired"))
+            disk.take_interrupted_step().ok_or_else(|| format!("{trigger:?} has not fired"))
         });
         let step = step.await;
         disk.set_trigger(None);

@@ -11,9 +11,7 @@ use anyhow::{Context, Result, bail};
 ///
 /// Fails if the contents differ, or if the file cannot be read or written.
 pub fn compare(path: &str, actual: &str) -> Result<()> {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../..")
-        .join(path);
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path);
     if std::env::var("HEARTH_TRANSCRIPTS").is_ok_and(|value| value == "write") {
         return std::fs::write(file, actual).with_context(|| format!("write {path}"));
     }

@@ -19,9 +19,7 @@ const SYNC_BYTES: usize = 300;
 /// # Errors
 /// The system information is unavailable, or the disk is not writable.
 pub fn describe(directory: &Path) -> Result<String> {
-    let canonical = directory
-        .canonicalize()
-        .context("resolve the data directory")?;
+    let canonical = directory.canonicalize().context("resolve the data directory")?;
     let uname = rustix::system::uname();
     let mut latencies =
         measure_syncs(&directory.join("sync")).context("measure disk sync latency")?;

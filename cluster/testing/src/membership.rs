@@ -27,10 +27,7 @@ pub async fn change_membership(
     accepted_risk: Option<&str>,
 ) -> Result<MembershipChangeResponse, Error> {
     let endpoints = nodes.iter().map(|node| Endpoint::from(node.http)).collect();
-    let token = nodes
-        .first()
-        .and_then(|node| node.client.token())
-        .map(Token::new);
+    let token = nodes.first().and_then(|node| node.client.token()).map(Token::new);
     let options = Options {
         request_timeout: CHANGE_TIMEOUT,
         discovery_interval: None,
@@ -99,10 +96,7 @@ pub async fn status_from_leader(cluster: &Cluster) -> Result<ClusterStatus> {
 /// Returns the names of the voters.
 #[must_use]
 pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
-    let voters = status
-        .members
-        .iter()
-        .filter(|member| member.role == Role::Voter);
+    let voters = status.members.iter().filter(|member| member.role == Role::Voter);
     voters.map(|member| member.name.clone()).collect()
 }
 
@@ -112,12 +106,8 @@ pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
 /// # Errors
 /// The membership still differs after [`READY_TIMEOUT`]. The error lists the actual members.
 pub async fn wait_for_members(cluster: &Cluster, voters: &[&str], learners: &[&str]) -> Result<()> {
-    let names = |names: &[&str]| {
-        names
-            .iter()
-            .map(|name| (*name).to_owned())
-            .collect::<BTreeSet<_>>()
-    };
+    let names =
+        |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     let (expected_voters, expected_learners) = (names(voters), names(learners));
     wait::until(READY_TIMEOUT, "the expected membership", async || {
         let status = status_from_leader(cluster).await?;
@@ -128,10 +118,8 @@ pub async fn wait_for_members(cluster: &Cluster, voters: &[&str], learners: &[&s
             .map(|member| member.name.clone())
             .filter(|name| !actual_voters.contains(name));
         let non_voters: BTreeSet<String> = non_voters.collect();
-        let pending = status
-            .members
-            .iter()
-            .find(|member| member.awaited || member.replaces.is_some());
+        let pending =
+            status.members.iter().find(|member| member.awaited || member.replaces.is_some());
         if let Some(pending) = pending {
             bail!("{} has not finished joining", pending.name);
         }
@@ -154,25 +142,21 @@ pub async fn wait_for_members(cluster: &Cluster, voters: &[&str], learners: &[&s
 /// # Errors
 /// The node does not reach this state within [`READY_TIMEOUT`].
 pub async fn wait_removed(node: &Node) -> Result<String> {
-    wait::until(
-        READY_TIMEOUT,
-        "the node reports that it was removed",
-        async || {
-            let status = status_from(node).await?;
-            let reason = status
-                .removed
-                .with_context(|| format!("{} still considers itself a member", node.name))?;
-            let ready = node.client.get("readyz").await?;
-            let leader = node.client.get("leader").await?;
-            let reported = (status.leader, ready.status, leader.status, leader.text());
-            if reported == (None, 503, 503, "none\n".to_owned())
-                && ready.text().contains("[-]member failed")
-            {
-                return Ok(reason);
-            }
-            bail!("{}: {reported:?}, {}", node.name, ready.text())
-        },
-    )
+    wait::until(READY_TIMEOUT, "the node reports that it was removed", async || {
+        let status = status_from(node).await?;
+        let reason = status
+            .removed
+            .with_context(|| format!("{} still considers itself a member", node.name))?;
+        let ready = node.client.get("readyz").await?;
+        let leader = node.client.get("leader").await?;
+        let reported = (status.leader, ready.status, leader.status, leader.text());
+        if reported == (None, 503, 503, "none\n".to_owned())
+            && ready.text().contains("[-]member failed")
+        {
+            return Ok(reason);
+        }
+        bail!("{}: {reported:?}, {}", node.name, ready.text())
+    })
     .await
 }
 
@@ -185,15 +169,10 @@ pub fn leaders_by_term(cluster: &Cluster) -> Result<std::collections::BTreeMap<u
     for node in cluster.nodes().iter().filter(|node| node.log.exists()) {
         let log =
             std::fs::read_to_string(&node.log).with_context(|| format!("log of {}", node.name))?;
-        for line in log
-            .lines()
-            .filter(|line| line.contains("a leader was elected"))
-        {
+        for line in log.lines().filter(|line| line.contains("a leader was elected")) {
             let field = |name: &str| {
                 let (_, rest) = line.split_once(&format!("{name}="))?;
-                rest.split_whitespace()
-                    .next()
-                    .map(|value| value.trim_matches('"').to_owned())
+                rest.split_whitespace().next().map(|value| value.trim_matches('"').to_owned())
             };
             let (Some(leader), Some(term)) = (field("leader"), field("term")) else {
                 continue;

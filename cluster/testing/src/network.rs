@@ -69,35 +69,30 @@ impl Drop for Relay {
 impl Network {
     /// Partitions the named nodes from all other nodes. Replaces the previous partition.
     pub fn partition(&self, names: impl IntoIterator<Item = String>) {
-        self.faults
-            .send_modify(|faults| faults.partitioned = names.into_iter().collect());
+        self.faults.send_modify(|faults| faults.partitioned = names.into_iter().collect());
     }
 
     /// Blocks log entries and snapshots sent to the named nodes. They still receive heartbeats from
     /// the leader, as on a saturated link. Replaces the previous set of nodes.
     pub fn block_replication(&self, names: impl IntoIterator<Item = String>) {
-        self.faults
-            .send_modify(|faults| faults.replication_blocked = names.into_iter().collect());
+        self.faults.send_modify(|faults| faults.replication_blocked = names.into_iter().collect());
     }
 
     /// Blocks all traffic sent by the named nodes. They still receive traffic. Replaces the
     /// previous set of nodes.
     pub fn block_outbound(&self, names: impl IntoIterator<Item = String>) {
-        self.faults
-            .send_modify(|faults| faults.outbound_blocked = names.into_iter().collect());
+        self.faults.send_modify(|faults| faults.outbound_blocked = names.into_iter().collect());
     }
 
     /// Delays each chunk (up to 64 KiB) sent to or from the named nodes by the given duration.
     /// Replaces the previous delays.
     pub fn set_delays(&self, names: impl IntoIterator<Item = (String, Duration)>) {
-        self.faults
-            .send_modify(|faults| faults.delays = names.into_iter().collect());
+        self.faults.send_modify(|faults| faults.delays = names.into_iter().collect());
     }
 
     /// Resets all connections to and from the named node. New connections are not affected.
     pub fn reset_connections(&self, name: &str) {
-        self.faults
-            .send_modify(|faults| *faults.resets.entry(name.to_owned()).or_default() += 1);
+        self.faults.send_modify(|faults| *faults.resets.entry(name.to_owned()).or_default() += 1);
     }
 
     /// Returns the number of times that traffic has been blocked, delayed or reset.
@@ -113,16 +108,11 @@ impl Network {
     pub fn start_relay(&self, name: &str, target: SocketAddr) -> Result<Relay> {
         let listener = address::listener()?;
         let address = listener.local_addr().context("get the relay address")?;
-        listener
-            .set_nonblocking(true)
-            .context("make the relay listener non-blocking")?;
+        listener.set_nonblocking(true).context("make the relay listener non-blocking")?;
         let listener = TcpListener::from_std(listener)
             .context("register the relay listener with the runtime")?;
-        let (name, faults, disruptions) = (
-            name.to_owned(),
-            self.faults.subscribe(),
-            Arc::clone(&self.disruptions),
-        );
+        let (name, faults, disruptions) =
+            (name.to_owned(), self.faults.subscribe(), Arc::clone(&self.disruptions));
         let accept_task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((caller, _)) = listener.accept().await {
@@ -137,10 +127,7 @@ impl Network {
                 connections.spawn(proxy_connection(caller, target, link));
             }
         });
-        Ok(Relay {
-            address,
-            accept_task,
-        })
+        Ok(Relay { address, accept_task })
     }
 }
 
@@ -149,10 +136,8 @@ impl Network {
 async fn proxy_connection(mut caller: TcpStream, target: SocketAddr, mut link: Link) {
     let proxy = async {
         let (id, handshake) = read_frame(&mut caller).await?;
-        link.is_bulk = matches!(
-            caller_channel(&handshake),
-            Some(Channel::Append | Channel::Snapshot)
-        );
+        link.is_bulk =
+            matches!(caller_channel(&handshake), Some(Channel::Append | Channel::Snapshot));
         link.caller = caller_name(&handshake).unwrap_or_default();
         link.clone().wait_unblocked(Sender::Caller).await?;
         let mut node = TcpStream::connect(target).await?;
@@ -239,12 +224,7 @@ impl Link {
         };
         let initial_resets = resets(&self.faults.borrow());
         // Once the network is dropped, no reset can occur. The relay stops on its own.
-        if self
-            .faults
-            .wait_for(|faults| resets(faults) != initial_resets)
-            .await
-            .is_err()
-        {
+        if self.faults.wait_for(|faults| resets(faults) != initial_resets).await.is_err() {
             std::future::pending::<()>().await;
         }
         self.disruptions.fetch_add(1, Ordering::Relaxed);

@@ -64,10 +64,7 @@ impl Overwrites {
             changes: Vec::new(),
             failure: None,
         });
-        Self {
-            writers: writers.collect(),
-            running: None,
-        }
+        Self { writers: writers.collect(), running: None }
     }
 
     /// Starts the writers, unless they are running.
@@ -84,10 +81,7 @@ impl Overwrites {
         if let Some(mut running) = self.running.take() {
             self.writers = running.stop().await?;
         }
-        let failures = self
-            .writers
-            .iter()
-            .flat_map(|writer| writer.failure.clone());
+        let failures = self.writers.iter().flat_map(|writer| writer.failure.clone());
         ensure_no_violations(&failures.collect::<Vec<_>>())
     }
 
@@ -145,16 +139,10 @@ async fn verify_list(client: &Client, changes: &[&Change], revision: u64) -> Res
         let put = expected.remove(item["key"].as_str().unwrap_or_default());
         if !put.is_some_and(|put| put.matches(item)) {
             let item = item.to_string();
-            violations.push(format!(
-                "at {revision}: expected {put:?}, found {item:.200}"
-            ));
+            violations.push(format!("at {revision}: expected {put:?}, found {item:.200}"));
         }
     }
-    violations.extend(
-        expected
-            .values()
-            .map(|put| format!("at {revision}: {put:?} is missing")),
-    );
+    violations.extend(expected.values().map(|put| format!("at {revision}: {put:?} is missing")));
     ensure_no_violations(&violations).map(|()| true)
 }
 
@@ -246,10 +234,7 @@ impl Requester for Writer {
 
 impl Writer {
     async fn write(&mut self) -> Result<()> {
-        let (index, number) = (
-            self.random.random_range(0..KEYS_PER_WRITER),
-            self.changes.len(),
-        );
+        let (index, number) = (self.random.random_range(0..KEYS_PER_WRITER), self.changes.len());
         let is_put = !self.exists[index] || self.random.random_ratio(4, 5);
         let mut change = Change {
             revision: 0,
@@ -257,19 +242,13 @@ impl Writer {
             put: is_put.then(|| (number, self.random.random_range(VALUE_BYTES))),
         };
         let method = if is_put { Method::PUT } else { Method::DELETE };
-        let (path, body) = (
-            format!("v1/kv/{}", change.key),
-            change.value().unwrap_or_default(),
-        );
+        let (path, body) = (format!("v1/kv/{}", change.key), change.value().unwrap_or_default());
         let idempotency_key = format!("overwrite-{}-{number}", self.id);
         let headers = [("idempotency-key", idempotency_key.as_str())];
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let reply = loop {
             let client = &self.clients[self.random.random_range(0..self.clients.len())];
-            match client
-                .request(method.clone(), &path, &headers, body.clone())
-                .await
-            {
+            match client.request(method.clone(), &path, &headers, body.clone()).await {
                 Ok(reply) if reply.status < 500 && reply.status != 429 => break reply,
                 other => ensure!(Instant::now() < deadline, "{method} {path}: {other:?}"),
             }
@@ -280,10 +259,7 @@ impl Writer {
             (true, false) => 201,
             (false, _) => 204,
         };
-        ensure!(
-            reply.status == expected,
-            "{method} {path}: expected {expected}, got {reply}"
-        );
+        ensure!(reply.status == expected, "{method} {path}: expected {expected}, got {reply}");
         change.revision = reply.header("hearth-revision").parse()?;
         self.exists[index] = is_put;
         self.changes.push(change);

@@ -52,10 +52,7 @@ pub const CHANNELS: [Channel; 6] = [
 #[must_use]
 pub fn golden_records(kind: &str) -> Vec<Vec<u8>> {
     let lines = GOLDEN_RECORDS.lines().filter(|line| line.starts_with(kind));
-    lines
-        .filter_map(|line| line.split_once(": "))
-        .map(|(_, digits)| decode_hex(digits))
-        .collect()
+    lines.filter_map(|line| line.split_once(": ")).map(|(_, digits)| decode_hex(digits)).collect()
 }
 
 /// Returns the request that forwards `operation`, given in hexadecimal, to a leader.
@@ -63,21 +60,14 @@ pub fn golden_records(kind: &str) -> Vec<Vec<u8>> {
 pub fn encode_write_request(operation: &str) -> Vec<u8> {
     // The format byte, followed by the clock, the quota and the length of an empty envelope.
     let command = [&[4][..], &[0; 18], &decode_hex(operation)].concat();
-    [
-        &[1, 6, 0, 0, 0][..],
-        &(command.len() as u64).to_le_bytes(),
-        &command,
-    ]
-    .concat()
+    [&[1, 6, 0, 0, 0][..], &(command.len() as u64).to_le_bytes(), &command].concat()
 }
 
 /// Decodes a hexadecimal string.
 #[must_use]
 pub fn decode_hex(digits: &str) -> Vec<u8> {
     let digit = |offset: usize| {
-        digits
-            .get(offset..offset + 2)
-            .and_then(|pair| u8::from_str_radix(pair, 16).ok())
+        digits.get(offset..offset + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok())
     };
     (0..digits.len()).step_by(2).filter_map(digit).collect()
 }
@@ -157,9 +147,7 @@ impl Handshake {
 pub fn caller_channel(handshake: &[u8]) -> Option<Channel> {
     // Skip the magic bytes and the versions.
     let number = *handshake.get(13)?;
-    CHANNELS
-        .into_iter()
-        .find(|channel| *channel as u8 == number)
+    CHANNELS.into_iter().find(|channel| *channel as u8 == number)
 }
 
 /// Parses the caller's name from a handshake record.
@@ -175,10 +163,8 @@ pub fn caller_name(handshake: &[u8]) -> Option<String> {
 /// its latest membership configuration and its peer address.
 #[must_use]
 pub fn encode_node_info(incarnation: u64, membership_index: u64, peer_address: &str) -> Vec<u8> {
-    let (membership_index, address_len) = (
-        membership_index.to_le_bytes(),
-        (peer_address.len() as u64).to_le_bytes(),
-    );
+    let (membership_index, address_len) =
+        (membership_index.to_le_bytes(), (peer_address.len() as u64).to_le_bytes());
     let no_http = [0; 8];
     [
         &[1][..],
@@ -221,11 +207,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PeerConnection<S> {
         let exchange = async move {
             write_frame(&mut stream, 0, handshake).await?;
             let (_, response) = read_frame(&mut stream).await?;
-            ensure!(
-                response.get(1) == Some(&0),
-                "refused: {}",
-                String::from_utf8_lossy(&response)
-            );
+            ensure!(response.get(1) == Some(&0), "refused: {}", String::from_utf8_lossy(&response));
             if caller_channel(handshake) != Some(Channel::Bootstrap) {
                 read_frame(&mut stream).await?;
                 write_frame(&mut stream, 0, node_info).await?;
@@ -278,12 +260,7 @@ mod tests {
 
     #[test]
     fn parses_caller_from_handshake() {
-        let handshake = Handshake {
-            channel: Channel::Append,
-            cluster_id: 7,
-            from: 12,
-            to: 1,
-        };
+        let handshake = Handshake { channel: Channel::Append, cluster_id: 7, from: 12, to: 1 };
         assert_eq!(caller_name(&handshake.encode()).as_deref(), Some("n12"));
         assert_eq!(caller_name(&handshake.encode()[..50]), None);
         assert_eq!(caller_name(b"HTTP"), None);

@@ -75,19 +75,14 @@ pub struct Report {
 /// memory.
 pub async fn run(frames: u64, seed: u64) -> Result<Report> {
     let address = free_address()?;
-    let mut cluster = Cluster::start(Options {
-        absent_peers: vec![address],
-        ..Options::default()
-    })
-    .await?;
+    let mut cluster =
+        Cluster::start(Options { absent_peers: vec![address], ..Options::default() }).await?;
     let cluster_id = cluster_id(&cluster.node(0).client).await?;
     let peers = cluster.nodes().iter().map(|node| node.peer).collect();
     let fuzzer = Arc::new(Fuzzer::new(address, peers, cluster_id, frames));
 
     let started = Instant::now();
-    let listener = TcpListener::bind(address)
-        .await
-        .context("listen as a member")?;
+    let listener = TcpListener::bind(address).await.context("listen as a member")?;
     let responder = tokio::spawn(Arc::clone(&fuzzer).serve(listener, StdRng::seed_from_u64(seed)));
     let mut callers = JoinSet::new();
     for caller in 0..SENDER_TASKS as u64 {
@@ -102,29 +97,17 @@ pub async fn run(frames: u64, seed: u64) -> Result<Report> {
 
     let mut resident_peak_bytes = 0;
     for node in cluster.nodes() {
-        resident_peak_bytes = node
-            .process()?
-            .resident_peak_bytes()?
-            .max(resident_peak_bytes);
+        resident_peak_bytes = node.process()?.resident_peak_bytes()?.max(resident_peak_bytes);
     }
     ensure!(
         resident_peak_bytes <= RESIDENT_BYTES_MAX,
         "a node used {resident_peak_bytes} bytes of memory, more than the limit of \
          {RESIDENT_BYTES_MAX}"
     );
-    let [frames, connections, responses] = [
-        &fuzzer.frames_sent,
-        &fuzzer.connections,
-        &fuzzer.responses_sent,
-    ]
-    .map(|count| count.load(Ordering::Relaxed));
-    Ok(Report {
-        frames,
-        connections,
-        responses,
-        elapsed,
-        resident_peak_bytes,
-    })
+    let [frames, connections, responses] =
+        [&fuzzer.frames_sent, &fuzzer.connections, &fuzzer.responses_sent]
+            .map(|count| count.load(Ordering::Relaxed));
+    Ok(Report { frames, connections, responses, elapsed, resident_peak_bytes })
 }
 
 /// Verifies that the original processes are still running, accept writes and have identical state.
@@ -181,11 +164,9 @@ impl Fuzzer {
             let (bytes, frames) = self.generate_input(peer, &mut random);
             self.connections.fetch_add(1, Ordering::Relaxed);
             self.frames_sent.fetch_add(frames, Ordering::Relaxed);
-            tokio::time::timeout(CLOSE_TIMEOUT, send_and_drain(peer, &bytes))
-                .await
-                .with_context(|| {
-                    format!("{peer} did not close the connection after end of input")
-                })?;
+            tokio::time::timeout(CLOSE_TIMEOUT, send_and_drain(peer, &bytes)).await.with_context(
+                || format!("{peer} did not close the connection after end of input"),
+            )?;
         }
         Ok(())
     }
@@ -193,12 +174,7 @@ impl Fuzzer {
     /// Generates the bytes to send on one connection, and returns them with the number of frames.
     fn generate_input(&self, peer: SocketAddr, random: &mut StdRng) -> (Vec<u8>, u64) {
         let channel = *pick(&CHANNELS, random);
-        let to = self
-            .peers
-            .iter()
-            .position(|other| *other == peer)
-            .unwrap_or(0) as u64
-            + 1;
+        let to = self.peers.iter().position(|other| *other == peer).unwrap_or(0) as u64 + 1;
         // Pose as a member of another cluster, a non-member, a duplicate of a running node or, most
         // often, the fourth member.
         let (cluster_id, from) = match random.random_range(0..10) {
@@ -207,35 +183,20 @@ impl Fuzzer {
             2 => (self.cluster_id, random.random_range(1..MEMBER_ID)),
             _ => (self.cluster_id, MEMBER_ID),
         };
-        let handshake = Handshake {
-            channel,
-            cluster_id,
-            from,
-            to,
-        }
-        .encode();
+        let handshake = Handshake { channel, cluster_id, from, to }.encode();
         let mut records = match channel {
             Channel::Bootstrap => vec![handshake],
             _ if random.random() => vec![handshake, encode_node_info(INCARNATION, 0, "")],
-            _ => vec![
-                handshake,
-                encode_node_info(INCARNATION, 0, &self.address.to_string()),
-            ],
+            _ => vec![handshake, encode_node_info(INCARNATION, 0, &self.address.to_string())],
         };
         if random.random_ratio(1, 8) {
             let record = random.random_range(0..records.len());
             mutate(&mut records[record], random);
         }
         for _ in 0..random.random_range(0..=FRAMES_MAX) {
-            let mut record = pick(
-                if random.random_ratio(1, 8) {
-                    &self.corpus
-                } else {
-                    &self.requests
-                },
-                random,
-            )
-            .clone();
+            let mut record =
+                pick(if random.random_ratio(1, 8) { &self.corpus } else { &self.requests }, random)
+                    .clone();
             if random.random_ratio(2, 3) {
                 mutate(&mut record, random);
             }

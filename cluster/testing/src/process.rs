@@ -47,9 +47,7 @@ impl Process {
         let program = command.get_program().to_owned();
         let out = OpenOptions::new().create(true).append(true).open(log);
         let out = out.with_context(|| format!("open {}", log.display()))?;
-        command
-            .stdout(out.try_clone().context("duplicate the log file handle")?)
-            .stderr(out);
+        command.stdout(out.try_clone().context("duplicate the log file handle")?).stderr(out);
         let child = spawn(command).with_context(|| format!("start {}", program.display()))?;
         let pid = Pid::from_child(&child);
         Ok(Self { child, pid })
@@ -114,12 +112,10 @@ impl Process {
     /// # Errors
     /// The process is still running after `timeout`.
     pub async fn wait_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
-        wait::until(timeout, "the process exits", async || {
-            match self.child.try_wait() {
-                Ok(Some(status)) => Ok(status),
-                Ok(None) => Err("still running".to_owned()),
-                Err(error) => Err(error.to_string()),
-            }
+        wait::until(timeout, "the process exits", async || match self.child.try_wait() {
+            Ok(Some(status)) => Ok(status),
+            Ok(None) => Err("still running".to_owned()),
+            Err(error) => Err(error.to_string()),
         })
         .await
     }
@@ -193,34 +189,22 @@ pub async fn run_to_exit(arguments: &[String], timeout: Duration) -> Result<Outp
     let mut command = command(binary::hearthd()?, arguments);
     let mut stdout = tempfile::tempfile().context("create a file for stdout")?;
     let mut stderr = tempfile::tempfile().context("create a file for stderr")?;
-    command
-        .stdout(stdout.try_clone()?)
-        .stderr(stderr.try_clone()?);
+    command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
     let child = spawn(command).context("start hearthd")?;
     let pid = Pid::from_child(&child);
     let exit_result = Process { child, pid }.wait_exit(timeout).await;
     let (stdout, stderr) = (read_from_start(&mut stdout)?, read_from_start(&mut stderr)?);
-    let printed = || {
-        format!(
-            "{}{}",
-            String::from_utf8_lossy(&stdout),
-            String::from_utf8_lossy(&stderr)
-        )
-    };
+    let printed =
+        || format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
     let status =
         exit_result.with_context(|| format!("hearthd {arguments:?} printed: {}", printed()))?;
-    Ok(Output {
-        status,
-        stdout,
-        stderr,
-    })
+    Ok(Output { status, stdout, stderr })
 }
 
 fn read_from_start(file: &mut File) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(0)).context("rewind")?;
-    file.read_to_end(&mut bytes)
-        .context("read the captured output")?;
+    file.read_to_end(&mut bytes).context("read the captured output")?;
     Ok(bytes)
 }
 
@@ -279,8 +263,6 @@ fn spawn(command: Command) -> Result<Child> {
         requests
     });
     let (reply, response) = mpsc::sync_channel(1);
-    spawner
-        .send((command, reply))
-        .map_err(|_| anyhow!("the spawner thread has exited"))?;
+    spawner.send((command, reply)).map_err(|_| anyhow!("the spawner thread has exited"))?;
     Ok(response.recv().context("the spawner thread has exited")??)
 }

@@ -33,11 +33,7 @@ pub fn run(
             _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
         }
     };
-    let runtime = runtime
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .context("start the runtime");
+    let runtime = runtime.worker_threads(2).enable_all().build().context("start the runtime");
     match runtime.and_then(|runtime| runtime.block_on(interruptible)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

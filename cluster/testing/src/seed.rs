@@ -15,9 +15,7 @@ pub fn seed() -> u64 {
     static SEED: OnceLock<u64> = OnceLock::new();
     thread_local!(static IS_PRINTED: Cell<bool> = const { Cell::new(false) });
     let seed = *SEED.get_or_init(|| {
-        let configured = std::env::var(SEED_VARIABLE)
-            .ok()
-            .and_then(|text| text.parse().ok());
+        let configured = std::env::var(SEED_VARIABLE).ok().and_then(|text| text.parse().ok());
         configured.unwrap_or_else(rand::random)
     });
     if !IS_PRINTED.replace(true) {

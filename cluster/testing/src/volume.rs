@@ -35,9 +35,7 @@ impl Volume {
             ],
         )
         .context("cannot mount a tmpfs. Run as root")?;
-        Ok(Self {
-            path: path.to_owned(),
-        })
+        Ok(Self { path: path.to_owned() })
     }
 
     /// Creates the directory `path` and mounts an ext4 file system of `bytes` bytes there, backed
@@ -50,23 +48,10 @@ impl Volume {
         fs::create_dir_all(path)?;
         let image = path.with_extension("ext4");
         File::create(&image)?.set_len(bytes)?;
-        run(
-            "mkfs.ext4",
-            [OsStr::new("-q"), "-F".as_ref(), image.as_ref()],
-        )?;
-        run(
-            "mount",
-            [
-                OsStr::new("-o"),
-                "loop".as_ref(),
-                image.as_ref(),
-                path.as_ref(),
-            ],
-        )
-        .context("cannot mount the ext4 image. Run as root with loop devices available")?;
-        Ok(Self {
-            path: path.to_owned(),
-        })
+        run("mkfs.ext4", [OsStr::new("-q"), "-F".as_ref(), image.as_ref()])?;
+        run("mount", [OsStr::new("-o"), "loop".as_ref(), image.as_ref(), path.as_ref()])
+            .context("cannot mount the ext4 image. Run as root with loop devices available")?;
+        Ok(Self { path: path.to_owned() })
     }
 
     /// Freezes the file system, so that every write and fsync blocks until the guard is dropped or
@@ -79,19 +64,10 @@ impl Volume {
         let script =
             "mountpoint -q \"$0\" && fsfreeze -f \"$0\" && sleep \"$1\"; fsfreeze -u \"$0\"";
         let mut command = Command::new("setsid");
-        command
-            .args(["sh", "-c", script])
-            .arg(&self.path)
-            .arg(timeout.as_secs().to_string());
-        let child = command
-            .stdin(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .context("setsid sh")?;
-        Ok(FreezeGuard {
-            path: self.path.clone(),
-            child,
-        })
+        command.args(["sh", "-c", script]).arg(&self.path).arg(timeout.as_secs().to_string());
+        let child =
+            command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().context("setsid sh")?;
+        Ok(FreezeGuard { path: self.path.clone(), child })
     }
 
     /// Returns the mount point.
@@ -115,19 +91,15 @@ impl Volume {
     /// # Errors
     /// Any I/O error other than a full disk.
     pub fn fill_leaving(&self, remaining_bytes: u64) -> Result<()> {
-        let mut file = File::options()
-            .create(true)
-            .append(true)
-            .open(self.filler_path())?;
+        let mut file = File::options().create(true).append(true).open(self.filler_path())?;
         let block = [7; 64 * 1024];
         loop {
             let free = self.free_bytes()?;
             if free <= remaining_bytes {
                 return Ok(());
             }
-            let bytes = usize::try_from(free - remaining_bytes)
-                .unwrap_or(usize::MAX)
-                .min(block.len());
+            let bytes =
+                usize::try_from(free - remaining_bytes).unwrap_or(usize::MAX).min(block.len());
             match file.write(&block[..bytes]) {
                 Err(error) if error.kind() == std::io::ErrorKind::StorageFull => return Ok(()),
                 other => drop(other?),
@@ -161,11 +133,7 @@ impl FreezeGuard {
     /// # Errors
     /// The status of the helper shell cannot be queried.
     pub fn has_expired(&mut self) -> Result<bool> {
-        Ok(self
-            .child
-            .try_wait()
-            .context("query the status of the fsfreeze shell")?
-            .is_some())
+        Ok(self.child.try_wait().context("query the status of the fsfreeze shell")?.is_some())
     }
 }
 
@@ -189,10 +157,8 @@ impl Drop for Volume {
 }
 
 fn run<const N: usize>(program: &str, arguments: [&OsStr; N]) -> Result<()> {
-    let output = Command::new(program)
-        .args(arguments)
-        .output()
-        .with_context(|| program.to_owned())?;
+    let output =
+        Command::new(program).args(arguments).output().with_context(|| program.to_owned())?;
     ensure!(
         output.status.success(),
         "{program}: {}",

@@ -27,10 +27,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 /// # Errors
 /// The C compiler is missing or fails.
 pub fn skew_environment(seconds: i64, directory: &Path) -> Result<Vec<(String, String)>> {
-    ensure!(
-        cfg!(target_env = "gnu"),
-        "skewing the wall clock needs Linux with glibc (LD_PRELOAD)"
-    );
+    ensure!(cfg!(target_env = "gnu"), "skewing the wall clock needs Linux with glibc (LD_PRELOAD)");
     let library = directory.join("wall-clock.so");
     if !library.exists() {
         let mut compiler = Command::new("cc")
@@ -40,11 +37,7 @@ pub fn skew_environment(seconds: i64, directory: &Path) -> Result<Vec<(String, S
             .spawn()
             .context("start the C compiler")?;
         // Stdin is dropped at the end of this statement, which signals end of input.
-        compiler
-            .stdin
-            .take()
-            .context("open the compiler's stdin")?
-            .write_all(SOURCE.as_bytes())?;
+        compiler.stdin.take().context("open the compiler's stdin")?.write_all(SOURCE.as_bytes())?;
         let status = compiler.wait().context("wait for the C compiler")?;
         ensure!(status.success(), "the C compiler exited with {status}");
     }

@@ -97,10 +97,7 @@ impl Workload {
     #[must_use]
     pub fn start_with_mix(mix: WriteMix, clients: &[Client], writers: usize, prefix: &str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let acknowledged: Vec<_> = clients
-            .iter()
-            .map(|_| Arc::new(AtomicU64::new(0)))
-            .collect();
+        let acknowledged: Vec<_> = clients.iter().map(|_| Arc::new(AtomicU64::new(0))).collect();
         let mut all_writers = Vec::with_capacity(clients.len() * writers);
         for (client, acknowledged) in clients.iter().zip(&acknowledged) {
             for _ in 0..writers {
@@ -119,11 +116,7 @@ impl Workload {
                 all_writers.push(writer);
             }
         }
-        Self {
-            stop,
-            acknowledged,
-            writers: Load::start_without_timeout(all_writers),
-        }
+        Self { stop, acknowledged, writers: Load::start_without_timeout(all_writers) }
     }
 
     /// Waits until each of `nodes` has acknowledged `count` more writes. `nodes` are indexes into
@@ -134,22 +127,12 @@ impl Workload {
     pub async fn wait_acknowledged(&self, nodes: &[usize], count: u64) -> Result<()> {
         let current = |node: usize| self.acknowledged[node].load(Ordering::Relaxed);
         let before: Vec<u64> = nodes.iter().map(|node| current(*node)).collect();
-        wait::until(
-            WRITES_TIMEOUT,
-            "writes acknowledged by each node",
-            async || {
-                let more: Vec<u64> = nodes
-                    .iter()
-                    .zip(&before)
-                    .map(|(node, before)| current(*node) - before)
-                    .collect();
-                ensure!(
-                    more.iter().all(|more| *more >= count),
-                    "{more:?} of {count}"
-                );
-                Ok(())
-            },
-        )
+        wait::until(WRITES_TIMEOUT, "writes acknowledged by each node", async || {
+            let more: Vec<u64> =
+                nodes.iter().zip(&before).map(|(node, before)| current(*node) - before).collect();
+            ensure!(more.iter().all(|more| *more >= count), "{more:?} of {count}");
+            Ok(())
+        })
         .await
     }
 
@@ -220,25 +203,10 @@ impl Writer {
         };
         let value = match self.mix {
             WriteMix::Small => format!("{key}:{}", "v".repeat(value_bytes)),
-            WriteMix::Varied => key
-                .bytes()
-                .cycle()
-                .take(value_bytes)
-                .map(char::from)
-                .collect(),
+            WriteMix::Varied => key.bytes().cycle().take(value_bytes).map(char::from).collect(),
         };
-        let outcome = self
-            .send(Write::Key {
-                key: &key,
-                value: &value,
-            })
-            .await;
-        self.write_history.keys.push(KeyWrite {
-            key,
-            value,
-            outcome,
-            deletion: None,
-        });
+        let outcome = self.send(Write::Key { key: &key, value: &value }).await;
+        self.write_history.keys.push(KeyWrite { key, value, outcome, deletion: None });
         outcome
     }
 
@@ -257,18 +225,12 @@ impl Writer {
     }
 
     async fn append_age(&mut self) -> Outcome {
-        let (list_number, age) = (
-            self.ages_sent / (AGE_MAX as usize + 1),
-            self.ages_sent % (AGE_MAX as usize + 1),
-        );
+        let (list_number, age) =
+            (self.ages_sent / (AGE_MAX as usize + 1), self.ages_sent % (AGE_MAX as usize + 1));
         let age = u8::try_from(age).unwrap_or(AGE_MAX);
         let name = format!("{}-w{}-{list_number}", self.prefix, self.id);
         let outcome = self.send(Write::Age { name: &name, age }).await;
-        self.write_history
-            .ages
-            .entry(name)
-            .or_default()
-            .push((age, outcome));
+        self.write_history.ages.entry(name).or_default().push((age, outcome));
         self.ages_sent += 1;
         outcome
     }
@@ -284,10 +246,7 @@ impl Writer {
                 // Use few distinct prefix lengths, so that many keys share the longest prefix.
                 let padding_bytes =
                     [0, 0, 0, 100, 500, KEY_BYTES_MAX][self.random.random_range(0..6)];
-                format!(
-                    "{}{key}",
-                    "p".repeat(padding_bytes.min(KEY_BYTES_MAX - key.len()))
-                )
+                format!("{}{key}", "p".repeat(padding_bytes.min(KEY_BYTES_MAX - key.len())))
             }
         }
     }
@@ -307,14 +266,10 @@ impl Writer {
         loop {
             let outcome = match write {
                 Write::Key { key, value } => {
-                    self.client
-                        .put_key_idempotent(key, value, &idempotency_key)
-                        .await
+                    self.client.put_key_idempotent(key, value, &idempotency_key).await
                 }
                 Write::Age { name, age } => {
-                    self.client
-                        .put_age_idempotent(name, age, &idempotency_key)
-                        .await
+                    self.client.put_age_idempotent(name, age, &idempotency_key).await
                 }
             };
             maybe_applied |= outcome == Outcome::Unknown;
@@ -366,19 +321,9 @@ impl WriteHistory {
     /// Returns the number of writes with the given outcome.
     #[must_use]
     pub fn count(&self, outcome: Outcome) -> usize {
-        let keys = self
-            .keys
-            .iter()
-            .flat_map(|write| [Some(write.outcome), write.deletion]);
-        keys.flatten()
-            .filter(|recorded| *recorded == outcome)
-            .count()
-            + self
-                .ages
-                .values()
-                .flatten()
-                .filter(|(_, recorded)| *recorded == outcome)
-                .count()
+        let keys = self.keys.iter().flat_map(|write| [Some(write.outcome), write.deletion]);
+        keys.flatten().filter(|recorded| *recorded == outcome).count()
+            + self.ages.values().flatten().filter(|(_, recorded)| *recorded == outcome).count()
     }
 
     /// Verifies the history with linearizable reads through one node. Every acknowledged write must
@@ -436,19 +381,9 @@ impl KeyWrite {
     #[must_use]
     fn violation(&self, found: Option<&str>) -> Option<String> {
         const REGISTER: Key = Key::Register(0);
-        let Self {
-            key,
-            value,
-            outcome,
-            deletion,
-        } = self;
+        let Self { key, value, outcome, deletion } = self;
         // The checker's values are numbers: 1 stands for the value sent and 0 for any other.
-        let put = Request::Put {
-            key: REGISTER,
-            value: 1,
-            only_if: None,
-            ttl: None,
-        };
+        let put = Request::Put { key: REGISTER, value: 1, only_if: None, ttl: None };
         let read = Response::Found {
             revision: 2,
             value: found.map(|found| (0, i64::from(found == value))),
@@ -491,14 +426,7 @@ fn operation(position: u64, request: Request, outcome: Outcome) -> Operation {
         Outcome::Unknown => Response::Unknown,
     };
     let time = Duration::from_secs(position);
-    Operation {
-        client: 0,
-        api: Api::Http,
-        request,
-        response,
-        begin: time,
-        end: time,
-    }
+    Operation { client: 0, api: Api::Http, request, response, begin: time, end: time }
 }
 
 #[cfg(test)]
@@ -508,36 +436,19 @@ mod tests {
 
     #[test]
     fn age_list_must_match_recorded_outcomes() {
-        let sent = [
-            (0, Acknowledged),
-            (1, Unknown),
-            (2, NotApplied),
-            (3, Acknowledged),
-        ];
+        let sent = [(0, Acknowledged), (1, Unknown), (2, NotApplied), (3, Acknowledged)];
         for good in [&[0, 3][..], &[0, 1, 3]] {
             assert_eq!(age_list_violation(&sent, good), None, "{good:?}");
         }
-        for bad in [
-            &[0][..],
-            &[3, 0],
-            &[0, 3, 3],
-            &[0, 1, 1, 3],
-            &[0, 2, 3],
-            &[0, 3, 4],
-            &[],
-        ] {
+        for bad in [&[0][..], &[3, 0], &[0, 3, 3], &[0, 1, 1, 3], &[0, 2, 3], &[0, 3, 4], &[]] {
             assert!(age_list_violation(&sent, bad).is_some(), "{bad:?}");
         }
     }
 
     #[test]
     fn key_value_must_match_recorded_outcomes() {
-        let put = |outcome| KeyWrite {
-            key: "k".into(),
-            value: "v".into(),
-            outcome,
-            deletion: None,
-        };
+        let put =
+            |outcome| KeyWrite { key: "k".into(), value: "v".into(), outcome, deletion: None };
         for (outcome, found, is_valid) in [
             (Acknowledged, Some("v"), true),
             (Acknowledged, Some("w"), false),
@@ -548,11 +459,7 @@ mod tests {
             (Unknown, Some("v"), true),
             (Unknown, Some("w"), false),
         ] {
-            assert_eq!(
-                put(outcome).violation(found).is_none(),
-                is_valid,
-                "{outcome:?} {found:?}"
-            );
+            assert_eq!(put(outcome).violation(found).is_none(), is_valid, "{outcome:?} {found:?}");
         }
         for (deletion, found, is_valid) in [
             (Acknowledged, None, true),
@@ -563,10 +470,7 @@ mod tests {
             (Unknown, Some("v"), true),
             (Unknown, Some("w"), false),
         ] {
-            let write = KeyWrite {
-                deletion: Some(deletion),
-                ..put(Acknowledged)
-            };
+            let write = KeyWrite { deletion: Some(deletion), ..put(Acknowledged) };
             assert_eq!(
                 write.violation(found).is_none(),
                 is_valid,

@@ -28,18 +28,12 @@ pub(super) struct DroppedLinesCollector {
 
 impl DroppedLinesCollector {
     pub(super) fn new(outputs: Vec<DropCounters>) -> Result<Self, prometheus::Error> {
-        Ok(Self {
-            outputs,
-            description: Self::family()?,
-        })
+        Ok(Self { outputs, description: Self::family()? })
     }
 
     fn family() -> Result<IntCounterVec, prometheus::Error> {
         let help = "Number of log lines dropped because the queue was full or the write failed.";
-        IntCounterVec::new(
-            Opts::new("hearth_log_lines_dropped_total", help),
-            &["output"],
-        )
+        IntCounterVec::new(Opts::new("hearth_log_lines_dropped_total", help), &["output"])
     }
 }
 

@@ -81,10 +81,7 @@ impl Visit for Fields {
 
     /// Records an error with its chain of causes: `outer: inner: innermost`.
     fn record_error(&mut self, field: &Field, error: &(dyn Error + 'static)) {
-        self.set(
-            field,
-            render_truncated(format_args!("{}", ErrorChain(error))),
-        );
+        self.set(field, render_truncated(format_args!("{}", ErrorChain(error))));
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
@@ -117,8 +114,7 @@ fn render_truncated(text: fmt::Arguments<'_>) -> String {
                 self.0.push_str(part);
                 return Ok(());
             }
-            self.0
-                .push_str(&part[..part.floor_char_boundary(remaining)]);
+            self.0.push_str(&part[..part.floor_char_boundary(remaining)]);
             // Abort formatting, because rendering the rest would waste time.
             Err(fmt::Error)
         }

@@ -24,10 +24,7 @@ impl DailyFiles {
     pub(super) fn open(dir: &Path, files_max: usize) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let builder = RollingFileAppender::builder().rotation(Rotation::DAILY);
-        let appender = builder
-            .filename_prefix("hearthd")
-            .filename_suffix("log")
-            .build(dir);
+        let appender = builder.filename_prefix("hearthd").filename_suffix("log").build(dir);
         Ok(Self {
             appender: appender.map_err(io::Error::other)?,
             dir: dir.to_owned(),
@@ -39,10 +36,8 @@ impl DailyFiles {
     fn prune(&self, today: SystemTime) -> io::Result<()> {
         // Files dated in the future were written under a wrong clock, and must not displace
         // today's.
-        let current = format!(
-            "hearthd.{:.10}.log",
-            humantime::format_rfc3339_seconds(today).to_string()
-        );
+        let current =
+            format!("hearthd.{:.10}.log", humantime::format_rfc3339_seconds(today).to_string());
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             names.extend(
@@ -55,9 +50,7 @@ impl DailyFiles {
         }
         names.sort();
         names.truncate((names.len() + 1).saturating_sub(self.files_max));
-        names
-            .iter()
-            .try_for_each(|name| fs::remove_file(self.dir.join(name)))
+        names.iter().try_for_each(|name| fs::remove_file(self.dir.join(name)))
     }
 }
 

@@ -38,11 +38,7 @@ impl Line<'_> {
     pub(super) fn render_json(&self) -> String {
         let mut out = String::with_capacity(256);
         // Writing to a `String` cannot fail, and the `Display` output of a `Value` is JSON.
-        let _ = write!(
-            out,
-            "{{\"timestamp\":\"{}\",\"level\":\"{}\"",
-            self.timestamp, self.level
-        );
+        let _ = write!(out, "{{\"timestamp\":\"{}\",\"level\":\"{}\"", self.timestamp, self.level);
         push_json_field(&mut out, "target", &self.target.into());
         push_json_field(&mut out, "node", &self.node.into());
         for (name, value) in self.fields.iter() {
@@ -60,22 +56,11 @@ impl Line<'_> {
     /// newline, with the colours of `style`.
     pub(super) fn render_text(&self, style: &Style) -> String {
         let mut out = String::with_capacity(256);
-        let Style {
-            dim, bold, reset, ..
-        } = style;
+        let Style { dim, bold, reset, .. } = style;
         // Writing to a `String` cannot fail.
         let _ = write!(out, "{dim}{}{reset} ", self.timestamp);
-        let _ = write!(
-            out,
-            "{}{:>5}{reset} ",
-            style.level_colour(self.level),
-            self.level.as_str()
-        );
-        let _ = write!(
-            out,
-            "{bold}{}{reset} {dim}{}:{reset}",
-            self.node, self.target
-        );
+        let _ = write!(out, "{}{:>5}{reset} ", style.level_colour(self.level), self.level.as_str());
+        let _ = write!(out, "{bold}{}{reset} {dim}{}:{reset}", self.node, self.target);
         for (name, value) in self.fields.iter() {
             out.push(' ');
             if name != "message" {

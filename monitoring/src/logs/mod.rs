@@ -134,14 +134,9 @@ pub enum LogError {
 pub fn init(config: &LogConfig) -> Result<LogGuard, LogError> {
     // Use a duplicate descriptor instead of `io::stdout()`. If a full pipe blocked the writer
     // thread while it held the stdout lock, every other thread that prints would block too.
-    let stdout = io::stdout()
-        .as_fd()
-        .try_clone_to_owned()
-        .map_err(LogError::Stdout)?;
+    let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(LogError::Stdout)?;
     let (dispatch, guard) = build_subscriber(config, File::from(stdout))?;
-    dispatch
-        .try_init()
-        .map_err(|_| LogError::AlreadyInitialized)?;
+    dispatch.try_init().map_err(|_| LogError::AlreadyInitialized)?;
     log_panics();
     Ok(guard)
 }
@@ -165,16 +160,11 @@ fn build_subscriber(
     stdout: impl Write + Send + 'static,
 ) -> Result<(Dispatch, LogGuard), LogError> {
     let level = &config.level;
-    let filter = parse_filter(level).map_err(|reason| LogError::InvalidLevel {
-        level: level.clone(),
-        reason,
-    })?;
+    let filter = parse_filter(level)
+        .map_err(|reason| LogError::InvalidLevel { level: level.clone(), reason })?;
     let recent = Arc::new(RecentLogs::new(config.recent_limits));
-    let mut guard = LogGuard {
-        workers: Vec::new(),
-        drop_counters: Vec::new(),
-        recent: Arc::clone(&recent),
-    };
+    let mut guard =
+        LogGuard { workers: Vec::new(), drop_counters: Vec::new(), recent: Arc::clone(&recent) };
     let queue = guard.add_output("stdout", config.lines_max, stdout);
     let mut sinks = vec![match config.format {
         LogFormat::Json => Sink::Json(queue),
@@ -185,21 +175,11 @@ fn build_subscriber(
         if config.files_max < 2 {
             return Err(LogError::FilesMaxTooLow(config.files_max));
         }
-        let files = DailyFiles::open(dir, config.files_max).map_err(|source| LogError::Dir {
-            path: dir.clone(),
-            source,
-        })?;
-        sinks.push(Sink::Json(guard.add_output(
-            "file",
-            config.lines_max,
-            files,
-        )));
+        let files = DailyFiles::open(dir, config.files_max)
+            .map_err(|source| LogError::Dir { path: dir.clone(), source })?;
+        sinks.push(Sink::Json(guard.add_output("file", config.lines_max, files)));
     }
-    let layer = LogLayer {
-        node: config.node.clone(),
-        sinks,
-        recent,
-    };
+    let layer = LogLayer { node: config.node.clone(), sinks, recent };
     let dispatch = Dispatch::new(tracing_subscriber::registry().with(filter).with(layer));
     Ok((dispatch, guard))
 }
@@ -230,10 +210,7 @@ fn parse_filter(level: &str) -> Result<Targets, String> {
             ));
         }
     }
-    directives
-        .join(",")
-        .parse()
-        .map_err(|error: ParseError| error.to_string())
+    directives.join(",").parse().map_err(|error: ParseError| error.to_string())
 }
 
 /// A guard that keeps the writer threads alive, flushes the queues when dropped, and counts dropped
@@ -278,9 +255,7 @@ impl LogGuard {
     /// - `hearth_log_recent_dropped_total` counts lines evicted from the in-memory buffer.
     pub fn register_metrics(&self, registry: &Registry) -> Result<(), prometheus::Error> {
         self.recent.register(registry)?;
-        registry.register(Box::new(DroppedLinesCollector::new(
-            self.drop_counters.clone(),
-        )?))
+        registry.register(Box::new(DroppedLinesCollector::new(self.drop_counters.clone())?))
     }
 
     /// Returns the in-memory buffer of recent lines.
@@ -297,12 +272,10 @@ impl Drop for LogGuard {
     fn drop(&mut self) {
         let workers = std::mem::take(&mut self.workers);
         let (done, wait) = mpsc::channel();
-        let flush = thread::Builder::new()
-            .name("log-flush".to_owned())
-            .spawn(move || {
-                drop(workers);
-                let _ = done.send(());
-            });
+        let flush = thread::Builder::new().name("log-flush".to_owned()).spawn(move || {
+            drop(workers);
+            let _ = done.send(());
+        });
         // If the thread could not be spawned, its closure and the guards have already been dropped.
         if flush.is_ok() {
             let _ = wait.recv_timeout(FLUSH_TIMEOUT);

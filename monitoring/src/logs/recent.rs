@@ -99,10 +99,7 @@ pub struct LogSelection {
 
 impl RecentLogs {
     pub(super) fn new(limits: RecentLogLimits) -> Self {
-        let process = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_micros();
+        let process = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
         let process = u64::try_from(process).unwrap_or(u64::MAX);
         Self {
             limits,
@@ -125,10 +122,7 @@ impl RecentLogs {
 
     /// Appends one line, including its trailing newline.
     pub(super) fn push(&self, level: Level, json: &str) {
-        let entry = Arc::new(Entry {
-            level,
-            json: json.into(),
-        });
+        let entry = Arc::new(Entry { level, json: json.into() });
         let mut evicted = Vec::new();
         let mut ring = self.ring();
         ring.bytes += entry.json.len();
@@ -151,43 +145,30 @@ impl RecentLogs {
     pub fn select(&self, query: &LogQuery<'_>) -> LogSelection {
         let (lines, next) = {
             let ring = self.ring();
-            (
-                ring.lines.iter().cloned().collect::<Vec<_>>(),
-                ring.next_line,
-            )
+            (ring.lines.iter().cloned().collect::<Vec<_>>(), ring.next_line)
         };
         let first = next - lines.len() as u64;
         // If the position is from another process, all lines are new.
         let after = query.after.map(|after| {
-            if after.process_started_us == self.process_started_us {
-                after.next_line
-            } else {
-                0
-            }
+            if after.process_started_us == self.process_started_us { after.next_line } else { 0 }
         });
         let begin = after.unwrap_or(first).clamp(first, next);
         let missed = after.map_or(0, |after| begin.saturating_sub(after));
-        let request_id_field = query
-            .request_id
-            .map(|id| format!(",\"request_id\":{}", Value::from(id)));
+        let request_id_field =
+            query.request_id.map(|id| format!(",\"request_id\":{}", Value::from(id)));
         let is_match = |entry: &Entry| {
             entry.level <= query.level
                 && query.since.is_none_or(|since| timestamp(&entry.json) >= since)
                 // Quotes inside a value are escaped, so this can only match the field itself.
                 && request_id_field.as_ref().is_none_or(|request_id_field| entry.json.contains(request_id_field))
         };
-        let numbered = lines
-            .iter()
-            .enumerate()
-            .map(|(index, entry)| (first + index as u64, entry));
+        let numbered = lines.iter().enumerate().map(|(index, entry)| (first + index as u64, entry));
         let numbered = numbered.filter(|(number, _)| *number >= begin);
         let found = numbered
             .filter(|(_, entry)| is_match(entry))
             .map(|(number, entry)| (number, &*entry.json));
-        let mut position = LogPosition {
-            process_started_us: self.process_started_us,
-            next_line: next,
-        };
+        let mut position =
+            LogPosition { process_started_us: self.process_started_us, next_line: next };
         let lines = if after.is_some() {
             let (lines, rest) = query.take_within_limits(found);
             // The next query returns the rest.
@@ -198,11 +179,7 @@ impl RecentLogs {
             lines.reverse();
             lines.concat()
         };
-        LogSelection {
-            lines,
-            position,
-            missed,
-        }
+        LogSelection { lines, position, missed }
     }
 }
 
@@ -228,9 +205,7 @@ impl LogQuery<'_> {
 /// Returns the timestamp of a JSON line, which sorts chronologically as text, or an empty string if
 /// `line` is not a log line.
 pub fn timestamp(line: &str) -> &str {
-    line.strip_prefix(LINE_PREFIX)
-        .and_then(|rest| rest.get(..TIMESTAMP_BYTES))
-        .unwrap_or_default()
+    line.strip_prefix(LINE_PREFIX).and_then(|rest| rest.get(..TIMESTAMP_BYTES)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -238,10 +213,7 @@ mod tests {
     use super::*;
 
     fn recent(lines_max: usize, bytes_max: usize) -> RecentLogs {
-        RecentLogs::new(RecentLogLimits {
-            lines_max,
-            bytes_max,
-        })
+        RecentLogs::new(RecentLogLimits { lines_max, bytes_max })
     }
 
     /// Returns a line whose timestamp has the given seconds value.
@@ -260,11 +232,7 @@ mod tests {
 
     /// Returns the seconds values of the selected lines.
     fn seconds(selected: &LogSelection) -> Vec<u64> {
-        selected
-            .lines
-            .lines()
-            .map(|line| timestamp(line)[17..19].parse().unwrap())
-            .collect()
+        selected.lines.lines().map(|line| timestamp(line)[17..19].parse().unwrap()).collect()
     }
 
     #[test]
@@ -275,10 +243,7 @@ mod tests {
         (0..5).for_each(|second| by_count.push(Level::INFO, &line(second, "")));
         assert_eq!(seconds(&by_count.select(&ALL)), [2, 3, 4]);
         let metrics = crate::registry::encode(&registry).unwrap();
-        assert!(
-            metrics.contains("hearth_log_recent_dropped_total 2\n"),
-            "{metrics}"
-        );
+        assert!(metrics.contains("hearth_log_recent_dropped_total 2\n"), "{metrics}");
 
         let by_bytes = recent(usize::MAX, 2 * line(0, "").len());
         (0..5).for_each(|second| by_bytes.push(Level::INFO, &line(second, "")));
@@ -296,55 +261,16 @@ mod tests {
         let recent = recent(10, usize::MAX);
         recent.push(Level::DEBUG, &line(0, ",\"request_id\":\"a\""));
         recent.push(Level::WARN, &line(1, ",\"request_id\":\"a\""));
-        recent.push(
-            Level::INFO,
-            &line(2, ",\"message\":\",\\\"request_id\\\":\\\"a\\\"\""),
-        );
+        recent.push(Level::INFO, &line(2, ",\"message\":\",\\\"request_id\\\":\\\"a\\\"\""));
         recent.push(Level::ERROR, &line(3, ",\"request_id\":\"ab\""));
         for (query, expected) in [
-            (
-                LogQuery {
-                    level: Level::INFO,
-                    ..ALL
-                },
-                &[1, 2, 3][..],
-            ),
-            (
-                LogQuery {
-                    level: Level::ERROR,
-                    ..ALL
-                },
-                &[3],
-            ),
-            (
-                LogQuery {
-                    since: Some("2026-01-31T12:34:02"),
-                    ..ALL
-                },
-                &[2, 3],
-            ),
-            (
-                LogQuery {
-                    request_id: Some("a"),
-                    ..ALL
-                },
-                &[0, 1],
-            ),
+            (LogQuery { level: Level::INFO, ..ALL }, &[1, 2, 3][..]),
+            (LogQuery { level: Level::ERROR, ..ALL }, &[3]),
+            (LogQuery { since: Some("2026-01-31T12:34:02"), ..ALL }, &[2, 3]),
+            (LogQuery { request_id: Some("a"), ..ALL }, &[0, 1]),
             // The newest lines are selected, and at least one.
-            (
-                LogQuery {
-                    lines_max: 2,
-                    ..ALL
-                },
-                &[2, 3],
-            ),
-            (
-                LogQuery {
-                    bytes_max: 1,
-                    ..ALL
-                },
-                &[3],
-            ),
+            (LogQuery { lines_max: 2, ..ALL }, &[2, 3]),
+            (LogQuery { bytes_max: 1, ..ALL }, &[3]),
         ] {
             assert_eq!(seconds(&recent.select(&query)), expected, "{query:?}");
         }
@@ -355,13 +281,8 @@ mod tests {
         let recent = recent(4, usize::MAX);
         (0..3).for_each(|second| recent.push(Level::INFO, &line(second, "")));
         let first = recent.select(&ALL);
-        let resume = |after, lines_max| {
-            recent.select(&LogQuery {
-                after: Some(after),
-                lines_max,
-                ..ALL
-            })
-        };
+        let resume =
+            |after, lines_max| recent.select(&LogQuery { after: Some(after), lines_max, ..ALL });
         assert_eq!(seconds(&resume(first.position, 9)), [0; 0]);
         (3..6).for_each(|second| recent.push(Level::INFO, &line(second, "")));
         let second = resume(first.position, 2);
@@ -374,13 +295,7 @@ mod tests {
         (6..12).for_each(|second| recent.push(Level::INFO, &line(second, "")));
         let late = resume(second.position, 9);
         assert_eq!((seconds(&late), late.missed), (vec![8, 9, 10, 11], 3));
-        let other = resume(
-            LogPosition {
-                process_started_us: 0,
-                next_line: 99,
-            },
-            9,
-        );
+        let other = resume(LogPosition { process_started_us: 0, next_line: 99 }, 9);
         assert_eq!(
             (seconds(&other), other.missed),
             (vec![8, 9, 10, 11], 8),

@@ -58,10 +58,8 @@ where
         if log_target.is_some() {
             fields.drop_prefixed("log.");
         }
-        let target = log_target
-            .as_ref()
-            .and_then(Value::as_str)
-            .unwrap_or(event.metadata().target());
+        let target =
+            log_target.as_ref().and_then(Value::as_str).unwrap_or(event.metadata().target());
         for span in context.event_scope(event).into_iter().flatten() {
             if let Some(outer) = span.extensions().get::<Fields>() {
                 fields.inherit(outer);
@@ -69,13 +67,7 @@ where
         }
         let timestamp = now();
         let level = *event.metadata().level();
-        let line = Line {
-            timestamp: &timestamp,
-            level,
-            target,
-            node: &self.node,
-            fields: &fields,
-        };
+        let line = Line { timestamp: &timestamp, level, target, node: &self.node, fields: &fields };
         let json = line.render_json();
         self.recent.push(level, &json);
         for sink in &self.sinks {

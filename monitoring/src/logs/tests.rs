@@ -12,10 +12,7 @@ fn config(format: LogFormat) -> LogConfig {
         dir: None,
         files_max: 2,
         lines_max: 1000,
-        recent_limits: RecentLogLimits {
-            lines_max: 100,
-            bytes_max: 1 << 20,
-        },
+        recent_limits: RecentLogLimits { lines_max: 100, bytes_max: 1 << 20 },
         node: "n1".to_owned(),
         colour: false,
     }
@@ -36,10 +33,7 @@ fn capture(config: &LogConfig, events: impl FnOnce()) -> String {
 }
 
 fn parse_lines(lines: &str) -> Vec<Value> {
-    lines
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect()
+    lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 #[test]
@@ -55,9 +49,7 @@ fn json_lines_are_flat() {
             1
         );
     }));
-    let [line] = lines.as_slice() else {
-        panic!("{lines:?}")
-    };
+    let [line] = lines.as_slice() else { panic!("{lines:?}") };
     let timestamp = line["timestamp"].as_str().unwrap();
     // 2026-01-31T12:34:56.789012Z
     assert_eq!(
@@ -77,12 +69,8 @@ fn json_lines_are_flat() {
 #[test]
 fn inherits_span_fields_with_innermost_first() {
     let lines = parse_lines(&capture(&config(LogFormat::Json), || {
-        let outer = info_span!(
-            "request",
-            request_id = "r-1",
-            key = "outer",
-            late = tracing::field::Empty
-        );
+        let outer =
+            info_span!("request", request_id = "r-1", key = "outer", late = tracing::field::Empty);
         let _outer = outer.enter();
         let _inner = info_span!("inner", key = "inner").entered();
         outer.record("late", 6).record("late", 7);
@@ -121,10 +109,7 @@ fn event_is_one_line_and_error_includes_causes() {
     let value = &parse_lines(&json)[0];
     assert_eq!(value["message"], "one\ntwo");
     assert!(
-        value["cause"]
-            .as_str()
-            .unwrap()
-            .ends_with("standard output: the\ncause: the\ncause"),
+        value["cause"].as_str().unwrap().ends_with("standard output: the\ncause: the\ncause"),
         "{value}"
     );
     let text = capture(&config(LogFormat::Text), events);
@@ -136,26 +121,15 @@ fn event_is_one_line_and_error_includes_causes() {
 fn text_includes_node_and_optional_colour() {
     let events = || warn!(target: "hearth", key = "a b", n = 3, "hello there");
     let text = capture(&config(LogFormat::Text), events);
-    assert_eq!(
-        text[27..],
-        *"  WARN n1 hearth: hello there key=\"a b\" n=3\n"
-    );
-    let coloured = capture(
-        &LogConfig {
-            colour: true,
-            ..config(LogFormat::Text)
-        },
-        events,
-    );
+    assert_eq!(text[27..], *"  WARN n1 hearth: hello there key=\"a b\" n=3\n");
+    let coloured = capture(&LogConfig { colour: true, ..config(LogFormat::Text) }, events);
     assert!(coloured.contains("\x1b[33m WARN\x1b[0m"), "{coloured:?}");
 }
 
 #[test]
 fn filters_by_target_level() {
-    let levels = LogConfig {
-        level: "warn, quiet=off,loud=trace".to_owned(),
-        ..config(LogFormat::Json)
-    };
+    let levels =
+        LogConfig { level: "warn, quiet=off,loud=trace".to_owned(), ..config(LogFormat::Json) };
     let lines = parse_lines(&capture(&levels, || {
         info!("no");
         warn!("yes");
@@ -180,15 +154,9 @@ fn errors_name_invalid_setting() {
         ("info", Some(file.join("below")), 2, "log.dir: "),
         ("info", Some(dir.path().into()), 1, "log.files_max: 1 "),
     ] {
-        let config = LogConfig {
-            level: level.to_owned(),
-            dir,
-            files_max,
-            ..config(LogFormat::Json)
-        };
-        let error = build_subscriber(&config, io::sink())
-            .unwrap_err()
-            .to_string();
+        let config =
+            LogConfig { level: level.to_owned(), dir, files_max, ..config(LogFormat::Json) };
+        let error = build_subscriber(&config, io::sink()).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
     }
 }
@@ -197,31 +165,21 @@ fn errors_name_invalid_setting() {
 fn appends_json_to_daily_files_and_prunes_old_ones() {
     let dir = tempfile::tempdir().unwrap();
     let logs = dir.path().join("made/on/demand");
-    let config = LogConfig {
-        dir: Some(logs.clone()),
-        ..config(LogFormat::Text)
-    };
+    let config = LogConfig { dir: Some(logs.clone()), ..config(LogFormat::Text) };
     capture(&config, || info!(request_id = "r-1", "first"));
     capture(&config, || info!("second"));
     let names = || {
         let entries = fs::read_dir(&logs).unwrap();
-        let mut names: Vec<_> = entries
-            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-            .collect();
+        let mut names: Vec<_> =
+            entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     };
     let [name] = <[String; 1]>::try_from(names()).unwrap();
     // hearthd.2026-01-31.log
-    assert!(
-        name.starts_with("hearthd.20") && name.ends_with(".log") && name.len() == 22,
-        "{name}"
-    );
+    assert!(name.starts_with("hearthd.20") && name.ends_with(".log") && name.len() == 22, "{name}");
     let lines = parse_lines(&fs::read_to_string(logs.join(&name)).unwrap());
-    assert_eq!(
-        [&lines[0]["message"], &lines[0]["request_id"]],
-        ["first", "r-1"]
-    );
+    assert_eq!([&lines[0]["message"], &lines[0]["request_id"]], ["first", "r-1"]);
     assert_eq!([&lines[1]["message"], &lines[1]["node"]], ["second", "n1"]);
 
     for day in 1..=4 {
@@ -254,10 +212,7 @@ impl Write for BlockedOutput {
 #[test]
 fn blocked_output_drops_and_counts_lines() {
     let (release, stuck) = mpsc::channel();
-    let config = LogConfig {
-        lines_max: 10,
-        ..config(LogFormat::Json)
-    };
+    let config = LogConfig { lines_max: 10, ..config(LogFormat::Json) };
     let (dispatch, guard) = build_subscriber(&config, BlockedOutput(stuck)).unwrap();
     let registry = Registry::new();
     guard.register_metrics(&registry).unwrap();
@@ -293,10 +248,5 @@ fn buffers_recent_lines_verbatim() {
     };
     let buffered = recent.select(&all).lines;
     assert_eq!(buffered, stdout);
-    assert!(
-        buffered
-            .lines()
-            .all(|line| recent::timestamp(line).ends_with('Z')),
-        "{buffered}"
-    );
+    assert!(buffered.lines().all(|line| recent::timestamp(line).ends_with('Z')), "{buffered}");
 }

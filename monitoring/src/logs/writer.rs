@@ -33,24 +33,14 @@ pub(super) struct BatchWriter<W: Write> {
 
 impl<W: Write> BatchWriter<W> {
     pub(super) fn new(inner: W, name: &'static str, failed: Arc<AtomicU64>) -> Self {
-        Self {
-            inner,
-            name,
-            batch: Vec::new(),
-            batch_lines: 0,
-            failed,
-            failing: false,
-        }
+        Self { inner, name, batch: Vec::new(), batch_lines: 0, failed, failing: false }
     }
 
     fn write_batch(&mut self) {
         if self.batch.is_empty() {
             return;
         }
-        let result = self
-            .inner
-            .write_all(&self.batch)
-            .and_then(|()| self.inner.flush());
+        let result = self.inner.write_all(&self.batch).and_then(|()| self.inner.flush());
         if let Err(error) = &result {
             self.failed.fetch_add(self.batch_lines, Ordering::Relaxed);
             if !self.failing {
@@ -71,10 +61,7 @@ impl<W: Write> BatchWriter<W> {
 impl<W: Write> Write for BatchWriter<W> {
     /// Accepts one complete line.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        debug_assert!(
-            line.ends_with(b"\n"),
-            "each call must write exactly one line"
-        );
+        debug_assert!(line.ends_with(b"\n"), "each call must write exactly one line");
         self.batch.extend_from_slice(line);
         self.batch_lines += 1;
         if self.batch.len() >= BATCH_BYTES_MAX {
@@ -117,10 +104,7 @@ mod tests {
     #[test]
     fn counts_failed_lines_and_writes_later_ones() {
         let failed = Arc::new(AtomicU64::new(0));
-        let flaky = FlakyWriter {
-            failures_left: 1,
-            written: Vec::new(),
-        };
+        let flaky = FlakyWriter { failures_left: 1, written: Vec::new() };
         let mut output = BatchWriter::new(flaky, "test", failed.clone());
         output.write_all(b"one\n").unwrap();
         output.write_all(b"two\n").unwrap();

@@ -72,24 +72,13 @@ pub fn parse_collector_url(text: &str) -> Result<String, String> {
                 .to_owned(),
         );
     }
-    let authority = uri
-        .authority()
-        .filter(|authority| !authority.as_str().contains('@'));
-    let host = authority
-        .map(|authority| authority.host())
-        .filter(|host| !host.is_empty());
+    let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'));
+    let host = authority.map(|authority| authority.host()).filter(|host| !host.is_empty());
     let Some(host) = host else {
         return Err("must have a host and must not include user information".to_owned());
     };
-    let path = if uri.path() == "/" {
-        DEFAULT_PATH
-    } else {
-        uri.path()
-    };
-    Ok(format!(
-        "http://{host}:{}{path}",
-        uri.port_u16().unwrap_or(DEFAULT_PORT)
-    ))
+    let path = if uri.path() == "/" { DEFAULT_PATH } else { uri.path() };
+    Ok(format!("http://{host}:{}{path}", uri.port_u16().unwrap_or(DEFAULT_PORT)))
 }
 
 /// Counters and status of the span export.
@@ -147,20 +136,15 @@ impl SpanQueue {
             .with_max_export_batch_size(BATCH_SPANS_MAX)
             .with_scheduled_delay(BATCH_INTERVAL)
             .build();
-        let counting = CountingExporter {
-            exporter,
-            stats: Arc::clone(&stats),
-        };
+        let counting = CountingExporter { exporter, stats: Arc::clone(&stats) };
         let mut processor = BatchSpanProcessor::new(counting, batch_config);
         let attributes = [
             KeyValue::new("service.version", options.version),
             KeyValue::new("service.instance.id", options.node.clone()),
         ];
         // The default builder also reads `OTEL_RESOURCE_ATTRIBUTES` and `OTEL_SERVICE_NAME`.
-        let resource = Resource::builder()
-            .with_service_name("hearth")
-            .with_attributes(attributes)
-            .build();
+        let resource =
+            Resource::builder().with_service_name("hearth").with_attributes(attributes).build();
         processor.set_resource(&resource);
         Ok(Self { processor, stats })
     }
@@ -193,14 +177,7 @@ impl SpanExporter for CountingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len();
         let result = self.exporter.export(batch).await;
-        let ExportStats {
-            queued,
-            sent,
-            failed,
-            is_failing,
-            endpoint,
-            ..
-        } = &*self.stats;
+        let ExportStats { queued, sent, failed, is_failing, endpoint, .. } = &*self.stats;
         queued.fetch_sub(spans, Ordering::Relaxed);
         let has_failed = result.is_err();
         let counter = if has_failed { failed } else { sent };
@@ -244,8 +221,6 @@ struct RuntimeHttpClient {
 impl HttpClient for RuntimeHttpClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let client = self.client.clone();
-        self.runtime
-            .spawn(async move { client.send_bytes(request).await })
-            .await?
+        self.runtime.spawn(async move { client.send_bytes(request).await }).await?
     }
 }

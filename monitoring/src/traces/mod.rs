@@ -96,9 +96,7 @@ impl Tracer {
             export_queue: SpanQueue::new(options, registry)?,
             sample_percent: options.sample_percent,
             propagator: TraceContextPropagator::new(),
-            scope: InstrumentationScope::builder("hearth")
-                .with_version(options.version)
-                .build(),
+            scope: InstrumentationScope::builder("hearth").with_version(options.version).build(),
         }))
     }
 
@@ -110,9 +108,8 @@ impl Tracer {
         name: impl FnOnce() -> String,
     ) -> Option<Span> {
         let remote_context = headers.contains_key(TRACEPARENT).then(|| {
-            let context = self
-                .propagator
-                .extract_with_context(&Context::new(), &HeaderExtractor(headers));
+            let context =
+                self.propagator.extract_with_context(&Context::new(), &HeaderExtractor(headers));
             context.span().span_context().clone()
         });
         let (trace_id, parent) = match remote_context.filter(SpanContext::is_valid) {

@@ -10,12 +10,8 @@ fn tracer(percent: f64) -> (Arc<Tracer>, Registry) {
     let registry = Registry::new();
     // No collector listens on this port.
     let endpoint = parse_collector_url("http://127.0.0.1:9").unwrap();
-    let options = TraceOptions {
-        endpoint,
-        sample_percent: percent,
-        node: "n1".to_owned(),
-        version: "1.2.3",
-    };
+    let options =
+        TraceOptions { endpoint, sample_percent: percent, node: "n1".to_owned(), version: "1.2.3" };
     (Tracer::new(&options, &registry).unwrap(), registry)
 }
 
@@ -33,9 +29,7 @@ async fn client_sampling_decision_overrides_random_sampling() {
     const MALFORMED: &str = "00-0af7651916cd43dd8448eb211c80319c";
     let (never, always) = (tracer(0.0).0, tracer(100.0).0);
     let is_traced = |tracer: &Arc<Tracer>, headers: HeaderMap| {
-        tracer
-            .start_request_span(&headers, String::new)
-            .map(|span| span.context().trace_id)
+        tracer.start_request_span(&headers, String::new).map(|span| span.context().trace_id)
     };
 
     let client_trace_id = Some(0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c);
@@ -46,10 +40,7 @@ async fn client_sampling_decision_overrides_random_sampling() {
     for headers in [HeaderMap::new(), headers_with(MALFORMED)] {
         assert_eq!(is_traced(&never, headers.clone()), None);
         let generated = is_traced(&always, headers);
-        assert!(
-            generated.is_some() && generated != client_trace_id,
-            "{generated:?}"
-        );
+        assert!(generated.is_some() && generated != client_trace_id, "{generated:?}");
     }
 }
 
@@ -58,13 +49,10 @@ async fn child_span_uses_task_local_context() {
     let (tracer, _) = tracer(100.0);
     assert_eq!(current(), None);
     assert!(tracer.current_child_span("a part").is_none());
-    let request = tracer
-        .start_request_span(&HeaderMap::new(), String::new)
-        .unwrap();
-    let child = with_context(request.context(), async {
-        tracer.current_child_span("a part").unwrap()
-    })
-    .await;
+    let request = tracer.start_request_span(&HeaderMap::new(), String::new).unwrap();
+    let child =
+        with_context(request.context(), async { tracer.current_child_span("a part").unwrap() })
+            .await;
     assert_eq!(child.context().trace_id, request.context().trace_id);
     assert_eq!(child.0.parent_id, request.0.id);
     assert_eq!(current(), None);
@@ -82,10 +70,8 @@ async fn unexported_spans_are_counted_and_do_not_block() {
         .unwrap();
     let text = registry::encode(&registry).unwrap();
     let count = |result: &str| {
-        let line = text
-            .lines()
-            .find(|line| line.contains(&format!("result=\"{result}\"")))
-            .unwrap();
+        let line =
+            text.lines().find(|line| line.contains(&format!("result=\"{result}\""))).unwrap();
         line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()
     };
     assert_eq!(count("sent"), 0);

@@ -19,10 +19,8 @@ pub struct AppendRequest {
 fn age_schema() -> utoipa::openapi::Schema {
     use utoipa::openapi::{ObjectBuilder, OneOfBuilder, Type};
 
-    let number = ObjectBuilder::new()
-        .schema_type(Type::Integer)
-        .minimum(Some(0))
-        .maximum(Some(150));
+    let number =
+        ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0)).maximum(Some(150));
     let digits = ObjectBuilder::new()
         .schema_type(Type::String)
         .pattern(Some("^0*([0-9]{1,2}|1[0-4][0-9]|150)$"));

@@ -85,13 +85,7 @@ impl BatchOpResult {
     pub fn is_inconclusive(&self) -> bool {
         matches!(
             self,
-            Self::Failed {
-                retryable: true,
-                ..
-            } | Self::Failed {
-                outcome: Outcome::Unknown,
-                ..
-            }
+            Self::Failed { retryable: true, .. } | Self::Failed { outcome: Outcome::Unknown, .. }
         )
     }
 }

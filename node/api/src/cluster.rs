@@ -142,14 +142,10 @@ impl ClusterStatus {
 
     /// Returns the number of voters that the responding node can reach, including itself.
     pub fn reachable_voter_count(&self) -> usize {
-        self.voters()
-            .filter(|member| member.state != MemberState::Unreachable)
-            .count()
+        self.voters().filter(|member| member.state != MemberState::Unreachable).count()
     }
 
     fn voters(&self) -> impl Iterator<Item = &Member> {
-        self.members
-            .iter()
-            .filter(|member| member.role == MemberRole::Voter)
+        self.members.iter().filter(|member| member.role == MemberRole::Voter)
     }
 }

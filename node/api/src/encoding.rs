@@ -41,9 +41,7 @@ impl Visitor<'_> for BytesVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Vec<u8>, E> {
-        BASE64_STANDARD
-            .decode(text)
-            .map_err(|error| E::custom(format!("not base64: {error}")))
+        BASE64_STANDARD.decode(text).map_err(|error| E::custom(format!("not base64: {error}")))
     }
 
     fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
@@ -81,10 +79,7 @@ mod tests {
 
     #[test]
     fn encodes_standard_base64() {
-        assert_eq!(
-            serde_json::to_string(&Base64(b"\xfb\xf0")).unwrap(),
-            "\"+/A=\""
-        );
+        assert_eq!(serde_json::to_string(&Base64(b"\xfb\xf0")).unwrap(), "\"+/A=\"");
     }
 
     #[test]

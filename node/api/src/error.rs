@@ -233,9 +233,9 @@ impl utoipa::PartialSchema for Code {
                  the request.",
             ))
             .enum_values(Some(Self::ALL.iter().map(|code| code.as_str())))
-            .extensions(Some(utoipa::openapi::extensions::Extensions::from_iter([
-                ("x-codes", metadata),
-            ])))
+            .extensions(Some(utoipa::openapi::extensions::Extensions::from_iter([(
+                "x-codes", metadata,
+            )])))
             .into()
     }
 }

@@ -22,11 +22,7 @@ impl AcquiredLock {
     /// Returns the value for the `If-Fence` header. A write with this header is rejected once this
     /// token no longer holds the lock.
     pub fn if_fence_value(&self) -> String {
-        format!(
-            "{}/{}",
-            utf8_percent_encode(&self.name, NON_ALPHANUMERIC),
-            self.token
-        )
+        format!("{}/{}", utf8_percent_encode(&self.name, NON_ALPHANUMERIC), self.token)
     }
 }
 

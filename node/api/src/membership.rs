@@ -113,10 +113,7 @@ pub struct Membership {
 impl Membership {
     /// Returns the number of voters.
     pub fn voter_count(&self) -> usize {
-        self.members
-            .iter()
-            .filter(|member| member.role == MemberRole::Voter)
-            .count()
+        self.members.iter().filter(|member| member.role == MemberRole::Voter).count()
     }
 }
 

@@ -22,10 +22,7 @@ impl VerifyResponse {
     /// Returns whether any member has, or may have, incorrect data.
     pub fn has_mismatch(&self) -> bool {
         let is_mismatch = |member: &MemberVerification| {
-            !matches!(
-                member.finding,
-                FindingKind::Equal | FindingKind::NotCompared
-            )
+            !matches!(member.finding, FindingKind::Equal | FindingKind::NotCompared)
         };
         self.members.iter().any(is_mismatch)
     }

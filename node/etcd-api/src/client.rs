@@ -195,9 +195,7 @@ impl Client {
 
     async fn prepare<T>(&self, message: T) -> Result<(Grpc<Channel>, Request<T>), Status> {
         let mut grpc = self.grpc.clone();
-        grpc.ready()
-            .await
-            .map_err(|error| unavailable(&self.url, &error))?;
+        grpc.ready().await.map_err(|error| unavailable(&self.url, &error))?;
         let mut request = Request::new(message);
         *request.metadata_mut() = MetadataMap::from_headers(self.metadata.clone());
         Ok((grpc, request))
@@ -205,12 +203,10 @@ impl Client {
 
     fn finish<T>(&self, result: Result<Response<T>, Status>) -> Result<T, Status> {
         // Only a status that was produced locally has a source.
-        result
-            .map(Response::into_inner)
-            .map_err(|status| match status.source() {
-                Some(cause) => unavailable(&self.url, cause),
-                None => status,
-            })
+        result.map(Response::into_inner).map_err(|status| match status.source() {
+            Some(cause) => unavailable(&self.url, cause),
+            None => status,
+        })
     }
 }
 

@@ -273,9 +273,7 @@ impl Visitor<'_> for IntegerVisitor {
     fn visit_str<E: Error>(self, text: &str) -> Result<i128, E> {
         match self.names.iter().find(|(name, _)| *name == text) {
             Some((_, number)) => Ok((*number).into()),
-            None => text
-                .parse()
-                .map_err(|_| E::invalid_value(Unexpected::Str(text), &self)),
+            None => text.parse().map_err(|_| E::invalid_value(Unexpected::Str(text), &self)),
         }
     }
 }

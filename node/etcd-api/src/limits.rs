@@ -31,25 +31,13 @@ pub struct Limits {
     pub(crate) items_name: Option<&'static str>,
 }
 
-pub(crate) const TXN: Limits = Limits {
-    shape: Shape::Txn,
-    items_max: TXN_TOTAL_OPS_MAX,
-    items_name: None,
-};
-pub(crate) const WATCH: Limits = Limits {
-    shape: Shape::Watch,
-    ..WATCH_CREATE
-};
-pub(crate) const WATCH_CREATE: Limits = Limits {
-    shape: Shape::WatchCreate,
-    items_max: WATCH_FILTERS_MAX,
-    items_name: Some("filters"),
-};
-pub(crate) const IMPORT: Limits = Limits {
-    shape: Shape::Import,
-    items_max: IMPORT_KEYS_MAX,
-    items_name: Some("keys"),
-};
+pub(crate) const TXN: Limits =
+    Limits { shape: Shape::Txn, items_max: TXN_TOTAL_OPS_MAX, items_name: None };
+pub(crate) const WATCH: Limits = Limits { shape: Shape::Watch, ..WATCH_CREATE };
+pub(crate) const WATCH_CREATE: Limits =
+    Limits { shape: Shape::WatchCreate, items_max: WATCH_FILTERS_MAX, items_name: Some("filters") };
+pub(crate) const IMPORT: Limits =
+    Limits { shape: Shape::Import, items_max: IMPORT_KEYS_MAX, items_name: Some("keys") };
 
 /// The protobuf messages that contain lists, directly or not.
 #[derive(Debug, Clone, Copy)]

@@ -26,9 +26,7 @@ pub trait Message:
     /// Fails if the input is malformed, or is a request whose lists exceed their limits.
     fn from_protobuf(bytes: Bytes) -> Result<Self, DecodeError> {
         if let Some(limits) = Self::LIMITS {
-            limits
-                .check_protobuf(&bytes)
-                .map_err(|why| refused(limits, why))?;
+            limits.check_protobuf(&bytes).map_err(|why| refused(limits, why))?;
         }
         Self::decode(bytes).map_err(malformed)
     }
@@ -39,9 +37,7 @@ pub trait Message:
     /// Fails if the input is malformed, or is a request whose lists exceed their limits.
     fn from_json(json: &[u8]) -> Result<Self, DecodeError> {
         if let Some(limits) = Self::LIMITS {
-            limits
-                .check_json(json)
-                .map_err(|why| refused(limits, why))?;
+            limits.check_json(json).map_err(|why| refused(limits, why))?;
         }
         serde_json::from_slice(json).map_err(malformed)
     }
@@ -77,10 +73,7 @@ fn refused(limits: Limits, refusal: Refusal) -> DecodeError {
 
 fn malformed(error: impl Display) -> DecodeError {
     let mut reason = error.to_string();
-    if let Some((end, _)) = reason
-        .char_indices()
-        .find(|(at, _)| *at >= REASON_BYTES_MAX)
-    {
+    if let Some((end, _)) = reason.char_indices().find(|(at, _)| *at >= REASON_BYTES_MAX) {
         reason.replace_range(end.., "...");
     }
     DecodeError::Malformed(reason)

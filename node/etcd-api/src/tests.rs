@@ -32,10 +32,7 @@ const fn golden<M: Message + PartialEq + Debug>(hex: &'static str, json: &'stati
 }
 
 fn round_trip<M: Message + PartialEq + Debug>(message: M) -> Encodings {
-    let (bytes, json) = (
-        message.encode_to_vec(),
-        serde_json::to_string(&message).unwrap(),
-    );
+    let (bytes, json) = (message.encode_to_vec(), serde_json::to_string(&message).unwrap());
     assert_eq!(M::from_protobuf(bytes.clone().into()).unwrap(), message);
     assert_eq!(M::from_json(json.as_bytes()).unwrap(), message);
     (bytes, json)
@@ -113,34 +110,22 @@ fn encodings_match_etcd() {
     for golden in GOLDEN {
         let (bytes, json) = golden.encodings();
         assert_eq!((golden.from_protobuf)(&bytes), Some(golden.encodings()));
-        assert_eq!(
-            (golden.from_json)(json.as_bytes()),
-            Some(golden.encodings())
-        );
+        assert_eq!((golden.from_json)(json.as_bytes()), Some(golden.encodings()));
     }
 }
 
 #[test]
 fn json_input_is_lenient() {
     for (input, canonical) in [
-        (
-            r#"{"limit":5,"revision":"-1"}"#,
-            r#"{"limit":"5","revision":"-1"}"#,
-        ),
-        (
-            r#"{"limit":9223372036854775807}"#,
-            r#"{"limit":"9223372036854775807"}"#,
-        ),
+        (r#"{"limit":5,"revision":"-1"}"#, r#"{"limit":"5","revision":"-1"}"#),
+        (r#"{"limit":9223372036854775807}"#, r#"{"limit":"9223372036854775807"}"#),
         (r#"{"limit":1e1}"#, r#"{"limit":"10"}"#),
         (r#"{"sort_order":2}"#, r#"{"sort_order":"DESCEND"}"#),
         (r#"{"sort_order":7}"#, r#"{"sort_order":7}"#),
         (r#"{"minModRevision":1}"#, r#"{"min_mod_revision":"1"}"#),
         (r#"{"\u006cimit":1}"#, r#"{"limit":"1"}"#),
         (r#"{"key":null,"limit":null,"sort_order":null}"#, "{}"),
-        (
-            r#"{"key":"","limit":0,"sort_order":"NONE","keys_only":false}"#,
-            "{}",
-        ),
+        (r#"{"key":"","limit":0,"sort_order":"NONE","keys_only":false}"#, "{}"),
         (r#"{"other":[{"limit":1}],"Limit":1,"rangeend":1}"#, "{}"),
         (r#"{"key":"+/8"}"#, r#"{"key":"+/8="}"#),
         (r#"{"key":"+\/8="}"#, r#"{"key":"+/8="}"#),
@@ -166,28 +151,14 @@ fn malformed_json_is_explained_briefly() {
         (r#"{"compare":[{"key":[1]}]}"#, "expected a base64 string"),
         (r#"{"compare":[{"lease":""}]}"#, "expected an integer"),
         (r#"{"compare":[{"lease":1.5}]}"#, "expected an integer"),
-        (
-            r#"{"compare":[{"lease":9007199254740993.0}]}"#,
-            "expected an integer",
-        ),
-        (
-            r#"{"compare":[{"lease":9223372036854775808}]}"#,
-            "out of range",
-        ),
+        (r#"{"compare":[{"lease":9007199254740993.0}]}"#, "expected an integer"),
+        (r#"{"compare":[{"lease":9223372036854775808}]}"#, "out of range"),
         (r#"{"compare":[{"result":"equal"}]}"#, "or EQUAL or GREATER"),
-        (
-            r#"{"compare":[{"version":0,"lease":1}]}"#,
-            "lease conflicts",
-        ),
+        (r#"{"compare":[{"version":0,"lease":1}]}"#, "lease conflicts"),
         (&long, "é..."),
     ] {
-        let error = TxnRequest::from_json(input.as_bytes())
-            .unwrap_err()
-            .to_string();
-        assert!(
-            error.contains(reason) && error.len() < 300,
-            "{input}: {error}"
-        );
+        let error = TxnRequest::from_json(input.as_bytes()).unwrap_err().to_string();
+        assert!(error.contains(reason) && error.len() < 300, "{input}: {error}");
     }
 }
 
@@ -201,20 +172,12 @@ fn decode_both<M: Message + PartialEq + Debug>(message: &M) -> Result<(), Decode
 /// Returns a transaction that has `conditions` conditions at `depth`, and one operation per level
 /// above that.
 fn nested_txn(depth: usize, conditions: usize) -> TxnRequest {
-    let innermost = TxnRequest {
-        compare: vec![Compare::default(); conditions],
-        ..TxnRequest::default()
-    };
+    let innermost =
+        TxnRequest { compare: vec![Compare::default(); conditions], ..TxnRequest::default() };
     (1..depth).fold(innermost, |inner, level| {
         let mut outer = TxnRequest::default();
-        let branch = if level % 2 == 0 {
-            &mut outer.success
-        } else {
-            &mut outer.failure
-        };
-        branch.push(RequestOp {
-            request: Some(TxnRequestOp::Txn(inner)),
-        });
+        let branch = if level % 2 == 0 { &mut outer.success } else { &mut outer.failure };
+        branch.push(RequestOp { request: Some(TxnRequestOp::Txn(inner)) });
         outer
     })
 }
@@ -256,19 +219,12 @@ fn limits_apply_before_decoding() {
         assert_eq!(TxnRequest::from_json(json.as_bytes()), too_many);
     }
     let quoted = format!(r#"{{"other":"[{operations}"}}"#);
-    assert_eq!(
-        TxnRequest::from_json(quoted.as_bytes()),
-        Ok(TxnRequest::default())
-    );
+    assert_eq!(TxnRequest::from_json(quoted.as_bytes()), Ok(TxnRequest::default()));
 }
 
 #[test]
 fn other_requests_are_limited_and_responses_are_not() {
-    let too_many = |what: &str| {
-        Err(DecodeError::Malformed(format!(
-            "too many {what} per request"
-        )))
-    };
+    let too_many = |what: &str| Err(DecodeError::Malformed(format!("too many {what} per request")));
     let import = |deletes| ImportRequest {
         puts: vec![KeyValue::default(); IMPORT_KEYS_MAX - 1],
         deletes: vec![Bytes::new(); deletes],
@@ -284,10 +240,7 @@ fn other_requests_are_limited_and_responses_are_not() {
         })),
     };
     assert_eq!(decode_both(&watch(64)), Ok(()));
-    assert_eq!(
-        decode_both(&watch(65)),
-        too_many("filters; the limit is 64")
-    );
+    assert_eq!(decode_both(&watch(65)), too_many("filters; the limit is 64"));
     let unpacked = WatchCreateRequest::from_protobuf(b"\x28\x01".repeat(65).into());
     assert_eq!(unpacked.map(drop), too_many("filters; the limit is 64"));
     let response = TxnResponse {
@@ -309,29 +262,14 @@ async fn connection_errors_name_the_endpoint_and_the_cause() {
     for (url, code, cause) in [
         ("127.0.0.1:1", Code::Unavailable, "refused"),
         ("http://127.0.0.1:1/", Code::Unavailable, "refused"),
-        (
-            "https://127.0.0.1:1",
-            Code::InvalidArgument,
-            "CA certificate",
-        ),
+        ("https://127.0.0.1:1", Code::InvalidArgument, "CA certificate"),
         ("127.0.0.1", Code::InvalidArgument, "expected host:port"),
-        (
-            "http://127.0.0.1:1/v3",
-            Code::InvalidArgument,
-            "expected host:port",
-        ),
-        (
-            "unix://socket:1",
-            Code::InvalidArgument,
-            "expected host:port",
-        ),
+        ("http://127.0.0.1:1/v3", Code::InvalidArgument, "expected host:port"),
+        ("unix://socket:1", Code::InvalidArgument, "expected host:port"),
     ] {
         let status = Client::connect(url, None).await.unwrap_err();
         let text = status.message();
-        assert!(
-            status.code() == code && text.contains(url) && text.contains(cause),
-            "{status:?}"
-        );
+        assert!(status.code() == code && text.contains(url) && text.contains(cause), "{status:?}");
     }
 }
 
@@ -339,11 +277,7 @@ async fn connection_errors_name_the_endpoint_and_the_cause() {
 type Edit = (Index, usize, Vec<u8>);
 
 fn edits() -> impl Strategy<Value = Vec<Edit>> {
-    let byte = prop_oneof![
-        any::<u8>(),
-        0..4_u8,
-        prop::sample::select(&b"{}[]\",:\\-0e="[..])
-    ];
+    let byte = prop_oneof![any::<u8>(), 0..4_u8, prop::sample::select(&b"{}[]\",:\\-0e="[..])];
     vec((any::<Index>(), 0..3_usize, vec(byte, 0..3)), 1..4)
 }
 

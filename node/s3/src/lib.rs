@@ -66,10 +66,7 @@ impl FromStr for Url {
             ));
         }
         let key = Path::parse(key).map_err(|error| format!("{}: {error}", expected()))?;
-        Ok(Self {
-            bucket: bucket.to_owned(),
-            key,
-        })
+        Ok(Self { bucket: bucket.to_owned(), key })
     }
 }
 
@@ -81,18 +78,13 @@ impl fmt::Display for Url {
 
 impl Url {
     fn error(&self, action: &'static str, error: &object_store::Error) -> Error {
-        let cause = std::iter::successors(Some(error as &dyn std::error::Error), |error| {
-            error.source()
-        });
+        let cause =
+            std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
         let cause = cause.last().map(ToString::to_string).unwrap_or_default();
         // S3 responds with an XML document, of which the code is the useful part.
-        let code = cause
-            .split_once("<Code>")
-            .and_then(|(_, rest)| rest.split_once("</Code>"));
-        let cause = code
-            .map_or(cause.as_str(), |(code, _)| code)
-            .split_whitespace()
-            .collect::<Vec<_>>();
+        let code = cause.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
+        let cause =
+            code.map_or(cause.as_str(), |(code, _)| code).split_whitespace().collect::<Vec<_>>();
         let remedy = match error {
             object_store::Error::NotFound { .. } => "Check the bucket and the key",
             object_store::Error::Precondition { .. } => {
@@ -104,11 +96,7 @@ impl Url {
             }
         };
         let reason = format!("{}. {remedy}", cause.join(" ").trim_end_matches(':'));
-        Error {
-            action,
-            url: self.clone(),
-            reason,
-        }
+        Error { action, url: self.clone(), reason }
     }
 }
 
@@ -142,28 +130,17 @@ impl Location {
             retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
         };
-        let store = AmazonS3Builder::from_env()
-            .with_bucket_name(&url.bucket)
-            .with_retry(retry)
-            .build();
+        let store =
+            AmazonS3Builder::from_env().with_bucket_name(&url.bucket).with_retry(retry).build();
         let store = store.map_err(|error| url.error("configure access to", &error))?;
-        Ok(Self {
-            store: Arc::new(store),
-            url: url.clone(),
-        })
+        Ok(Self { store: Arc::new(store), url: url.clone() })
     }
 
     /// Returns the object `name` under this prefix.
     #[must_use]
     pub fn join(&self, name: &str) -> Self {
-        let url = Url {
-            bucket: self.url.bucket.clone(),
-            key: self.url.key.clone().join(name),
-        };
-        Self {
-            store: Arc::clone(&self.store),
-            url,
-        }
+        let url = Url { bucket: self.url.bucket.clone(), key: self.url.key.clone().join(name) };
+        Self { store: Arc::clone(&self.store), url }
     }
 
     /// Lists the objects directly under this prefix.
@@ -172,10 +149,7 @@ impl Location {
     /// Fails if the server is unreachable or rejects the request, as do the other operations.
     pub async fn list(&self) -> Result<Vec<Entry>, Error> {
         let listed = self.store.list_with_delimiter(Some(&self.url.key)).await;
-        let objects = listed
-            .map_err(|error| self.url.error("list", &error))?
-            .objects
-            .into_iter();
+        let objects = listed.map_err(|error| self.url.error("list", &error))?.objects.into_iter();
         let entry = |object: ObjectMeta| Entry {
             name: object.location.filename().unwrap_or_default().to_owned(),
             modified: object.last_modified.into(),
@@ -198,11 +172,7 @@ impl Location {
             return Ok(None);
         }
         match self.store.head(&self.url.key).await {
-            Ok(object) => Ok(Some(Download {
-                location: self.clone(),
-                object,
-                offset: 0,
-            })),
+            Ok(object) => Ok(Some(Download { location: self.clone(), object, offset: 0 })),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.url.error("read", &error)),
         }
@@ -229,19 +199,11 @@ impl Location {
     pub async fn start_upload(&self) -> Result<Upload, Error> {
         if self.url.key.as_ref().is_empty() {
             let reason = "the URL has no key. Add an object name".to_owned();
-            return Err(Error {
-                action: "write",
-                url: self.url.clone(),
-                reason,
-            });
+            return Err(Error { action: "write", url: self.url.clone(), reason });
         }
         let parts = self.store.put_multipart(&self.url.key).await;
         let parts = parts.map_err(|error| self.url.error("write", &error))?;
-        Ok(Upload {
-            url: self.url.clone(),
-            multipart: parts,
-            current_part: PutPayloadMut::new(),
-        })
+        Ok(Upload { url: self.url.clone(), multipart: parts, current_part: PutPayloadMut::new() })
     }
 }
 
@@ -267,11 +229,8 @@ impl Download {
         }
         let Location { store, url } = &self.location;
         let if_match = self.object.e_tag.clone();
-        let options = GetOptions {
-            if_match,
-            range: Some(range.clone().into()),
-            ..GetOptions::default()
-        };
+        let options =
+            GetOptions { if_match, range: Some(range.clone().into()), ..GetOptions::default() };
         let part = async { store.get_opts(&url.key, options).await?.bytes().await };
         let part = part.await.map_err(|error| url.error("read", &error))?;
         self.offset = range.end;
@@ -295,11 +254,8 @@ impl Upload {
             if self.current_part.content_length() == PART_BYTES {
                 self.send_part().await?;
             }
-            let (head, rest) = bytes.split_at(
-                bytes
-                    .len()
-                    .min(PART_BYTES - self.current_part.content_length()),
-            );
+            let (head, rest) =
+                bytes.split_at(bytes.len().min(PART_BYTES - self.current_part.content_length()));
             self.current_part.extend_from_slice(head);
             bytes = rest;
         }
@@ -309,27 +265,17 @@ impl Upload {
     /// Sends the last part and creates the object.
     pub async fn finish(&mut self) -> Result<(), Error> {
         self.send_part().await?;
-        self.multipart
-            .complete()
-            .await
-            .map(drop)
-            .map_err(|error| self.url.error("write", &error))
+        self.multipart.complete().await.map(drop).map_err(|error| self.url.error("write", &error))
     }
 
     /// Deletes the parts of a failed upload, which are invisible but consume storage until deleted.
     pub async fn abort(&mut self) -> Result<(), Error> {
-        self.multipart
-            .abort()
-            .await
-            .map_err(|error| self.url.error("abort the upload to", &error))
+        self.multipart.abort().await.map_err(|error| self.url.error("abort the upload to", &error))
     }
 
     async fn send_part(&mut self) -> Result<(), Error> {
         let part = std::mem::take(&mut self.current_part).freeze();
-        self.multipart
-            .put_part(part)
-            .await
-            .map_err(|error| self.url.error("write", &error))
+        self.multipart.put_part(part).await.map_err(|error| self.url.error("write", &error))
     }
 }
 
@@ -351,10 +297,7 @@ mod tests {
             ("gs://bucket/a", None),
         ] {
             assert_eq!(
-                text.parse::<Url>()
-                    .ok()
-                    .map(|url| url.to_string())
-                    .as_deref(),
+                text.parse::<Url>().ok().map(|url| url.to_string()).as_deref(),
                 expected,
                 "{text}"
             );

@@ -34,19 +34,11 @@ impl Entry {
             .nth(2)
             .filter(|time| time.len() == 16 && time.is_ascii())
             .and_then(|t| {
-                let time = format!(
-                    "{}-{}-{}:{}:{}",
-                    &t[..4],
-                    &t[4..6],
-                    &t[6..11],
-                    &t[11..13],
-                    &t[13..]
-                );
+                let time =
+                    format!("{}-{}-{}:{}:{}", &t[..4], &t[4..6], &t[6..11], &t[11..13], &t[13..]);
                 humantime::parse_rfc3339(&time).ok()
             });
-        time_in_name.map_or(self.modified, |time_in_name| {
-            time_in_name.min(self.modified)
-        })
+        time_in_name.map_or(self.modified, |time_in_name| time_in_name.min(self.modified))
     }
 }
 
@@ -55,10 +47,7 @@ pub(crate) fn newest_backup(entries: Vec<Entry>) -> Option<String> {
     let backups = entries
         .into_iter()
         .filter(|entry| entry.name.starts_with(PREFIX) && entry.name.ends_with(SUFFIX));
-    backups
-        .map(|entry| (entry.created_at(), entry.name))
-        .max()
-        .map(|(_, name)| name)
+    backups.map(|entry| (entry.created_at(), entry.name)).max().map(|(_, name)| name)
 }
 
 /// Lists a local directory.
@@ -75,11 +64,7 @@ pub fn list_directory(path: &Path) -> io::Result<Vec<Entry>> {
             metadata => metadata?,
         };
         let name = entry.file_name().to_string_lossy().into_owned();
-        entries.push(Entry {
-            name,
-            modified: metadata.modified()?,
-            bytes: metadata.len(),
-        });
+        entries.push(Entry { name, modified: metadata.modified()?, bytes: metadata.len() });
     }
     Ok(entries)
 }
@@ -109,26 +94,11 @@ mod tests {
             bytes: 1,
         };
         let entries = vec![
-            entry(
-                "hearth-aa-20260601T000000Z-n-1.backup",
-                "2026-06-01T00:00:09Z",
-            ),
-            entry(
-                "hearth-bb-20260101T000000Z-n1.backup",
-                "2026-12-01T00:00:00Z",
-            ),
-            entry(
-                "hearth-bb-20990101T000000Z-n1.backup",
-                "2026-02-01T00:00:00Z",
-            ),
-            entry(
-                "hearth-aa-20261101T000000Z-n1.backup.part",
-                "2026-11-01T00:00:00Z",
-            ),
+            entry("hearth-aa-20260601T000000Z-n-1.backup", "2026-06-01T00:00:09Z"),
+            entry("hearth-bb-20260101T000000Z-n1.backup", "2026-12-01T00:00:00Z"),
+            entry("hearth-bb-20990101T000000Z-n1.backup", "2026-02-01T00:00:00Z"),
+            entry("hearth-aa-20261101T000000Z-n1.backup.part", "2026-11-01T00:00:00Z"),
         ];
-        assert_eq!(
-            newest_backup(entries).unwrap(),
-            "hearth-aa-20260601T000000Z-n-1.backup"
-        );
+        assert_eq!(newest_backup(entries).unwrap(), "hearth-aa-20260601T000000Z-n-1.backup");
     }
 }

@@ -29,11 +29,7 @@ impl FromStr for BackupLocation {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if is_url(text) {
-            text.parse().map(Self::S3)
-        } else {
-            Ok(Self::Path(text.into()))
-        }
+        if is_url(text) { text.parse().map(Self::S3) } else { Ok(Self::Path(text.into())) }
     }
 }
 
@@ -125,10 +121,8 @@ impl BackupDirectory {
         };
         std::fs::create_dir_all(directory).with_context(|| format!("backup.directory {self}"))?;
         let disk = rustix::fs::statvfs(directory)?;
-        let (free_bytes, data_bytes) = (
-            disk.f_bavail.saturating_mul(disk.f_frsize),
-            backup.header.data_bytes,
-        );
+        let (free_bytes, data_bytes) =
+            (disk.f_bavail.saturating_mul(disk.f_frsize), backup.header.data_bytes);
         ensure!(
             free_bytes >= data_bytes.saturating_add(disk_free_min),
             "backup.directory {self}: only {free_bytes} bytes are free, but the backup needs \

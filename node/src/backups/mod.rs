@@ -73,10 +73,8 @@ impl BackupMetrics {
             )]
             Box::new(move || age() as f64),
         )?;
-        let bytes = IntGauge::new(
-            "hearth_backup_bytes",
-            "Size of this node's newest scheduled backup.",
-        )?;
+        let bytes =
+            IntGauge::new("hearth_backup_bytes", "Size of this node's newest scheduled backup.")?;
         let failing = IntGauge::new(
             "hearth_backup_failing",
             "1 if this node's last scheduled backup attempt failed. The cause is in its log.",
@@ -84,20 +82,14 @@ impl BackupMetrics {
         registry.register(Box::new(age))?;
         registry.register(Box::new(bytes.clone()))?;
         registry.register(Box::new(failing.clone()))?;
-        Ok(Self {
-            written_unix_seconds,
-            bytes,
-            failing,
-        })
+        Ok(Self { written_unix_seconds, bytes, failing })
     }
 
     fn record(&self, newest: &BackupFile) {
         if let Some(modified) = newest.modified {
-            self.written_unix_seconds
-                .store(unix_seconds(modified), Ordering::Relaxed);
+            self.written_unix_seconds.store(unix_seconds(modified), Ordering::Relaxed);
         }
-        self.bytes
-            .set(i64::try_from(newest.bytes).unwrap_or(i64::MAX));
+        self.bytes.set(i64::try_from(newest.bytes).unwrap_or(i64::MAX));
     }
 }
 
@@ -175,12 +167,8 @@ async fn is_backup_writer(store: &Store) -> bool {
         return false;
     };
     let members = store.members().await;
-    let followers = members
-        .iter()
-        .filter(|member| member.id != leader && member.report.is_ok());
-    for follower in followers
-        .map(|member| member.id)
-        .filter(|id| own_id == leader || *id < own_id)
+    let followers = members.iter().filter(|member| member.id != leader && member.report.is_ok());
+    for follower in followers.map(|member| member.id).filter(|id| own_id == leader || *id < own_id)
     {
         // The follower has just reported its status: if it is slow now, assume that it writes the
         // backup.
@@ -200,11 +188,7 @@ pub(crate) const TOPIC: &str = "backup";
 
 /// Returns the reason why this node cannot currently write a backup, or an empty string if it can.
 pub(crate) fn unavailable_reason(store: &Store) -> String {
-    store
-        .status()
-        .quarantine
-        .map(|cause| cause.to_string())
-        .unwrap_or_default()
+    store.status().quarantine.map(|cause| cause.to_string()).unwrap_or_default()
 }
 
 async fn write_backup(
@@ -213,14 +197,11 @@ async fn write_backup(
     prefix: &str,
     store: &Store,
 ) -> anyhow::Result<BackupFile> {
-    let time = humantime::format_rfc3339_seconds(SystemTime::now())
-        .to_string()
-        .replace(['-', ':'], "");
+    let time =
+        humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
     let name = format!("{prefix}{time}-{}{SUFFIX}", store.identity().name);
     let backup = store.backup(store.linearizable_view().await?);
-    directory
-        .save(&name, backup, schedule.disk_free_min)
-        .await?;
+    directory.save(&name, backup, schedule.disk_free_min).await?;
     schedule.rotate(directory, prefix, &name).await
 }
 
@@ -282,9 +263,7 @@ fn remove_unfinished(directory: &Path, prefix: &str, node: &str) {
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]
@@ -303,10 +282,7 @@ mod tests {
             let age = HOUR * hours_ago.unsigned_abs();
             let now = SystemTime::now();
             let modified = if *hours_ago < 0 { now + age } else { now - age };
-            File::create(directory.path().join(name(day)))
-                .unwrap()
-                .set_modified(modified)
-                .unwrap();
+            File::create(directory.path().join(name(day))).unwrap().set_modified(modified).unwrap();
         }
         let path = directory.path().to_owned();
         (
@@ -349,11 +325,7 @@ mod tests {
             let (directory, schedule) = schedule(keep, files);
             assert_eq!(
                 schedule
-                    .rotate(
-                        &schedule.directory.directory().unwrap(),
-                        "hearth-1-",
-                        &name("3")
-                    )
+                    .rotate(&schedule.directory.directory().unwrap(), "hearth-1-", &name("3"))
                     .await
                     .unwrap()
                     .name,

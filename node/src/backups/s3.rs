@@ -48,11 +48,7 @@ pub(crate) struct DownloadReader {
 
 impl DownloadReader {
     pub(crate) fn new(download: Download) -> Self {
-        Self {
-            download,
-            part: Bytes::new(),
-            runtime: Handle::current(),
-        }
+        Self { download, part: Bytes::new(), runtime: Handle::current() }
     }
 }
 
@@ -96,10 +92,7 @@ pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<()
         let (input, source) = (DownloadReader::new(download), object.to_string());
         let verify = move || {
             let reader = BackupReader::new(input, source.clone())?;
-            ensure!(
-                reader.header == header,
-                "{source} is not the backup that was uploaded"
-            );
+            ensure!(reader.header == header, "{source} is not the backup that was uploaded");
             Ok(reader.verify()?)
         };
         tokio::task::spawn_blocking(verify).await?

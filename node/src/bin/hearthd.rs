@@ -30,9 +30,7 @@ fn main() -> ExitCode {
             .map(|()| ExitCode::SUCCESS)
             .with_context(|| format!("cannot write to {}", directory.display())),
         Action::CheckConfig(options) => node::check(&options).and_then(|()| {
-            options
-                .warnings()
-                .for_each(|warning| print_error(&format!("warning: {warning}")));
+            options.warnings().for_each(|warning| print_error(&format!("warning: {warning}")));
             print("the configuration is valid\n")
         }),
         Action::VeryImportantValue { lock } => {
@@ -68,10 +66,7 @@ fn run<T>(task: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
 /// Writes `text` to stdout. A broken pipe, as in `hearthd --help | head`, is not an error.
 fn print(text: &str) -> anyhow::Result<ExitCode> {
     let mut stdout = io::stdout().lock();
-    match stdout
-        .write_all(text.as_bytes())
-        .and_then(|()| stdout.flush())
-    {
+    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(error).context("standard output")
         }

@@ -38,10 +38,7 @@ pub struct ComputeResult<T> {
 
 impl<T> ComputeResult<T> {
     pub(super) fn live(value: T) -> Self {
-        Self {
-            value,
-            source: ResultSource::Live,
-        }
+        Self { value, source: ResultSource::Live }
     }
 }
 
@@ -58,11 +55,7 @@ pub struct PoolConfig {
 
 impl PoolConfig {
     /// A disabled pool.
-    pub const OFF: Self = Self {
-        size: 0,
-        age_max: Duration::from_secs(1),
-        cpu_percent: 1,
-    };
+    pub const OFF: Self = Self { size: 0, age_max: Duration::from_secs(1), cpu_percent: 1 };
 
     /// Returns the time a producer must sleep after using `cpu_time` to stay within its CPU share.
     pub(super) fn pause_after(&self, cpu_time: Duration) -> Duration {
@@ -92,16 +85,8 @@ struct PoolState<T> {
 
 impl<T> Pool<T> {
     pub(super) fn new(config: PoolConfig, metrics: EndpointMetrics) -> Self {
-        let state = PoolState {
-            results: VecDeque::with_capacity(config.size),
-            closed: false,
-        };
-        Self {
-            config,
-            state: Mutex::new(state),
-            closing: Condvar::new(),
-            metrics,
-        }
+        let state = PoolState { results: VecDeque::with_capacity(config.size), closed: false };
+        Self { config, state: Mutex::new(state), closing: Condvar::new(), metrics }
     }
 
     pub(super) fn config(&self) -> &PoolConfig {
@@ -113,10 +98,7 @@ impl<T> Pool<T> {
     pub(super) fn take(&self) -> Option<ComputeResult<T>> {
         let value = self.take_unexpired(Instant::now())?;
         self.metrics.from_pool.inc();
-        Some(ComputeResult {
-            value,
-            source: ResultSource::Pool,
-        })
+        Some(ComputeResult { value, source: ResultSource::Pool })
     }
 
     fn take_unexpired(&self, now: Instant) -> Option<T> {
@@ -145,9 +127,7 @@ impl<T> Pool<T> {
         let now = Instant::now();
         let mut state = lock(&self.state);
         let free = self.config.size.saturating_sub(state.results.len());
-        state
-            .results
-            .extend(results.into_iter().take(free).map(|result| (now, result)));
+        state.results.extend(results.into_iter().take(free).map(|result| (now, result)));
         self.metrics.set_ready(state.results.len());
     }
 
@@ -166,9 +146,7 @@ impl<T> Pool<T> {
     /// Blocks the producer's thread for `pause`. Returns false if the pool was closed.
     pub(super) fn sleep(&self, pause: Duration) -> bool {
         let state = lock(&self.state);
-        let wait = self
-            .closing
-            .wait_timeout_while(state, pause, |state| !state.closed);
+        let wait = self.closing.wait_timeout_while(state, pause, |state| !state.closed);
         let (state, _) = wait.unwrap_or_else(PoisonError::into_inner);
         !state.closed
     }
@@ -224,12 +202,8 @@ impl ComputeMetrics {
     pub(super) fn endpoint(&self, endpoint: &'static str) -> EndpointMetrics {
         EndpointMetrics {
             ready: self.ready.with_label_values(&[endpoint]),
-            from_pool: self
-                .sources
-                .with_label_values(&[endpoint, ResultSource::Pool.as_str()]),
-            live: self
-                .sources
-                .with_label_values(&[endpoint, ResultSource::Live.as_str()]),
+            from_pool: self.sources.with_label_values(&[endpoint, ResultSource::Pool.as_str()]),
+            live: self.sources.with_label_values(&[endpoint, ResultSource::Live.as_str()]),
         }
     }
 }
@@ -248,14 +222,7 @@ mod tests {
 
     fn pool(size: usize, age_max: Duration) -> Pool<u32> {
         let metrics = ComputeMetrics::register(&Registry::new()).unwrap();
-        Pool::new(
-            PoolConfig {
-                size,
-                age_max,
-                cpu_percent: 10,
-            },
-            metrics.endpoint("cpu"),
-        )
+        Pool::new(PoolConfig { size, age_max, cpu_percent: 10 }, metrics.endpoint("cpu"))
     }
 
     fn take(pool: &Pool<u32>) -> Option<u32> {
@@ -308,17 +275,11 @@ mod tests {
     #[test]
     fn pause_matches_cpu_share() {
         let pause_ms = |cpu_percent| {
-            PoolConfig {
-                cpu_percent,
-                ..PoolConfig::OFF
-            }
-            .pause_after(Duration::from_millis(10))
-            .as_millis()
+            PoolConfig { cpu_percent, ..PoolConfig::OFF }
+                .pause_after(Duration::from_millis(10))
+                .as_millis()
         };
-        assert_eq!(
-            [pause_ms(100), pause_ms(50), pause_ms(10), pause_ms(1)],
-            [0, 10, 90, 990]
-        );
+        assert_eq!([pause_ms(100), pause_ms(50), pause_ms(10), pause_ms(1)], [0, 10, 90, 990]);
     }
 
     #[test]

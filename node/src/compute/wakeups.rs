@@ -64,19 +64,10 @@ impl Wakeups {
     pub(super) fn new(slots: usize) -> io::Result<Self> {
         let slots_max = slots.min(SLOTS_MAX);
         let (reader, writer) = io::pipe()?;
-        let sent = (0..slots_max.div_ceil(WORD_BITS))
-            .map(|_| AtomicU64::new(0))
-            .collect();
-        let waiters = Waiters {
-            senders: Vec::new(),
-            free: Vec::new(),
-            slots_max,
-        };
+        let sent = (0..slots_max.div_ceil(WORD_BITS)).map(|_| AtomicU64::new(0)).collect();
+        let waiters = Waiters { senders: Vec::new(), free: Vec::new(), slots_max };
         Ok(Self {
-            bitmap: Arc::new(WakeupBitmap {
-                pending: sent,
-                notified: AtomicBool::new(false),
-            }),
+            bitmap: Arc::new(WakeupBitmap { pending: sent, notified: AtomicBool::new(false) }),
             writer: Arc::new(writer),
             waiters: Arc::new(Mutex::new(waiters)),
             reader: Mutex::new(Some(reader)),
@@ -91,26 +82,14 @@ impl Wakeups {
     pub(super) fn register(&self) -> io::Result<Option<(Wakeup, oneshot::Receiver<()>)>> {
         if let Some(reader) = lock(&self.reader).take() {
             let reader = pipe::Receiver::from_owned_fd(reader.into())?;
-            tokio::spawn(deliver(
-                reader,
-                Arc::clone(&self.bitmap),
-                Arc::clone(&self.waiters),
-            ));
+            tokio::spawn(deliver(reader, Arc::clone(&self.bitmap), Arc::clone(&self.waiters)));
         }
         let (sender, woken) = oneshot::channel();
         let Some(slot) = lock(&self.waiters).allocate_slot(sender) else {
             return Ok(None);
         };
         let (bitmap, writer) = (self.bitmap.clone(), self.writer.clone());
-        Ok(Some((
-            Wakeup {
-                slot,
-                posted: false,
-                bitmap,
-                writer,
-            },
-            woken,
-        )))
+        Ok(Some((Wakeup { slot, posted: false, bitmap, writer }, woken)))
     }
 }
 
@@ -229,9 +208,7 @@ mod tests {
         let wakeups = Wakeups::new(SLOTS).unwrap();
         let (first, mut first_woken) = wakeups.register().unwrap().unwrap();
         for _ in 0..50 {
-            let others: Vec<_> = (1..SLOTS)
-                .map(|_| wakeups.register().unwrap().unwrap())
-                .collect();
+            let others: Vec<_> = (1..SLOTS).map(|_| wakeups.register().unwrap().unwrap()).collect();
             assert!(wakeups.register().unwrap().is_none());
             let (mut senders, woken): (Vec<_>, Vec<_>) = others.into_iter().unzip();
             let half = senders.split_off(SLOTS / 2);

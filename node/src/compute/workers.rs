@@ -90,11 +90,7 @@ impl<S: Send + 'static> Workers<S> {
         batch_max: usize,
         states: Vec<S>,
     ) -> io::Result<Self> {
-        let waiting = Mutex::new(QueueState {
-            jobs: VecDeque::new(),
-            units: 0,
-            closed: false,
-        });
+        let waiting = Mutex::new(QueueState { jobs: VecDeque::new(), units: 0, closed: false });
         // One slot per queued job (each has at least one unit), one per running job, and one for an
         // oversized job.
         let slots = queue_max.saturating_add(states.len()).saturating_add(1);
@@ -108,18 +104,13 @@ impl<S: Send + 'static> Workers<S> {
             threads: states.len(),
             unfinished_jobs: AtomicUsize::new(0),
         };
-        let workers = Self {
-            queue: Arc::new(queue),
-            wakeups: Wakeups::new(slots)?,
-        };
+        let workers = Self { queue: Arc::new(queue), wakeups: Wakeups::new(slots)? };
         for state in states {
             let queue = workers.queue.clone();
-            thread::Builder::new()
-                .name(name.to_owned())
-                .spawn(move || {
-                    lower_priority(niceness);
-                    queue.run_worker(state);
-                })?;
+            thread::Builder::new().name(name.to_owned()).spawn(move || {
+                lower_priority(niceness);
+                queue.run_worker(state);
+            })?;
         }
         Ok(workers)
     }
@@ -152,11 +143,7 @@ impl<S: Send + 'static> Workers<S> {
             }
             wakeup
         };
-        let mut queued = QueuedJob {
-            units,
-            pause_after,
-            job: Box::new(job),
-        };
+        let mut queued = QueuedJob { units, pause_after, job: Box::new(job) };
         while let Err(returned) = self.queue.try_push(queued)? {
             queued = returned;
             tokio::time::sleep(LOCK_RETRY_DELAY).await;
@@ -214,10 +201,7 @@ impl<S> Queue<S> {
             if share > 0 {
                 return true;
             }
-            state = self
-                .changed
-                .wait(state)
-                .unwrap_or_else(PoisonError::into_inner);
+            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
@@ -225,10 +209,7 @@ impl<S> Queue<S> {
         let (mut batch, mut done) = (Vec::new(), Vec::new());
         while self.pop(&mut batch) {
             let mut pause = Duration::ZERO;
-            for QueuedJob {
-                pause_after, job, ..
-            } in batch.drain(..)
-            {
+            for QueuedJob { pause_after, job, .. } in batch.drain(..) {
                 pause = pause.max(pause_after);
                 // The panic hook has already reported a panic. The state may be partly updated, but
                 // all state types in use remain valid.
@@ -293,10 +274,7 @@ mod tests {
         let (ran, skipped) = mpsc::channel::<()>();
         let mut second = Box::pin(workers.run(1, Duration::ZERO, move |_| ran.send(()).unwrap()));
         assert!(second.as_mut().now_or_never().is_none());
-        assert_eq!(
-            workers.run(1, Duration::ZERO, |_| ()).await,
-            Err(JobError::QueueFull)
-        );
+        assert_eq!(workers.run(1, Duration::ZERO, |_| ()).await, Err(JobError::QueueFull));
         assert!(!workers.is_idle());
         drop(second);
         release.send(()).unwrap();
@@ -319,10 +297,7 @@ mod tests {
         }
         let mut large = Box::pin(workers.run(3, Duration::ZERO, |_| 8));
         assert!(large.as_mut().now_or_never().is_none());
-        assert_eq!(
-            workers.run(1, Duration::ZERO, |_| ()).await,
-            Err(JobError::QueueFull)
-        );
+        assert_eq!(workers.run(1, Duration::ZERO, |_| ()).await, Err(JobError::QueueFull));
         release.send(()).unwrap();
         assert_eq!((first.await, large.await), (Ok(()), Ok(8)));
     }
@@ -342,9 +317,7 @@ mod tests {
     async fn panic_fails_only_one_job() {
         let workers = Workers::start("test", 0, 1, 4, vec![()]).unwrap();
         assert_eq!(
-            workers
-                .run(1, Duration::ZERO, |_| panic!("on purpose"))
-                .await,
+            workers.run(1, Duration::ZERO, |_| panic!("on purpose")).await,
             Err::<(), _>(JobError::Aborted)
         );
         assert_eq!(workers.run(1, Duration::ZERO, |_| 7).await, Ok(7));

@@ -21,10 +21,7 @@ pub(super) struct InvalidSetting {
 
 impl InvalidSetting {
     pub(super) fn new(key: &'static str, reason: impl Into<String>) -> Self {
-        Self {
-            key,
-            reason: reason.into(),
-        }
+        Self { key, reason: reason.into() }
     }
 }
 
@@ -51,10 +48,7 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
     if !(1..=100).contains(&s.http_bulk_share_percent) {
         return reject(
             "http.bulk_share_percent",
-            format!(
-                "must be between 1 and 100, got {}",
-                s.http_bulk_share_percent
-            ),
+            format!("must be between 1 and 100, got {}", s.http_bulk_share_percent),
         );
     }
     if s.log_files_max < 2 {
@@ -104,14 +98,8 @@ fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
         ("storage.checkpoint_interval", s.storage_checkpoint_interval),
         ("history.retention", s.history_retention),
         ("watch.heartbeat_interval", s.watch_heartbeat_interval),
-        (
-            "etcd.progress_notify_interval",
-            s.etcd_progress_notify_interval,
-        ),
-        (
-            "compute.local_program.timeout",
-            s.compute_local_program_timeout,
-        ),
+        ("etcd.progress_notify_interval", s.etcd_progress_notify_interval),
+        ("compute.local_program.timeout", s.compute_local_program_timeout),
     ];
     for (key, value) in durations {
         if value < Duration::from_millis(10) {
@@ -129,16 +117,10 @@ fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
         ("raft.proposals_max", s.raft_proposals_max as u64),
         ("storage.checkpoint_commands", s.storage_checkpoint_commands),
         ("idempotency.bytes_max", s.idempotency_bytes_max.as_u64()),
-        (
-            "idempotency.keys_max",
-            s.idempotency_keys_max.unwrap_or(u64::MAX),
-        ),
+        ("idempotency.keys_max", s.idempotency_keys_max.unwrap_or(u64::MAX)),
         ("watch.streams_max", s.watch_streams_max as u64),
         ("history.bytes_max", s.history_bytes_max.as_u64()),
-        (
-            "storage.checkpoint_bytes",
-            s.storage_checkpoint_bytes.as_u64(),
-        ),
+        ("storage.checkpoint_bytes", s.storage_checkpoint_bytes.as_u64()),
     ];
     for (key, value) in positive {
         if value == 0 {
@@ -183,10 +165,7 @@ fn check_ports(s: &Settings) -> Result<(), InvalidSetting> {
 fn check_timeouts(s: &Settings) -> Result<(), InvalidSetting> {
     let ms =
         |time: Duration| Duration::from_millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-    let (min, max) = (
-        ms(s.raft_election_timeout_min),
-        ms(s.raft_election_timeout_max),
-    );
+    let (min, max) = (ms(s.raft_election_timeout_min), ms(s.raft_election_timeout_max));
     let heartbeat = ms(s.raft_heartbeat_interval);
     if heartbeat < Duration::from_millis(10) || heartbeat.saturating_mul(2) > min {
         let reason = format!(
@@ -244,9 +223,8 @@ fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
     // Detect a configuration copied from another node: peers would look for this node at that
     // node's address.
     let advertised = s.peer_advertise.as_ref();
-    if let Some(other) = members
-        .iter()
-        .find(|member| member.name != s.name && Some(&member.peer) == advertised)
+    if let Some(other) =
+        members.iter().find(|member| member.name != s.name && Some(&member.peer) == advertised)
     {
         let reason = format!(
             "{} is the address of {} in initial_cluster, but this node is {}",
@@ -264,12 +242,10 @@ fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
     }
     // Reject a mix of local and remote addresses: every machine would resolve the local addresses
     // to itself.
-    let remote = members
-        .iter()
-        .find(|member| AddressScope::of(&member.peer) == AddressScope::Remote);
-    let local = members
-        .iter()
-        .find(|member| AddressScope::of(&member.peer) != AddressScope::Remote);
+    let remote =
+        members.iter().find(|member| AddressScope::of(&member.peer) == AddressScope::Remote);
+    let local =
+        members.iter().find(|member| AddressScope::of(&member.peer) != AddressScope::Remote);
     if let (Some(remote), Some(local)) = (remote, local) {
         return invalid(format!(
             "{}={} is a loopback or wildcard address, but {} is on another machine ({}). Use an \
@@ -341,14 +317,8 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
     let client_auth_ok = s.no_auth || requires_client_auth(s);
     let peer_auth_ok = s.insecure || (has_peer_auth(s) && !s.security_peer_allow_plaintext);
     let for_clients = [
-        (
-            tls_ok,
-            "security.tls_cert and tls_key for TLS (or insecure)",
-        ),
-        (
-            client_auth_ok,
-            "security.tokens for client authentication (or no_auth)",
-        ),
+        (tls_ok, "security.tls_cert and tls_key for TLS (or insecure)"),
+        (client_auth_ok, "security.tokens for client authentication (or no_auth)"),
     ];
     let peer_remedy = if has_peer_auth(s) {
         "insecure, because security.peer_allow_plaintext allows unauthenticated peers"
@@ -391,11 +361,7 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
 /// Validates everything about the local program that does not depend on the file system, because
 /// the program may be installed later.
 pub(super) fn check_local_program(config: &LocalProgramConfig) -> Result<(), InvalidSetting> {
-    let LocalProgramConfig {
-        running_max,
-        queue_max,
-        ..
-    } = *config;
+    let LocalProgramConfig { running_max, queue_max, .. } = *config;
     for (key, path) in [
         ("compute.local_program.path", &config.program),
         ("compute.local_program.working_dir", &config.working_dir),
@@ -405,10 +371,7 @@ pub(super) fn check_local_program(config: &LocalProgramConfig) -> Result<(), Inv
         }
     }
     if config.args.iter().any(|arg| arg.contains('\0')) {
-        return reject(
-            "compute.local_program.args",
-            "an argument contains a NUL byte",
-        );
+        return reject("compute.local_program.args", "an argument contains a NUL byte");
     }
     for (name, value) in &config.env {
         if name.contains('\0') || value.contains('\0') {
@@ -418,10 +381,7 @@ pub(super) fn check_local_program(config: &LocalProgramConfig) -> Result<(), Inv
         }
     }
     if running_max == 0 {
-        return reject(
-            "compute.local_program.running_max",
-            "must be greater than zero",
-        );
+        return reject("compute.local_program.running_max", "must be greater than zero");
     }
     if running_max.saturating_add(queue_max) > Semaphore::MAX_PERMITS {
         let reason = format!(
@@ -442,22 +402,13 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
     let mut warnings = Vec::new();
     let mut warn = |key, reason: String| warnings.push(InvalidSetting { key, reason });
     let members = s.initial_members();
-    let others = members
-        .iter()
-        .filter(|member| member.name != s.name)
-        .map(|member| &member.peer);
-    let is_on_several_machines = others
-        .chain(&s.join)
-        .any(|peer| AddressScope::of(peer) == AddressScope::Remote);
-    let wildcards = members
-        .iter()
-        .filter(|member| AddressScope::of(&member.peer) == AddressScope::Wildcard);
+    let others = members.iter().filter(|member| member.name != s.name).map(|member| &member.peer);
+    let is_on_several_machines =
+        others.chain(&s.join).any(|peer| AddressScope::of(peer) == AddressScope::Remote);
+    let wildcards =
+        members.iter().filter(|member| AddressScope::of(&member.peer) == AddressScope::Wildcard);
     for Member { name, peer, .. } in wildcards {
-        let key = if s.initial_cluster.is_some() {
-            "initial_cluster"
-        } else {
-            "peer_advertise"
-        };
+        let key = if s.initial_cluster.is_some() { "initial_cluster" } else { "peer_advertise" };
         let reason = format!(
             "{name} is advertised at {peer}, a wildcard address that other nodes cannot connect to"
         );
@@ -467,11 +418,7 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
         let reason = format!(
             "{} accepts only local connections, but {} lists members on other machines",
             s.peer_listen,
-            if s.join.is_empty() {
-                "initial_cluster"
-            } else {
-                "join"
-            }
+            if s.join.is_empty() { "initial_cluster" } else { "join" }
         );
         warn("peer_listen", reason);
     }

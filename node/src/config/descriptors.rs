@@ -57,11 +57,7 @@ pub(crate) fn apply_budget(options: &mut NodeOptions) -> anyhow::Result<()> {
     let limit = raise_limit();
     let budget = compute_budget(limit, options)?;
     for (key, setting, allowed) in [
-        (
-            "http.connections_max",
-            &mut options.connections_max,
-            budget.connections,
-        ),
+        ("http.connections_max", &mut options.connections_max, budget.connections),
         (
             "compute.local_program.running_max",
             &mut options.local_program.running_max,
@@ -102,9 +98,7 @@ fn compute_budget(limit: usize, options: &NodeOptions) -> anyhow::Result<FdBudge
 
 /// Converts a resource limit to a number, where unlimited is `usize::MAX`.
 fn limit_to_usize(limit: Option<u64>) -> usize {
-    limit
-        .and_then(|limit| usize::try_from(limit).ok())
-        .unwrap_or(usize::MAX)
+    limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 
 /// Raises the soft limit as far as the system allows, and returns the resulting limit.
@@ -115,13 +109,7 @@ fn raise_limit() -> usize {
     if soft >= hard {
         return hard;
     }
-    match setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: highest,
-            maximum,
-        },
-    ) {
+    match setrlimit(Resource::Nofile, Rlimit { current: highest, maximum }) {
         Ok(()) => {
             tracing::info!(from = soft, to = hard, "raised the file descriptor limit");
             hard
@@ -144,15 +132,10 @@ impl FdBudget {
     /// Divides `limit` descriptors. Programs get at most half of the unreserved descriptors.
     /// Returns `None` if the limit is too low.
     fn new(limit: usize, connections_max: usize, running_max: usize) -> Option<Self> {
-        let unreserved = limit
-            .checked_sub(RESERVED_FDS)
-            .filter(|_| limit >= FD_LIMIT_MIN)?;
+        let unreserved = limit.checked_sub(RESERVED_FDS).filter(|_| limit >= FD_LIMIT_MIN)?;
         let programs = running_max.min(unreserved / 2 / FDS_PER_PROGRAM);
         let connections = connections_max.min(unreserved - programs * FDS_PER_PROGRAM);
-        Some(Self {
-            connections,
-            programs,
-        })
+        Some(Self { connections, programs })
     }
 }
 

@@ -20,13 +20,7 @@ pub(super) struct Entry {
 /// Returns the file's keys in order. A parse error starts with its line number.
 pub(super) fn read(path: &Path) -> Result<Vec<Entry>, String> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
-    let line = |offset: usize| {
-        text.bytes()
-            .take(offset)
-            .filter(|byte| *byte == b'\n')
-            .count()
-            + 1
-    };
+    let line = |offset: usize| text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
     let table = DeTable::parse(&text).map_err(|error| {
         // The full error shows the source line with a caret, but one line is enough.
         let line = error.span().map_or(1, |span| line(span.start));
@@ -62,11 +56,7 @@ fn flatten(
         let values = values.map_err(|reason| {
             format!("line {line_of_name}: {}: {reason}", documented_name(&key))
         })?;
-        entries.push(Entry {
-            key,
-            values,
-            line: line_of_name,
-        });
+        entries.push(Entry { key, values, line: line_of_name });
     }
     Ok(())
 }
@@ -86,10 +76,7 @@ fn scalar(value: &Spanned<DeValue<'_>>) -> Result<String, String> {
             .map_err(|error| error.to_string()),
         DeValue::Float(number) => Ok(number.as_str().to_owned()),
         DeValue::Boolean(flag) => Ok(flag.to_string()),
-        other => Err(format!(
-            "a value of type {} is not allowed here",
-            other.type_str()
-        )),
+        other => Err(format!("a value of type {} is not allowed here", other.type_str())),
     }
 }
 

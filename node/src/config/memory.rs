@@ -23,16 +23,8 @@ pub(super) fn fit_defaults(
 ) -> Option<String> {
     let whole_mib = |bytes: u64| bytes / MIB * MIB;
     for (key, setting, divisor) in [
-        (
-            "http_buffer_bytes_max",
-            &mut settings.http_buffer_bytes_max,
-            4,
-        ),
-        (
-            "idempotency_bytes_max",
-            &mut settings.idempotency_bytes_max,
-            16,
-        ),
+        ("http_buffer_bytes_max", &mut settings.http_buffer_bytes_max, 4),
+        ("idempotency_bytes_max", &mut settings.idempotency_bytes_max, 16),
         ("storage_cache_bytes", &mut settings.storage_cache_bytes, 16),
     ] {
         if !is_explicit(key) {

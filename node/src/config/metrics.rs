@@ -11,25 +11,17 @@ pub(crate) fn register_limit_metrics(
     registry: &Registry,
 ) -> Result<(), prometheus::Error> {
     let limits = IntGaugeVec::new(
-        Opts::new(
-            "hearth_limit",
-            "Configured value of a limit, by configuration key.",
-        ),
+        Opts::new("hearth_limit", "Configured value of a limit, by configuration key."),
         &["key"],
     )?;
     registry.register(Box::new(limits.clone()))?;
     let store = &options.store;
-    let backup_interval = options
-        .backups
-        .as_ref()
-        .map_or(0, |schedule| schedule.interval.as_secs());
+    let backup_interval =
+        options.backups.as_ref().map_or(0, |schedule| schedule.interval.as_secs());
     for (key, limit) in [
         // In seconds; 0 without backups.
         ("backup.interval", backup_interval),
-        (
-            "http.buffer_bytes_max",
-            options.admission.buffer_bytes_max as u64,
-        ),
+        ("http.buffer_bytes_max", options.admission.buffer_bytes_max as u64),
         ("history.bytes_max", store.history_bytes_max),
         ("http.connections_max", options.connections_max as u64),
         ("http.queue_max", options.admission.queue_max as u64),
@@ -39,14 +31,9 @@ pub(crate) fn register_limit_metrics(
         ("storage.data_bytes_max", store.data_bytes_max),
         ("storage.disk_free_min", store.disk_free_min),
         ("storage.memory_bytes_max", store.memory_bytes_max),
-        (
-            "watch.streams_max",
-            options.stream_limits.streams_max as u64,
-        ),
+        ("watch.streams_max", options.stream_limits.streams_max as u64),
     ] {
-        limits
-            .with_label_values(&[key])
-            .set(i64::try_from(limit).unwrap_or(i64::MAX));
+        limits.with_label_values(&[key]).set(i64::try_from(limit).unwrap_or(i64::MAX));
     }
     Ok(())
 }

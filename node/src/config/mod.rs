@@ -162,16 +162,10 @@ fn parse_action(
     let matches = match command.clone().try_get_matches_from(&args) {
         Ok(matches) => matches,
         Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
-            ) =>
+            if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) =>
         {
             // Use the original command, so that the help lists the variables.
-            let full = Cli::command()
-                .try_get_matches_from(&args)
-                .err()
-                .unwrap_or(error);
+            let full = Cli::command().try_get_matches_from(&args).err().unwrap_or(error);
             return Ok(Action::Print(full.render().to_string()));
         }
         Err(error) => return Err(clap_error(&error, &sources)),
@@ -182,14 +176,8 @@ fn parse_action(
     // `command_arg_count` is the number of leading arguments that name the command.
     let (flags, command_arg_count) = match matches.subcommand() {
         Some((name, matches)) => {
-            let keys = Cli::command()
-                .find_subcommand(name)
-                .cloned()
-                .unwrap_or_default();
-            (
-                collect_flags(&keys, matches, env_value, &[], &mut sources)?,
-                2,
-            )
+            let keys = Cli::command().find_subcommand(name).cloned().unwrap_or_default();
+            (collect_flags(&keys, matches, env_value, &[], &mut sources)?, 2)
         }
         None => {
             let cli =
@@ -203,16 +191,7 @@ fn parse_action(
                 (None, None) => Vec::new(),
             };
             warnings = removed::warnings(&matches, &entries);
-            (
-                collect_flags(
-                    &Settings::keys(),
-                    &matches,
-                    env_value,
-                    &entries,
-                    &mut sources,
-                )?,
-                1,
-            )
+            (collect_flags(&Settings::keys(), &matches, env_value, &entries, &mut sources)?, 1)
         }
     };
     let (before, rest) = args.split_at(args.len().min(command_arg_count));
@@ -234,11 +213,7 @@ fn parse_action(
         .and_then(|limit| memory::fit_defaults(&mut settings, |key| sources.contains(key), limit));
     let mut options =
         NodeOptions::new(&settings, |key| sources.name_of(key)).map_err(|invalid| {
-            ConfigError(format!(
-                "{}: {}",
-                sources.name_of(invalid.key),
-                invalid.reason
-            ))
+            ConfigError(format!("{}: {}", sources.name_of(invalid.key), invalid.reason))
         })?;
     let name = sources.name_of("storage.memory_bytes_max");
     warnings.extend(memory_warning.map(|reason| format!("{name}: {reason}")));
@@ -346,10 +321,9 @@ fn parse_env_value(key: &Arg, value: OsString) -> Result<Vec<OsString>, String> 
     };
     match key.get_action() {
         ArgAction::SetTrue => Ok(vec![values::parse_bool(text)?.to_string().into()]),
-        ArgAction::Append if text.trim_start().starts_with('[') => Ok(file::parse_list(text)?
-            .into_iter()
-            .map(OsString::from)
-            .collect()),
+        ArgAction::Append if text.trim_start().starts_with('[') => {
+            Ok(file::parse_list(text)?.into_iter().map(OsString::from).collect())
+        }
         // Do not trim program arguments, where whitespace may be significant.
         ArgAction::Append if key.get_id() == "compute_local_program_args" => {
             Ok(text.split(',').map(OsString::from).collect())
@@ -379,12 +353,7 @@ fn as_flags(key: &Arg, values: Vec<OsString>) -> Result<Vec<OsString>, String> {
 
 /// Formats a parser error as one line.
 fn clap_error(error: &clap::Error, sources: &Sources) -> ConfigError {
-    let context = |kind| {
-        error
-            .get(kind)
-            .map(ToString::to_string)
-            .filter(|text| !text.is_empty())
-    };
+    let context = |kind| error.get(kind).map(ToString::to_string).filter(|text| !text.is_empty());
     let argument = context(ContextKind::InvalidArg).unwrap_or_default();
     let name = sources.name_of_flag(argument.split(' ').next().unwrap_or_default());
     let message = match (error.kind(), context(ContextKind::InvalidValue)) {

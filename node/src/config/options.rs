@@ -107,10 +107,7 @@ impl NodeOptions {
     /// flushing traces and logs. A supervisor must wait longer than this before killing the
     /// process.
     pub fn shutdown_duration_max(&self) -> Duration {
-        let traces = self
-            .traces
-            .as_ref()
-            .map_or(Duration::ZERO, |_| traces::SHUTDOWN_TIMEOUT);
+        let traces = self.traces.as_ref().map_or(Duration::ZERO, |_| traces::SHUTDOWN_TIMEOUT);
         let parts = [
             self.shutdown_delay,
             TRANSFER_TIMEOUT,
@@ -119,9 +116,7 @@ impl NodeOptions {
             logs::FLUSH_TIMEOUT,
             traces,
         ];
-        parts
-            .into_iter()
-            .fold(Duration::ZERO, Duration::saturating_add)
+        parts.into_iter().fold(Duration::ZERO, Duration::saturating_add)
     }
 
     /// Validates `s` and groups it by component. `name_of` returns a key's name as the user
@@ -131,10 +126,8 @@ impl NodeOptions {
         name_of: impl Fn(&str) -> String,
     ) -> Result<Self, InvalidSetting> {
         checks::validate(s)?;
-        let http_advertise = s
-            .http_advertise
-            .clone()
-            .or_else(|| derive_advertise(s, &s.http_listen));
+        let http_advertise =
+            s.http_advertise.clone().or_else(|| derive_advertise(s, &s.http_listen));
         let http_address = http_advertise.as_ref().unwrap_or(&s.http_listen);
         let warnings = checks::collect_warnings(s, http_address);
         let format_warning =
@@ -168,10 +161,7 @@ impl NodeOptions {
             admin_listen: s.http_admin_listen.clone(),
             etcd: s.etcd_listen.as_ref().map(|listen| EtcdOptions {
                 listen: listen.clone(),
-                advertise: s
-                    .etcd_advertise
-                    .clone()
-                    .or_else(|| derive_advertise(s, listen)),
+                advertise: s.etcd_advertise.clone().or_else(|| derive_advertise(s, listen)),
                 progress_notify_interval: s.etcd_progress_notify_interval,
             }),
             backups: backup_schedule(s)?,
@@ -205,14 +195,8 @@ fn allowed_hosts(s: &Settings) -> Vec<String> {
         s.etcd_listen.as_ref(),
         s.etcd_advertise.as_ref(),
     ];
-    let host_ports = addresses
-        .into_iter()
-        .flatten()
-        .filter_map(|address| address.rsplit_once(':'));
-    host_ports
-        .map(|(host, _)| host.to_owned())
-        .chain(s.http_hosts.iter().cloned())
-        .collect()
+    let host_ports = addresses.into_iter().flatten().filter_map(|address| address.rsplit_once(':'));
+    host_ports.map(|(host, _)| host.to_owned()).chain(s.http_hosts.iter().cloned()).collect()
 }
 
 fn to_usize_bytes(key: &'static str, size: bytesize::ByteSize) -> Result<usize, InvalidSetting> {
@@ -265,10 +249,7 @@ fn certificate_hosts(s: &Settings, http_address: &str) -> Vec<String> {
 fn security_files(s: &Settings, http_address: &str) -> SecurityFiles {
     let (hosts, node_name) = (certificate_hosts(s, http_address), s.name.clone());
     let https = s.security_tls_cert.clone().zip(s.security_tls_key.clone());
-    let certificate = s
-        .security_peer_cert
-        .clone()
-        .zip(s.security_peer_key.clone());
+    let certificate = s.security_peer_cert.clone().zip(s.security_peer_key.clone());
     let certificate = certificate.zip(s.security_peer_ca.clone());
     let secret = s.security_peer_secret.clone().map(PeerFiles::Secret);
     SecurityFiles {
@@ -296,10 +277,7 @@ fn backup_schedule(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSettin
     };
 
     let Some(directory) = s.backup_directory.clone() else {
-        return reject(
-            "backup.directory",
-            "is required when backup.interval is set",
-        );
+        return reject("backup.directory", "is required when backup.interval is set");
     };
     if interval < BACKUP_INTERVAL_MIN {
         return reject("backup.interval", "must be at least 1s");
@@ -308,12 +286,7 @@ fn backup_schedule(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSettin
         return reject("backup.keep", "must be at least 1");
     }
     let disk_free_min = s.storage_disk_free_min.as_u64();
-    Ok(Some(BackupSchedule {
-        interval,
-        directory,
-        keep: s.backup_keep,
-        disk_free_min,
-    }))
+    Ok(Some(BackupSchedule { interval, directory, keep: s.backup_keep, disk_free_min }))
 }
 
 fn log_config(s: &Settings) -> Result<LogConfig, InvalidSetting> {
@@ -417,14 +390,10 @@ fn lock_file(s: &Settings) -> Option<PathBuf> {
     let argument = s.compute_local_program_args.first().map(OsString::from);
     let variable = || {
         let mut variables = s.compute_local_program_env.iter();
-        variables
-            .rfind(|(name, _)| name == LOCK_VARIABLE)
-            .map(|(_, value)| value.into())
+        variables.rfind(|(name, _)| name == LOCK_VARIABLE).map(|(_, value)| value.into())
     };
     let lock = very_important_value::lock_file(argument, variable);
-    s.compute_local_program_path
-        .is_none()
-        .then(|| s.compute_local_program_working_dir.join(lock))
+    s.compute_local_program_path.is_none().then(|| s.compute_local_program_working_dir.join(lock))
 }
 
 /// Returns the members that an empty node bootstraps a cluster with. The list is empty if none are
@@ -471,9 +440,7 @@ fn store_options(s: &Settings) -> StoreOptions {
         election_timeout_max: s.raft_election_timeout_max,
         request_timeout: s.request_timeout,
         data_bytes_max: s.storage_data_bytes_max.as_u64(),
-        memory_bytes_max: s
-            .storage_memory_bytes_max
-            .map_or(u64::MAX, |size| size.as_u64()),
+        memory_bytes_max: s.storage_memory_bytes_max.map_or(u64::MAX, |size| size.as_u64()),
         disk_free_min: s.storage_disk_free_min.as_u64(),
         stall_timeout: s.storage_stall_timeout,
         proposals_max: s.raft_proposals_max,

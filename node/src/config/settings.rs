@@ -509,10 +509,7 @@ impl Settings {
     pub fn initial_members(&self) -> Vec<Member> {
         match &self.initial_cluster {
             Some(list) => list.0.clone(),
-            None => vec![Member::new(
-                self.name.clone(),
-                self.advertised_peer_address(),
-            )],
+            None => vec![Member::new(self.name.clone(), self.advertised_peer_address())],
         }
     }
 
@@ -524,10 +521,7 @@ impl Settings {
         if let Ok(Some(stored)) = stored_name(&self.data_dir) {
             return stored;
         }
-        let hostname = rustix::system::uname()
-            .nodename()
-            .to_string_lossy()
-            .into_owned();
+        let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let joining_name = parse_name(&hostname).ok().filter(|_| !self.join.is_empty());
         joining_name.unwrap_or_else(|| DEFAULT_NAME.to_owned())
     }
@@ -535,22 +529,13 @@ impl Settings {
     /// Returns the peer address that this node advertises.
     pub fn advertised_peer_address(&self) -> String {
         let mut listed = self.initial_cluster.iter().flat_map(|list| &list.0);
-        let own = listed
-            .find(|member| member.name == self.name)
-            .map(|member| &member.peer);
-        self.peer_advertise
-            .as_ref()
-            .or(own)
-            .unwrap_or(&self.peer_listen)
-            .clone()
+        let own = listed.find(|member| member.name == self.name).map(|member| &member.peer);
+        self.peer_advertise.as_ref().or(own).unwrap_or(&self.peer_listen).clone()
     }
 }
 
 /// Returns the index of a key's section in [`SECTIONS`] and the key's name within that section.
 pub(super) fn split_section(key: &str) -> Option<(usize, &str)> {
     let in_section = |section: &str| key.strip_prefix(section)?.strip_prefix('_');
-    SECTIONS
-        .iter()
-        .enumerate()
-        .find_map(|(index, section)| Some((index, in_section(section)?)))
+    SECTIONS.iter().enumerate().find_map(|(index, section)| Some((index, in_section(section)?)))
 }

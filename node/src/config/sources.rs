@@ -61,16 +61,13 @@ pub(super) fn documented_name(id: &str) -> String {
     if ["http_listen", "http_advertise"].contains(&id) {
         return id.to_owned();
     }
-    for (field, part) in [
-        ("compute_local_program_", "compute.local_program"),
-        ("compute_cpu_", "compute.cpu"),
-    ] {
+    for (field, part) in
+        [("compute_local_program_", "compute.local_program"), ("compute_cpu_", "compute.cpu")]
+    {
         if let Some(key) = id.strip_prefix(field) {
             return format!("{part}.{key}");
         }
     }
-    split_section(id).map_or_else(
-        || id.to_owned(),
-        |(index, key)| format!("{}.{key}", SECTIONS[index]),
-    )
+    split_section(id)
+        .map_or_else(|| id.to_owned(), |(index, key)| format!("{}.{key}", SECTIONS[index]))
 }

@@ -6,15 +6,9 @@ use super::*;
 
 /// Parses `hearthd ARGS` with the given environment variables.
 fn parse(variables: &[(&str, &str)], args: &[&str]) -> Result<Action, ConfigError> {
-    let args = std::iter::once("hearthd")
-        .chain(args.iter().copied())
-        .map(OsString::from)
-        .collect();
+    let args = std::iter::once("hearthd").chain(args.iter().copied()).map(OsString::from).collect();
     let value = |name: &OsStr| {
-        variables
-            .iter()
-            .find(|(known, _)| *known == name)
-            .map(|(_, value)| value.into())
+        variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into())
     };
     parse_action(args, value)
 }
@@ -47,10 +41,7 @@ fn words(line: &str) -> Vec<&str> {
 
 #[track_caller]
 fn assert_has_line(text: &str, line: &str) {
-    assert!(
-        text.lines().any(|other| other == line),
-        "{line} is not in\n{text}"
-    );
+    assert!(text.lines().any(|other| other == line), "{line} is not in\n{text}");
 }
 
 /// Returns the error for these variables and arguments, and asserts that it is one line.
@@ -89,11 +80,8 @@ fn flags_override_environment_overrides_file() {
          args = ['-x', 'y']\n",
     );
     let path = file.path().to_str().unwrap();
-    let variables = [
-        ("HEARTH_CONFIG", path),
-        ("HEARTH_NAME", "variable"),
-        ("HEARTH_LOG_LEVEL", "warn"),
-    ];
+    let variables =
+        [("HEARTH_CONFIG", path), ("HEARTH_NAME", "variable"), ("HEARTH_LOG_LEVEL", "warn")];
     let text = print_config(&variables, &["--name", "flag"]);
     for line in [
         "name = \"flag\"",
@@ -128,12 +116,7 @@ fn memory_defaults_follow_the_memory_limit() {
     assert_eq!(fit(1 << 20, &[]), ([65_536, 64, 256, 1024], false));
     assert_eq!(fit(1024, &["--storage-data-bytes-max", "16MiB"]).0[0], 16);
     assert_eq!(fit(1024, &["--storage-data-bytes-max", "1KiB"]).0[0], 1);
-    let explicit = [
-        "--storage-memory-bytes-max",
-        "200MiB",
-        "--storage-cache-bytes",
-        "99MiB",
-    ];
+    let explicit = ["--storage-memory-bytes-max", "200MiB", "--storage-cache-bytes", "99MiB"];
     assert_eq!(fit(256, &explicit), ([200, 99, 64, 16], true));
     let error = parse_error(&[], &["--storage-memory-bytes-max", "1000"]);
     assert!(error.contains("at least 1MiB, got 1000"), "{error}");
@@ -145,23 +128,12 @@ fn name_defaults_to_stored_name_or_hostname() {
     let data_dir = dir.path().to_str().unwrap();
     let name_for = |args: &[&str]| {
         let text = print_config(&[("HEARTH_DATA_DIR", data_dir)], args);
-        text.lines()
-            .find_map(|line| line.strip_prefix("name = "))
-            .unwrap()
-            .to_owned()
+        text.lines().find_map(|line| line.strip_prefix("name = ")).unwrap().to_owned()
     };
     assert_eq!(name_for(&[]), "\"n1\"");
-    let hostname = rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned();
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
     assert_eq!(
-        name_for(&[
-            "--join",
-            "10.0.0.1:7080",
-            "--peer-advertise",
-            "10.0.0.2:7080"
-        ]),
+        name_for(&["--join", "10.0.0.1:7080", "--peer-advertise", "10.0.0.2:7080"]),
         format!("{hostname:?}")
     );
 
@@ -173,14 +145,9 @@ fn name_defaults_to_stored_name_or_hostname() {
 
 #[test]
 fn parses_switches_and_lists_from_environment() {
-    for (value, expected) in [
-        ("1", true),
-        ("yes", true),
-        ("On", true),
-        ("TRUE", true),
-        ("0", false),
-        ("", false),
-    ] {
+    for (value, expected) in
+        [("1", true), ("yes", true), ("On", true), ("TRUE", true), ("0", false), ("", false)]
+    {
         let text = print_config(&[("HEARTH_INSECURE", value)], &[]);
         assert_has_line(&text, &format!("insecure = {expected}"));
     }
@@ -194,16 +161,8 @@ fn parses_switches_and_lists_from_environment() {
         assert_has_line(&text, &format!("local_program_args = {expected}"));
     }
     for (name, value, expected) in [
-        (
-            "HEARTH_HTTP_PROXIES",
-            "10.0.0.0/8, ::1",
-            r#"proxies = ["10.0.0.0/8", "::1/128"]"#,
-        ),
-        (
-            "HEARTH_COMPUTE_LOCAL_PROGRAM_ENV",
-            "A=1, B=2",
-            r#"local_program_env = ["A=1", "B=2"]"#,
-        ),
+        ("HEARTH_HTTP_PROXIES", "10.0.0.0/8, ::1", r#"proxies = ["10.0.0.0/8", "::1/128"]"#),
+        ("HEARTH_COMPUTE_LOCAL_PROGRAM_ENV", "A=1, B=2", r#"local_program_env = ["A=1", "B=2"]"#),
     ] {
         assert_has_line(&print_config(&[(name, value)], &[]), expected);
     }
@@ -219,38 +178,20 @@ fn errors_name_the_flag() {
             "--idempotency-window 9s",
             "--idempotency-window: 9s is less than twice request_timeout (10s)",
         ),
-        (
-            "--backup-interval 1h",
-            "backup.directory: is required when backup.interval is set",
-        ),
-        (
-            "--compute-cpu-pool 1000001",
-            "must be a number from 0 to 1000000",
-        ),
+        ("--backup-interval 1h", "backup.directory: is required when backup.interval is set"),
+        ("--compute-cpu-pool 1000001", "must be a number from 0 to 1000000"),
         ("--trace-percent 101", "must be a number from 0 to 100"),
         ("--trace-endpoint https://h", "must begin with http://"),
-        (
-            "--nmae x",
-            "unexpected argument --nmae; did you mean --name?",
-        ),
+        ("--nmae x", "unexpected argument --nmae; did you mean --name?"),
         ("--name", "--name requires a value"),
         ("--name a --name b", "--name is given more than once"),
         ("--insecure=1", "--insecure takes no value, got \"1\""),
         ("start", "unexpected argument start"),
         ("--name a/b", "invalid value \"a/b\" for --name: "),
         ("--request-timeout 5", "for --request-timeout: "),
-        (
-            "--request-timeout 1ms",
-            "--request-timeout: must be at least 10ms, got 1ms",
-        ),
-        (
-            "--storage-data-bytes-max much",
-            "for --storage-data-bytes-max: ",
-        ),
-        (
-            "--log-level warning",
-            "for --log-level: \"warning\" is not a level",
-        ),
+        ("--request-timeout 1ms", "--request-timeout: must be at least 10ms, got 1ms"),
+        ("--storage-data-bytes-max much", "for --storage-data-bytes-max: "),
+        ("--log-level warning", "for --log-level: \"warning\" is not a level"),
         (
             "--compute-local-program-path bin/x",
             "--compute-local-program-path: bin/x is not an absolute path",
@@ -259,14 +200,8 @@ fn errors_name_the_flag() {
             "--compute-local-program-running-max 0",
             "--compute-local-program-running-max: must be greater than zero",
         ),
-        (
-            "--http-listen ::1:80",
-            "enclose an IPv6 address in brackets",
-        ),
-        (
-            "--http-listen 0.0.0.0:8080",
-            "--http-listen: 0.0.0.0:8080 is reachable from outside",
-        ),
+        ("--http-listen ::1:80", "enclose an IPv6 address in brackets"),
+        ("--http-listen 0.0.0.0:8080", "--http-listen: 0.0.0.0:8080 is reachable from outside"),
         (
             "--http-listen 0.0.0.0:8080 --insecure",
             "set security.tokens for client authentication (or no_auth)",
@@ -279,10 +214,7 @@ fn errors_name_the_flag() {
             "--peer-listen [::]:1 --no-auth",
             "set security.peer_secret for peer authentication (or insecure)",
         ),
-        (
-            "--etcd-listen 0.0.0.0:2379",
-            "--etcd-listen: 0.0.0.0:2379 is reachable from outside",
-        ),
+        ("--etcd-listen 0.0.0.0:2379", "--etcd-listen: 0.0.0.0:2379 is reachable from outside"),
         (
             "--etcd-listen 0.0.0.0:2379 --insecure",
             "set security.tokens for client authentication (or no_auth)",
@@ -291,10 +223,7 @@ fn errors_name_the_flag() {
             "--etcd-listen 127.0.0.1:7080",
             "--etcd-listen: 127.0.0.1:7080 conflicts with peer_listen",
         ),
-        (
-            "--etcd-advertise n1:2379",
-            "--etcd-advertise: requires etcd.listen",
-        ),
+        ("--etcd-advertise n1:2379", "--etcd-advertise: requires etcd.listen"),
         (
             "--etcd-progress-notify-interval 0s",
             "--etcd-progress-notify-interval: must be at least 10ms",
@@ -307,22 +236,13 @@ fn errors_name_the_flag() {
             "--peer-listen [::]:1 --security-peer-secret s --security-peer-allow-plaintext",
             "set insecure, because security.peer_allow_plaintext allows unauthenticated peers",
         ),
-        (
-            "--security-tls-cert c",
-            "--security-tls-cert: requires security.tls_key",
-        ),
-        (
-            "--security-client-ca c",
-            "--security-client-ca: requires security.tls_cert",
-        ),
+        ("--security-tls-cert c", "--security-tls-cert: requires security.tls_key"),
+        ("--security-client-ca c", "--security-client-ca: requires security.tls_cert"),
         (
             "--security-peer-cert c --security-peer-key k",
             "--security-peer-cert: requires security.peer_ca",
         ),
-        (
-            "--security-tokens t --no-auth",
-            "--no-auth: conflicts with security.tokens",
-        ),
+        ("--security-tokens t --no-auth", "--no-auth: conflicts with security.tokens"),
         (
             "--http-cors-origins *",
             "--http-cors-origins: * would let any web page act with its visitor's access",
@@ -339,44 +259,20 @@ fn errors_name_the_flag() {
             "--http-listen [::]:1 --peer-listen 127.0.0.1:1 --insecure --no-auth",
             "--peer-listen: 127.0.0.1:1 conflicts with http_listen ([::]:1)",
         ),
-        (
-            "--http-writes-max 0",
-            "--http-writes-max: must be at least 1",
-        ),
-        (
-            "--history-bytes-max 0",
-            "--history-bytes-max: must be at least 1",
-        ),
-        (
-            "--history-retention 0s",
-            "--history-retention: must be at least 10ms",
-        ),
-        (
-            "--storage-cache-bytes 4MiB",
-            "--storage-cache-bytes: must be at least 8MiB",
-        ),
+        ("--http-writes-max 0", "--http-writes-max: must be at least 1"),
+        ("--history-bytes-max 0", "--history-bytes-max: must be at least 1"),
+        ("--history-retention 0s", "--history-retention: must be at least 10ms"),
+        ("--storage-cache-bytes 4MiB", "--storage-cache-bytes: must be at least 8MiB"),
         (
             "--watch-heartbeat-interval 1ms",
             "--watch-heartbeat-interval: must be at least 10ms, got 1ms",
         ),
-        (
-            "--http-cors-origins https://App.example",
-            "in lower case and without a path",
-        ),
+        ("--http-cors-origins https://App.example", "in lower case and without a path"),
         ("--http-hosts node.example:80", "without a port"),
-        (
-            "--http-proxies 10.0.0.0/40",
-            "or a CIDR block such as 10.0.0.0/8",
-        ),
+        ("--http-proxies 10.0.0.0/40", "or a CIDR block such as 10.0.0.0/8"),
         ("--initial-cluster n1=a:1,n1=b:2", "n1 is listed twice"),
-        (
-            "--initial-cluster n1=a:1,n2=a:1",
-            "n1 and n2 have the same address",
-        ),
-        (
-            "--initial-cluster n2=a:1",
-            "--initial-cluster: does not include this node (n1)",
-        ),
+        ("--initial-cluster n1=a:1,n2=a:1", "n1 and n2 have the same address"),
+        ("--initial-cluster n2=a:1", "--initial-cluster: does not include this node (n1)"),
         (
             "--initial-cluster n1=a:1,n2=b:1 --peer-advertise b:1",
             "--peer-advertise: b:1 is the address of n2 in initial_cluster, but this node is n1",
@@ -395,41 +291,23 @@ fn errors_name_the_flag() {
             "n2=localhost:1 is a loopback or wildcard address",
         ),
         // A joining node ignores `initial_cluster`.
-        (
-            "--join a:1 --initial-cluster n2=a:1 --raft-heartbeat-interval=1s",
-            "is not between",
-        ),
-        (
-            "--join a:1,b",
-            "invalid value \"b\" for --join: \"b\" is not HOST:PORT",
-        ),
+        ("--join a:1 --initial-cluster n2=a:1 --raft-heartbeat-interval=1s", "is not between"),
+        ("--join a:1,b", "invalid value \"b\" for --join: \"b\" is not HOST:PORT"),
         ("--join a:0", "for --join: cannot connect to port 0"),
         ("--replace n2", "--replace: requires join"),
-        (
-            "--cluster-role leader",
-            "for --cluster-role: must be voter or learner",
-        ),
+        ("--cluster-role leader", "for --cluster-role: must be voter or learner"),
         ("--cluster-auto-promote maybe", "for --cluster-auto-promote"),
         (
             "--cluster-remove-dead-after 5s",
             "--cluster-remove-dead-after: 5s is less than ten times raft.election_timeout_max (6s)",
         ),
-        (
-            "--raft-heartbeat-interval 200ms",
-            "--raft-heartbeat-interval: 200ms is not between",
-        ),
+        ("--raft-heartbeat-interval 200ms", "--raft-heartbeat-interval: 200ms is not between"),
         (
             "--raft-election-timeout-max 300ms",
             "--raft-election-timeout-max: 300ms must be greater than",
         ),
-        (
-            "--raft-election-timeout-max 300ms9us",
-            "300ms must be greater than",
-        ),
-        (
-            "--storage-stall-timeout 500ms",
-            "--storage-stall-timeout: 500ms is less than",
-        ),
+        ("--raft-election-timeout-max 300ms9us", "300ms must be greater than"),
+        ("--storage-stall-timeout 500ms", "--storage-stall-timeout: 500ms is less than"),
         (
             "--compute-local-program-working-dir .",
             "--compute-local-program-working-dir: . is not an absolute path",
@@ -438,15 +316,9 @@ fn errors_name_the_flag() {
             "--compute-local-program-args \0",
             "--compute-local-program-args: an argument contains a NUL byte",
         ),
-        (
-            "--compute-local-program-env A=\0",
-            "--compute-local-program-env: \"A\" is not a valid",
-        ),
+        ("--compute-local-program-env A=\0", "--compute-local-program-env: \"A\" is not a valid"),
         ("--compute-local-program-env =a", "must be NAME=VALUE"),
-        (
-            "--compute-local-program-timeout 0s",
-            "--compute-local-program-timeout: must be at least",
-        ),
+        ("--compute-local-program-timeout 0s", "--compute-local-program-timeout: must be at least"),
         (
             "--compute-local-program-queue-max 18446744073709551615",
             "--compute-local-program-queue-max: 18446744073709551615 is too large",
@@ -472,36 +344,16 @@ fn errors_name_the_flag() {
 #[test]
 fn errors_name_the_environment_variable() {
     for (name, value, message) in [
-        (
-            "HEARTH_INSECURE",
-            "maybe",
-            "HEARTH_INSECURE: \"maybe\" is neither true nor false",
-        ),
-        (
-            "HEARTH_NAME",
-            "a b",
-            "invalid value \"a b\" for HEARTH_NAME: ",
-        ),
-        (
-            "HEARTH_HTTP_WRITES_MAX",
-            "0",
-            "HEARTH_HTTP_WRITES_MAX: must be at least 1",
-        ),
-        (
-            "HEARTH_HTTP_WRITES_MAX",
-            "-1",
-            "invalid value \"-1\" for HEARTH_HTTP_WRITES_MAX: ",
-        ),
+        ("HEARTH_INSECURE", "maybe", "HEARTH_INSECURE: \"maybe\" is neither true nor false"),
+        ("HEARTH_NAME", "a b", "invalid value \"a b\" for HEARTH_NAME: "),
+        ("HEARTH_HTTP_WRITES_MAX", "0", "HEARTH_HTTP_WRITES_MAX: must be at least 1"),
+        ("HEARTH_HTTP_WRITES_MAX", "-1", "invalid value \"-1\" for HEARTH_HTTP_WRITES_MAX: "),
         (
             "HEARTH_HTTP_LISTEN",
             "0.0.0.0:80",
             "HEARTH_HTTP_LISTEN: 0.0.0.0:80 is reachable from outside",
         ),
-        (
-            "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS",
-            "[\"a",
-            "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS: ",
-        ),
+        ("HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS", "[\"a", "HEARTH_COMPUTE_LOCAL_PROGRAM_ARGS: "),
         (
             "HEARTH_CONFIG",
             "/nowhere.toml",
@@ -518,11 +370,8 @@ fn errors_name_the_environment_variable() {
 
 #[test]
 fn subcommands_read_environment_variables() {
-    let variables = [
-        ("HEARTH_NAME", "n7"),
-        ("HEARTH_DATA_DIR", ""),
-        ("HEARTH_PEER_ADVERTISE", "h:1"),
-    ];
+    let variables =
+        [("HEARTH_NAME", "n7"), ("HEARTH_DATA_DIR", ""), ("HEARTH_PEER_ADVERTISE", "h:1")];
     let Ok(Action::Restore(options)) =
         parse(&variables, &["restore", "file", "--peer-advertise", "i:2"])
     else {
@@ -533,14 +382,8 @@ fn subcommands_read_environment_variables() {
         assert!(options.contains(part), "no {part} in {options}");
     }
     for (variable, message) in [
-        (
-            ("HEARTH_NAME", "a b"),
-            "invalid value \"a b\" for HEARTH_NAME: ",
-        ),
-        (
-            ("HEARTH_PEER_ADVERTISE", "h"),
-            "invalid value \"h\" for HEARTH_PEER_ADVERTISE: ",
-        ),
+        (("HEARTH_NAME", "a b"), "invalid value \"a b\" for HEARTH_NAME: "),
+        (("HEARTH_PEER_ADVERTISE", "h"), "invalid value \"h\" for HEARTH_PEER_ADVERTISE: "),
     ] {
         let error = parse_error(&[variable], &["restore", "file"]);
         assert!(error.starts_with(message), "{error}");
@@ -548,10 +391,7 @@ fn subcommands_read_environment_variables() {
         parse(&[variable], &["recover"]).unwrap();
     }
     let error = parse_error(&[], &["restore", "file", "--name", "a b"]);
-    assert!(
-        error.starts_with("invalid value \"a b\" for --name: "),
-        "{error}"
-    );
+    assert!(error.starts_with("invalid value \"a b\" for --name: "), "{error}");
 }
 
 #[test]
@@ -562,23 +402,11 @@ fn errors_name_the_line_in_the_file() {
             "[raft]\nheartbeet_interval = '1s'",
             "line 2: unknown key raft.heartbeet_interval; did you mean raft.heartbeat_interval?",
         ),
-        (
-            "name = 2026-12-22",
-            "line 1: name: a value of type datetime is not allowed here",
-        ),
+        ("name = 2026-12-22", "line 1: name: a value of type datetime is not allowed here"),
         ("\nname = 'x", "line 2: "),
-        (
-            "insecure = 'yes'",
-            "line 1: insecure: must be true or false",
-        ),
-        (
-            "\n[log]\nformat = 'xml'",
-            "log.format: must be text or json",
-        ),
-        (
-            "[http]\n\nwrites_max = 0",
-            "line 3: http.writes_max: must be at least 1",
-        ),
+        ("insecure = 'yes'", "line 1: insecure: must be true or false"),
+        ("\n[log]\nformat = 'xml'", "log.format: must be text or json"),
+        ("[http]\n\nwrites_max = 0", "line 3: http.writes_max: must be at least 1"),
         (
             "raft_proposals_max = 1\n[raft]\nproposals_max = 2",
             "line 3: duplicate key raft.proposals_max, first defined on line 1",
@@ -587,10 +415,7 @@ fn errors_name_the_line_in_the_file() {
         let file = file(content);
         let path = file.path().to_str().unwrap();
         let error = parse_error(&[], &["--config", path]);
-        assert!(
-            error.contains(message) && error.contains(path),
-            "{content}: {error}"
-        );
+        assert!(error.contains(message) && error.contains(path), "{content}: {error}");
     }
 }
 
@@ -604,10 +429,7 @@ fn warns_about_suspicious_settings() {
             "--compute-local-program-path /no/program",
             "--compute-local-program-path: /no/program: No such file",
         ),
-        (
-            "--compute-local-program-path /etc/passwd",
-            "/etc/passwd: is not an executable file",
-        ),
+        ("--compute-local-program-path /etc/passwd", "/etc/passwd: is not an executable file"),
         (
             "--insecure --no-auth --http-listen 0.0.0.0:1",
             "advertises 0.0.0.0:1, a loopback or wildcard address",
@@ -616,10 +438,7 @@ fn warns_about_suspicious_settings() {
             "--insecure --no-auth --peer-listen 0.0.0.0:1",
             "n1 is advertised at 0.0.0.0:1, a wildcard address",
         ),
-        (
-            "--initial-cluster n1=0.0.0.0:1,n2=0.0.0.0:2",
-            "--initial-cluster: n1 is advertised at",
-        ),
+        ("--initial-cluster n1=0.0.0.0:1,n2=0.0.0.0:2", "--initial-cluster: n1 is advertised at"),
         (
             "--initial-cluster n1=a:1,n2=b:1,n3=c:1",
             "peer_listen: 127.0.0.1:7080 accepts only local connections",
@@ -630,10 +449,7 @@ fn warns_about_suspicious_settings() {
             "",
         ),
         ("--join 127.0.0.1:7081", ""),
-        (
-            "--join b:1",
-            "127.0.0.1:7080 accepts only local connections, but join lists members",
-        ),
+        ("--join b:1", "127.0.0.1:7080 accepts only local connections, but join lists members"),
         (
             "--insecure --no-auth --name n1 --join b:1 --peer-listen 0.0.0.0:1",
             "peer_advertise: n1 is advertised at 0.0.0.0:1",
@@ -653,10 +469,7 @@ fn reachable_node_bootstraps_only_with_initial_cluster() {
     let member_count = |args| node_options(&[], &words(args)).store.initial_cluster.len();
     assert_eq!(member_count(""), 1);
     assert_eq!(member_count("--peer-advertise h:1"), 0);
-    assert_eq!(
-        member_count("--peer-advertise h:1 --initial-cluster n1=h:1"),
-        1
-    );
+    assert_eq!(member_count("--peer-advertise h:1 --initial-cluster n1=h:1"), 1);
 }
 
 #[test]
@@ -664,10 +477,7 @@ fn removed_settings_are_ignored_with_a_warning() {
     let file = file("[compute.cpu]\nthreads = 0");
     let path = file.path().to_str().unwrap();
     let options = node_options(&[], &["--config", path, "--log-lines-max", "0"]);
-    for name in [
-        "--log-lines-max",
-        &format!("{path}: line 2: compute.cpu.threads"),
-    ] {
+    for name in ["--log-lines-max", &format!("{path}: line 2: compute.cpu.threads")] {
         assert!(options.warnings.contains(&removed::warning(name)), "{name}");
     }
 }
@@ -715,10 +525,7 @@ fn printed_config_round_trips() {
     ];
     let text = print_config(&[], &args);
     let file = file(&text);
-    assert_eq!(
-        print_config(&[], &["--config", file.path().to_str().unwrap()]),
-        text
-    );
+    assert_eq!(print_config(&[], &["--config", file.path().to_str().unwrap()]), text);
     for arg in Settings::keys().get_arguments() {
         let id = arg.get_id().as_str();
         if ["security_peer_secret", "bootstrap_backup"].contains(&id) {
@@ -726,10 +533,7 @@ fn printed_config_round_trips() {
             continue;
         }
         let key = settings::split_section(id).map_or(id, |(_, key)| key);
-        assert!(
-            text.contains(&format!("\n{key} = ")),
-            "{id} has no value in\n{text}"
-        );
+        assert!(text.contains(&format!("\n{key} = ")), "{id} has no value in\n{text}");
     }
 }
 
@@ -750,20 +554,14 @@ fn configuration_reference_is_current() {
     };
     let mut general = table("General");
     let mut sections = settings::SECTIONS.map(|name| table(&format!("`[{name}]`")));
-    for arg in Settings::keys()
-        .get_arguments()
-        .filter(|arg| !arg.is_hide_set())
-    {
+    for arg in Settings::keys().get_arguments().filter(|arg| !arg.is_hide_set()) {
         let id = arg.get_id().as_str();
         let (rows, key) = match settings::split_section(id) {
             Some((index, key)) => (&mut sections[index], key),
             None => (&mut general, id),
         };
         let help = arg.get_long_help().or(arg.get_help()).unwrap().to_string();
-        let help = help
-            .replace('\n', " ")
-            .replace('|', "\\|")
-            .replace('*', "\\*");
+        let help = help.replace('\n', " ").replace('|', "\\|").replace('*', "\\*");
         let (help, default) = match (help.split_once(" [default: "), arg.get_default_values()) {
             (Some((help, default)), _) => (help, default.trim_end_matches(']').to_owned()),
             (None, [value]) => (help.as_str(), format!("`{}`", value.display())),
@@ -771,11 +569,7 @@ fn configuration_reference_is_current() {
         };
         let flag = arg.get_long().unwrap();
         let variable = arg.get_env().unwrap().display();
-        writeln!(
-            rows,
-            "| `{key}`<br>`--{flag}`<br>`{variable}` | {default} | {help} |"
-        )
-        .unwrap();
+        writeln!(rows, "| `{key}`<br>`--{flag}`<br>`{variable}` | {default} | {help} |").unwrap();
     }
     let page = format!("{REFERENCE_HEADER}{general}{}", sections.concat());
     hearth_testing::golden::compare("docs/reference/configuration.md", &page).unwrap();
@@ -784,14 +578,9 @@ fn configuration_reference_is_current() {
 /// Otherwise, running one after the other in the same directory would fail.
 #[test]
 fn dev_cluster_and_node_use_separate_data_dirs() {
-    let Ok(Action::Dev(dev)) = parse(&[], &["dev"]) else {
-        panic!("expected a dev task")
-    };
+    let Ok(Action::Dev(dev)) = parse(&[], &["dev"]) else { panic!("expected a dev task") };
     let (dev, node) = (dev.data_dir, node_options(&[], &[]).store.data_dir);
-    assert!(
-        !dev.starts_with(&node) && !node.starts_with(&dev),
-        "{dev:?}, {node:?}"
-    );
+    assert!(!dev.starts_with(&node) && !node.starts_with(&dev), "{dev:?}, {node:?}");
 }
 
 #[test]
@@ -803,11 +592,7 @@ fn resolves_lock_file_of_bundled_program() {
         (&[variable, "--compute-local-program-args=b"], Some("/b")),
         (&["--compute-local-program-path=/bin/sh"], None),
     ] {
-        assert_eq!(
-            node_options(&[], args).lock_file,
-            expected.map(PathBuf::from),
-            "{args:?}"
-        );
+        assert_eq!(node_options(&[], args).lock_file, expected.map(PathBuf::from), "{args:?}");
     }
 }
 
@@ -823,9 +608,7 @@ fn help_and_version_are_not_errors() {
 /// Returns the word that follows `key` in `text`.
 fn value_of<'a>(text: &'a str, key: &str) -> &'a str {
     let (_, rest) = text.split_once(key).unwrap_or_else(|| panic!("no {key:?}"));
-    rest.split(|c: char| c.is_whitespace() || c == '}')
-        .next()
-        .unwrap()
+    rest.split(|c: char| c.is_whitespace() || c == '}').next().unwrap()
 }
 
 #[test]
@@ -839,34 +622,22 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
     let compose = include_str!("../../../cluster/compose.yaml");
     let kubernetes = include_str!("../../../cluster/kubernetes/hearth.yaml");
     let unit = include_str!("../../../cluster/systemd/hearthd.service");
-    let toml = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../cluster/systemd/hearthd.toml"
-    );
+    let toml = concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster/systemd/hearthd.toml");
     for file in [compose, kubernetes, unit] {
         let is_set = ["SHUTDOWN_TIMEOUT: ", "SHUTDOWN_TIMEOUT, value"]
             .iter()
             .any(|setting| file.contains(setting));
-        assert!(
-            !is_set,
-            "the file sets SHUTDOWN_TIMEOUT: update this test to read it"
-        );
+        assert!(!is_set, "the file sets SHUTDOWN_TIMEOUT: update this test to read it");
     }
     let seconds = |text: &str| Duration::from_secs(text.trim_end_matches('s').parse().unwrap());
     for (grace_period, args) in [
         (
             value_of(compose, "stop_grace_period: "),
-            [
-                "--shutdown-delay",
-                value_of(compose, "HEARTH_SHUTDOWN_DELAY: "),
-            ],
+            ["--shutdown-delay", value_of(compose, "HEARTH_SHUTDOWN_DELAY: ")],
         ),
         (
             value_of(kubernetes, "terminationGracePeriodSeconds: "),
-            [
-                "--shutdown-delay",
-                value_of(kubernetes, "HEARTH_SHUTDOWN_DELAY, value: "),
-            ],
+            ["--shutdown-delay", value_of(kubernetes, "HEARTH_SHUTDOWN_DELAY, value: ")],
         ),
         (value_of(unit, "TimeoutStopSec="), ["--config", toml]),
     ] {

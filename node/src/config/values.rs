@@ -59,28 +59,16 @@ impl<T: ToToml> ToToml for Option<T> {
 
 impl<T: ToToml> ToToml for Vec<T> {
     fn toml_value(&self) -> Option<Value> {
-        Some(Value::Array(
-            self.iter().filter_map(T::toml_value).collect(),
-        ))
+        Some(Value::Array(self.iter().filter_map(T::toml_value).collect()))
     }
 }
 
 /// Formats a size in the largest unit that divides it exactly, such as `4GiB`, or else as a number
 /// of bytes.
 fn format_size(bytes: u64) -> String {
-    let units = [
-        (1 << 40, "TiB"),
-        (1 << 30, "GiB"),
-        (1 << 20, "MiB"),
-        (1 << 10, "KiB"),
-    ];
-    let unit = units
-        .into_iter()
-        .find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
-    unit.map_or_else(
-        || bytes.to_string(),
-        |(unit, name)| format!("{}{name}", bytes / unit),
-    )
+    let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
+    let unit = units.into_iter().find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
+    unit.map_or_else(|| bytes.to_string(), |(unit, name)| format!("{}{name}", bytes / unit))
 }
 
 /// The value of `bootstrap`.
@@ -112,13 +100,9 @@ impl FromStr for InitialCluster {
 
     fn from_str(list: &str) -> Result<Self, String> {
         let member = |item: &str| {
-            let (name_part, peer) = item
-                .split_once('=')
-                .ok_or_else(|| format!("{item:?} is not NAME=HOST:PORT"))?;
-            Ok(Member::new(
-                parse_name(name_part.trim())?,
-                parse_address(peer.trim())?,
-            ))
+            let (name_part, peer) =
+                item.split_once('=').ok_or_else(|| format!("{item:?} is not NAME=HOST:PORT"))?;
+            Ok(Member::new(parse_name(name_part.trim())?, parse_address(peer.trim())?))
         };
         let members: Vec<Member> = list.split(',').map(member).collect::<Result<_, String>>()?;
         for (position, member) in members.iter().enumerate() {
@@ -127,10 +111,7 @@ impl FromStr for InitialCluster {
                 return Err(format!("{} is listed twice", member.name));
             }
             if let Some(other) = earlier.iter().find(|other| other.peer == member.peer) {
-                return Err(format!(
-                    "{} and {} have the same address",
-                    other.name, member.name
-                ));
+                return Err(format!("{} and {} have the same address", other.name, member.name));
             }
         }
         Ok(Self(members))
@@ -139,11 +120,8 @@ impl FromStr for InitialCluster {
 
 impl fmt::Display for InitialCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let items: Vec<String> = self
-            .0
-            .iter()
-            .map(|member| format!("{}={}", member.name, member.peer))
-            .collect();
+        let items: Vec<String> =
+            self.0.iter().map(|member| format!("{}={}", member.name, member.peer)).collect();
         f.write_str(&items.join(","))
     }
 }
@@ -179,8 +157,7 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn parse_size(text: &str) -> Result<ByteSize, String> {
-    text.parse()
-        .map_err(|error| format!("{error}; use a size such as 64MiB, or a number of bytes"))
+    text.parse().map_err(|error| format!("{error}; use a size such as 64MiB, or a number of bytes"))
 }
 
 /// Parses `*`, or an origin as browsers send it: `scheme://host[:port]`, in lower case and without
@@ -188,9 +165,7 @@ pub(super) fn parse_size(text: &str) -> Result<ByteSize, String> {
 pub(super) fn parse_origin(text: &str) -> Result<String, String> {
     let is_valid_part = |host: &str| {
         !host.is_empty()
-            && host
-                .bytes()
-                .all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase())
+            && host.bytes().all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase())
             && !host.contains(['/', '?', '#', '@', ','])
     };
     match text.split_once("://") {
@@ -216,10 +191,7 @@ pub(super) fn parse_variable(text: &str) -> Result<Variable, String> {
 
 /// Parses a percentage from 0 to 100.
 pub(super) fn parse_percent(text: &str) -> Result<f64, String> {
-    let percent = text
-        .parse::<f64>()
-        .ok()
-        .filter(|percent| (0.0..=100.0).contains(percent));
+    let percent = text.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
     percent.ok_or_else(|| "must be a number from 0 to 100".to_owned())
 }
 

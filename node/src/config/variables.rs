@@ -31,9 +31,7 @@ pub(super) fn unknown_warnings(names: impl Iterator<Item = String>) -> Vec<Strin
     let keys = Settings::keys();
     let warning = |name: String| {
         let suffix = name.strip_prefix("HEARTH_")?;
-        let is_known = keys
-            .get_arguments()
-            .any(|key| key.get_env() == Some(name.as_ref()))
+        let is_known = keys.get_arguments().any(|key| key.get_env() == Some(name.as_ref()))
             || OTHER_VARIABLES.contains(&suffix)
             || OTHER_PARTS.iter().any(|part| name.contains(part));
         if is_known {

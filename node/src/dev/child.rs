@@ -70,9 +70,7 @@ impl Spawner {
             let _context = runtime.enter();
             for mut request in queue {
                 // If the requester has been dropped, the child is killed on drop.
-                let _ = request
-                    .reply
-                    .send(sys::spawn_supervised(&mut request.command));
+                let _ = request.reply.send(sys::spawn_supervised(&mut request.command));
             }
         });
         Self { requests }
@@ -81,9 +79,7 @@ impl Spawner {
     async fn spawn(&self, command: Command) -> io::Result<Child> {
         let thread_exited = || io::Error::other("the spawner thread exited");
         let (reply, child) = oneshot::channel();
-        self.requests
-            .send(SpawnRequest { command, reply })
-            .map_err(|_| thread_exited())?;
+        self.requests.send(SpawnRequest { command, reply }).map_err(|_| thread_exited())?;
         child.await.map_err(|_| thread_exited())?
     }
 }
@@ -95,10 +91,7 @@ impl ChildProcess {
         mut command: Command,
         output: &LineSender,
     ) -> io::Result<Self> {
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.process_group(0).kill_on_drop(true);
         let mut child = spawner.spawn(command).await?;
         let mut output_tasks = JoinSet::new();
@@ -108,10 +101,7 @@ impl ChildProcess {
         if let Some(stderr) = child.stderr.take() {
             output_tasks.spawn(output.clone().forward_lines(stderr));
         }
-        Ok(Self {
-            child,
-            output_tasks,
-        })
+        Ok(Self { child, output_tasks })
     }
 
     /// Returns the PID, or `None` once the child has been reaped.

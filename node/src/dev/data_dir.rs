@@ -34,10 +34,8 @@ pub(super) fn prepare(options: &DevOptions) -> anyhow::Result<()> {
 
 fn check_layout(options: &DevOptions) -> anyhow::Result<()> {
     let file = options.data_dir.join(LAYOUT_FILE);
-    let requested = format!(
-        "--nodes {} --peer-base-port {}\n",
-        options.nodes, options.peer_base_port
-    );
+    let requested =
+        format!("--nodes {} --peer-base-port {}\n", options.nodes, options.peer_base_port);
     let stored = match fs::read_to_string(&file) {
         Ok(stored) => stored,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),

@@ -46,20 +46,13 @@ pub async fn run(options: DevOptions) -> anyhow::Result<ExitCode> {
     let executable =
         std::env::current_exe().context("cannot determine the path of the current executable")?;
     let output = MergedOutput::to_stdout();
-    ports::wait_until_free(
-        &options,
-        ports::PORT_WAIT_TIMEOUT,
-        &output.line_sender("dev", None),
-    )
-    .await?;
+    ports::wait_until_free(&options, ports::PORT_WAIT_TIMEOUT, &output.line_sender("dev", None))
+        .await?;
     data_dir::prepare(&options)?;
     let stop_requests = stop_signals().context("cannot listen for signals")?;
 
     let welcome = WelcomeMessage::new(&options, &executable);
-    let program = NodeProgram {
-        path: executable,
-        leading_args: Vec::new(),
-    };
+    let program = NodeProgram { path: executable, leading_args: Vec::new() };
     let cluster = Cluster::new(&options, program, SupervisorLimits::default(), &output);
     let outcome = cluster.run(&welcome, stop_requests).await;
     output.finish().await;

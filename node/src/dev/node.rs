@@ -109,9 +109,8 @@ impl Node {
     ) -> Self {
         let name = node_name(index);
         let others = (0..options.nodes).filter(|other| *other != index);
-        let other_dirs: Vec<_> = others
-            .map(|other| options.data_dir.join(node_name(other)))
-            .collect();
+        let other_dirs: Vec<_> =
+            others.map(|other| options.data_dir.join(node_name(other))).collect();
         Self {
             http_address: options.http_address(index),
             program,
@@ -143,17 +142,15 @@ impl Node {
                 && !self.data_dir.exists()
                 && self.other_dirs.iter().any(|dir| dir.exists())
             {
-                self.supervisor_output.print(&format!(
-                    "{name} has lost its data and is rejoining the cluster"
-                ));
+                self.supervisor_output
+                    .print(&format!("{name} has lost its data and is rejoining the cluster"));
                 command.arg("--rejoin");
             }
             is_bootstrapped = true;
             let mut process = ChildProcess::start(&spawner, command, &self.node_output)
                 .await
                 .map_err(|error| format!("cannot start {name}: {error}"))?;
-            self.pid
-                .store(process.pid().unwrap_or(0), Ordering::Relaxed);
+            self.pid.store(process.pid().unwrap_or(0), Ordering::Relaxed);
             let started = Instant::now();
             let status = tokio::select! {
                 status = process.wait() => status,
@@ -170,9 +167,8 @@ impl Node {
             let delay = backoff
                 .record_exit(started, status)
                 .map_err(|reason| format!("{name} {reason}"))?;
-            self.supervisor_output.print(&format!(
-                "{name} exited ({status}); restarting in {delay:?}"
-            ));
+            self.supervisor_output
+                .print(&format!("{name} exited ({status}); restarting in {delay:?}"));
             tokio::select! {
                 () = sleep(delay) => {}
                 () = StopMode::Graceful.wait(&mut stop) => return Ok(()),
@@ -201,17 +197,11 @@ pub(super) fn node_args(options: &DevOptions, index: u16) -> Vec<String> {
     let lock = local_program_lock(&options.data_dir);
     let flags = [
         ("--name", name.clone()),
-        (
-            "--data-dir",
-            options.data_dir.join(name).display().to_string(),
-        ),
+        ("--data-dir", options.data_dir.join(name).display().to_string()),
         ("--http-listen", options.http_address(index).to_string()),
         ("--peer-listen", options.peer_address(index).to_string()),
         ("--initial-cluster", initial_cluster.join(",")),
-        (
-            "--compute-local-program-env",
-            format!("VERY_IMPORTANT_LOCK={}", lock.display()),
-        ),
+        ("--compute-local-program-env", format!("VERY_IMPORTANT_LOCK={}", lock.display())),
     ];
     let etcd = options.etcd_address(index);
     flags
@@ -232,11 +222,7 @@ struct RestartBackoff {
 
 impl RestartBackoff {
     fn new(limits: SupervisorLimits) -> Self {
-        Self {
-            recent_failures: VecDeque::new(),
-            delay: limits.restart_delay_min,
-            limits,
-        }
+        Self { recent_failures: VecDeque::new(), delay: limits.restart_delay_min, limits }
     }
 
     /// Records the exit of a node that was started at `started`. Returns the restart delay, or the
@@ -248,8 +234,7 @@ impl RestartBackoff {
             ));
         }
         let window = self.limits.failures_window;
-        self.recent_failures
-            .retain(|failure| failure.elapsed() < window);
+        self.recent_failures.retain(|failure| failure.elapsed() < window);
         self.recent_failures.push_back(Instant::now());
         if self.recent_failures.len() >= self.limits.failures_max {
             return Err(format!(

@@ -34,10 +34,8 @@ pub(super) fn node_name(index: u16) -> String {
 impl DevOptions {
     /// Validates the options and makes the data directory absolute.
     pub(super) fn validated(self) -> anyhow::Result<Self> {
-        let mut bases = vec![
-            ("--base-port", self.base_port),
-            ("--peer-base-port", self.peer_base_port),
-        ];
+        let mut bases =
+            vec![("--base-port", self.base_port), ("--peer-base-port", self.peer_base_port)];
         bases.extend(self.etcd_base_port.map(|base| ("--etcd-base-port", base)));
         for (index, &(flag, base)) in bases.iter().enumerate() {
             ensure!(base > 0, "{flag} must be at least 1");
@@ -57,11 +55,7 @@ impl DevOptions {
         }
         let data_dir = path::absolute(&self.data_dir).context("--data-dir")?;
         // The path is passed to the nodes as a string.
-        ensure!(
-            data_dir.to_str().is_some(),
-            "--data-dir {} is not UTF-8",
-            data_dir.display()
-        );
+        ensure!(data_dir.to_str().is_some(), "--data-dir {} is not UTF-8", data_dir.display());
         Ok(Self { data_dir, ..self })
     }
 
@@ -72,21 +66,11 @@ impl DevOptions {
 
     /// Returns the address of a node's etcd API, if it is enabled.
     pub(super) fn etcd_address(&self, index: u16) -> Option<SocketAddr> {
-        Some(
-            (
-                Ipv4Addr::LOCALHOST,
-                self.etcd_base_port?.saturating_add(index),
-            )
-                .into(),
-        )
+        Some((Ipv4Addr::LOCALHOST, self.etcd_base_port?.saturating_add(index)).into())
     }
 
     /// Returns a node's peer address.
     pub(super) fn peer_address(&self, index: u16) -> SocketAddr {
-        (
-            Ipv4Addr::LOCALHOST,
-            self.peer_base_port.saturating_add(index),
-        )
-            .into()
+        (Ipv4Addr::LOCALHOST, self.peer_base_port.saturating_add(index)).into()
     }
 }

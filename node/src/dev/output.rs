@@ -57,11 +57,7 @@ impl MergedOutput {
             // The supervisor may have stopped waiting.
             let _ = done.send(());
         });
-        Self {
-            lines,
-            written,
-            coloured,
-        }
+        Self { lines, written, coloured }
     }
 
     /// Returns a sender whose lines are prefixed with `name`. `index` is `None` for the supervisor.
@@ -72,10 +68,7 @@ impl MergedOutput {
             None if self.coloured => format!("\x1b[1m{name:<3} |\x1b[0m "),
             _ => format!("{name:<3} | "),
         };
-        LineSender {
-            lines: self.lines.clone(),
-            prefix,
-        }
+        LineSender { lines: self.lines.clone(), prefix }
     }
 
     /// Waits until all lines are written, with a short timeout in case the terminal is blocked. All
@@ -175,10 +168,8 @@ mod tests {
         output.finish().await;
         for node in ["n1  | ", "n2  | "] {
             let text = sink.text();
-            let lines: Vec<&str> = text
-                .lines()
-                .filter_map(|line| line.strip_prefix(node))
-                .collect();
+            let lines: Vec<&str> =
+                text.lines().filter_map(|line| line.strip_prefix(node)).collect();
             assert_eq!(lines, ["hello", "world", "", "last"], "{text}");
         }
         assert_eq!(sink.text().lines().count(), 8);
@@ -189,15 +180,10 @@ mod tests {
         let sink = Sink::default();
         let output = MergedOutput::start(sink.clone(), false);
         let text = format!("{}\nshort\n", "x".repeat(LINE_BYTES_MAX + 5));
-        output
-            .line_sender("n1", Some(0))
-            .forward_lines(text.as_bytes())
-            .await;
+        output.line_sender("n1", Some(0)).forward_lines(text.as_bytes()).await;
         output.finish().await;
-        let expected = format!(
-            "n1  | {} … 5 more bytes\nn1  | short\n",
-            "x".repeat(LINE_BYTES_MAX)
-        );
+        let expected =
+            format!("n1  | {} … 5 more bytes\nn1  | short\n", "x".repeat(LINE_BYTES_MAX));
         assert!(sink.text() == expected);
     }
 
@@ -219,10 +205,7 @@ mod tests {
         let (_, closed) = io::pipe().unwrap();
         let output = MergedOutput::start(closed, false);
         let many = "line\n".repeat(5000);
-        output
-            .line_sender("n1", Some(0))
-            .forward_lines(many.as_bytes())
-            .await;
+        output.line_sender("n1", Some(0)).forward_lines(many.as_bytes()).await;
         output.finish().await;
     }
 }

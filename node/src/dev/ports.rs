@@ -60,19 +60,11 @@ fn find_busy_port(options: &DevOptions) -> anyhow::Result<Option<BusyPort>> {
     for index in 0..options.nodes {
         for (address, purpose, flag) in [
             (Some(options.http_address(index)), "HTTP", "--base-port"),
-            (
-                Some(options.peer_address(index)),
-                "peers",
-                "--peer-base-port",
-            ),
+            (Some(options.peer_address(index)), "peers", "--peer-base-port"),
             (options.etcd_address(index), "etcd API", "--etcd-base-port"),
         ] {
             let Some(address) = address else { continue };
-            let port = format!(
-                "port {} ({purpose} of {})",
-                address.port(),
-                node_name(index)
-            );
+            let port = format!("port {} ({purpose} of {})", address.port(), node_name(index));
             match TcpListener::bind(address) {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {

@@ -31,23 +31,17 @@ pub(super) async fn wait_until_ready(
 ) -> Result<Vec<String>, String> {
     let deadline = Instant::now() + ready_timeout;
     let waiting = nodes.iter().map(|(name, address)| async move {
-        let reason = wait_for_node(*address, poll_interval, deadline)
-            .await
-            .err()?;
+        let reason = wait_for_node(*address, poll_interval, deadline).await.err()?;
         Some((name, reason))
     });
     let failing: Vec<_> = join_all(waiting).await.into_iter().flatten().collect();
     if failing.len() < nodes.len()
-        && failing
-            .iter()
-            .all(|(_, reason)| reason.starts_with(MEMBER_FAILED_PREFIX))
+        && failing.iter().all(|(_, reason)| reason.starts_with(MEMBER_FAILED_PREFIX))
     {
         return Ok(failing.into_iter().map(|(name, _)| name.clone()).collect());
     }
-    let failing: Vec<String> = failing
-        .iter()
-        .map(|(name, reason)| format!("{name}: {reason}"))
-        .collect();
+    let failing: Vec<String> =
+        failing.iter().map(|(name, reason)| format!("{name}: {reason}")).collect();
     Err(failing.join("; "))
 }
 
@@ -80,32 +74,20 @@ async fn get_readyz(address: SocketAddr) -> io::Result<String> {
         format!("GET /readyz?verbose HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
-    stream
-        .take(RESPONSE_BYTES_MAX)
-        .read_to_end(&mut response)
-        .await?;
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
     Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 /// Succeeds if the status is 200. Otherwise returns the failing checks, from lines of the form
 /// `[-]name failed: reason`.
 fn parse_readiness(response: &str) -> Result<(), String> {
-    let status = response
-        .strip_prefix("HTTP/1.1 ")
-        .and_then(|rest| rest.get(..3))
-        .unwrap_or("none");
+    let status =
+        response.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).unwrap_or("none");
     if status == "200" {
         return Ok(());
     }
-    let failing: Vec<&str> = response
-        .lines()
-        .filter_map(|line| line.strip_prefix("[-]"))
-        .collect();
-    if failing.is_empty() {
-        Err(format!("status {status}"))
-    } else {
-        Err(failing.join(", "))
-    }
+    let failing: Vec<&str> = response.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
+    if failing.is_empty() { Err(format!("status {status}")) } else { Err(failing.join(", ")) }
 }
 
 #[cfg(test)]
@@ -118,10 +100,7 @@ mod tests {
 
     /// Waits for the nodes `n1`, `n2` and so on.
     async fn wait(addresses: &[SocketAddr], timeout: Duration) -> Result<Vec<String>, String> {
-        let nodes: Vec<_> = (0..)
-            .map(node_name)
-            .zip(addresses.iter().copied())
-            .collect();
+        let nodes: Vec<_> = (0..).map(node_name).zip(addresses.iter().copied()).collect();
         wait_until_ready(&nodes, Duration::from_millis(1), timeout).await
     }
 
@@ -138,25 +117,20 @@ mod tests {
             ("SSH-2.0-OpenSSH\r\n", Err("status none")),
             ("", Err("status none")),
         ] {
-            assert_eq!(
-                parse_readiness(response),
-                expected.map_err(str::to_owned),
-                "{response}"
-            );
+            assert_eq!(parse_readiness(response), expected.map_err(str::to_owned), "{response}");
         }
     }
 
     #[tokio::test]
     async fn waits_until_every_node_is_ready() {
         let probes = AtomicUsize::new(0);
-        let slow = serve(move || {
-            if probes.fetch_add(1, Ordering::Relaxed) < 3 {
-                NOT_READY
-            } else {
-                READY
-            }
-        })
-        .await;
+        let slow =
+            serve(
+                move || {
+                    if probes.fetch_add(1, Ordering::Relaxed) < 3 { NOT_READY } else { READY }
+                },
+            )
+            .await;
         let quick = serve(|| READY).await;
         assert_eq!(wait(&[slow, quick], TIMEOUT).await, Ok(vec![]));
     }
@@ -179,9 +153,7 @@ mod tests {
         let ready = serve(|| READY).await;
         // Outside the ephemeral range, so no concurrent test can bind it.
         let closed = SocketAddr::from(([127, 0, 0, 1], 1));
-        let reason = wait(&[failing, ready, closed], Duration::from_millis(20))
-            .await
-            .unwrap_err();
+        let reason = wait(&[failing, ready, closed], Duration::from_millis(20)).await.unwrap_err();
         assert_eq!(reason, "n1: leader failed: none; n3: connection refused");
     }
 }

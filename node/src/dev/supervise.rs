@@ -58,9 +58,7 @@ impl Cluster {
         }
         drop(spawner);
 
-        let outcome = self
-            .supervise(&mut nodes, welcome, &mut stop_requests)
-            .await;
+        let outcome = self.supervise(&mut nodes, welcome, &mut stop_requests).await;
         // This cannot fail, because `stopped` is a live receiver.
         let _ = stop.send(StopMode::Graceful);
         loop {
@@ -81,11 +79,8 @@ impl Cluster {
         welcome: &WelcomeMessage,
         stop_requests: &mut mpsc::Receiver<&'static str>,
     ) -> Result<(), String> {
-        let addresses: Vec<_> = self
-            .nodes
-            .iter()
-            .map(|node| (node.name.clone(), node.http_address))
-            .collect();
+        let addresses: Vec<_> =
+            self.nodes.iter().map(|node| (node.name.clone(), node.http_address)).collect();
         let mut readiness = pin!(ready::wait_until_ready(
             &addresses,
             self.limits.ready_poll_interval,

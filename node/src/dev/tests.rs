@@ -78,12 +78,8 @@ fn node_args_include_identity_and_peers() {
 #[tokio::test]
 async fn per_node_variables_are_not_inherited() {
     let output = MergedOutput::start(io::sink(), false);
-    let cluster = Cluster::new(
-        &options(3),
-        fake_node("true"),
-        SupervisorLimits::default(),
-        &output,
-    );
+    let cluster =
+        Cluster::new(&options(3), fake_node("true"), SupervisorLimits::default(), &output);
     let command = cluster.nodes[0].command();
     let removed: Vec<_> = command
         .as_std()
@@ -91,13 +87,9 @@ async fn per_node_variables_are_not_inherited() {
         .filter(|(_, value)| value.is_none())
         .map(|(name, _)| name)
         .collect();
-    for name in [
-        "HEARTH_NAME",
-        "HEARTH_HTTP_ADVERTISE",
-        "HEARTH_CONFIG",
-        "HEARTH_JOIN",
-        "HEARTH_REJOIN",
-    ] {
+    for name in
+        ["HEARTH_NAME", "HEARTH_HTTP_ADVERTISE", "HEARTH_CONFIG", "HEARTH_JOIN", "HEARTH_REJOIN"]
+    {
         assert!(removed.contains(&name.as_ref()), "{name}");
     }
     assert!(!removed.contains(&"HEARTH_LOG_LEVEL".as_ref()));
@@ -147,12 +139,7 @@ fn rejects_inconsistent_options() {
              least 3 apart",
         ),
     ] {
-        assert_eq!(
-            validate(nodes, base_port, peer_base_port)
-                .unwrap_err()
-                .to_string(),
-            expected
-        );
+        assert_eq!(validate(nodes, base_port, peer_base_port).unwrap_err().to_string(), expected);
     }
 }
 
@@ -162,15 +149,8 @@ async fn error_names_port_in_use() {
     let port = taken.local_addr().unwrap().port();
     let output = MergedOutput::start(io::sink(), false).line_sender("dev", None);
     let error = async |base_port, peer_base_port| {
-        let options = DevOptions {
-            base_port,
-            peer_base_port,
-            ..options(1)
-        };
-        ports::wait_until_free(&options, Duration::ZERO, &output)
-            .await
-            .unwrap_err()
-            .to_string()
+        let options = DevOptions { base_port, peer_base_port, ..options(1) };
+        ports::wait_until_free(&options, Duration::ZERO, &output).await.unwrap_err().to_string()
     };
     assert_eq!(
         error(port, 1).await,
@@ -182,20 +162,13 @@ async fn error_names_port_in_use() {
     // Another test may take a port that was just free, so retry with a different port.
     let mut message = String::new();
     for _ in 0..100 {
-        let free = TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .port();
+        let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         message = error(free, port).await;
         if !message.contains("(HTTP of n1)") {
             break;
         }
     }
-    assert!(
-        message.starts_with(&format!("port {port} (peers of n1) is in use")),
-        "{message}"
-    );
+    assert!(message.starts_with(&format!("port {port} (peers of n1) is in use")), "{message}");
 }
 
 #[tokio::test]
@@ -203,11 +176,7 @@ async fn waits_for_ports_to_become_free() {
     let [http, peers] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let [base_port, peer_base_port] =
         [&http, &peers].map(|taken| taken.local_addr().unwrap().port());
-    let options = DevOptions {
-        base_port,
-        peer_base_port,
-        ..options(1)
-    };
+    let options = DevOptions { base_port, peer_base_port, ..options(1) };
     let printed = Sink::default();
     let output = MergedOutput::start(printed.clone(), false).line_sender("dev", None);
     let stop = async {
@@ -216,21 +185,13 @@ async fn waits_for_ports_to_become_free() {
     };
     let (free, ()) = tokio::join!(ports::wait_until_free(&options, TIMEOUT, &output), stop);
     free.unwrap();
-    assert_eq!(
-        printed.text().matches("waiting").count(),
-        1,
-        "{}",
-        printed.text()
-    );
+    assert_eq!(printed.text().matches("waiting").count(), 1, "{}", printed.text());
 }
 
 #[test]
 fn data_dir_is_tied_to_one_layout() {
     let root = tempfile::tempdir().unwrap();
-    let mut options = DevOptions {
-        data_dir: root.path().join("a/b"),
-        ..options(3)
-    };
+    let mut options = DevOptions { data_dir: root.path().join("a/b"), ..options(3) };
     data_dir::prepare(&options).unwrap();
     assert!(root.path().join("a/b/very_important_value.lock").is_file());
     data_dir::prepare(&options).unwrap();
@@ -278,10 +239,7 @@ impl Fixture {
         change(&mut limits);
         let printed = Sink::default();
         let output = MergedOutput::start(printed.clone(), false);
-        let options = DevOptions {
-            data_dir: dir.path().to_owned(),
-            ..options(nodes)
-        };
+        let options = DevOptions { data_dir: dir.path().to_owned(), ..options(nodes) };
         let mut cluster = Cluster::new(&options, fake_node(script), limits, &output);
         for node in &mut cluster.nodes {
             node.http_address = serve(move || readyz).await;
@@ -294,13 +252,7 @@ impl Fixture {
             output.finish().await;
             outcome
         });
-        Self {
-            running,
-            stop,
-            pids,
-            printed,
-            dir,
-        }
+        Self { running, stop, pids, printed, dir }
     }
 
     /// Waits until the nodes or the supervisor have printed `text`.
@@ -323,15 +275,9 @@ impl Fixture {
 
     /// Waits for the cluster to stop, and returns the outcome and all output.
     async fn join(self) -> (Result<(), String>, String) {
-        let outcome = tokio::time::timeout(TIMEOUT, self.running)
-            .await
-            .unwrap()
-            .unwrap();
+        let outcome = tokio::time::timeout(TIMEOUT, self.running).await.unwrap().unwrap();
         for pid in self.pids {
-            assert!(
-                !is_running(pid.load(Ordering::Relaxed)),
-                "a child is still running"
-            );
+            assert!(!is_running(pid.load(Ordering::Relaxed)), "a child is still running");
         }
         (outcome, self.printed.text())
     }
@@ -341,10 +287,7 @@ impl Fixture {
 /// execute, because a process forked by another test may still have it open for writing.
 fn fake_node(script: &str) -> NodeProgram {
     // The node's own arguments follow: $0 is "--name", $1 its value.
-    NodeProgram {
-        path: "/bin/sh".into(),
-        leading_args: vec!["-c".to_owned(), script.to_owned()],
-    }
+    NodeProgram { path: "/bin/sh".into(), leading_args: vec!["-c".to_owned(), script.to_owned()] }
 }
 
 /// A script that runs until SIGTERM, and prints a line at start and at exit.
@@ -358,9 +301,7 @@ async fn starts_nodes_forwards_output_and_stops() {
     let cluster = Fixture::start(3, EXITS_ON_SIGTERM).await;
     cluster.wait_for_output("3 nodes are ready after ").await;
     for name in ["n1", "n2", "n3"] {
-        cluster
-            .wait_for_output(&format!("{name}  | hello from {name}\n"))
-            .await;
+        cluster.wait_for_output(&format!("{name}  | hello from {name}\n")).await;
     }
     let data_dir = cluster.dir.path().display().to_string();
     let printed = cluster.stop("Ctrl-C").await;
@@ -382,9 +323,7 @@ async fn restarts_killed_node() {
     cluster.wait_for_output("hello from n2").await;
     let (first, other) = (cluster.pid(0), cluster.pid(1));
     kill(first, Signal::KILL);
-    cluster
-        .wait_for_output("dev | n1 exited (signal: 9 (SIGKILL)); restarting in 1ms\n")
-        .await;
+    cluster.wait_for_output("dev | n1 exited (signal: 9 (SIGKILL)); restarting in 1ms\n").await;
     assert!(eventually(|| cluster.pid(0) != 0 && cluster.pid(0) != first).await);
     assert_eq!(cluster.pid(1), other);
     assert!(eventually(|| cluster.printed.text().matches("hello from n1").count() == 2).await);
@@ -402,10 +341,7 @@ async fn node_without_data_rejoins_if_peers_have_data() {
         std::fs::remove_dir(cluster.dir.path().join("n1")).unwrap();
         kill(cluster.pid(0), Signal::KILL);
         assert!(eventually(|| cluster.printed.text().matches("hello from n1").count() == 2).await);
-        assert_eq!(
-            cluster.printed.text().matches("--rejoin.").count(),
-            usize::from(nodes) - 1
-        );
+        assert_eq!(cluster.printed.text().matches("--rejoin.").count(), usize::from(nodes) - 1);
         cluster.stop("SIGTERM").await;
     }
 }
@@ -418,11 +354,7 @@ async fn invalid_configuration_stops_cluster_immediately() {
     let reason =
         "n2 exited (exit status: 2) because of a configuration error. See its output above";
     assert_eq!(outcome, Err(reason.to_owned()));
-    assert_eq!(
-        printed.matches("n2  | unknown flag\n").count(),
-        1,
-        "{printed}"
-    );
+    assert_eq!(printed.matches("n2  | unknown flag\n").count(), 1, "{printed}");
 }
 
 #[tokio::test]
@@ -441,16 +373,12 @@ async fn crash_loop_stops_cluster() {
 #[tokio::test]
 async fn missing_executable_is_an_error() {
     let output = MergedOutput::start(io::sink(), false);
-    let program = NodeProgram {
-        path: PathBuf::from("/does/not/exist"),
-        leading_args: Vec::new(),
-    };
+    let program = NodeProgram { path: PathBuf::from("/does/not/exist"), leading_args: Vec::new() };
     let cluster = Cluster::new(&options(1), program, SupervisorLimits::default(), &output);
     let welcome = WelcomeMessage::new(&options(1), Path::new("/bin/hearthd"));
     let (_stop, stop_requests) = mpsc::channel(1);
-    let outcome = tokio::time::timeout(TIMEOUT, cluster.run(&welcome, stop_requests))
-        .await
-        .unwrap();
+    let outcome =
+        tokio::time::timeout(TIMEOUT, cluster.run(&welcome, stop_requests)).await.unwrap();
     let reason = "cannot start n1: No such file or directory (os error 2)";
     assert_eq!(outcome, Err(reason.to_owned()));
 }
@@ -459,14 +387,9 @@ async fn missing_executable_is_an_error() {
 async fn readiness_timeout_stops_cluster() {
     let set_timeout =
         |limits: &mut SupervisorLimits| limits.ready_timeout = Duration::from_millis(50);
-    let (outcome, _) = Fixture::start_with(1, EXITS_ON_SIGTERM, set_timeout, NOT_READY)
-        .await
-        .join()
-        .await;
-    assert_eq!(
-        outcome,
-        Err("not ready: n1: leader failed: none".to_owned())
-    );
+    let (outcome, _) =
+        Fixture::start_with(1, EXITS_ON_SIGTERM, set_timeout, NOT_READY).await.join().await;
+    assert_eq!(outcome, Err("not ready: n1: leader failed: none".to_owned()));
 }
 
 #[tokio::test]
@@ -476,10 +399,7 @@ async fn kills_node_that_ignores_sigterm() {
     let cluster = Fixture::start_with(1, IGNORES_SIGTERM, set_timeout, READY).await;
     cluster.wait_for_output("hello from n1").await;
     let printed = cluster.stop("Ctrl-C").await;
-    assert!(
-        printed.contains("dev | n1 did not stop and was killed\n"),
-        "{printed}"
-    );
+    assert!(printed.contains("dev | n1 did not stop and was killed\n"), "{printed}");
 }
 
 #[tokio::test]
@@ -495,10 +415,7 @@ async fn second_signal_kills_immediately() {
 /// Supervises one node, which writes its process ID to `file`, until this process is killed.
 async fn supervise_until_killed(file: &Path) -> ! {
     // `exec` replaces the shell, so that no other process is left that could exit by itself.
-    let script = format!(
-        "echo $$ > {0}.new; mv {0}.new {0}; exec sleep 600",
-        file.display()
-    );
+    let script = format!("echo $$ > {0}.new; mv {0}.new {0}; exec sleep 600", file.display());
     let outcome = Fixture::start(1, &script).await.running.await;
     panic!("the supervisor stopped before it was killed: {outcome:?}");
 }
@@ -527,18 +444,11 @@ async fn children_do_not_outlive_a_killed_supervisor() {
             .unwrap(),
     );
     assert!(eventually(|| file.exists()).await);
-    let child: u32 = std::fs::read_to_string(&file)
-        .unwrap()
-        .trim()
-        .parse()
-        .unwrap();
+    let child: u32 = std::fs::read_to_string(&file).unwrap().trim().parse().unwrap();
     assert!(is_running(child));
     supervisor.0.kill().unwrap();
     supervisor.0.wait().unwrap();
-    assert!(
-        eventually(|| !is_running(child)).await,
-        "the child outlives its supervisor"
-    );
+    assert!(eventually(|| !is_running(child)).await, "the child outlives its supervisor");
 }
 
 struct KillOnDrop(Child);

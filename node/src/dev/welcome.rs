@@ -22,9 +22,8 @@ impl WelcomeMessage {
         let mut status_command = client_command(executable);
         // The client uses ports 8080 to 8082 by default.
         if options.base_port != 8080 || options.nodes > 3 {
-            let addresses: Vec<String> = (0..options.nodes)
-                .map(|index| options.http_address(index).to_string())
-                .collect();
+            let addresses: Vec<String> =
+                (0..options.nodes).map(|index| options.http_address(index).to_string()).collect();
             status_command.push_str(&format!(" --endpoints {}", addresses.join(",")));
         }
         status_command.push_str(" status");
@@ -39,27 +38,16 @@ impl WelcomeMessage {
 
     /// Returns the message, with the node addresses and example commands.
     pub(super) fn render(&self, elapsed: Duration, nodes: &[Node]) -> String {
-        let plural = if nodes.len() == 1 {
-            "node is"
-        } else {
-            "nodes are"
-        };
+        let plural = if nodes.len() == 1 { "node is" } else { "nodes are" };
         let seconds = elapsed.as_secs_f64();
-        let mut lines = vec![format!(
-            "{} {plural} ready after {seconds:.2} s",
-            nodes.len()
-        )];
+        let mut lines = vec![format!("{} {plural} ready after {seconds:.2} s", nodes.len())];
         for node in nodes {
             let pid = node.pid.load(Ordering::Relaxed);
-            lines.push(format!(
-                "  {}  http://{}  pid {pid}",
-                node.name, node.http_address
-            ));
+            lines.push(format!("  {}  http://{}  pid {pid}", node.name, node.http_address));
         }
         let [first, second, third] = [0, 1, 2].map(|index| {
             let node = nodes.get(index).or(nodes.last());
-            node.map(|node| node.http_address.to_string())
-                .unwrap_or_default()
+            node.map(|node| node.http_address.to_string()).unwrap_or_default()
         });
         let options = r#"-H 'Idempotency-Key: ann-1' -d '{"name":"Ann","age":41}'"#;
         lines.extend([
@@ -72,15 +60,10 @@ impl WelcomeMessage {
         ]);
         if !self.etcd_endpoints.is_empty() {
             let endpoints = self.etcd_endpoints.join(",");
-            lines.push(format!(
-                "  etcdctl --endpoints {endpoints} put greeting hello"
-            ));
+            lines.push(format!("  etcdctl --endpoints {endpoints} put greeting hello"));
         }
         lines.push(format!("  http://{first}/docs in a browser"));
-        lines.push(format!(
-            "data is in {}; Ctrl-C stops all nodes",
-            self.data_dir.display()
-        ));
+        lines.push(format!("data is in {}; Ctrl-C stops all nodes", self.data_dir.display()));
         lines.join("\n")
     }
 }
@@ -88,9 +71,7 @@ impl WelcomeMessage {
 /// Returns the command that runs the client: `cargo run` in a build directory, or else `hearth`,
 /// which is installed next to the node.
 fn client_command(executable: &Path) -> String {
-    let in_build_dir = executable
-        .components()
-        .any(|part| part.as_os_str() == "target");
+    let in_build_dir = executable.components().any(|part| part.as_os_str() == "target");
     if in_build_dir {
         "cargo run --release -p hearth-cli --".to_owned()
     } else {

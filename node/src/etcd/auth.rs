@@ -61,12 +61,10 @@ pub(super) async fn authenticate(
 ) -> Result<AuthenticateResponse, Error> {
     let access = call.app.access.as_ref().ok_or(EtcdError::AuthNotEnabled)?;
     let identity = access.authenticate_token(&password, call.record.address, &call.app.store);
-    let checked = identity
-        .await
-        .and_then(|identity| match identity.grant.name == name {
-            true => Ok(()),
-            false => Err(access.deny_credentials("the token has a different name")),
-        });
+    let checked = identity.await.and_then(|identity| match identity.grant.name == name {
+        true => Ok(()),
+        false => Err(access.deny_credentials("the token has a different name")),
+    });
     checked.map_err(|problem| Error::from_authentication(problem, EtcdError::AuthFailed))?;
     Ok(AuthenticateResponse {
         header: call.header(call.store().await?.revision()),
@@ -86,10 +84,7 @@ mod tests {
             (&[][..], Some(None)),
             (&[("token", "a")], Some(Some("a"))),
             (&[("authorization", "a")], Some(Some("a"))),
-            (
-                &[("authorization", "bearer a"), ("token", "a")],
-                Some(Some("a")),
-            ),
+            (&[("authorization", "bearer a"), ("token", "a")], Some(Some("a"))),
             (&[("token", "a"), ("token", "b")], None),
             (&[("token", "a"), ("authorization", "Bearer b")], None),
         ] {

@@ -74,14 +74,7 @@ impl Call {
         is_public: bool,
         requires_leader: bool,
     ) -> Self {
-        Self {
-            caller,
-            listener,
-            record,
-            is_public,
-            requires_leader,
-            reservation: Mutex::default(),
-        }
+        Self { caller, listener, record, is_public, requires_leader, reservation: Mutex::default() }
     }
 
     /// Ends the call and frees its memory and turn, which a throttled response must not hold.
@@ -91,10 +84,8 @@ impl Call {
 
     /// Returns the header of a response at `revision`. It is always `Some`.
     pub(super) fn header(&self, revision: u64) -> Option<ResponseHeader> {
-        let mut header = ResponseHeader {
-            revision: revision.cast_signed(),
-            ..ResponseHeader::default()
-        };
+        let mut header =
+            ResponseHeader { revision: revision.cast_signed(), ..ResponseHeader::default() };
         if let Some(store) = self.app.store.get() {
             let identity = store.identity();
             // The upper 64 bits, which are the first 16 hexadecimal digits of the cluster ID.
@@ -146,19 +137,12 @@ impl Call {
         serializable: bool,
         revision: Option<u64>,
     ) -> Result<View, Error> {
-        let consistency = if serializable {
-            Consistency::Local
-        } else {
-            Consistency::Linearizable
-        };
+        let consistency = if serializable { Consistency::Local } else { Consistency::Linearizable };
         Ok(self.read(consistency, revision).await?.0)
     }
 
     /// Calls [`Caller::write`] with the default context. etcd has no idempotency keys.
     pub(super) async fn write(&self, op: &Op) -> Result<CommittedWrite, Error> {
-        Ok(self
-            .caller
-            .write(op, &mut self.write_context(), None)
-            .await?)
+        Ok(self.caller.write(op, &mut self.write_context(), None).await?)
     }
 }

@@ -51,21 +51,16 @@ pub(super) async fn member_list(
         call.linearizable_view().await?;
     }
     let members = store.local_members();
-    call.listener
-        .member_urls
-        .lock()
-        .retain(|id, _| members.iter().any(|member| member.0 == *id));
-    let members = members
-        .into_iter()
-        .map(|(id, member, is_voter)| async move {
-            Member {
-                id,
-                name: member.name,
-                peer_urls: vec![format!("hearth://{}", member.peer)],
-                client_urls: member_url(call, id).await.into_iter().collect(),
-                is_learner: !is_voter,
-            }
-        });
+    call.listener.member_urls.lock().retain(|id, _| members.iter().any(|member| member.0 == *id));
+    let members = members.into_iter().map(|(id, member, is_voter)| async move {
+        Member {
+            id,
+            name: member.name,
+            peer_urls: vec![format!("hearth://{}", member.peer)],
+            client_urls: member_url(call, id).await.into_iter().collect(),
+            is_learner: !is_voter,
+        }
+    });
     Ok(MemberListResponse {
         members: join_all(members).await,
         header: call.header(store.revision()),
@@ -102,10 +97,8 @@ async fn request_member_url(app: Arc<App>, listener: &ListenerState, id: u64) ->
     let response = store.query_member(id, ETCD_URL_TOPIC, Bytes::new(), MEMBER_URL_TIMEOUT);
     let response = response.await;
     let mut urls = listener.member_urls.lock();
-    let known = urls.entry(id).or_insert_with(|| MemberUrl {
-        url: None,
-        requested_at: Instant::now(),
-    });
+    let known =
+        urls.entry(id).or_insert_with(|| MemberUrl { url: None, requested_at: Instant::now() });
     match response {
         Ok(url) => {
             known.url = (!url.is_empty()).then(|| String::from_utf8_lossy(&url).into_owned())
@@ -157,10 +150,7 @@ pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmRes
     let node_id = store.identity().node_id;
     let alarms = match AlarmAction::try_from(request.action) {
         Ok(AlarmAction::Get) => active
-            .map(|(alarm, _)| AlarmMember {
-                member_id: node_id,
-                alarm: alarm as i32,
-            })
+            .map(|(alarm, _)| AlarmMember { member_id: node_id, alarm: alarm as i32 })
             .collect(),
         Ok(AlarmAction::Deactivate) => {
             let refuse = |message| Err(Error::new(Code::FailedPrecondition, message));
@@ -180,10 +170,7 @@ pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmRes
             return Err(Error::new(Code::Unimplemented, message));
         }
     };
-    Ok(AlarmResponse {
-        header: call.header(store.revision()),
-        alarms,
-    })
+    Ok(AlarmResponse { header: call.header(store.revision()), alarms })
 }
 
 /// Transfers leadership. Unlike in etcd, any member accepts the call.
@@ -201,20 +188,14 @@ pub(super) async fn move_leader(
     let mut members = store.local_members().into_iter();
     let target = members.find(|(id, _, is_voter)| *id == request.target_id && *is_voter);
     let (_, member, _) = target.ok_or(EtcdError::BadTransferee)?;
-    let change = MemberChange::Transfer {
-        to: Some(member.name),
-    };
+    let change = MemberChange::Transfer { to: Some(member.name) };
     call.record.audit(change.to_string());
-    let request = ChangeRequest {
-        change,
-        accepted: None,
-        mode: ChangeMode::Apply,
-    };
+    let request = ChangeRequest { change, accepted: None, mode: ChangeMode::Apply };
     match store.change_membership(&request).await {
         // The target already leads.
-        Ok(_) | Err(ChangeError::NoEffect(_)) => Ok(MoveLeaderResponse {
-            header: call.header(store.revision()),
-        }),
+        Ok(_) | Err(ChangeError::NoEffect(_)) => {
+            Ok(MoveLeaderResponse { header: call.header(store.revision()) })
+        }
         Err(error) => Err(Problem::from(error).into()),
     }
 }
@@ -238,9 +219,7 @@ pub(super) async fn health_check(
 ) -> Result<HealthCheckResponse, Error> {
     match serving_status(&call.app, &request.service).await {
         ServingStatus::ServiceUnknown => Err(Error::new(Code::NotFound, "unknown service")),
-        status => Ok(HealthCheckResponse {
-            status: status as i32,
-        }),
+        status => Ok(HealthCheckResponse { status: status as i32 }),
     }
 }
 
@@ -259,19 +238,16 @@ pub(super) async fn health_watch(
     let changes = stream::once(async move {
         let service = requests.try_next().await?.unwrap_or_default().service;
         let start = (call, service, permit, None);
-        Ok::<_, Error>(stream::unfold(
-            start,
-            |(call, service, permit, reported)| async move {
-                loop {
-                    let status = serving_status(&call.app, &service).await as i32;
-                    if reported != Some(status) {
-                        let response = Ok(HealthCheckResponse { status });
-                        return Some((response, (call, service, permit, Some(status))));
-                    }
-                    tokio::time::sleep(HEALTH_INTERVAL).await;
+        Ok::<_, Error>(stream::unfold(start, |(call, service, permit, reported)| async move {
+            loop {
+                let status = serving_status(&call.app, &service).await as i32;
+                if reported != Some(status) {
+                    let response = Ok(HealthCheckResponse { status });
+                    return Some((response, (call, service, permit, Some(status))));
                 }
-            },
-        ))
+                tokio::time::sleep(HEALTH_INTERVAL).await;
+            }
+        }))
     });
     Ok(changes.try_flatten().boxed())
 }

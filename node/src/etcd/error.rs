@@ -109,11 +109,7 @@ impl Error {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        Self {
-            status,
-            cause: None,
-            limit: None,
-        }
+        Self { status, cause: None, limit: None }
     }
 }
 
@@ -162,11 +158,7 @@ impl From<Problem> for Error {
                 _ => Status::internal(detail),
             },
         };
-        Self {
-            status,
-            cause: Some(cause),
-            limit,
-        }
+        Self { status, cause: Some(cause), limit }
     }
 }
 
@@ -201,19 +193,11 @@ mod tests {
         let (reason, waited) = ("the leader died".to_owned(), Duration::ZERO);
         let rejected = WriteError::Rejected;
         for (error, code, text) in [
-            (
-                WriteError::OutcomeUnknown { reason },
-                14,
-                "request timed out",
-            ),
+            (WriteError::OutcomeUnknown { reason }, 14, "request timed out"),
             (WriteError::NoLeader { waited }, 14, "no leader"),
             (WriteError::Overloaded, 8, "too many requests"),
             (rejected(Rejection::TokenRevoked), 16, "invalid auth token"),
-            (
-                rejected(Rejection::QuotaExceeded(1)),
-                8,
-                "mvcc: database space exceeded",
-            ),
+            (rejected(Rejection::QuotaExceeded(1)), 8, "mvcc: database space exceeded"),
         ] {
             let status = Status::from(Error::from(error));
             assert_eq!(status.message(), format!("etcdserver: {text}"));

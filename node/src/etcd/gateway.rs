@@ -186,14 +186,12 @@ pub(super) async fn stream_response<M: Message>(
     };
     let rest = matches!(first, Some(Ok(_))).then_some(messages);
     // hyper sends each item as one HTTP chunk, and etcd3gw parses each chunk as one message.
-    let lines = stream::iter(first)
-        .chain(stream::iter(rest).flatten())
-        .map(move |message| {
-            let line = message.and_then(|result| encode(&call, &Line { result }));
-            Ok::<_, Infallible>(line.unwrap_or_else(|error| {
-                format!("{}\n", json!({ "error": error_object(error.status()) })).into()
-            }))
-        });
+    let lines = stream::iter(first).chain(stream::iter(rest).flatten()).map(move |message| {
+        let line = message.and_then(|result| encode(&call, &Line { result }));
+        Ok::<_, Infallible>(line.unwrap_or_else(|error| {
+            format!("{}\n", json!({ "error": error_object(error.status()) })).into()
+        }))
+    });
     json_response(status, Body::from_stream(lines))
 }
 
@@ -260,9 +258,7 @@ mod tests {
             for split in 0..=text.len() {
                 let (head, tail) = text.as_bytes().split_at(split);
                 let mut boundary = ObjectBoundary::default();
-                let end = boundary
-                    .find(head)
-                    .or_else(|| Some(split + boundary.find(tail)?));
+                let end = boundary.find(head).or_else(|| Some(split + boundary.find(tail)?));
                 assert_eq!(end, Some(object.len()), "{text} split at {split}");
             }
         }

@@ -173,9 +173,7 @@ fn encode<M: Message>(call: &Call, message: &M) -> Result<Bytes, Error> {
     let mut data = Vec::with_capacity(PREFIX_BYTES + bytes);
     data.put_u8(0);
     data.put_u32(length);
-    message
-        .encode(&mut data)
-        .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    message.encode(&mut data).map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     Ok(call.charge(data.into()))
 }
 

@@ -24,9 +24,7 @@ pub(super) async fn import(call: &Call, request: ImportRequest) -> Result<Import
     call.pace(cost).await?;
     let written = call.write(&op).await?;
     match written.reply {
-        Reply::Written { .. } => Ok(ImportResponse {
-            header: call.header(written.revision),
-        }),
+        Reply::Written { .. } => Ok(ImportResponse { header: call.header(written.revision) }),
         Reply::PreconditionFailed { .. } => Err(Error::new(
             Code::Aborted,
             format!(
@@ -46,12 +44,7 @@ pub(super) async fn import(call: &Call, request: ImportRequest) -> Result<Import
 
 /// The store validates the values, revisions and versions. A negative number exceeds its limits.
 fn translate(request: ImportRequest) -> Result<(Op, Cost), Error> {
-    let ImportRequest {
-        revision_min,
-        revision_max,
-        puts,
-        deletes,
-    } = request;
+    let ImportRequest { revision_min, revision_max, puts, deletes } = request;
     let keys = || puts.iter().map(|put| &put.key).chain(&deletes);
     let count = keys().count();
     let value_bytes: usize = puts.iter().map(|put| put.value.len()).sum();

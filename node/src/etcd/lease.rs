@@ -90,9 +90,9 @@ pub(super) async fn revoke(
     }
     let written = call.write(&Op::end_session(session)).await?;
     match written.reply {
-        Reply::Deleted { existed: true } => Ok(LeaseRevokeResponse {
-            header: call.header(written.revision),
-        }),
+        Reply::Deleted { existed: true } => {
+            Ok(LeaseRevokeResponse { header: call.header(written.revision) })
+        }
         Reply::Deleted { existed: false } => Err(EtcdError::LeaseNotFound.into()),
         _ => Err(Problem::unexpected_response().into()),
     }
@@ -177,14 +177,9 @@ pub(super) async fn leases(
     let leases = view
         .sessions_after(0)
         .filter(|session| call.may_use_session_of(session.owner))
-        .map(|session| LeaseStatus {
-            id: session.id.cast_signed(),
-        })
+        .map(|session| LeaseStatus { id: session.id.cast_signed() })
         .collect();
-    Ok(LeaseLeasesResponse {
-        header: call.header(view.revision()),
-        leases,
-    })
+    Ok(LeaseLeasesResponse { header: call.header(view.revision()), leases })
 }
 
 /// Returns a lease if it exists. Fails if the client may not use it.
@@ -208,6 +203,5 @@ fn ttl_seconds(session: Session<'_>) -> i64 {
 }
 
 fn is_restricted(call: &Call) -> bool {
-    call.principal()
-        .is_some_and(|principal| principal.restricted)
+    call.principal().is_some_and(|principal| principal.restricted)
 }

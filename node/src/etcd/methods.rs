@@ -155,8 +155,7 @@ pub(super) fn is_stream(path: &str) -> bool {
 }
 
 fn strip_gateway_prefix(path: &str) -> Option<&str> {
-    path.strip_prefix("/v3/")
-        .or_else(|| path.strip_prefix("/v3beta/"))
+    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }
 
 /// Returns the error for a `path` that is not in the table.
@@ -172,16 +171,10 @@ pub(super) fn unknown_method(transport: Transport, path: &str) -> Error {
             Code::Unimplemented,
             format!("Hearth does not implement {path}. Use `hearth {command}`"),
         ),
-        (None, _)
-            if path
-                .to_ascii_lowercase()
-                .ends_with("maintenance/defragment") =>
-        {
-            Error::new(
-                Code::Unimplemented,
-                "Hearth needs no defragmentation: it frees disk space in the background",
-            )
-        }
+        (None, _) if path.to_ascii_lowercase().ends_with("maintenance/defragment") => Error::new(
+            Code::Unimplemented,
+            "Hearth needs no defragmentation: it frees disk space in the background",
+        ),
         (None, Transport::Grpc) => Error::new(
             Code::Unimplemented,
             format!("Hearth does not implement {path}. See `hearth --help`"),

@@ -41,10 +41,7 @@ impl EtcdMetrics {
         // One series at zero, so that dashboards can tell an unused API from a missing metric.
         requests.with_label_values(&["Range", "Ok"]);
         duration_seconds.with_label_values(&["Range"]);
-        Ok(Self {
-            requests,
-            duration_seconds,
-        })
+        Ok(Self { requests, duration_seconds })
     }
 
     pub(super) fn for_method(&self, name: &'static str) -> MethodMetrics {
@@ -74,9 +71,7 @@ impl MethodMetrics {
         let (name, families) = (self.name, &self.families);
         self.requests[code as usize]
             .get_or_init(|| {
-                families
-                    .requests
-                    .with_label_values(&[name, format!("{code:?}").as_str()])
+                families.requests.with_label_values(&[name, format!("{code:?}").as_str()])
             })
             .inc();
         self.duration_seconds

@@ -42,10 +42,7 @@ pub(crate) fn service(state: ListenerState, metrics: EtcdMetrics) -> Service {
     // Leaked, because all threads would contend for a reference count.
     let server: &'static Server = Box::leak(Box::new(Server {
         state,
-        metrics: METHODS
-            .iter()
-            .map(|method| metrics.for_method(method.name()))
-            .collect(),
+        metrics: METHODS.iter().map(|method| metrics.for_method(method.name())).collect(),
         other_metrics: metrics.for_method("other"),
     }));
     let service = tower::service_fn(move |request| server.handle(request).map(Ok::<_, Infallible>));
@@ -69,20 +66,15 @@ impl Server {
             (Transport::Grpc, Ok(()))
         } else {
             let is_mutating = !request.method().is_safe();
-            (
-                Transport::Gateway,
-                connection.server.validate_headers(&request, is_mutating),
-            )
+            (Transport::Gateway, connection.server.validate_headers(&request, is_mutating))
         };
         let (parts, body) = request.into_parts();
         let index = methods::find(transport, parts.uri.path());
         let address = connection.client_address(&parts.headers);
         if validated.is_ok() && index.is_some() && parts.method != HttpMethod::POST {
             let record = RequestRecord::new("-", address, "etcd", self.other_metrics.name);
-            let completion = Completion {
-                status: StatusCode::METHOD_NOT_ALLOWED,
-                ..Completion::default()
-            };
+            let completion =
+                Completion { status: StatusCode::METHOD_NOT_ALLOWED, ..Completion::default() };
             let elapsed = record.finish(app, &connection.throttle, completion).await;
             self.other_metrics.record(Code::Unimplemented, elapsed);
             return method_not_allowed(transport);
@@ -137,9 +129,7 @@ fn method_not_allowed(transport: Transport) -> Response {
     let error = Error::new(Code::Unimplemented, "this endpoint supports only POST");
     let mut response = transport.error_response(&error);
     *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-    response
-        .headers_mut()
-        .insert(ALLOW, HeaderValue::from_static("POST"));
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
     response
 }
 
@@ -157,9 +147,7 @@ async fn respond_without_method(
 }
 
 fn requires_leader(headers: &HeaderMap) -> bool {
-    let value = headers
-        .get(HAS_LEADER)
-        .or_else(|| headers.get(GATEWAY_HAS_LEADER));
+    let value = headers.get(HAS_LEADER).or_else(|| headers.get(GATEWAY_HAS_LEADER));
     value.is_some_and(|value| value == "true")
 }
 

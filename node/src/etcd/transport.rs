@@ -74,9 +74,7 @@ impl Transport {
             Self::Grpc => grpc::request_stream(Arc::clone(&call), body),
             Self::Gateway => gateway::request_stream(Arc::clone(&call), body),
         };
-        requests
-            .map(move |request| revalidated(&call, request))
-            .boxed()
+        requests.map(move |request| revalidated(&call, request)).boxed()
     }
 
     pub(super) async fn stream_response<M: Message>(

@@ -57,15 +57,7 @@ impl Endpoint {
             .into_iter()
             .find_map(|(method, operation)| Some((method, operation?)))
             .with_context(|| format!("{path}: the method must be GET, PUT, POST or DELETE"))?;
-        Ok(Self {
-            path,
-            method,
-            operation,
-            schemas,
-            permission,
-            inputs,
-            handler,
-        })
+        Ok(Self { path, method, operation, schemas, permission, inputs, handler })
     }
 }
 

@@ -152,9 +152,7 @@ async fn authorize(
         return Ok(None);
     };
     let (token, certificate) = (find_token(headers), connection.certificate());
-    let identity = access
-        .authenticate(token, certificate, record.address, &app.store)
-        .await?;
+    let identity = access.authenticate(token, certificate, record.address, &app.store).await?;
     record.principal = Some(Arc::clone(&identity.principal));
     permission.check(access, &identity, uri, headers)?;
     Ok(Some(identity))

@@ -24,10 +24,7 @@ impl Format {
     /// Returns the format that header `name` (`Content-Type` or `Accept`) specifies. If it lists
     /// both formats, the first wins.
     pub(crate) fn from_header(headers: &HeaderMap, name: &HeaderName) -> Self {
-        let texts = headers
-            .get_all(name)
-            .iter()
-            .filter_map(|value| value.to_str().ok());
+        let texts = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
         let mut types = texts
             .flat_map(|text| text.split(','))
             .map(|media_type| media_type.split(';').next().unwrap_or_default().trim());
@@ -58,11 +55,7 @@ fn error_with_path<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
     let error = serde_path_to_error::deserialize::<D, T>(deserializer).err()?;
     let field_path = error.path().to_string();
     let reason = reason(error.into_inner());
-    Some(if field_path == "." {
-        reason
-    } else {
-        format!("{field_path}: {reason}")
-    })
+    Some(if field_path == "." { reason } else { format!("{field_path}: {reason}") })
 }
 
 /// Parses a complete CBOR body. An error includes the path of the offending field.
@@ -102,10 +95,7 @@ mod tests {
         for (accept, expected) in [
             ("", Format::Json),
             ("application/cbor", Format::Cbor),
-            (
-                "text/html, Application/CBOR;q=0.9, application/json",
-                Format::Cbor,
-            ),
+            ("text/html, Application/CBOR;q=0.9, application/json", Format::Cbor),
             ("application/json, application/cbor", Format::Json),
             ("*/*", Format::Json),
             ("application/cbor-seq", Format::Json),
@@ -113,10 +103,7 @@ mod tests {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
             assert_eq!(Format::from_header(&headers, &ACCEPT), expected, "{accept}");
         }
-        assert_eq!(
-            Format::from_header(&HeaderMap::new(), &ACCEPT),
-            Format::Json
-        );
+        assert_eq!(Format::from_header(&HeaderMap::new(), &ACCEPT), Format::Json);
     }
 
     #[test]

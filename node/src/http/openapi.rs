@@ -60,10 +60,7 @@ const COMMON_HEADERS: [(&str, &str); 4] = [
         "cache-control",
         "`no-cache` if the response can be revalidated with its ETag, otherwise `no-store`",
     ),
-    (
-        "hearth-cluster-id",
-        "The ID of the cluster; absent while the node is starting",
-    ),
+    ("hearth-cluster-id", "The ID of the cluster; absent while the node is starting"),
     ("hearth-node", "The node that served the request"),
     ("hearth-request-id", "Identifies this request in the logs"),
 ];
@@ -129,23 +126,16 @@ pub(super) fn problems(codes: &[Code]) -> utoipa::openapi::Responses {
     let mut responses = ResponsesBuilder::new();
     for status in statuses {
         let descriptions = codes.iter().filter(|code| code.status() == status);
-        let descriptions: Vec<_> = descriptions
-            .map(|code| format!("`{}`: {}", code.as_str(), code.title()))
-            .collect();
-        let content = ContentBuilder::new()
-            .schema(Some(Ref::from_schema_name("Problem")))
-            .build();
+        let descriptions: Vec<_> =
+            descriptions.map(|code| format!("`{}`: {}", code.as_str(), code.title())).collect();
+        let content = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
         let mut response = ResponseBuilder::new()
             .description(descriptions.join("; "))
             .content(PROBLEM_JSON, content);
         if [Code::Overloaded.status(), Code::NoLeader.status()].contains(&status) {
-            let seconds = ObjectBuilder::new()
-                .schema_type(Type::Integer)
-                .minimum(Some(1));
-            response = response.header(
-                "retry-after",
-                header(seconds, "Seconds to wait before retrying"),
-            );
+            let seconds = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
+            response =
+                response.header("retry-after", header(seconds, "Seconds to wait before retrying"));
         }
         responses = responses.response(status.as_str(), response);
     }
@@ -159,33 +149,21 @@ pub(super) fn render_json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow
     let mut document = Document::openapi();
     let components = document.components.get_or_insert_default();
     if requires_auth {
-        let bearer = Http::builder()
-            .scheme(HttpAuthScheme::Bearer)
-            .bearer_format("hearth_ID_SECRET");
+        let bearer =
+            Http::builder().scheme(HttpAuthScheme::Bearer).bearer_format("hearth_ID_SECRET");
         components.add_security_scheme(SECURITY_SCHEME, SecurityScheme::Http(bearer.build()));
     }
     for endpoint in endpoints {
-        let Endpoint {
-            path,
-            method,
-            permission,
-            ..
-        } = endpoint;
+        let Endpoint { path, method, permission, .. } = endpoint;
         let mut operation = endpoint.operation.clone();
         components.schemas.extend(endpoint.schemas.iter().cloned());
         if let Some(role) = permission.role().filter(|_| requires_auth) {
             merge_responses(
                 &mut operation,
-                problems(&[
-                    Code::Unauthenticated,
-                    Code::Forbidden,
-                    Code::TooManyAttempts,
-                ]),
+                problems(&[Code::Unauthenticated, Code::Forbidden, Code::TooManyAttempts]),
             );
-            operation.security = Some(vec![SecurityRequirement::new(
-                SECURITY_SCHEME,
-                [role.to_string()],
-            )]);
+            operation.security =
+                Some(vec![SecurityRequirement::new(SECURITY_SCHEME, [role.to_string()])]);
         }
         if is_mutating(method, path) {
             merge_responses(&mut operation, problems(&[Code::ForeignOrigin]));
@@ -242,28 +220,17 @@ fn add_common_parts(operation: &mut Operation) {
         ))
         .schema(Some(string_schema()))
         .build();
-    operation
-        .parameters
-        .get_or_insert_default()
-        .push(RefOr::<Parameter>::T(id));
+    operation.parameters.get_or_insert_default().push(RefOr::<Parameter>::T(id));
     if operation.request_body.is_some() {
         merge_responses(
             operation,
-            problems(&[
-                Code::ClientTimeout,
-                Code::UnsupportedEncoding,
-                Code::UnsupportedMediaType,
-            ]),
+            problems(&[Code::ClientTimeout, Code::UnsupportedEncoding, Code::UnsupportedMediaType]),
         );
     } else {
         merge_responses(operation, problems(&[Code::InvalidBody]));
     }
     merge_responses(operation, problems(&COMMON_ERRORS));
-    let is_data = operation
-        .tags
-        .iter()
-        .flatten()
-        .any(|tag| DATA_TAGS.contains(&tag.as_str()));
+    let is_data = operation.tags.iter().flatten().any(|tag| DATA_TAGS.contains(&tag.as_str()));
     let has_idempotency_key = operation.parameters.iter().flatten().any(
         |parameter| matches!(parameter, RefOr::T(parameter) if parameter.name == "Idempotency-Key"),
     );
@@ -272,9 +239,7 @@ fn add_common_parts(operation: &mut Operation) {
             continue;
         };
         let mut add = |name: &str, schema: ObjectBuilder, description: &str| {
-            response
-                .headers
-                .insert(name.to_owned(), header(schema, description).into());
+            response.headers.insert(name.to_owned(), header(schema, description).into());
         };
         for (name, description) in COMMON_HEADERS {
             add(name, string_schema(), description);
@@ -288,19 +253,9 @@ fn add_common_parts(operation: &mut Operation) {
             );
         }
         if is_data && (status.starts_with('2') || status == "304") {
-            let revision = ObjectBuilder::new()
-                .schema_type(Type::Integer)
-                .minimum(Some(0));
-            add(
-                "hearth-revision",
-                revision,
-                "The store revision that this response reflects",
-            );
-            add(
-                "hearth-leader",
-                string_schema(),
-                "The current leader, if known",
-            );
+            let revision = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0));
+            add("hearth-revision", revision, "The store revision that this response reflects");
+            add("hearth-leader", string_schema(), "The current leader, if known");
         }
     }
 }
@@ -336,8 +291,7 @@ fn options_operation(path: &str) -> Operation {
     let mut operation = Operation::new();
     operation.operation_id = Some(format!(
         "options{}",
-        path.replace(|c: char| !c.is_ascii_alphanumeric(), "_")
-            .trim_end_matches('_')
+        path.replace(|c: char| !c.is_ascii_alphanumeric(), "_").trim_end_matches('_')
     ));
     operation.summary = Some("List the supported methods".to_owned());
     operation.tags = Some(vec!["documentation".to_owned()]);
@@ -351,9 +305,7 @@ fn options_operation(path: &str) -> Operation {
                     .parameter_in(ParameterIn::Path)
                     .required(Required::True)
                     .schema(Some(
-                        ObjectBuilder::new()
-                            .schema_type(Type::String)
-                            .min_length(Some(1)),
+                        ObjectBuilder::new().schema_type(Type::String).min_length(Some(1)),
                     ));
                 RefOr::T(parameter.build())
             })
@@ -395,10 +347,7 @@ mod tests {
         for (path, item) in document["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap() {
                 let id = operation["operationId"].as_str().unwrap_or_default();
-                assert!(
-                    !id.is_empty() && ids.insert(id.to_owned()),
-                    "{method} {path}: {id:?}"
-                );
+                assert!(!id.is_empty() && ids.insert(id.to_owned()), "{method} {path}: {id:?}");
                 for status in ["400", "414", "431"] {
                     assert!(
                         operation["responses"][status].is_object(),

@@ -52,10 +52,7 @@ impl Permission {
 
     /// Returns whether the audit log records these requests: administration and prefix deletes.
     pub(crate) fn is_audited(self) -> bool {
-        matches!(
-            self,
-            Self::Operator(Role::Admin) | Self::Keys(Role::Write, KeySource::Prefix)
-        )
+        matches!(self, Self::Operator(Role::Admin) | Self::Keys(Role::Write, KeySource::Prefix))
     }
 
     /// Checks that `identity` permit the request, as far as `uri` and `headers` determine it.

@@ -28,10 +28,7 @@ pub(super) fn start(
     let mut span = tracer.start_request_span(request.headers(), || format!("{method} {route}"))?;
     span.set_attribute("http.request.method", method);
     span.set_attribute("http.route", route.to_owned());
-    span.set_attribute(
-        "hearth.request_id",
-        request_id.to_str().unwrap_or_default().to_owned(),
-    );
+    span.set_attribute("hearth.request_id", request_id.to_str().unwrap_or_default().to_owned());
     Some(span)
 }
 

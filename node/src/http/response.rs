@@ -94,10 +94,7 @@ pub(crate) fn escape_line_separators(mut json: String) -> String {
 pub(crate) fn json_string_bytes(text: impl AsRef<[u8]>) -> usize {
     let text = text.as_ref();
     // The longest escape is `\u0000`.
-    let escaped = text
-        .iter()
-        .filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\'))
-        .count();
+    let escaped = text.iter().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count();
     text.len() + 5 * escaped + 2
 }
 

@@ -63,11 +63,7 @@ pub(super) struct Requirements {
 
 impl Requirements {
     pub(super) fn new(endpoint: &Endpoint) -> Self {
-        Self {
-            handler: endpoint.handler,
-            permission: endpoint.permission,
-            inputs: endpoint.inputs,
-        }
+        Self { handler: endpoint.handler, permission: endpoint.permission, inputs: endpoint.inputs }
     }
 
     /// Checks the body and the preconditions of an authorized request, then runs the handler.
@@ -84,11 +80,7 @@ impl Requirements {
         let checked = reject_unsupported(self.inputs, request.method(), headers).and_then(|()| {
             let is_cbor = takes(Input::CborBody)
                 && Format::from_header(headers, &CONTENT_TYPE) == Format::Cbor;
-            if takes(Input::JsonBody) && !is_cbor {
-                check_json_type(headers)
-            } else {
-                Ok(())
-            }
+            if takes(Input::JsonBody) && !is_cbor { check_json_type(headers) } else { Ok(()) }
         });
         match checked {
             Ok(()) => (self.handler)(request, Arc::clone(app)).await,

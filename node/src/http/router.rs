@@ -55,8 +55,7 @@ pub(crate) fn service(
     // Rendering would slow down every start, and most nodes are never asked for the document.
     let requires_auth = app.access.is_some();
     let render = move || Ok(openapi::render_json(&routes::all()?, requires_auth)?.into());
-    app.openapi_document
-        .get_or_init(|| LazyDocument::new(Box::new(render)));
+    app.openapi_document.get_or_init(|| LazyDocument::new(Box::new(render)));
     let node_name = HeaderValue::from_str(&app.name)?;
     let new_route = |metrics, allow, requirements| {
         route_service(Route {
@@ -78,10 +77,7 @@ pub(crate) fn service(
             |requirements| new_route(Arc::clone(&metrics), Some(allow.clone()), requirements);
         let mut methods = MethodRouter::new();
         for endpoint in endpoints {
-            if LATENCY_ALERT_PREFIXES
-                .iter()
-                .any(|prefix| template.starts_with(prefix))
-            {
+            if LATENCY_ALERT_PREFIXES.iter().any(|prefix| template.starts_with(prefix)) {
                 metrics.initialize(&endpoint.method);
             }
             let filter = MethodFilter::try_from(endpoint.method.clone())?;

@@ -20,12 +20,8 @@ use crate::request::app::{App, ETCD_URL_TOPIC};
 use crate::security::grant::Role::{Admin, Read, Write};
 
 /// Paths whose last parameter matches the rest of the path, including slashes.
-pub(crate) const WILDCARD_PATHS: [&str; 4] = [
-    "/age/{name}",
-    "/v1/kv/{key}",
-    "/v1/locks/{name}",
-    "/v1/elections/{name}",
-];
+pub(crate) const WILDCARD_PATHS: [&str; 4] =
+    ["/age/{name}", "/v1/kv/{key}", "/v1/locks/{name}", "/v1/elections/{name}"];
 
 /// Describes the endpoint of an annotated handler.
 macro_rules! endpoint {
@@ -51,13 +47,7 @@ pub(crate) fn all() -> anyhow::Result<Vec<Endpoint>> {
         endpoint!(list::list, Keys(Read, Range)),
         endpoint!(list::delete, Keys(Write, Prefix), WriteHeaders),
         endpoint!(txn::apply, Keys(Write, Body), JsonBody, WriteHeaders),
-        endpoint!(
-            batch::apply,
-            Keys(Write, Body),
-            JsonBody,
-            CborBody,
-            WriteHeaders
-        ),
+        endpoint!(batch::apply, Keys(Write, Body), JsonBody, CborBody, WriteHeaders),
         endpoint!(kv::get, Keys(Read, Key), EntityTags),
         endpoint!(kv::put, Keys(Write, Key), RawBody, EntityTags, WriteHeaders),
         endpoint!(kv::delete, Keys(Write, Key), EntityTags, WriteHeaders),
@@ -73,12 +63,7 @@ pub(crate) fn all() -> anyhow::Result<Vec<Endpoint>> {
         endpoint!(locks::put, Keys(Write, Lock), WriteHeaders),
         endpoint!(locks::delete, Keys(Write, Lock), WriteHeaders),
         endpoint!(locks::elections::get, Keys(Read, Lock)),
-        endpoint!(
-            locks::elections::put,
-            Keys(Write, Lock),
-            RawBody,
-            WriteHeaders
-        ),
+        endpoint!(locks::elections::put, Keys(Write, Lock), RawBody, WriteHeaders),
         endpoint!(locks::elections::delete, Keys(Write, Lock), WriteHeaders),
         endpoint!(cluster::status, Role(Read)),
         endpoint!(cluster::members::add, Operator(Admin), JsonBody),
@@ -125,8 +110,6 @@ pub(crate) async fn handle_member_request(
             let store = app.store.get().ok_or("the node is starting")?;
             Ok(backups::unavailable_reason(store).into())
         }
-        _ => Err(format!(
-            "the node does not support RPC topic {topic:?}. Upgrade it"
-        )),
+        _ => Err(format!("the node does not support RPC topic {topic:?}. Upgrade it")),
     }
 }

@@ -63,21 +63,14 @@ enum Credential {
 
 impl ClientIdentity {
     fn new(grant: Arc<Grant>, credential: Credential) -> Self {
-        let token_id = if let Credential::Replicated(id) = &credential {
-            Some(id.clone())
-        } else {
-            None
-        };
+        let token_id =
+            if let Credential::Replicated(id) = &credential { Some(id.clone()) } else { None };
         let principal = Principal {
             name: grant.name.clone(),
             token_id,
             restricted: !grant.prefixes.is_empty(),
         };
-        Self {
-            grant,
-            principal: Arc::new(principal),
-            credential,
-        }
+        Self { grant, principal: Arc::new(principal), credential }
     }
 }
 
@@ -124,12 +117,7 @@ impl AccessControl {
             &["name"],
         )?;
         registry.register(Box::new(token_expiry.clone()))?;
-        Ok(Self {
-            configured_tokens,
-            failures: FailureLimiter::default(),
-            denials,
-            token_expiry,
-        })
+        Ok(Self { configured_tokens, failures: FailureLimiter::default(), denials, token_expiry })
     }
 
     /// Authenticates a request from `client` by its token or, if it has none, by `client_cert`: the
@@ -147,22 +135,17 @@ impl AccessControl {
     ) -> Result<ClientIdentity, Problem> {
         let Some(token) = token.map_err(|detail| self.deny_credentials(detail))? else {
             return match client_cert {
-                Some(Ok((_, expires_at))) if *expires_at <= SystemTime::now() => Err(self.deny(
-                    AuthFailure::Invalid,
-                    "the client certificate has expired. Renew it",
-                )),
-                Some(Ok((grant, _))) if self.is_revoked(grant) => Err(self.deny(
-                    AuthFailure::Invalid,
-                    CredentialError::CertificateRevoked.to_string(),
-                )),
-                Some(Ok((grant, expires_at))) => Ok(ClientIdentity::new(
-                    Arc::clone(grant),
-                    Credential::Certificate(*expires_at),
-                )),
-                Some(Err(reason)) => Err(self.deny(
-                    AuthFailure::Invalid,
-                    format!("invalid client certificate: {reason}"),
-                )),
+                Some(Ok((_, expires_at))) if *expires_at <= SystemTime::now() => {
+                    Err(self
+                        .deny(AuthFailure::Invalid, "the client certificate has expired. Renew it"))
+                }
+                Some(Ok((grant, _))) if self.is_revoked(grant) => Err(self
+                    .deny(AuthFailure::Invalid, CredentialError::CertificateRevoked.to_string())),
+                Some(Ok((grant, expires_at))) => {
+                    Ok(ClientIdentity::new(Arc::clone(grant), Credential::Certificate(*expires_at)))
+                }
+                Some(Err(reason)) => Err(self
+                    .deny(AuthFailure::Invalid, format!("invalid client certificate: {reason}"))),
                 None => Err(self.deny(
                     AuthFailure::Missing,
                     "no credentials were provided. Send a token as Authorization: Bearer hearth_…",
@@ -201,9 +184,7 @@ impl AccessControl {
                  with a valid token",
                 rate_limit_key(client)
             );
-            return Err(self
-                .deny(AuthFailure::RateLimited, detail)
-                .with_retry_after(wait));
+            return Err(self.deny(AuthFailure::RateLimited, detail).with_retry_after(wait));
         }
         // The token may have just been created on another node.
         if let (TokenLookup::UnknownId, Some(token)) = (&lookup, token) {
@@ -252,10 +233,9 @@ impl AccessControl {
                 }
             }
             Credential::Replicated(id) => match store {
-                Some(store) => store
-                    .unchecked_view()
-                    .check_token(id, store.now_ms())
-                    .map_err(Into::into),
+                Some(store) => {
+                    store.unchecked_view().check_token(id, store.now_ms()).map_err(Into::into)
+                }
                 None => Err(Rejection::TokenRevoked.into()),
             },
         };
@@ -267,9 +247,7 @@ impl AccessControl {
     /// # Errors
     /// Returns 403, naming the required and the actual role.
     pub(crate) fn check_role(&self, identity: &ClientIdentity, role: Role) -> Result<(), Problem> {
-        let Grant {
-            name, role: actual, ..
-        } = &*identity.grant;
+        let Grant { name, role: actual, .. } = &*identity.grant;
         if *actual >= role {
             return Ok(());
         }
@@ -328,16 +306,10 @@ impl AccessControl {
             return Vec::new();
         };
         let remaining = |expires_at: SystemTime| {
-            expires_at
-                .duration_since(SystemTime::now())
-                .unwrap_or_default()
+            expires_at.duration_since(SystemTime::now()).unwrap_or_default()
         };
         let tokens = list.tokens.iter().map(|(id, listed)| {
-            (
-                id.clone(),
-                listed.record.grant.clone(),
-                listed.expires_at.map(remaining),
-            )
+            (id.clone(), listed.record.grant.clone(), listed.expires_at.map(remaining))
         });
         tokens.collect()
     }
@@ -368,14 +340,10 @@ impl AccessControl {
             .configured_tokens()
             .into_iter()
             .filter_map(|(_, grant, remaining)| Some((remaining?, grant.name)));
-        let mut expiring: Vec<_> = replicated
-            .chain(configured)
-            .filter(|(remaining, _)| !remaining.is_zero())
-            .collect();
+        let mut expiring: Vec<_> =
+            replicated.chain(configured).filter(|(remaining, _)| !remaining.is_zero()).collect();
         expiring.sort_unstable();
-        let now = now
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap_or_default();
+        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.token_expiry.reset();
         for (remaining, name) in expiring.iter().take(EXPIRING_TOKENS_MAX) {
             let seconds =
@@ -392,10 +360,7 @@ impl AccessControl {
 
     fn look_up_token(&self, token: &Token, store: Option<&AdmissionGate>) -> TokenLookup {
         let configured = self.configured_tokens.as_ref().map(|list| list.load());
-        if let Some(listed) = configured
-            .as_ref()
-            .and_then(|list| list.tokens.get(&token.id))
-        {
+        if let Some(listed) = configured.as_ref().and_then(|list| list.tokens.get(&token.id)) {
             return match (listed.record.verify(token), listed.has_expired()) {
                 (true, false) => {
                     let credential = Credential::Configured {
@@ -521,10 +486,7 @@ impl FailureLimiter {
             // The table is full. Even this many addresses cannot realistically guess a token.
             return;
         }
-        let new = FailureWindow {
-            started: now,
-            count: 0,
-        };
+        let new = FailureWindow { started: now, count: 0 };
         let window = windows.entry(client).or_insert(new);
         if now - window.started >= FAILURES_PERIOD {
             *window = new;
@@ -549,21 +511,15 @@ mod tests {
 
     #[test]
     fn rate_limits_repeated_failures() {
-        let (failures, guesser, other) = (
-            FailureLimiter::default(),
-            [10, 0, 0, 1].into(),
-            [10, 0, 0, 2].into(),
-        );
+        let (failures, guesser, other) =
+            (FailureLimiter::default(), [10, 0, 0, 1].into(), [10, 0, 0, 2].into());
         let now = Instant::now();
         for _ in 0..FAILURES_MAX {
             assert_eq!(failures.retry_after(guesser, now), None);
             failures.record(guesser, now);
         }
         assert_eq!(
-            (
-                failures.retry_after(guesser, now),
-                failures.retry_after(other, now)
-            ),
+            (failures.retry_after(guesser, now), failures.retry_after(other, now)),
             (Some(FAILURES_PERIOD), None)
         );
         let later = now + FAILURES_PERIOD;
@@ -586,10 +542,7 @@ mod tests {
         );
         assert_eq!(failures.retry_after(address("2001:db8:0:2::1"), now), None);
         // Dual-stack sockets report IPv4 addresses in this mapped form.
-        assert_eq!(
-            rate_limit_key(address("::ffff:10.0.0.1")),
-            address("10.0.0.1")
-        );
+        assert_eq!(rate_limit_key(address("::ffff:10.0.0.1")), address("10.0.0.1"));
     }
 
     #[test]

@@ -23,11 +23,7 @@ pub(crate) struct WriteActivity {
 
 impl WriteActivity {
     pub(crate) fn new() -> Self {
-        Self {
-            started: Instant::now(),
-            index: AtomicU64::new(0),
-            changed_at_us: AtomicU64::new(0),
-        }
+        Self { started: Instant::now(), index: AtomicU64::new(0), changed_at_us: AtomicU64::new(0) }
     }
 
     /// Returns whether a write was applied recently, given the store's applied log `index`.
@@ -69,11 +65,7 @@ mod tests {
             (9, 5040, false),
         ];
         for (index, ms, writing) in cases {
-            assert_eq!(
-                is_writing_at(index, ms),
-                writing,
-                "index {index} at {ms} ms"
-            );
+            assert_eq!(is_writing_at(index, ms), writing, "index {index} at {ms} ms");
         }
     }
 }

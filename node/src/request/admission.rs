@@ -143,10 +143,7 @@ impl AdmissionGate {
         };
         let timeout = self.limits.queue_timeout;
         // Boxed, so that the rare wait does not enlarge the future of every request.
-        let wait = Box::pin(tokio::time::timeout(
-            timeout,
-            budget.acquire(principal, units),
-        ));
+        let wait = Box::pin(tokio::time::timeout(timeout, budget.acquire(principal, units)));
         wait.await.map_err(|_| {
             let max = budget.limit(principal);
             let cause = match work {
@@ -156,10 +153,7 @@ impl AdmissionGate {
                 Work::Scan => {
                     format!("{max} counts and historical reads are in flight and none finished")
                 }
-                _ => format!(
-                    "{max} requests are in flight ({}) and none finished",
-                    limit.key()
-                ),
+                _ => format!("{max} requests are in flight ({}) and none finished", limit.key()),
             };
             let detail = format!("{cause} within {timeout:?} (http.queue_timeout). Retry later");
             Problem::new(Code::Overloaded, detail).with_limit(limit)
@@ -173,18 +167,15 @@ impl AdmissionGate {
         cost: Cost,
     ) -> Result<BulkPermit, Problem> {
         let timeout = self.limits.bulk_timeout;
-        Box::pin(tokio::time::timeout(
-            timeout,
-            self.pacer.admit(principal, cost),
-        ))
-        .await
-        .map_err(|_| {
-            let detail = format!(
-                "bulk request timed out after {timeout:?} in the queue. Send fewer at once, or \
+        Box::pin(tokio::time::timeout(timeout, self.pacer.admit(principal, cost))).await.map_err(
+            |_| {
+                let detail = format!(
+                    "bulk request timed out after {timeout:?} in the queue. Send fewer at once, or \
                  raise http.bulk_share_percent"
-            );
-            Problem::new(Code::Overloaded, detail).with_limit(Limit::BulkShare)
-        })
+                );
+                Problem::new(Code::Overloaded, detail).with_limit(Limit::BulkShare)
+            },
+        )
     }
 
     /// Calls [`Store::linearizable_view`] within the read limit. Does not authorize `principal`.
@@ -194,11 +185,8 @@ impl AdmissionGate {
     }
 
     fn queue_full_error(&self, principal: Option<&str>, budget: &Budget, limit: Limit) -> Problem {
-        let (in_flight, key, waiting) = (
-            budget.limit(principal),
-            limit.key(),
-            self.queue.limit(principal),
-        );
+        let (in_flight, key, waiting) =
+            (budget.limit(principal), limit.key(), self.queue.limit(principal));
         let detail = format!(
             "{in_flight} requests are in flight ({key}) and {waiting} are waiting \
              (http.queue_max). Retry later"

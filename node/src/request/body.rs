@@ -22,17 +22,12 @@ impl ChunkBuffer {
             self.first = chunk;
             return;
         }
-        self.joined
-            .extend_from_slice(&std::mem::take(&mut self.first));
+        self.joined.extend_from_slice(&std::mem::take(&mut self.first));
         self.joined.extend_from_slice(&chunk);
     }
 
     pub(crate) fn into_bytes(self) -> Bytes {
-        if self.joined.is_empty() {
-            self.first
-        } else {
-            self.joined.into()
-        }
+        if self.joined.is_empty() { self.first } else { self.joined.into() }
     }
 }
 
@@ -44,14 +39,9 @@ mod tests {
     fn many_small_chunks_use_bounded_memory() {
         let mut chunks = ChunkBuffer::default();
         assert_eq!(ChunkBuffer::default().into_bytes(), "");
-        let body: Bytes = (0..100_000)
-            .map(|number: u32| number.to_le_bytes()[0])
-            .collect();
+        let body: Bytes = (0..100_000).map(|number: u32| number.to_le_bytes()[0]).collect();
         // Include empty chunks.
-        for range in [0..0, 0..1, 1..1]
-            .into_iter()
-            .chain((1..body.len()).map(|at| at..at + 1))
-        {
+        for range in [0..0, 0..1, 1..1].into_iter().chain((1..body.len()).map(|at| at..at + 1)) {
             chunks.push(body.slice(range));
         }
         assert!(chunks.first.is_empty() && chunks.joined.capacity() <= 2 * body.len());

@@ -57,17 +57,11 @@ impl Budget {
             .map(|name| self.principal_semaphore(name).try_acquire_many_owned(units))
             .transpose()
             .ok()?;
-        Some(Permit {
-            share,
-            total: self.total.try_acquire_many(units).ok()?,
-        })
+        Some(Permit { share, total: self.total.try_acquire_many(units).ok()? })
     }
 
     /// Waits for `units`, without a timeout. A request above [`Budget::limit`] takes the limit.
-    #[expect(
-        clippy::expect_used,
-        reason = "the semaphores are private and never closed"
-    )]
+    #[expect(clippy::expect_used, reason = "the semaphores are private and never closed")]
     pub(crate) async fn acquire(&self, principal: Option<&str>, units: usize) -> Permit {
         let units = self.clamp(principal, units);
         let share = match principal {
@@ -79,10 +73,7 @@ impl Budget {
             ),
             None => None,
         };
-        Permit {
-            share,
-            total: self.total.acquire_many(units).await.expect("never closed"),
-        }
+        Permit { share, total: self.total.acquire_many(units).await.expect("never closed") }
     }
 
     fn clamp(&self, principal: Option<&str>, units: usize) -> u32 {

@@ -61,9 +61,7 @@ impl Buffers {
     ) -> Result<Reservation, Problem> {
         Ok(Reservation {
             bytes,
-            total: self
-                .acquire_from(&self.total, principal, units(bytes))
-                .await?,
+            total: self.acquire_from(&self.total, principal, units(bytes)).await?,
             read_permits: Vec::new(),
             large_write_permit: None,
         })
@@ -78,14 +76,9 @@ impl Buffers {
     ) -> Result<(), Problem> {
         reservation.bytes = reservation.bytes.saturating_add(bytes);
         let needed = units(reservation.bytes).min(self.large_writes.limit(principal));
-        let held = reservation
-            .large_write_permit
-            .as_ref()
-            .map_or(0, Permit::units);
+        let held = reservation.large_write_permit.as_ref().map_or(0, Permit::units);
         if reservation.bytes > SMALL_BYTES_MAX && needed > held {
-            let more = self
-                .acquire_from(&self.large_writes, principal, needed - held)
-                .await?;
+            let more = self.acquire_from(&self.large_writes, principal, needed - held).await?;
             match &mut reservation.large_write_permit {
                 Some(permit) => permit.merge(more),
                 None => reservation.large_write_permit = Some(more),
@@ -93,9 +86,7 @@ impl Buffers {
         }
         let missing = needed.saturating_sub(reservation.total.units());
         if missing > 0 {
-            reservation
-                .total
-                .merge(self.acquire_from(&self.total, principal, missing).await?);
+            reservation.total.merge(self.acquire_from(&self.total, principal, missing).await?);
         }
         Ok(())
     }
@@ -106,14 +97,10 @@ impl Buffers {
         principal: Option<&str>,
         bytes: usize,
     ) -> Result<Reservation, Problem> {
-        let read = self
-            .acquire_from(self.read_budget(bytes), principal, units(bytes))
-            .await?;
+        let read = self.acquire_from(self.read_budget(bytes), principal, units(bytes)).await?;
         Ok(Reservation {
             bytes,
-            total: self
-                .acquire_from(&self.total, principal, read.units())
-                .await?,
+            total: self.acquire_from(&self.total, principal, read.units()).await?,
             read_permits: vec![read],
             large_write_permit: None,
         })
@@ -125,9 +112,7 @@ impl Buffers {
         principal: Option<&str>,
         bytes: usize,
     ) -> Option<Reservation> {
-        let read = self
-            .read_budget(bytes)
-            .try_acquire(principal, units(bytes))?;
+        let read = self.read_budget(bytes).try_acquire(principal, units(bytes))?;
         Some(Reservation {
             bytes,
             total: self.total.try_acquire(principal, read.units())?,
@@ -142,11 +127,7 @@ impl Buffers {
     }
 
     fn read_budget(&self, bytes: usize) -> &Budget {
-        if bytes <= SMALL_BYTES_MAX {
-            &self.small_reads
-        } else {
-            &self.large_reads
-        }
+        if bytes <= SMALL_BYTES_MAX { &self.small_reads } else { &self.large_reads }
     }
 
     async fn acquire_from(
@@ -160,19 +141,16 @@ impl Buffers {
             return Ok(permit);
         }
         // Boxed, so that the rare wait does not enlarge the future of every request.
-        Box::pin(tokio::time::timeout(
-            self.timeout,
-            budget.acquire(principal, units),
-        ))
-        .await
-        .map_err(|_| {
-            let bytes = budget.limit(principal) * UNIT_BYTES;
-            let detail = format!(
-                "other requests hold the {bytes} bytes of buffers that this request may use. \
+        Box::pin(tokio::time::timeout(self.timeout, budget.acquire(principal, units)))
+            .await
+            .map_err(|_| {
+                let bytes = budget.limit(principal) * UNIT_BYTES;
+                let detail = format!(
+                    "other requests hold the {bytes} bytes of buffers that this request may use. \
                  Retry later, or raise http.buffer_bytes_max"
-            );
-            Problem::new(Code::Overloaded, detail).with_limit(Limit::BufferBytes)
-        })
+                );
+                Problem::new(Code::Overloaded, detail).with_limit(Limit::BufferBytes)
+            })
     }
 }
 
@@ -199,10 +177,7 @@ impl Reservation {
         {
             permit.truncate(units(data.len()));
         }
-        Bytes::from_owner(ReservedBytes {
-            data,
-            _reservation: self,
-        })
+        Bytes::from_owner(ReservedBytes { data, _reservation: self })
     }
 
     /// Returns the memory that is reserved for reads. The rest of a write's reservation is for its
@@ -240,14 +215,8 @@ mod tests {
         // third fails.
         buffers.grow(None, &mut first, 1000).await.unwrap();
         buffers.grow(None, &mut first, 1000).await.unwrap();
-        let error = format!(
-            "{:?}",
-            buffers.grow(None, &mut first, 1000).await.unwrap_err()
-        );
-        assert!(
-            error.contains("Overloaded") && error.contains("http.buffer_bytes_max"),
-            "{error}"
-        );
+        let error = format!("{:?}", buffers.grow(None, &mut first, 1000).await.unwrap_err());
+        assert!(error.contains("Overloaded") && error.contains("http.buffer_bytes_max"), "{error}");
         drop(second);
         buffers.grow(None, &mut first, 1000).await.unwrap();
         drop(first);

@@ -55,10 +55,7 @@ impl ResultSize {
     /// Returns the size of a result that is too expensive to read twice. Its request paces itself
     /// afterwards.
     pub(crate) fn unpaced(bytes: usize) -> Self {
-        Self {
-            bytes,
-            cost: Cost(0),
-        }
+        Self { bytes, cost: Cost(0) }
     }
 }
 
@@ -77,11 +74,7 @@ pub(crate) fn not_authenticated() -> Problem {
 
 impl Caller {
     pub(crate) fn new(app: Arc<App>, identity: Option<ClientIdentity>) -> Self {
-        Self {
-            app,
-            identity,
-            bulk_permit: OnceLock::new(),
-        }
+        Self { app, identity, bulk_permit: OnceLock::new() }
     }
 
     pub(crate) fn principal(&self) -> Option<&Principal> {
@@ -111,14 +104,8 @@ impl Caller {
     /// Fails with 401 if the credentials were revoked before this call, on any node. It guards the
     /// actions that bypass the state machine.
     pub(crate) async fn revalidate_with_leader(&self) -> Result<(), Problem> {
-        if self
-            .principal()
-            .is_some_and(|principal| principal.token_id.is_some())
-        {
-            self.store()
-                .await?
-                .linearizable_view(self.principal_name())
-                .await?;
+        if self.principal().is_some_and(|principal| principal.token_id.is_some()) {
+            self.store().await?.linearizable_view(self.principal_name()).await?;
         }
         self.revalidate()
     }
@@ -159,8 +146,7 @@ impl Caller {
 
     /// Returns whether the principal may use a session that was created by `owner`.
     pub(crate) fn may_use_session_of(&self, owner: &str) -> bool {
-        self.principal()
-            .is_none_or(|principal| principal.may_use_session_of(owner))
+        self.principal().is_none_or(|principal| principal.may_use_session_of(owner))
     }
 
     /// Admits `work` within the principal's share. See [`AdmissionGate::admit`].
@@ -170,10 +156,7 @@ impl Caller {
 
     /// Returns the context of a write by this principal.
     pub(crate) fn write_context(&self) -> WriteContext {
-        WriteContext {
-            principal: self.principal().cloned(),
-            ..WriteContext::default()
-        }
+        WriteContext { principal: self.principal().cloned(), ..WriteContext::default() }
     }
 
     /// Admits and writes `op`. `context` comes from [`Caller::write_context`].
@@ -197,10 +180,7 @@ impl Caller {
     ) -> Result<CommittedWrite, Problem> {
         let store = self.store().await?;
         // The state machine cannot check credentials from this node's configuration.
-        if self
-            .principal()
-            .is_some_and(|principal| principal.token_id.is_none())
-        {
+        if self.principal().is_some_and(|principal| principal.token_id.is_none()) {
             self.revalidate()?;
         }
         let age = |it: Idempotency<'_>| it.age + it.sent_at.elapsed();
@@ -245,20 +225,14 @@ impl Caller {
 
     /// Returns a linearizable view in which the credentials are valid.
     pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
-        let view = self
-            .store()
-            .await?
-            .linearizable_view(self.principal_name())
-            .await?;
+        let view = self.store().await?.linearizable_view(self.principal_name()).await?;
         self.revalidate().map(|()| view)
     }
 
     /// Returns a local view, at `revision` or later, in which the credentials are valid.
     pub(crate) async fn view_at_least(&self, revision: u64) -> Result<View, Problem> {
         let store = self.store().await?;
-        let view = store
-            .view_at_least(store.unchecked_view(), revision)
-            .await?;
+        let view = store.view_at_least(store.unchecked_view(), revision).await?;
         self.revalidate().map(|()| view)
     }
 
@@ -281,9 +255,7 @@ impl Caller {
         bytes: usize,
     ) -> Result<(), Problem> {
         let buffers = &self.store().await?.buffers;
-        buffers
-            .grow(self.principal_name(), reservation, bytes)
-            .await
+        buffers.grow(self.principal_name(), reservation, bytes).await
     }
 
     /// Runs `read` on `view`, and reserves the memory for its result.
@@ -304,13 +276,7 @@ impl Caller {
         let mut reserved = None;
         loop {
             let revision = view.revision();
-            let (
-                result,
-                ResultSize {
-                    bytes: needed,
-                    cost,
-                },
-            ) = read(view).await?;
+            let (result, ResultSize { bytes: needed, cost }) = read(view).await?;
             let (reservation, next_bytes) = match reserved.take() {
                 None if cost > Cost::ORDINARY_MAX => (None, needed),
                 None => (store.buffers.try_reserve_read(principal, needed), needed),
@@ -333,11 +299,7 @@ impl Caller {
     /// is dropped.
     pub(crate) async fn pace(&self, cost: Cost) -> Result<(), Problem> {
         if cost > Cost::ORDINARY_MAX && !self.is_bulk() {
-            let permit = self
-                .store()
-                .await?
-                .pace(self.principal_name(), cost)
-                .await?;
+            let permit = self.store().await?.pace(self.principal_name(), cost).await?;
             self.bulk_permit.get_or_init(|| permit);
         }
         Ok(())

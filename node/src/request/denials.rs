@@ -25,10 +25,7 @@ impl DenialLimiter {
     /// one.
     pub(super) fn admit(&self, now: Instant) -> Option<u64> {
         let mut window = self.0.lock();
-        if window
-            .start
-            .is_none_or(|start| now - start >= DENIALS_PERIOD)
-        {
+        if window.start.is_none_or(|start| now - start >= DENIALS_PERIOD) {
             (window.start, window.logged) = (Some(now), 0);
         }
         if window.logged == DENIALS_MAX {
@@ -47,12 +44,7 @@ mod tests {
     #[test]
     fn suppressed_denials_are_counted_in_the_next_line() {
         let (limiter, now) = (DenialLimiter::default(), Instant::now());
-        assert_eq!(
-            (0..25)
-                .filter_map(|_| limiter.admit(now))
-                .collect::<Vec<_>>(),
-            [0; 10]
-        );
+        assert_eq!((0..25).filter_map(|_| limiter.admit(now)).collect::<Vec<_>>(), [0; 10]);
         assert_eq!(limiter.admit(now + DENIALS_PERIOD), Some(15));
         assert_eq!(limiter.admit(now + DENIALS_PERIOD), Some(0));
     }

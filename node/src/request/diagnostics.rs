@@ -30,14 +30,7 @@ impl Diagnostics {
         readers_max: usize,
     ) -> Self {
         let readers = Arc::new(Semaphore::new(readers_max));
-        Self {
-            recent_logs,
-            config,
-            data_dir,
-            started: Instant::now(),
-            readers,
-            readers_max,
-        }
+        Self { recent_logs, config, data_dir, started: Instant::now(), readers, readers_max }
     }
 
     /// Returns a permit for one request, which is released when dropped.

@@ -8,16 +8,8 @@ use crate::request::app::App;
 
 /// The names of the `/readyz` checks, in the order of [`local_checks`].
 /// `node/tests/integration/openapi.rs` verifies that the list is complete.
-pub(crate) const CHECK_NAMES: [&str; 8] = [
-    "running",
-    "store",
-    "member",
-    "leader",
-    "caught_up",
-    "fsync",
-    "state",
-    "disk",
-];
+pub(crate) const CHECK_NAMES: [&str; 8] =
+    ["running", "store", "member", "leader", "caught_up", "fsync", "state", "disk"];
 
 /// Maximum number of committed but unapplied entries for a node to count as caught up.
 const APPLY_LAG_MAX: u64 = 1000;
@@ -31,13 +23,10 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Runs all `/readyz` checks.
 pub(crate) async fn ready_checks(app: &App) -> Vec<Check> {
     let mut checks = local_checks(app);
-    let is_member = checks
-        .iter()
-        .all(|(name, result)| *name != "member" || result.is_ok());
+    let is_member = checks.iter().all(|(name, result)| *name != "member" || result.is_ok());
     if is_member && let Some(reason) = leader_contact_error(app).await {
-        for (_, result) in checks
-            .iter_mut()
-            .filter(|(name, result)| *name == "leader" && result.is_ok())
+        for (_, result) in
+            checks.iter_mut().filter(|(name, result)| *name == "leader" && result.is_ok())
         {
             *result = Err(reason.clone());
         }
@@ -48,9 +37,7 @@ pub(crate) async fn ready_checks(app: &App) -> Vec<Check> {
 /// Returns the reason of the first failing readiness check that is not in `excluded`.
 pub(crate) async fn unready_reason(app: &App, excluded: &[&str]) -> Option<String> {
     let checks = ready_checks(app).await.into_iter();
-    checks
-        .filter(|(name, _)| !excluded.contains(name))
-        .find_map(|(_, result)| result.err())
+    checks.filter(|(name, _)| !excluded.contains(name)).find_map(|(_, result)| result.err())
 }
 
 /// Returns the result of every readiness check, as in `/readyz?verbose`.
@@ -63,18 +50,13 @@ pub(crate) async fn readiness_report(app: &App) -> String {
 /// quorum is lost.
 pub(crate) async fn leader_contact_error(app: &App) -> Option<String> {
     let store: &Store = app.store.get()?;
-    match tokio::time::timeout(
-        LEADER_TIMEOUT,
-        store.bounded_staleness_view(LEADER_CONTACT_AGE_MAX),
-    )
-    .await
+    match tokio::time::timeout(LEADER_TIMEOUT, store.bounded_staleness_view(LEADER_CONTACT_AGE_MAX))
+        .await
     {
         // The `state` check reports quarantine.
         Ok(Ok(_) | Err(ReadError::Quarantined(_))) => None,
         Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some(format!(
-            "no leader with a quorum responded within {LEADER_TIMEOUT:?}"
-        )),
+        Err(_) => Some(format!("no leader with a quorum responded within {LEADER_TIMEOUT:?}")),
     }
 }
 
@@ -82,18 +64,13 @@ pub(crate) type Check = (&'static str, Result<(), String>);
 
 fn local_checks(app: &App) -> Vec<Check> {
     let check_result = |ok: bool, reason: &str| if ok { Ok(()) } else { Err(reason.to_owned()) };
-    let mut checks = vec![(
-        "running",
-        check_result(!app.is_stopping(), "the node is stopping"),
-    )];
+    let mut checks = vec![("running", check_result(!app.is_stopping(), "the node is stopping"))];
     let Some(store) = app.store.get() else {
         checks.push((
             "store",
-            Err(
-                "waiting for cluster bootstrap (see `hearth cluster bootstrap`), or loading the \
+            Err("waiting for cluster bootstrap (see `hearth cluster bootstrap`), or loading the \
                  state"
-                    .to_owned(),
-            ),
+                .to_owned()),
         ));
         return checks;
     };
@@ -106,10 +83,7 @@ fn local_checks(app: &App) -> Vec<Check> {
         return checks;
     }
     checks.push(("member", Ok(())));
-    checks.push((
-        "leader",
-        check_result(status.leader.is_some(), "no leader is known"),
-    ));
+    checks.push(("leader", check_result(status.leader.is_some(), "no leader is known")));
     let caught_up = match (status.is_caught_up, status.apply_lag) {
         (false, _) => Err("entries committed before startup are not applied yet".to_owned()),
         (true, lag) if lag > APPLY_LAG_MAX => {
@@ -119,28 +93,18 @@ fn local_checks(app: &App) -> Vec<Check> {
     };
     let caught_up = status.apply_stall.map_or(caught_up, |duration| {
         let seconds = duration.as_secs_f64();
-        Err(format!(
-            "the apply loop has been blocked for {seconds:.1} s"
-        ))
+        Err(format!("the apply loop has been blocked for {seconds:.1} s"))
     });
     checks.push(("caught_up", caught_up));
     let stall = status.fsync_stall.map_or(Ok(()), |duration| {
-        Err(format!(
-            "an fsync of the log has been blocked for {:.1} s",
-            duration.as_secs_f64()
-        ))
+        Err(format!("an fsync of the log has been blocked for {:.1} s", duration.as_secs_f64()))
     });
     checks.push(("fsync", stall));
-    let state = status
-        .quarantine
-        .map_or(Ok(()), |cause| Err(cause.to_string()));
+    let state = status.quarantine.map_or(Ok(()), |cause| Err(cause.to_string()));
     checks.push(("state", state));
     checks.push((
         "disk",
-        check_result(
-            !status.is_disk_low,
-            "free space is below storage.disk_free_min",
-        ),
+        check_result(!status.is_disk_low, "free space is below storage.disk_free_min"),
     ));
     checks
 }

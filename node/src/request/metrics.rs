@@ -45,10 +45,7 @@ pub(crate) struct HttpMetrics {
 impl HttpMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let requests = IntCounterVec::new(
-            Opts::new(
-                "hearth_http_requests_total",
-                "Number of completed requests.",
-            ),
+            Opts::new("hearth_http_requests_total", "Number of completed requests."),
             &["method", "route", "status"],
         )?;
         // `rate()` ignores the value of a series' first sample, so alerts use these counters, which
@@ -83,10 +80,7 @@ impl HttpMetrics {
             responses,
             duration_seconds,
             in_flight: gauge("hearth_http_in_flight", "Number of requests in flight.")?,
-            connections: gauge(
-                "hearth_http_connections",
-                "Number of open client connections.",
-            )?,
+            connections: gauge("hearth_http_connections", "Number of open client connections.")?,
             rejections: RejectionCounters::register(registry)?,
             queued_requests: gauge(
                 "hearth_http_waiting",
@@ -102,10 +96,8 @@ impl HttpMetrics {
 
     /// Updates the gauges that are sampled instead of being maintained per request.
     pub(crate) fn update_gauges(&self, store: &AdmissionGate) {
-        self.queued_requests
-            .set(i64::try_from(store.queue_len()).unwrap_or(i64::MAX));
-        self.buffer_bytes
-            .set(i64::try_from(store.buffers.reserved_bytes()).unwrap_or(i64::MAX));
+        self.queued_requests.set(i64::try_from(store.queue_len()).unwrap_or(i64::MAX));
+        self.buffer_bytes.set(i64::try_from(store.buffers.reserved_bytes()).unwrap_or(i64::MAX));
     }
 
     /// Returns the metric handles for one route.
@@ -209,9 +201,7 @@ mod tests {
     #[test]
     fn counts_each_response_once_with_bounded_labels() {
         let registry = Registry::new();
-        let route = HttpMetrics::register(&registry)
-            .unwrap()
-            .for_route("/v1/kv/{*key}");
+        let route = HttpMetrics::register(&registry).unwrap().for_route("/v1/kv/{*key}");
         let custom = Method::from_bytes(b"BREW").unwrap();
         for method in [Some(&Method::GET), Some(&Method::GET), Some(&custom), None] {
             route.record(method, StatusCode::OK, Duration::from_millis(1));

@@ -65,13 +65,7 @@ impl Pacer {
         ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>,
     ) -> Self {
         let (turn, in_flight) = (Budget::new(1), Budget::new(IN_FLIGHT_COST_MAX));
-        Self {
-            turn,
-            in_flight,
-            share_percent,
-            ordinary_writes,
-            previous_writes: AtomicU64::new(0),
-        }
+        Self { turn, in_flight, share_percent, ordinary_writes, previous_writes: AtomicU64::new(0) }
     }
 
     /// Waits, without a timeout, until a bulk request may run.
@@ -82,21 +76,14 @@ impl Pacer {
         let writes = (self.ordinary_writes)();
         let is_contended = self.previous_writes.swap(writes, Ordering::Relaxed) != writes;
         let turn = (is_contended && self.share_percent < 100).then_some(turn);
-        let (share, writes, start) = (
-            self.share_percent,
-            Arc::clone(&self.ordinary_writes),
-            Instant::now(),
-        );
+        let (share, writes, start) =
+            (self.share_percent, Arc::clone(&self.ordinary_writes), Instant::now());
         tokio::spawn(async move {
             // The turn ends when the request finishes or the timeout elapses.
             drop(timeout(TURN_MAX, finished).await);
             drop(in_flight);
             if let Some(_turn) = turn {
-                pause(
-                    (start.elapsed() * (100 - share) / share).min(PAUSE_MAX),
-                    &*writes,
-                )
-                .await;
+                pause((start.elapsed() * (100 - share) / share).min(PAUSE_MAX), &*writes).await;
             }
         });
         BulkPermit { _running: running }
@@ -134,10 +121,8 @@ mod tests {
         ] {
             let start = Instant::now();
             let elapsed_ms = move || u64::try_from(start.elapsed().as_millis()).unwrap();
-            let pacer = Pacer::new(
-                share_percent,
-                Arc::new(move || (1 + elapsed_ms()) * writes_per_ms),
-            );
+            let pacer =
+                Pacer::new(share_percent, Arc::new(move || (1 + elapsed_ms()) * writes_per_ms));
             let run = async |principal| {
                 let _permit = pacer.admit(Some(principal), Cost(1000)).await;
                 let started_ms = elapsed_ms();

@@ -43,11 +43,7 @@ impl Problem {
     pub(crate) fn new(code: Code, detail: impl Into<Cow<'static, str>>) -> Self {
         let mut detail = detail.into();
         if detail.len() > DETAIL_BYTES_MAX {
-            detail = format!(
-                "{}…",
-                &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)]
-            )
-            .into();
+            detail = format!("{}…", &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)]).into();
         }
         Self {
             code,
@@ -64,19 +60,13 @@ impl Problem {
 
     /// Returns the error for a store response that does not match the write, which indicates a bug.
     pub(crate) fn unexpected_response() -> Self {
-        Self::new(
-            Code::OutcomeUnknown,
-            "the store returned an unexpected response type",
-        )
+        Self::new(Code::OutcomeUnknown, "the store returned an unexpected response type")
     }
 
     /// Returns the error for a response that cannot be serialized as JSON or CBOR, which indicates
     /// a bug.
     pub(crate) fn serialization_failed(error: &dyn std::error::Error) -> Self {
-        Self::new(
-            Code::Internal,
-            format!("cannot serialize the response: {error}"),
-        )
+        Self::new(Code::Internal, format!("cannot serialize the response: {error}"))
     }
 
     /// Overrides the code's default for `retryable`.
@@ -180,10 +170,7 @@ impl From<WriteError> for Problem {
             WriteError::OutcomeUnknown { .. } => (Code::OutcomeUnknown, None),
             WriteError::Invalid(_) => (Code::InvalidBody, None),
         };
-        let mut problem = Self {
-            limit,
-            ..Self::new(code, error.to_string())
-        };
+        let mut problem = Self { limit, ..Self::new(code, error.to_string()) };
         if let WriteError::IdempotencyTableFull { retry_after, .. } = error {
             problem.retry_after = Some(retry_after);
         }
@@ -276,17 +263,10 @@ mod tests {
     /// Covers the errors that `tests/integration/transcripts.rs` cannot trigger.
     #[test]
     fn formats_errors_not_covered_by_transcripts() {
-        let divergence = Divergence {
-            index: 77,
-            local_hash: 0xab,
-            majority_hash: 0xaa,
-        };
+        let divergence = Divergence { index: 77, local_hash: 0xab, majority_hash: 0xaa };
         let level = "the cluster is at level 5, but n4 supports only 4: upgrade it first";
-        let lagging = ChangeError::NotCaughtUp {
-            member: "n4".to_owned(),
-            lag_entries: 5000,
-            lag_max: 1000,
-        };
+        let lagging =
+            ChangeError::NotCaughtUp { member: "n4".to_owned(), lag_entries: 5000, lag_max: 1000 };
         let unreadable = ReadError::Io("too many open files".to_owned());
         let unreadable_detail = unreadable.to_string();
         for (problem, status, code, title, detail, is_retryable) in [

@@ -88,17 +88,8 @@ impl<'a> RequestRecord<'a> {
             // Boxed, so that the rare wait does not enlarge the future of every request.
             Box::pin(throttle.delay_rejection()).await;
         }
-        let elapsed = self
-            .started
-            .elapsed()
-            .saturating_sub(completion.requested_wait.0);
-        let Self {
-            request_id,
-            address: client,
-            method,
-            route,
-            ..
-        } = *self;
+        let elapsed = self.started.elapsed().saturating_sub(completion.requested_wait.0);
+        let Self { request_id, address: client, method, route, .. } = *self;
         let (status, duration_ms) = (completion.status.as_u16(), elapsed.as_secs_f64() * 1000.0);
         // A throttled response is slow on purpose.
         if elapsed > app.timeouts.slow_request_threshold && !is_throttled {

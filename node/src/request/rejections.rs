@@ -95,9 +95,6 @@ mod tests {
             (0..times).for_each(|_| counters.record(Some(*limit)));
         }
         let counts: Vec<u64> = counters.0.iter().map(IntCounter::get).collect();
-        assert!(
-            counts.iter().copied().eq(1..=Limit::ALL.len() as u64),
-            "{counts:?}"
-        );
+        assert!(counts.iter().copied().eq(1..=Limit::ALL.len() as u64), "{counts:?}");
     }
 }

@@ -18,10 +18,7 @@ pub(crate) struct StoreCell {
 impl StoreCell {
     /// Creates an empty cell.
     pub(crate) fn new(request_timeout: Duration) -> Self {
-        Self {
-            store: SetOnce::new(),
-            request_timeout,
-        }
+        Self { store: SetOnce::new(), request_timeout }
     }
 
     /// Sets the store and wakes all waiting requests.
@@ -48,14 +45,12 @@ impl StoreCell {
         if let Some(store) = self.store.get() {
             return Ok(store);
         }
-        timeout(self.request_timeout, self.store.wait())
-            .await
-            .map_err(|_| {
-                Problem::new(
-                    Code::NoLeader,
-                    "this node is starting: it is waiting for the cluster to form or loading its \
+        timeout(self.request_timeout, self.store.wait()).await.map_err(|_| {
+            Problem::new(
+                Code::NoLeader,
+                "this node is starting: it is waiting for the cluster to form or loading its \
                      state. Retry later",
-                )
-            })
+            )
+        })
     }
 }

@@ -87,10 +87,7 @@ impl Streams {
             return Err(Problem::new(Code::Overloaded, detail).with_limit(Limit::Streams));
         };
         self.open_streams.inc();
-        Ok(StreamPermit {
-            open_streams: self.open_streams.clone(),
-            _permit: permit,
-        })
+        Ok(StreamPermit { open_streams: self.open_streams.clone(), _permit: permit })
     }
 }
 

@@ -20,10 +20,7 @@ pub(crate) struct Throttle {
 
 impl Throttle {
     pub(crate) fn new() -> Self {
-        Self {
-            started: Instant::now(),
-            retry_at_us: AtomicU64::new(0),
-        }
+        Self { started: Instant::now(), retry_at_us: AtomicU64::new(0) }
     }
 
     /// Delays a rejection if it closely follows another one. The first is never delayed.

@@ -40,10 +40,7 @@ pub(super) fn validate_chain(
     purpose: CertificatePurpose,
     names: &[String],
 ) -> anyhow::Result<()> {
-    let parsed = chain
-        .iter()
-        .map(parse)
-        .collect::<anyhow::Result<Vec<_>>>()?;
+    let parsed = chain.iter().map(parse).collect::<anyhow::Result<Vec<_>>>()?;
     let (Some(leaf_der), Some(leaf)) = (chain.first(), parsed.first()) else {
         bail!("the file has no certificate")
     };
@@ -58,9 +55,7 @@ pub(super) fn validate_chain(
         usage.value.server_auth
             && (usage.value.client_auth || purpose == CertificatePurpose::Server)
     });
-    let allows_signing = leaf
-        .key_usage()?
-        .is_none_or(|usage| usage.value.digital_signature());
+    let allows_signing = leaf.key_usage()?.is_none_or(|usage| usage.value.digital_signature());
     let required = if purpose == CertificatePurpose::Server {
         "serverAuth"
     } else {
@@ -93,14 +88,11 @@ fn check_issuers<'a>(
 ) -> anyhow::Result<()> {
     let mut certificate = leaf;
     for depth in 0..bundle.len() {
-        let mut others = bundle
-            .iter()
-            .filter(|other| other.subject() != certificate.subject())
-            .peekable();
+        let mut others =
+            bundle.iter().filter(|other| other.subject() != certificate.subject()).peekable();
         let has_others = others.peek().is_some();
-        let mut candidates = others
-            .filter(|other| other.subject() == certificate.issuer())
-            .peekable();
+        let mut candidates =
+            others.filter(|other| other.subject() == certificate.issuer()).peekable();
         // Only the leaf must have its issuer in the file, and only if there is a chain at all.
         if candidates.peek().is_none() && (depth > 0 || !has_others) {
             break;
@@ -123,23 +115,16 @@ fn check_issuers<'a>(
 /// may support but x509-parser cannot verify, including all RSA-PSS signatures.
 fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
     let verified = certificate.verify_signature(Some(issuer.public_key()));
-    matches!(
-        verified,
-        Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm)
-    ) || certificate.signature_algorithm.algorithm == OID_PKCS1_RSASSAPSS
+    matches!(verified, Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm))
+        || certificate.signature_algorithm.algorithm == OID_PKCS1_RSASSAPSS
 }
 
 /// Checks that a CA file holds a CA certificate that is valid now. It may hold expired ones during
 /// a rotation.
 pub(super) fn validate_roots(roots: &[CertificateDer<'_>]) -> anyhow::Result<()> {
-    let parsed = roots
-        .iter()
-        .map(parse)
-        .collect::<anyhow::Result<Vec<_>>>()?;
+    let parsed = roots.iter().map(parse).collect::<anyhow::Result<Vec<_>>>()?;
     // A self-signed certificate is a trust anchor even without the CA flag.
-    let authorities = parsed
-        .iter()
-        .filter(|root| root.is_ca() || root.subject() == root.issuer());
+    let authorities = parsed.iter().filter(|root| root.is_ca() || root.subject() == root.issuer());
     let checked = authorities.map(check_validity_period).reduce(Result::or);
     checked.context("the file has no CA certificate. Use the certificate of the issuer")?
 }
@@ -184,11 +169,7 @@ pub(crate) fn client_grant(certificate: &CertificateDer<'_>) -> Result<Grant, St
              or admin"
         )
     })?;
-    Ok(Grant {
-        name,
-        role,
-        prefixes: Vec::new(),
-    })
+    Ok(Grant { name, role, prefixes: Vec::new() })
 }
 
 #[cfg(test)]
@@ -205,11 +186,7 @@ mod tests {
             params.distinguished_name.push(kind.clone(), *value);
         }
         params.not_after = rcgen::date_time_ymd(2040, 1, 2);
-        params
-            .self_signed(&KeyPair::generate().unwrap())
-            .unwrap()
-            .der()
-            .clone()
+        params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone()
     }
 
     #[test]
@@ -221,10 +198,8 @@ mod tests {
         let authority = |end_year| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, "CA");
-            (params.is_ca, params.not_after) = (
-                IsCa::Ca(BasicConstraints::Unconstrained),
-                date_time_ymd(end_year, 1, 1),
-            );
+            (params.is_ca, params.not_after) =
+                (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(end_year, 1, 1));
             CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
         };
         let (ca, other, expired) = (authority(3000), authority(3000), authority(2001));
@@ -232,11 +207,7 @@ mod tests {
             let mut params = CertificateParams::new(["n1".to_owned()]).unwrap();
             params.extended_key_usages = vec![ServerAuth];
             change(&mut params);
-            params
-                .signed_by(&KeyPair::generate().unwrap(), &ca)
-                .unwrap()
-                .der()
-                .clone()
+            params.signed_by(&KeyPair::generate().unwrap(), &ca).unwrap().der().clone()
         };
         let [ca, other, expired] = [&ca, &other, &expired].map(|issuer| issuer.der());
         let good = &leaf(|_| {});
@@ -247,28 +218,13 @@ mod tests {
         check(&[good, good, expired, ca], Server, "n1").unwrap();
         let check_leaf = |change| check(&[&leaf(change)], Server, "n1");
         for (result, expected) in [
-            (
-                check_leaf(|params| params.not_after = date_time_ymd(2001, 1, 1)),
-                "valid only from",
-            ),
-            (
-                check_leaf(|params| params.not_before = date_time_ymd(3000, 1, 1)),
-                "valid only from",
-            ),
-            (
-                check_leaf(|params| params.extended_key_usages = vec![ClientAuth]),
-                "key usage",
-            ),
-            (
-                check_leaf(|params| params.key_usages = vec![KeyUsagePurpose::CrlSign]),
-                "key usage",
-            ),
+            (check_leaf(|params| params.not_after = date_time_ymd(2001, 1, 1)), "valid only from"),
+            (check_leaf(|params| params.not_before = date_time_ymd(3000, 1, 1)), "valid only from"),
+            (check_leaf(|params| params.extended_key_usages = vec![ClientAuth]), "key usage"),
+            (check_leaf(|params| params.key_usages = vec![KeyUsagePurpose::CrlSign]), "key usage"),
             (check(&[good], Peer, "n1"), "serverAuth and clientAuth"),
             (check(&[good], Server, "n2"), "not valid for n2"),
-            (
-                check(&[good, other], Server, "n1"),
-                "no valid CA certificate",
-            ),
+            (check(&[good, other], Server, "n1"), "no valid CA certificate"),
             (check(&[ca], Server, "n1"), "is a CA certificate"),
         ] {
             let error = result.unwrap_err().to_string();
@@ -286,11 +242,7 @@ mod tests {
         let good = certificate(&[(cn.clone(), "alice"), (ou.clone(), "write")]);
         assert_eq!(
             client_grant(&good),
-            Ok(Grant {
-                name: "alice".into(),
-                role: Role::Write,
-                prefixes: vec![]
-            })
+            Ok(Grant { name: "alice".into(), role: Role::Write, prefixes: vec![] })
         );
         assert_eq!(
             humantime::format_rfc3339(expires_at(&good).unwrap()).to_string(),
@@ -298,10 +250,7 @@ mod tests {
         );
         for (subject, expected) in [
             (vec![(ou.clone(), "admin")], "no common name"),
-            (
-                vec![(cn.clone(), "alice")],
-                "alice has no organisational unit",
-            ),
+            (vec![(cn.clone(), "alice")], "alice has no organisational unit"),
             (vec![(cn, "alice"), (ou, "root")], "read, write or admin"),
         ] {
             let reason = client_grant(&certificate(&subject)).unwrap_err();

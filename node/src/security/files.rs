@@ -46,12 +46,7 @@ pub(crate) struct HttpsFiles {
 #[derive(Debug, Clone)]
 pub(crate) enum PeerFiles {
     Secret(PathBuf),
-    Certificate {
-        cert: PathBuf,
-        key: PathBuf,
-        ca: PathBuf,
-        node_name: String,
-    },
+    Certificate { cert: PathBuf, key: PathBuf, ca: PathBuf, node_name: String },
 }
 
 /// Earliest expiry time among the certificates in a file.
@@ -66,9 +61,7 @@ type FileFingerprint = Option<(SystemTime, u64, u64)>;
 impl SecurityFiles {
     /// Returns whether clients can authenticate with certificates.
     pub(crate) fn has_client_ca(&self) -> bool {
-        self.https
-            .as_ref()
-            .is_some_and(|files| files.client_ca.is_some())
+        self.https.as_ref().is_some_and(|files| files.client_ca.is_some())
     }
 
     /// Returns the name of the setting that configures peer authentication.
@@ -110,10 +103,7 @@ impl SecurityFiles {
             let metadata = std::fs::metadata(path).ok()?;
             Some((metadata.modified().ok()?, metadata.len(), metadata.ino()))
         };
-        self.configured_files()
-            .into_iter()
-            .map(|(_, path, _)| fingerprint(path))
-            .collect()
+        self.configured_files().into_iter().map(|(_, path, _)| fingerprint(path)).collect()
     }
 
     /// Returns the certificate expiry times. Unreadable files are skipped, because loading them
@@ -125,22 +115,13 @@ impl SecurityFiles {
             .filter_map(|(setting, path, _)| {
                 let found = read_certificates(setting, path).ok()?;
                 let expires_at = found.iter().flat_map(certificates::expires_at).min()?;
-                Some(CertificateExpiry {
-                    setting,
-                    expires_at,
-                })
+                Some(CertificateExpiry { setting, expires_at })
             })
             .collect()
     }
 
     pub(super) fn read_tls_config(&self) -> anyhow::Result<Option<Arc<ServerConfig>>> {
-        let Some(HttpsFiles {
-            cert,
-            key,
-            client_ca,
-            hosts,
-        }) = &self.https
-        else {
+        let Some(HttpsFiles { cert, key, client_ca, hosts }) = &self.https else {
             return Ok(None);
         };
         let chain = read_certificates("security.tls_cert", cert)?;
@@ -165,15 +146,9 @@ impl SecurityFiles {
                 builder.with_client_cert_verifier(clients.allow_unauthenticated().build()?)
             }
         };
-        let mut config = builder
-            .with_single_cert(chain, private_key)
-            .with_context(|| {
-                format!(
-                    "security.tls_cert {} and security.tls_key {}",
-                    cert.display(),
-                    key.display()
-                )
-            })?;
+        let mut config = builder.with_single_cert(chain, private_key).with_context(|| {
+            format!("security.tls_cert {} and security.tls_key {}", cert.display(), key.display())
+        })?;
         config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         Ok(Some(Arc::new(config)))
     }
@@ -183,8 +158,7 @@ impl SecurityFiles {
             return Ok(None);
         };
         let list = TokenList::parse(&read_text("security.tokens", path)?);
-        list.map(Some)
-            .with_context(|| format!("security.tokens {}", path.display()))
+        list.map(Some).with_context(|| format!("security.tokens {}", path.display()))
     }
 
     pub(super) fn read_peer_credentials(&self) -> anyhow::Result<Option<PeerCredentials>> {
@@ -205,21 +179,12 @@ impl SecurityFiles {
                 );
                 PeerCredentials::Secrets(secrets)
             }
-            Some(PeerFiles::Certificate {
-                cert,
-                key,
-                ca,
-                node_name,
-            }) => {
+            Some(PeerFiles::Certificate { cert, key, ca, node_name }) => {
                 let chain = read_certificates("security.peer_cert", cert)?;
                 let (roots, store) = read_roots("security.peer_ca", ca)?;
                 let cert_context = || format!("security.peer_cert {}", cert.display());
-                validate_chain(
-                    &chain,
-                    CertificatePurpose::Peer,
-                    std::slice::from_ref(node_name),
-                )
-                .with_context(cert_context)?;
+                validate_chain(&chain, CertificatePurpose::Peer, std::slice::from_ref(node_name))
+                    .with_context(cert_context)?;
                 #[allow(deprecated, reason = "see read_tls_config")]
                 let provider = Arc::new(rustls::crypto::ring::default_provider());
                 // Run the same check as the other nodes will. `read_certificates` returns at least
@@ -267,11 +232,7 @@ fn read_roots(
 ) -> anyhow::Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>)> {
     let (roots, mut store) = (read_certificates(setting, path)?, RootCertStore::empty());
     validate_roots(&roots)
-        .and_then(|()| {
-            roots
-                .iter()
-                .try_for_each(|root| Ok(store.add(root.clone())?))
-        })
+        .and_then(|()| roots.iter().try_for_each(|root| Ok(store.add(root.clone())?)))
         .with_context(|| format!("{setting} {}", path.display()))?;
     Ok((roots, Arc::new(store)))
 }

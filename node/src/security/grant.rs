@@ -19,19 +19,13 @@ impl Grant {
     /// Returns whether the grant covers `key` and everything that starts with it.
     pub(crate) fn covers(&self, key: &str) -> bool {
         self.prefixes.is_empty()
-            || self
-                .prefixes
-                .iter()
-                .any(|prefix| key.starts_with(prefix.as_str()))
+            || self.prefixes.iter().any(|prefix| key.starts_with(prefix.as_str()))
     }
 
     /// Returns whether the grant covers every key that `range` could contain.
     pub(crate) fn covers_range(&self, range: &KeyRange) -> bool {
         self.prefixes.is_empty()
-            || self
-                .prefixes
-                .iter()
-                .any(|prefix| KeyRange::prefix(prefix).includes(range))
+            || self.prefixes.iter().any(|prefix| KeyRange::prefix(prefix).includes(range))
     }
 }
 
@@ -58,19 +52,11 @@ mod tests {
         };
         assert!(grant(&[]).covers(""));
         let app = grant(&["app/", "lib/"]);
-        for (key, is_covered) in [
-            ("app/", true),
-            ("lib/x", true),
-            ("app", false),
-            ("", false),
-            ("xapp/", false),
-        ] {
+        for (key, is_covered) in
+            [("app/", true), ("lib/x", true), ("app", false), ("", false), ("xapp/", false)]
+        {
             assert_eq!(app.covers(key), is_covered, "{key}");
-            assert_eq!(
-                app.covers_range(&KeyRange::prefix(key)),
-                is_covered,
-                "{key}"
-            );
+            assert_eq!(app.covers_range(&KeyRange::prefix(key)), is_covered, "{key}");
         }
         for (start, end, is_covered) in [
             ("app/", Some("app0"), true),

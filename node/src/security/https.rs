@@ -58,11 +58,7 @@ impl HttpsAcceptor {
         stream: TcpStream,
     ) -> io::Result<(TlsStream<TcpStream>, ClientCertIdentity)> {
         let stream = TlsAcceptor::from(self.0.load_full()).accept(stream).await?;
-        let presented = stream
-            .get_ref()
-            .1
-            .peer_certificates()
-            .and_then(<[_]>::first);
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let identity = presented.map(|certificate| {
             let expiry =
                 certificates::expires_at(certificate).map_err(|error| error.to_string())?;

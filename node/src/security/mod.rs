@@ -69,10 +69,7 @@ impl SecurityMetrics {
         )?;
         registry.register(Box::new(expires_at.clone()))?;
         registry.register(Box::new(reload_failures.clone()))?;
-        Ok(Self {
-            expires_at,
-            reload_failures,
-        })
+        Ok(Self { expires_at, reload_failures })
     }
 
     fn record_expiries(&self, expiries: &[CertificateExpiry]) {
@@ -92,12 +89,8 @@ impl Security {
     /// # Errors
     /// Returns an error that names the setting and describes the problem with its file.
     pub(crate) fn load(files: &SecurityFiles) -> anyhow::Result<Self> {
-        let https = files
-            .read_tls_config()?
-            .map(|config| Arc::new(HttpsAcceptor::new(config)));
-        let tokens = files
-            .read_tokens()?
-            .map(|list| Arc::new(ArcSwap::from_pointee(list)));
+        let https = files.read_tls_config()?.map(|config| Arc::new(HttpsAcceptor::new(config)));
+        let tokens = files.read_tokens()?.map(|list| Arc::new(ArcSwap::from_pointee(list)));
         let peers = match files.read_peer_credentials()? {
             Some(credentials) => {
                 let peers = PeerSecurity::new(credentials, files.peer_allow_plaintext)
@@ -106,12 +99,7 @@ impl Security {
             }
             None => None,
         };
-        Ok(Self {
-            files: files.clone(),
-            https,
-            tokens,
-            peers,
-        })
+        Ok(Self { files: files.clone(), https, tokens, peers })
     }
 
     /// Returns whether clients must authenticate.
@@ -159,8 +147,7 @@ impl Security {
         loop {
             metrics.record_expiries(&expiries);
             if warned_at.is_none_or(|at: SystemTime| {
-                at.elapsed()
-                    .is_ok_and(|since| since >= EXPIRY_WARNING_INTERVAL)
+                at.elapsed().is_ok_and(|since| since >= EXPIRY_WARNING_INTERVAL)
             }) {
                 warned_at = Some(SystemTime::now());
                 expiries.iter().for_each(warn_if_expiring);

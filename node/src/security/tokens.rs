@@ -33,10 +33,7 @@ pub(crate) struct Token {
 impl Token {
     /// Generates a random token.
     pub(crate) fn generate() -> Self {
-        Self {
-            id: random_hex(ID_DIGITS / 2),
-            secret: random_hex(SECRET_DIGITS / 2),
-        }
+        Self { id: random_hex(ID_DIGITS / 2), secret: random_hex(SECRET_DIGITS / 2) }
     }
 
     /// Parses a token sent by a client. Returns `None` if it is malformed.
@@ -45,10 +42,7 @@ impl Token {
         let (id, secret) = rest.split_once('_')?;
         let is_valid =
             prefix == TOKEN_PREFIX && is_hex(id, ID_DIGITS) && is_hex(secret, SECRET_DIGITS);
-        is_valid.then(|| Self {
-            id: id.to_owned(),
-            secret: secret.to_owned(),
-        })
+        is_valid.then(|| Self { id: id.to_owned(), secret: secret.to_owned() })
     }
 
     /// Returns the full token, including the secret. It is shown to its owner only once.
@@ -61,12 +55,10 @@ impl Token {
 pub(crate) fn redact(text: &str) -> String {
     let parts = text.split_inclusive(|c: char| !c.is_ascii_hexdigit());
     let redacted =
-        parts.map(
-            |part| match part.trim_start_matches(|c: char| c.is_ascii_hexdigit()) {
-                rest if part.len() - rest.len() >= SECRET_DIGITS => format!("REDACTED{rest}"),
-                _ => part.to_owned(),
-            },
-        );
+        parts.map(|part| match part.trim_start_matches(|c: char| c.is_ascii_hexdigit()) {
+            rest if part.len() - rest.len() >= SECRET_DIGITS => format!("REDACTED{rest}"),
+            _ => part.to_owned(),
+        });
     redacted.collect()
 }
 
@@ -84,11 +76,7 @@ impl TokenRecord {
     pub(crate) fn new(grant: Grant, token: &Token) -> Self {
         let salt = random_hex(SALT_BYTES);
         let tag = hmac::sign(&hmac_key(&salt), token.secret.as_bytes());
-        Self {
-            grant,
-            salt,
-            hash: encode_hex(tag.as_ref()),
-        }
+        Self { grant, salt, hash: encode_hex(tag.as_ref()) }
     }
 
     /// Returns the hash, which changes whenever the secret does.
@@ -173,10 +161,7 @@ impl TokenList {
     /// be the wrong file and contain a secret.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let file: TokenFile = toml::from_str(text).map_err(|error| {
-            let before = error
-                .span()
-                .and_then(|span| text.get(..span.start))
-                .unwrap_or_default();
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             let line = before.matches('\n').count() + 1;
             anyhow!("line {line}: {}", error.message())
         })?;
@@ -186,23 +171,16 @@ impl TokenList {
         )?;
         let mut list = HashMap::new();
         for (number, entry) in (1..).zip(entries) {
-            let (id, file_token) = entry
-                .validate()
-                .with_context(|| format!("token {number}"))?;
+            let (id, file_token) = entry.validate().with_context(|| format!("token {number}"))?;
             let is_new = list.insert(id.clone(), file_token).is_none();
             ensure!(is_new, "token {number}: id: {id} is a duplicate");
         }
-        Ok(Self {
-            tokens: list,
-            certificates: file.certificate,
-        })
+        Ok(Self { tokens: list, certificates: file.certificate })
     }
 
     /// Returns whether the client certificates with this common name are revoked.
     pub(crate) fn is_certificate_revoked(&self, name: &str) -> bool {
-        self.certificates
-            .iter()
-            .any(|entry| entry.revoked && entry.name == name)
+        self.certificates.iter().any(|entry| entry.revoked && entry.name == name)
     }
 }
 
@@ -212,20 +190,15 @@ impl TokenEntry {
             is_hex(&self.id, ID_DIGITS),
             "id: expected {ID_DIGITS} lowercase hexadecimal digits"
         );
-        for (field, value, digits) in [
-            ("salt", &self.salt, 2 * SALT_BYTES),
-            ("hash", &self.hash, SECRET_DIGITS),
-        ] {
+        for (field, value, digits) in
+            [("salt", &self.salt, 2 * SALT_BYTES), ("hash", &self.hash, SECRET_DIGITS)]
+        {
             ensure!(
                 is_hex(value, digits),
                 "{field}: expected {digits} lowercase hexadecimal digits"
             );
         }
-        let expires = self
-            .expires
-            .as_deref()
-            .map(humantime::parse_rfc3339)
-            .transpose();
+        let expires = self.expires.as_deref().map(humantime::parse_rfc3339).transpose();
         let expires_at =
             expires.context("expires: expected a timestamp such as 2027-12-21T00:00:00Z")?;
         let name = parse_name(&self.name).map_err(|error| anyhow!("name: {error}"))?;
@@ -233,19 +206,11 @@ impl TokenEntry {
             self.role != Role::Admin || self.prefixes.is_empty(),
             "prefixes: an admin token cannot be restricted to prefixes"
         );
-        let grant = Grant {
-            name,
-            role: self.role,
-            prefixes: self.prefixes,
-        };
+        let grant = Grant { name, role: self.role, prefixes: self.prefixes };
         Ok((
             self.id,
             FileToken {
-                record: TokenRecord {
-                    grant,
-                    salt: self.salt,
-                    hash: self.hash,
-                },
+                record: TokenRecord { grant, salt: self.salt, hash: self.hash },
                 expires_at,
             },
         ))
@@ -265,17 +230,13 @@ fn encode_hex(bytes: &[u8]) -> String {
 
 fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let digits = digits.as_bytes();
-    let pairs = digits
-        .chunks(2)
-        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
+    let pairs =
+        digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
     digits.len().is_multiple_of(2).then(|| pairs.collect())?
 }
 
 fn is_hex(text: &str, digits: usize) -> bool {
-    text.len() == digits
-        && text
-            .bytes()
-            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    text.len() == digits && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 #[cfg(test)]
@@ -283,11 +244,7 @@ mod tests {
     use super::*;
 
     fn grant() -> Grant {
-        Grant {
-            name: "ci".to_owned(),
-            role: Role::Write,
-            prefixes: vec!["app/".to_owned()],
-        }
+        Grant { name: "ci".to_owned(), role: Role::Write, prefixes: vec!["app/".to_owned()] }
     }
 
     #[test]
@@ -299,11 +256,7 @@ mod tests {
         assert!(!record.verify(&Token::generate()));
         let json = serde_json::to_string(&record).unwrap();
         assert!(!json.contains(&token.secret), "{json}");
-        assert!(
-            serde_json::from_str::<TokenRecord>(&json)
-                .unwrap()
-                .verify(&token)
-        );
+        assert!(serde_json::from_str::<TokenRecord>(&json).unwrap().verify(&token));
         // Each record has its own salt, so the same secret hashes differently.
         assert_ne!(TokenRecord::new(grant(), &token).hash, record.hash);
     }
@@ -312,10 +265,7 @@ mod tests {
     fn redacts_secret_in_url() {
         let token = Token::generate();
         let url = format!("/v1/tokens/{}?x=1", token.reveal());
-        assert_eq!(
-            redact(&url),
-            format!("/v1/tokens/hearth_{}_REDACTED?x=1", token.id)
-        );
+        assert_eq!(redact(&url), format!("/v1/tokens/hearth_{}_REDACTED?x=1", token.id));
         assert_eq!(redact("/v1/kv?prefix=hearth/a"), "/v1/kv?prefix=hearth/a");
     }
 
@@ -362,22 +312,10 @@ mod tests {
         for (text, expected) in [
             ("# truncated".to_owned(), "lists no token"),
             ("hearth_1_2".to_owned(), "line 1: "),
-            (
-                entry("0123", ""),
-                "token 1: id: expected 16 lowercase hexadecimal digits",
-            ),
-            (
-                valid.repeat(2),
-                "token 2: id: 0123456789abcdef is a duplicate",
-            ),
-            (
-                entry(&token.id, "expires = 'soon'"),
-                "token 1: expires: expected a timestamp",
-            ),
-            (
-                entry(&token.id, "expiry = 'soon'"),
-                "unknown field `expiry`",
-            ),
+            (entry("0123", ""), "token 1: id: expected 16 lowercase hexadecimal digits"),
+            (valid.repeat(2), "token 2: id: 0123456789abcdef is a duplicate"),
+            (entry(&token.id, "expires = 'soon'"), "token 1: expires: expected a timestamp"),
+            (entry(&token.id, "expiry = 'soon'"), "unknown field `expiry`"),
             (valid.replace("'write'", "'root'"), "unknown variant `root`"),
             (valid.replace("'ci'", "'a b'"), "token 1: name: "),
             (valid.replace("'write'", "'admin'"), "token 1: prefixes: "),

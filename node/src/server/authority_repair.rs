@@ -98,10 +98,7 @@ fn repair(block: &mut [u8]) -> Option<()> {
         let is_huffman = block[start] & 0x80 != 0;
         let value = block.get_mut(at..at + length)?;
         // The Huffman code of `#` is the 12 bits 0xffa.
-        if !matches!(
-            (is_huffman, &*value),
-            (false, [b'#', ..]) | (true, [0xff, 0xa0..=0xaf, ..])
-        ) {
+        if !matches!((is_huffman, &*value), (false, [b'#', ..]) | (true, [0xff, 0xa0..=0xaf, ..])) {
             return None;
         }
         value.fill(b'x');

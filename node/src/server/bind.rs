@@ -58,11 +58,7 @@ async fn listen(address: &str) -> io::Result<TcpListener> {
 }
 
 fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()
-    } else {
-        TcpSocket::new_v6()
-    }?;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Like the standard library, allow a quickly restarted node to rebind its previous address.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;

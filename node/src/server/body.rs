@@ -54,22 +54,14 @@ pub(super) struct DrainLimits {
 
 impl DrainLimits {
     /// Limits for draining in order to reuse an HTTP/1 connection.
-    pub(super) const KEEP_ALIVE: Self = Self {
-        bytes_max: DRAIN_BYTES_MAX,
-        timeout: DRAIN_TIMEOUT,
-    };
+    pub(super) const KEEP_ALIVE: Self = Self { bytes_max: DRAIN_BYTES_MAX, timeout: DRAIN_TIMEOUT };
     /// Limits for draining so that the client receives the response.
-    pub(super) const LINGER: Self = Self {
-        bytes_max: LINGER_BYTES_MAX as u64,
-        timeout: LINGER_TIMEOUT,
-    };
+    pub(super) const LINGER: Self =
+        Self { bytes_max: LINGER_BYTES_MAX as u64, timeout: LINGER_TIMEOUT };
 
     /// Reads and discards `rest`. Returns whether the end of the body was reached.
     pub(super) async fn drain(self, rest: UnreadBody) -> bool {
-        let UnreadBody {
-            mut body,
-            is_broken,
-        } = rest;
+        let UnreadBody { mut body, is_broken } = rest;
         if is_broken || body.size_hint().lower() > self.bytes_max {
             return false;
         }
@@ -84,9 +76,7 @@ impl DrainLimits {
             }
             true
         };
-        tokio::time::timeout(self.timeout, read)
-            .await
-            .unwrap_or(false)
+        tokio::time::timeout(self.timeout, read).await.unwrap_or(false)
     }
 }
 
@@ -103,24 +93,14 @@ pub(super) struct RequestBody {
 
 impl RequestBody {
     pub(super) fn new(body: Incoming, timeout: Duration, unread_slot: Arc<UnreadBodySlot>) -> Self {
-        Self {
-            body: Some(body),
-            is_broken: false,
-            unread_slot,
-            timeout,
-            sleep: None,
-        }
+        Self { body: Some(body), is_broken: false, unread_slot, timeout, sleep: None }
     }
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let is_broken = self.is_broken;
-        if let Some(body) = self
-            .body
-            .take()
-            .filter(|body| is_broken || !body.is_end_stream())
-        {
+        if let Some(body) = self.body.take().filter(|body| is_broken || !body.is_end_stream()) {
             self.unread_slot.put(UnreadBody { body, is_broken });
         }
     }
@@ -146,9 +126,7 @@ impl HttpBody for RequestBody {
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
         let timeout = self.timeout;
-        let sleep = self
-            .sleep
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
+        let sleep = self.sleep.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
         ready!(sleep.as_mut().poll(cx));
         Poll::Ready(Some(Err(BodyTimeout(timeout).into())))
     }
@@ -158,8 +136,6 @@ impl HttpBody for RequestBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body
-            .as_ref()
-            .map_or_else(|| SizeHint::with_exact(0), HttpBody::size_hint)
+        self.body.as_ref().map_or_else(|| SizeHint::with_exact(0), HttpBody::size_hint)
     }
 }

@@ -15,10 +15,7 @@ pub(crate) struct GuardedBody<T> {
 
 impl<T> GuardedBody<T> {
     pub(crate) fn new(body: Body, guard: T) -> Self {
-        Self {
-            body,
-            _guard: guard,
-        }
+        Self { body, _guard: guard }
     }
 }
 

@@ -78,10 +78,7 @@ pub(super) fn check_origin(
         // `none` means that the user entered the URL.
         (Some(site), _) => site == "same-origin" || site == "none",
         (None, Some(origin)) => {
-            let origin = origin
-                .to_str()
-                .ok()
-                .and_then(|origin| origin.split_once("://"));
+            let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
             origin.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host))
         }
     };
@@ -104,9 +101,7 @@ pub(super) fn check_origin(
 
 /// Returns whether public DNS is unable to resolve `name` to an attacker's server.
 fn is_rebinding_safe(name: &str) -> bool {
-    let in_brackets = name
-        .strip_prefix('[')
-        .and_then(|name| name.strip_suffix(']'));
+    let in_brackets = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
     !name.contains('.')
         || name.parse::<Ipv4Addr>().is_ok()
         || in_brackets.is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
@@ -134,11 +129,8 @@ mod tests {
 
     #[test]
     fn rejects_foreign_host_names_on_loopback() {
-        let hosts = AllowedHosts::new(Some(
-            ["node.example", "other.example."]
-                .map(str::to_owned)
-                .to_vec(),
-        ));
+        let hosts =
+            AllowedHosts::new(Some(["node.example", "other.example."].map(str::to_owned).to_vec()));
         for known in [
             "",
             "127.0.0.1:8080",
@@ -156,9 +148,7 @@ mod tests {
             "node.example.:8080",
             "other.example",
         ] {
-            hosts
-                .check(known)
-                .unwrap_or_else(|problem| panic!("{known}: {problem:?}"));
+            hosts.check(known).unwrap_or_else(|problem| panic!("{known}: {problem:?}"));
         }
         for unknown in [
             "evil.example",
@@ -171,10 +161,7 @@ mod tests {
             let problem = hosts.check(unknown).err().map(|problem| problem.code());
             assert_eq!(problem, Some(Code::UnknownHost), "{unknown}");
         }
-        for any in [
-            AllowedHosts::new(None),
-            AllowedHosts::new(Some(vec!["*".to_owned()])),
-        ] {
+        for any in [AllowedHosts::new(None), AllowedHosts::new(Some(vec!["*".to_owned()]))] {
             any.check("evil.example").unwrap();
         }
     }
@@ -204,11 +191,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             site.map(|site| headers.insert(SEC_FETCH_SITE, HeaderValue::from_static(site)));
             origin.map(|origin| headers.insert(header::ORIGIN, HeaderValue::from_static(origin)));
-            assert_eq!(
-                allows(&headers, "https://app.example"),
-                is_allowed,
-                "{headers:?}"
-            );
+            assert_eq!(allows(&headers, "https://app.example"), is_allowed, "{headers:?}");
             assert_eq!(allows(&headers, "*"), is_allowed || origin.is_some());
         }
     }

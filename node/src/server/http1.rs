@@ -22,9 +22,7 @@ pub(super) async fn handle(
     connection.begin_request();
     let (server, uri) = (&connection.server, request.uri());
     let is_long_poll = (server.service.is_long_poll)(uri);
-    connection
-        .is_long_poll
-        .store(is_long_poll, Ordering::Relaxed);
+    connection.is_long_poll.store(is_long_poll, Ordering::Relaxed);
     let body_timeout = server.body_timeout(uri);
     // A client that sends `Expect` withholds the body until it gets 100 Continue, which reading
     // would trigger.
@@ -33,27 +31,19 @@ pub(super) async fn handle(
         if body.is_end_stream() {
             return Body::empty();
         }
-        Body::new(RequestBody::new(
-            body,
-            body_timeout,
-            Arc::clone(connection.unread_body()),
-        ))
+        Body::new(RequestBody::new(body, body_timeout, Arc::clone(connection.unread_body())))
     });
     let mut response = connection.dispatch(request).await;
     if let Some(rest) = connection.unread_body().take()
         && !(is_body_sent && DrainLimits::KEEP_ALIVE.drain(rest).await)
     {
-        response
-            .headers_mut()
-            .insert(CONNECTION, HeaderValue::from_static("close"));
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         connection.enable_linger();
     }
     if connection.server.app.is_stopping() {
         // Make the client send its next request elsewhere. Closing the connection later could race
         // with that request.
-        response
-            .headers_mut()
-            .insert(CONNECTION, HeaderValue::from_static("close"));
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     connection.set_streaming(response.extensions().get::<IsStream>().is_some());
     Ok(response.map(|body| GuardedBody::new(body, EncodingGuard(connection))))

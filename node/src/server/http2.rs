@@ -100,10 +100,7 @@ where
     loop {
         let now = Instant::now();
         let wake_at = match activity.pending_event(connection.server.limits.write_timeout) {
-            PendingEvent::WriteProgress {
-                deadline,
-                is_stream,
-            } if deadline <= now => {
+            PendingEvent::WriteProgress { deadline, is_stream } if deadline <= now => {
                 if is_stream {
                     connection.server.app.streams.record_write_timeout();
                 }
@@ -173,11 +170,7 @@ async fn handle_stream(
         tokio::spawn(DrainLimits::LINGER.drain(rest));
     }
     let is_stream = response.extensions().get::<IsStream>().is_some();
-    Ok(response.map(|body| ResponseBody {
-        body,
-        guard,
-        is_stream,
-    }))
+    Ok(response.map(|body| ResponseBody { body, guard, is_stream }))
 }
 
 /// Tracks the activity on a connection in order to enforce its timeouts and reset limit.
@@ -226,11 +219,7 @@ impl ActivityTracker {
             resets: 0,
             window_start: now,
         };
-        Self {
-            state: Mutex::new(state),
-            resets_per_second_max,
-            too_many_resets: Notify::new(),
-        }
+        Self { state: Mutex::new(state), resets_per_second_max, too_many_resets: Notify::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, ActivityState> {
@@ -251,9 +240,7 @@ impl ActivityTracker {
                 deadline: Instant::now() + write_timeout,
                 is_stream: false,
             },
-            None => PendingEvent::Request {
-                idle_since: state.idle_since,
-            },
+            None => PendingEvent::Request { idle_since: state.idle_since },
         }
     }
 
@@ -278,10 +265,7 @@ struct RequestGuard {
 impl RequestGuard {
     fn new(activity: Arc<ActivityTracker>) -> Self {
         activity.state().in_flight_requests += 1;
-        Self {
-            activity,
-            is_complete: false,
-        }
+        Self { activity, is_complete: false }
     }
 }
 
@@ -345,19 +329,9 @@ impl ResponseChunk {
         let mut state = activity.state();
         let id = state.next_chunk_id;
         state.next_chunk_id += 1;
-        state.chunks.insert(
-            id,
-            PendingChunk {
-                last_read_at: Instant::now(),
-                is_stream,
-            },
-        );
+        state.chunks.insert(id, PendingChunk { last_read_at: Instant::now(), is_stream });
         drop(state);
-        Self {
-            bytes,
-            activity,
-            id,
-        }
+        Self { bytes, activity, id }
     }
 }
 

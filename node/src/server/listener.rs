@@ -45,10 +45,7 @@ pub(crate) struct ConnectionLimit {
 
 impl ConnectionLimit {
     pub(crate) fn new(connections_max: usize) -> Self {
-        Self {
-            permits: Arc::new(Semaphore::new(connections_max)),
-            connections_max,
-        }
+        Self { permits: Arc::new(Semaphore::new(connections_max)), connections_max }
     }
 }
 
@@ -96,11 +93,7 @@ pub(crate) async fn serve(
                 (
                     stream,
                     client.ip(),
-                    ReadDelay::new(
-                        Arc::clone(&pause_detector),
-                        now,
-                        now - queue.earliest_arrival,
-                    ),
+                    ReadDelay::new(Arc::clone(&pause_detector), now, now - queue.earliest_arrival),
                 )
             }
             Err(error) => {
@@ -157,18 +150,12 @@ async fn handshake_and_serve(
     let Some(https) = connection.server.https.clone() else {
         return serve_client(stream, connection, builder, stop).await;
     };
-    let handshake_timeout = connection
-        .server
-        .limits
-        .header_timeout
-        .min(connection.idle_timeout());
+    let handshake_timeout = connection.server.limits.header_timeout.min(connection.idle_timeout());
     let handshake = async {
         if HttpsAcceptor::is_tls(&stream).await? {
             return https.accept(stream).await.map(Some);
         }
-        stream
-            .write_all(connection.server.tls_required_response().as_bytes())
-            .await?;
+        stream.write_all(connection.server.tls_required_response().as_bytes()).await?;
         stream.shutdown().await?;
         // Closing with unread input would reset the connection and discard the response.
         let mut rest = [0; 1024];
@@ -270,9 +257,7 @@ struct LogThrottle {
 impl LogThrottle {
     /// Returns whether the warning should be logged now, and if so, restarts the interval.
     fn should_log(&mut self) -> bool {
-        let is_due = self
-            .logged_at
-            .is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        let is_due = self.logged_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
         if is_due {
             self.logged_at = Some(Instant::now());
         }
@@ -307,10 +292,7 @@ mod tests {
     #[tokio::test]
     async fn completes_request_received_before_shutdown() {
         let (mut client, server) = tokio::io::duplex(1024);
-        client
-            .write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
-            .await
-            .unwrap();
+        client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
         let service =
             service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::from("yes"))) });
         let connection = pin!(Builder::new().serve_connection(TokioIo::new(server), service));
@@ -318,9 +300,6 @@ mod tests {
         serve_until(connection, stopped).await.unwrap();
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
-        assert!(
-            response.starts_with("HTTP/1.1 200") && response.ends_with("yes"),
-            "{response:?}"
-        );
+        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("yes"), "{response:?}");
     }
 }

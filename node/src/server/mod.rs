@@ -127,15 +127,8 @@ impl Server {
         request: &Request,
         is_mutating: bool,
     ) -> Result<(), Problem> {
-        let RequestLimits {
-            uri_bytes_max,
-            headers_max,
-            ..
-        } = self.limits;
-        let uri_bytes = request
-            .uri()
-            .path_and_query()
-            .map_or(0, |uri| uri.as_str().len());
+        let RequestLimits { uri_bytes_max, headers_max, .. } = self.limits;
+        let uri_bytes = request.uri().path_and_query().map_or(0, |uri| uri.as_str().len());
         if uri_bytes > uri_bytes_max {
             let detail =
                 format!("path and query: {uri_bytes} bytes exceeds the limit of {uri_bytes_max}");
@@ -175,8 +168,7 @@ impl Server {
         let request_id = new_request_id();
         let id = request_id.to_str().unwrap_or_default();
         let body = problem.to_json(id);
-        self.unknown_route_metrics
-            .record(None, status, Duration::ZERO);
+        self.unknown_route_metrics.record(None, status, Duration::ZERO);
         tracing::debug!(
             target: ACCESS_LOG_TARGET,
             request_id = id,

@@ -33,21 +33,14 @@ impl Parameters {
         repeated: &[&str],
     ) -> Result<Self, Problem> {
         let mut parsed: Vec<(&'static str, String)> = Vec::new();
-        for pair in uri
-            .query()
-            .unwrap_or_default()
-            .split('&')
-            .filter(|pair| !pair.is_empty())
-        {
+        for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = percent_decode("parameter", Code::InvalidParameter, raw_name)?;
             let Some(name) = known.iter().find(|known| **known == name) else {
                 return Err(invalid_parameter(format!("{name}: unknown parameter")));
             };
             if !repeated.contains(name) && parsed.iter().any(|(other, _)| other == name) {
-                return Err(invalid_parameter(format!(
-                    "{name}: specified more than once"
-                )));
+                return Err(invalid_parameter(format!("{name}: specified more than once")));
             }
             parsed.push((name, decode_value(name, raw_value)?));
         }
@@ -61,10 +54,7 @@ impl Parameters {
 
     /// Returns all values of `name`.
     pub(crate) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.0
-            .iter()
-            .filter(move |(key, _)| *key == name)
-            .map(|(_, value)| value.as_str())
+        self.0.iter().filter(move |(key, _)| *key == name).map(|(_, value)| value.as_str())
     }
 
     /// Parses `name` as `true` or `false`, defaulting to false.
@@ -72,9 +62,9 @@ impl Parameters {
         match self.get(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(other) => Err(invalid_parameter(format!(
-                "{name}: expected true or false, got {other:?}"
-            ))),
+            Some(other) => {
+                Err(invalid_parameter(format!("{name}: expected true or false, got {other:?}")))
+            }
         }
     }
 
@@ -136,9 +126,9 @@ fn decode_value(name: &str, raw: &str) -> Result<String, Problem> {
 pub(crate) fn reject_query(uri: &Uri) -> Result<(), Problem> {
     match uri.query() {
         None | Some("") => Ok(()),
-        Some(query) => Err(invalid_parameter(format!(
-            "{query}: this route takes no query parameters"
-        ))),
+        Some(query) => {
+            Err(invalid_parameter(format!("{query}: this route takes no query parameters")))
+        }
     }
 }
 
@@ -149,12 +139,8 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     const DIGITS_MAX: usize = 13;
     const UNITS: [&str; 7] = ["ms", "s", "m", "h", "d", "w", "y"];
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    let numbers = text
-        .split(|c: char| c.is_ascii_lowercase())
-        .filter(|part| !part.is_empty());
-    let mut units = text
-        .split(|c: char| c.is_ascii_digit())
-        .filter(|part| !part.is_empty());
+    let numbers = text.split(|c: char| c.is_ascii_lowercase()).filter(|part| !part.is_empty());
+    let mut units = text.split(|c: char| c.is_ascii_digit()).filter(|part| !part.is_empty());
     let is_integer = |number: &str| {
         number.trim_start_matches('0').len() <= DIGITS_MAX
             && number.bytes().all(|byte| byte.is_ascii_digit())
@@ -164,10 +150,9 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let has_unit = text.ends_with(|c: char| c.is_ascii_lowercase());
     match has_unit && are_integers && units.all(|unit| UNITS.contains(&unit)) {
         true => Ok(duration),
-        false => Err(format!(
-            "{text:?} must consist of integers with the units {}",
-            UNITS.join(", ")
-        )),
+        false => {
+            Err(format!("{text:?} must consist of integers with the units {}", UNITS.join(", ")))
+        }
     }
 }
 

@@ -59,10 +59,8 @@ impl PauseDetector {
     fn record_tick(&self, now: Instant) {
         let _recording = self.recording.lock();
         // The order matters: a concurrent reader may count a pause twice, but never misses one.
-        self.paused_us
-            .store(micros(self.total_paused(now)), Ordering::SeqCst);
-        self.last_tick_us
-            .fetch_max(micros(now - self.started), Ordering::SeqCst);
+        self.paused_us.store(micros(self.total_paused(now)), Ordering::SeqCst);
+        self.last_tick_us.fetch_max(micros(now - self.started), Ordering::SeqCst);
     }
 
     /// Returns the total pause time up to `now`.
@@ -87,11 +85,7 @@ impl ReadDelay {
     /// accept queue.
     pub(super) fn new(pause_detector: Arc<PauseDetector>, now: Instant, queued: Duration) -> Self {
         let paused_us = AtomicU64::new(micros(pause_detector.total_paused(now)));
-        Self {
-            pause_detector,
-            paused_us,
-            queued_us: AtomicU64::new(micros(queued)),
-        }
+        Self { pause_detector, paused_us, queued_us: AtomicU64::new(micros(queued)) }
     }
 
     /// Handles a read that returned `Pending`. After a pause this does not prove that the socket is
@@ -145,10 +139,7 @@ mod tests {
         let second = Duration::from_secs(1);
         detector.record_tick(started + TICK_INTERVAL);
         read_delay.on_read_pending(|| true);
-        assert_eq!(
-            read_delay.upper_bound(started + 2 * TICK_INTERVAL),
-            Duration::ZERO
-        );
+        assert_eq!(read_delay.upper_bound(started + 2 * TICK_INTERVAL), Duration::ZERO);
         // The delay is the same before and after the first tick that follows the pause.
         let waited = read_delay.upper_bound(at(10));
         assert!(waited > 9 * second && waited < 10 * second, "{waited:?}");
@@ -160,10 +151,7 @@ mod tests {
         read_delay.on_read_pending(|| false);
         assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK_INTERVAL), waited);
         read_delay.on_read_pending(|| true);
-        assert_eq!(
-            read_delay.upper_bound(at(10) + 2 * TICK_INTERVAL),
-            Duration::ZERO
-        );
+        assert_eq!(read_delay.upper_bound(at(10) + 2 * TICK_INTERVAL), Duration::ZERO);
         detector.record_tick(at(20));
         assert!(read_delay.upper_bound(at(20)) > 8 * second);
         // A request is served and the socket is seen empty before the first tick after a pause.

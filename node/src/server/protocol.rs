@@ -31,10 +31,7 @@ pub(super) fn validate_request(
 pub(super) fn request_host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> &'a str {
     match uri.authority() {
         Some(authority) => authority.as_str(),
-        None => headers
-            .get(HOST)
-            .and_then(|host| host.to_str().ok())
-            .unwrap_or_default(),
+        None => headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default(),
     }
 }
 
@@ -51,9 +48,7 @@ fn check_host(version: Version, uri: &Uri, headers: &HeaderMap) -> Result<(), Pr
         (Some(_), Some(_)) => invalid("specified more than once"),
         (Some(host), None)
             if target.is_some_and(|target| {
-                !host
-                    .as_bytes()
-                    .eq_ignore_ascii_case(target.as_str().as_bytes())
+                !host.as_bytes().eq_ignore_ascii_case(target.as_str().as_bytes())
             }) =>
         {
             invalid("does not match :authority")
@@ -74,10 +69,7 @@ fn check_transfer_coding(headers: &HeaderMap) -> Result<(), Problem> {
     let values = headers.get_all(TRANSFER_ENCODING).iter();
     let codings = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let mut chunked = 0;
-    for coding in codings
-        .map(<[u8]>::trim_ascii)
-        .filter(|coding| !coding.is_empty())
-    {
+    for coding in codings.map(<[u8]>::trim_ascii).filter(|coding| !coding.is_empty()) {
         if !coding.eq_ignore_ascii_case(b"chunked") {
             let detail = format!(
                 "Transfer-Encoding: {:?} is not supported. Use chunked",
@@ -107,11 +99,7 @@ fn check_content(headers: &HeaderMap) -> Result<(), Problem> {
     let is_identity = |coding: &HeaderValue| {
         coding.is_empty() || coding.as_bytes().eq_ignore_ascii_case(b"identity")
     };
-    match headers
-        .get_all(CONTENT_ENCODING)
-        .iter()
-        .find(|coding| !is_identity(coding))
-    {
+    match headers.get_all(CONTENT_ENCODING).iter().find(|coding| !is_identity(coding)) {
         None => Ok(()),
         Some(coding) => {
             let coding = String::from_utf8_lossy(coding.as_bytes());
@@ -133,18 +121,16 @@ mod tests {
 
     #[test]
     fn enforces_protocol_rules() {
-        let error =
-            |version, uri, hosts: &[&'static str], extra: Option<(HeaderName, &'static str)>| {
-                let pairs = hosts.iter().map(|host| (HOST, *host)).chain(extra);
-                let headers = pairs.map(|(name, value)| (name, HeaderValue::from_static(value)));
-                let result = validate_request(
-                    &Method::PUT,
-                    version,
-                    &Uri::from_static(uri),
-                    &headers.collect(),
-                );
-                result.err().map(|problem| problem.code())
-            };
+        let error = |version,
+                     uri,
+                     hosts: &[&'static str],
+                     extra: Option<(HeaderName, &'static str)>| {
+            let pairs = hosts.iter().map(|host| (HOST, *host)).chain(extra);
+            let headers = pairs.map(|(name, value)| (name, HeaderValue::from_static(value)));
+            let result =
+                validate_request(&Method::PUT, version, &Uri::from_static(uri), &headers.collect());
+            result.err().map(|problem| problem.code())
+        };
         let invalid = Some(Code::InvalidHeader);
         for (hosts, expected) in [
             (&["[::1]:80"][..], None),
@@ -155,19 +141,11 @@ mod tests {
             (&["user@a"], invalid),
             (&["a/b"], invalid),
         ] {
-            assert_eq!(
-                error(Version::HTTP_11, "/", hosts, None),
-                expected,
-                "{hosts:?}"
-            );
+            assert_eq!(error(Version::HTTP_11, "/", hosts, None), expected, "{hosts:?}");
         }
         for (name, value, expected) in [
             (TRANSFER_ENCODING, "Chunked", None),
-            (
-                TRANSFER_ENCODING,
-                "gzip, chunked",
-                Some(Code::UnknownTransferCoding),
-            ),
+            (TRANSFER_ENCODING, "gzip, chunked", Some(Code::UnknownTransferCoding)),
             (TRANSFER_ENCODING, "chunked, chunked", invalid),
             (CONTENT_RANGE, "bytes 5-9/10", invalid),
             (CONTENT_ENCODING, "identity", None),
@@ -181,17 +159,10 @@ mod tests {
         }
         assert_eq!(error(Version::HTTP_10, "/", &[], None), None);
         // HTTP/2 carries the host in the target.
-        for (hosts, expected) in [
-            (&[][..], None),
-            (&["A:1"], None),
-            (&["b"], invalid),
-            (&["a:1", "a:1"], invalid),
-        ] {
-            assert_eq!(
-                error(Version::HTTP_2, "http://a:1/", hosts, None),
-                expected,
-                "{hosts:?}"
-            );
+        for (hosts, expected) in
+            [(&[][..], None), (&["A:1"], None), (&["b"], invalid), (&["a:1", "a:1"], invalid)]
+        {
+            assert_eq!(error(Version::HTTP_2, "http://a:1/", hosts, None), expected, "{hosts:?}");
         }
     }
 }

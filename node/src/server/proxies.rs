@@ -43,21 +43,14 @@ impl TrustedProxies {
     }
 
     fn contains(&self, address: IpAddr) -> bool {
-        !self.0.is_empty()
-            && self
-                .0
-                .iter()
-                .any(|network| network.contains(&address.to_canonical()))
+        !self.0.is_empty() && self.0.iter().any(|network| network.contains(&address.to_canonical()))
     }
 }
 
 /// Parses an IP address, ignoring the port that some proxies append.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let text = text.trim();
-    let address = text
-        .parse()
-        .ok()
-        .or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()));
+    let address = text.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()));
     address.map(|address| address.to_canonical())
 }
 
@@ -80,16 +73,8 @@ mod tests {
             ("::ffff:10.0.0.1", &["198.51.100.7:4711"], "198.51.100.7"),
             ("::1", &["[2001:db8::7]:443"], "2001:db8::7"),
             // The client forged the first entry.
-            (
-                "10.0.0.1",
-                &["1.1.1.1, 198.51.100.7, 10.0.0.2"],
-                "198.51.100.7",
-            ),
-            (
-                "10.0.0.1",
-                &["1.1.1.1", "198.51.100.7", "10.0.0.2"],
-                "198.51.100.7",
-            ),
+            ("10.0.0.1", &["1.1.1.1, 198.51.100.7, 10.0.0.2"], "198.51.100.7"),
+            ("10.0.0.1", &["1.1.1.1", "198.51.100.7", "10.0.0.2"], "198.51.100.7"),
             ("10.0.0.1", &["10.0.0.9"], "10.0.0.9"),
             ("10.0.0.1", &["1.1.1.1, unknown, 10.0.0.2"], "10.0.0.2"),
             ("10.0.0.1", &[], "10.0.0.1"),
@@ -100,11 +85,7 @@ mod tests {
                 headers.append(X_FORWARDED_FOR, HeaderValue::from_static(line));
             }
             let actual = proxies.client_address(peer.parse().unwrap(), &headers);
-            assert_eq!(
-                actual,
-                client.parse::<IpAddr>().unwrap(),
-                "{peer} {lines:?}"
-            );
+            assert_eq!(actual, client.parse::<IpAddr>().unwrap(), "{peer} {lines:?}");
         }
     }
 }

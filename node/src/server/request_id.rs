@@ -23,11 +23,7 @@ pub(crate) fn request_id(headers: &HeaderMap) -> HeaderValue {
         (1..=REQUEST_ID_BYTES_MAX).contains(&id.len())
             && id.as_bytes().iter().all(u8::is_ascii_graphic)
     };
-    headers
-        .get(X_REQUEST_ID)
-        .filter(is_valid)
-        .cloned()
-        .unwrap_or_else(new_request_id)
+    headers.get(X_REQUEST_ID).filter(is_valid).cloned().unwrap_or_else(new_request_id)
 }
 
 /// Generates a random 64-bit ID. Collisions are unlikely, but the ID is not a secret.
@@ -60,13 +56,11 @@ mod tests {
 
     #[test]
     fn generated_ids_are_unique_and_hexadecimal() {
-        let ids: HashSet<String> = (0..10_000)
-            .map(|_| new_request_id().to_str().unwrap().to_owned())
-            .collect();
+        let ids: HashSet<String> =
+            (0..10_000).map(|_| new_request_id().to_str().unwrap().to_owned()).collect();
         assert_eq!(ids.len(), 10_000);
         assert!(
-            ids.iter()
-                .all(|id| id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+            ids.iter().all(|id| id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
         );
     }
 }

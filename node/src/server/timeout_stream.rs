@@ -108,9 +108,8 @@ impl<S> TimeoutStream<S> {
                 return Poll::Ready(());
             }
             let wake_at = deadline.min(now + TIMEOUT_CHECK_INTERVAL);
-            let timer = self
-                .timer
-                .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(wake_at)));
+            let timer =
+                self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(wake_at)));
             if timer.deadline() > wake_at || timer.is_elapsed() {
                 timer.as_mut().reset(wake_at);
             }
@@ -185,9 +184,7 @@ impl<S: ClientStream> TimeoutStream<S> {
             }
             return Poll::Ready(read);
         }
-        self.connection
-            .read_delay
-            .on_read_pending(|| !is_readable(self.stream.socket()));
+        self.connection.read_delay.on_read_pending(|| !is_readable(self.stream.socket()));
         ready!(self.poll_read_timeout(cx));
         if self.is_reading_headers {
             // hyper sends no response if the stream ends within the headers. A single write attempt
@@ -213,9 +210,7 @@ impl<S: AsyncRead + Unpin> TimeoutStream<S> {
         let mut buffer = ReadBuf::uninit(&mut bytes);
         if is_waiting
             && self.peeked.is_empty()
-            && Pin::new(&mut self.stream)
-                .poll_read(cx, &mut buffer)?
-                .is_ready()
+            && Pin::new(&mut self.stream).poll_read(cx, &mut buffer)?.is_ready()
         {
             if buffer.filled().is_empty() {
                 return Err(io::ErrorKind::ConnectionAborted.into());

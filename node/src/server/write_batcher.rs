@@ -25,12 +25,7 @@ pub(super) struct WriteBatcher<S> {
 
 impl<S: AsyncWrite + Unpin> WriteBatcher<S> {
     pub(super) fn new(stream: S, is_enabled: bool) -> Self {
-        Self {
-            stream,
-            is_enabled,
-            output: BytesMut::new(),
-            is_flush_due: false,
-        }
+        Self { stream, is_enabled, output: BytesMut::new(), is_flush_due: false }
     }
 
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -56,10 +56,7 @@ fn find_cgroup_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u6
     let cgroups = read("/proc/self/cgroup".as_ref())?;
     let mounts = read("/proc/self/mountinfo".as_ref())?;
     let mut limits = Vec::new();
-    for mount in mounts
-        .lines()
-        .filter_map(|line| MountInfo::from_line(line).ok())
-    {
+    for mount in mounts.lines().filter_map(|line| MountInfo::from_line(line).ok()) {
         let (controller, files): (_, &[_]) = match mount.fs_type.as_str() {
             // Above `memory.high`, the kernel throttles the process instead of killing it.
             "cgroup2" => ("", &["memory.max", "memory.high"]),
@@ -70,10 +67,7 @@ fn find_cgroup_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u6
         };
         let own = cgroups.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            controllers
-                .split(',')
-                .any(|name| name == controller)
-                .then_some(Path::new(path))
+            controllers.split(',').any(|name| name == controller).then_some(Path::new(path))
         });
         // A container may mount only its own part of the hierarchy.
         let own = own.and_then(|own| own.strip_prefix(&mount.root).ok());
@@ -92,20 +86,10 @@ pub(crate) fn mark_close_on_exec() -> io::Result<()> {
     let (first, last) = (libc::STDERR_FILENO + 1, libc::c_uint::MAX);
     #[allow(unsafe_code, reason = "musl and glibc before 2.34 have no wrapper")]
     // SAFETY: with this flag the call closes no descriptor.
-    let result = unsafe {
-        libc::syscall(
-            libc::SYS_close_range,
-            first,
-            last,
-            libc::CLOSE_RANGE_CLOEXEC,
-        )
-    };
+    let result =
+        unsafe { libc::syscall(libc::SYS_close_range, first, last, libc::CLOSE_RANGE_CLOEXEC) };
     // The flag needs Linux 5.11, and older seccomp profiles reject the call.
-    if result == 0 {
-        Ok(())
-    } else {
-        super::mark_listed_close_on_exec()
-    }
+    if result == 0 { Ok(()) } else { super::mark_listed_close_on_exec() }
 }
 
 /// Lowers the priority of the calling thread and of the processes that it starts.
@@ -119,12 +103,7 @@ pub(crate) fn lower_thread_priority(niceness: i32) -> io::Result<()> {
     #[allow(unsafe_code, reason = "musl's wrapper always fails with ENOSYS")]
     // SAFETY: the kernel only reads its `sched_param`, which consists of one `int`.
     if unsafe {
-        libc::syscall(
-            libc::SYS_sched_setscheduler,
-            0,
-            libc::SCHED_IDLE,
-            &raw const priority,
-        )
+        libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &raw const priority)
     } != 0
     {
         return Err(io::Error::last_os_error());
@@ -139,14 +118,8 @@ pub(crate) fn limit_before_spawn(_command: &mut Command, _limits: &[(Resource, u
 /// Applies resource limits to a child that has just started.
 pub(crate) fn limit_after_spawn(child: Pid, limits: &[(Resource, u64)]) -> io::Result<()> {
     for &(resource, limit) in limits {
-        match prlimit(
-            Some(child),
-            resource,
-            Rlimit {
-                current: Some(limit),
-                maximum: Some(limit),
-            },
-        ) {
+        match prlimit(Some(child), resource, Rlimit { current: Some(limit), maximum: Some(limit) })
+        {
             // The inherited hard limit is lower, and stays in force.
             Ok(_) | Err(Errno::PERM) => {}
             Err(error) => return Err(error.into()),
@@ -161,10 +134,7 @@ pub(crate) fn exit_notifier(child: Pid) -> io::Result<OwnedFd> {
 }
 
 /// Spawns a child that receives SIGTERM when the calling *thread* exits, for whatever reason.
-#[allow(
-    unsafe_code,
-    reason = "the parent-death signal can only be set between fork and exec"
-)]
+#[allow(unsafe_code, reason = "the parent-death signal can only be set between fork and exec")]
 pub(crate) fn spawn_supervised(
     command: &mut tokio::process::Command,
 ) -> io::Result<tokio::process::Child> {
@@ -172,11 +142,7 @@ pub(crate) fn spawn_supervised(
     let prepare = move || {
         set_parent_process_death_signal(Some(Signal::TERM))?;
         // The kernel sends no signal if the parent exited before the call above.
-        if getppid() == Some(parent) {
-            Ok(())
-        } else {
-            Err(Errno::SRCH.into())
-        }
+        if getppid() == Some(parent) { Ok(()) } else { Err(Errno::SRCH.into()) }
     };
     // SAFETY: `prepare` is async-signal-safe: it makes two system calls and neither allocates nor
     // locks.
@@ -231,15 +197,9 @@ mod tests {
         const V1: &str = "31 22 0:27 / /cg/cpu rw - cgroup cgroup rw,cpu\n\
             32 22 0:28 /docker/a /cg/memory rw - cgroup cgroup rw,memory\n";
         let limit = |mounts: &str, cgroups: &str, files: &[(&str, &str)]| {
-            let proc = [
-                ("/proc/self/mountinfo", mounts),
-                ("/proc/self/cgroup", cgroups),
-            ];
+            let proc = [("/proc/self/mountinfo", mounts), ("/proc/self/cgroup", cgroups)];
             find_cgroup_memory_limit(|path| {
-                let file = proc
-                    .iter()
-                    .chain(files)
-                    .find(|(name, _)| path == Path::new(name));
+                let file = proc.iter().chain(files).find(|(name, _)| path == Path::new(name));
                 file.map(|(_, contents)| format!("{contents}\n"))
             })
         };

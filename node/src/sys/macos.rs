@@ -53,10 +53,7 @@ pub(crate) fn lower_thread_priority(niceness: i32) -> io::Result<()> {
 ///
 /// `RLIMIT_DATA` is omitted: macOS rejects a value below the address space that is already mapped.
 pub(crate) fn limit_before_spawn(command: &mut Command, limits: &[(Resource, u64)]) {
-    let supported = limits
-        .iter()
-        .copied()
-        .filter(|(resource, _)| *resource != Resource::Data);
+    let supported = limits.iter().copied().filter(|(resource, _)| *resource != Resource::Data);
     posix::limit_before_exec(command, supported.collect());
 }
 
@@ -84,20 +81,12 @@ pub(crate) fn orphan_wait_options() -> Option<WaitOptions> {
 /// Returns the mount point, type and flags of the file system that contains `path`.
 pub(crate) fn describe_mount(path: &Path) -> io::Result<String> {
     let text = |name: &[libc::c_char]| {
-        let bytes: Vec<u8> = name
-            .iter()
-            .map(|c| c.cast_unsigned())
-            .take_while(|byte| *byte != 0)
-            .collect();
+        let bytes: Vec<u8> =
+            name.iter().map(|c| c.cast_unsigned()).take_while(|byte| *byte != 0).collect();
         String::from_utf8_lossy(&bytes).into_owned()
     };
     let mount = rustix::fs::statfs(path)?;
-    Ok(format!(
-        "{}, {}, {:#x}",
-        text(&mount.f_mntonname),
-        text(&mount.f_fstypename),
-        mount.f_flags
-    ))
+    Ok(format!("{}, {}, {:#x}", text(&mount.f_mntonname), text(&mount.f_fstypename), mount.f_flags))
 }
 
 /// Returns whether the process exists and is not a zombie.
@@ -106,9 +95,5 @@ pub(crate) fn is_running(pid: Pid) -> bool {
     let ps = Command::new("/bin/ps")
         .args(["-o", "state=", "-p", &pid.as_raw_pid().to_string()])
         .output();
-    ps.unwrap()
-        .stdout
-        .trim_ascii()
-        .first()
-        .is_some_and(|state| *state != b'Z')
+    ps.unwrap().stdout.trim_ascii().first().is_some_and(|state| *state != b'Z')
 }

@@ -27,11 +27,7 @@ pub(crate) fn switch_user(uid: u32, gid: u32) -> io::Result<()> {
             || libc::setgid(gid) != 0
             || libc::setuid(uid) != 0
     };
-    if failed {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(())
-    }
+    if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Returns the memory that this process may use in bytes: the machine's, or its cgroup's limit if
@@ -49,11 +45,8 @@ pub(crate) fn memory_limit_bytes() -> Option<u64> {
 /// Sets close-on-exec on every file descriptor listed in `/dev/fd`, except the standard streams.
 fn mark_listed_close_on_exec() -> io::Result<()> {
     for entry in std::fs::read_dir("/dev/fd")? {
-        let fd: libc::c_int = entry?
-            .file_name()
-            .to_string_lossy()
-            .parse()
-            .map_err(io::Error::other)?;
+        let fd: libc::c_int =
+            entry?.file_name().to_string_lossy().parse().map_err(io::Error::other)?;
         #[allow(
             unsafe_code,
             reason = "the safe wrapper needs a descriptor that is known to stay open"

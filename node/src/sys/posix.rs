@@ -13,25 +13,18 @@ use rustix::process::{Pid, Resource, Rlimit, WaitId, WaitIdOptions, setrlimit, w
 /// Returns a file descriptor that becomes readable when `child` exits. Does not reap the child.
 pub(crate) fn exit_notifier(child: Pid) -> io::Result<OwnedFd> {
     let (reader, mut writer) = io::pipe()?;
-    thread::Builder::new()
-        .name("child-exit".to_owned())
-        .spawn(move || {
-            let wait = || {
-                waitid(
-                    WaitId::Pid(child),
-                    WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
-                )
-            };
-            // macOS also reports stopped children. An error recurs when the owner reaps the child.
-            while matches!(retry_on_intr(wait), Ok(Some(status)) if status.stopped()) {
-                thread::sleep(Duration::from_millis(10));
-            }
-            // Closing the pipe is not enough: a concurrently forked child may hold a copy of this
-            // end.
-            if let Err(error) = writer.write_all(&[0]) {
-                tracing::debug!(%error, "the exit of a child process is no longer awaited");
-            }
-        })?;
+    thread::Builder::new().name("child-exit".to_owned()).spawn(move || {
+        let wait = || waitid(WaitId::Pid(child), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
+        // macOS also reports stopped children. An error recurs when the owner reaps the child.
+        while matches!(retry_on_intr(wait), Ok(Some(status)) if status.stopped()) {
+            thread::sleep(Duration::from_millis(10));
+        }
+        // Closing the pipe is not enough: a concurrently forked child may hold a copy of this
+        // end.
+        if let Err(error) = writer.write_all(&[0]) {
+            tracing::debug!(%error, "the exit of a child process is no longer awaited");
+        }
+    })?;
     Ok(reader.into())
 }
 
@@ -39,13 +32,7 @@ pub(crate) fn exit_notifier(child: Pid) -> io::Result<OwnedFd> {
 pub(super) fn limit_before_exec(command: &mut Command, limits: Vec<(Resource, u64)>) {
     let apply = move || {
         for &(resource, limit) in &limits {
-            match setrlimit(
-                resource,
-                Rlimit {
-                    current: Some(limit),
-                    maximum: Some(limit),
-                },
-            ) {
+            match setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) }) {
                 // The inherited hard limit is lower, and stays in force.
                 Ok(()) | Err(Errno::PERM) => {}
                 Err(error) => return Err(error.into()),
@@ -70,17 +57,11 @@ pub(super) fn start_watchdog(parent: u32, child: u32) -> io::Result<()> {
     );
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", &script]).process_group(0);
-    let status = shell
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status()?;
+    let status = shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()?;
     if status.success() {
         Ok(())
     } else {
-        Err(io::Error::other(format!(
-            "cannot start a watchdog: {status}"
-        )))
+        Err(io::Error::other(format!("cannot start a watchdog: {status}")))
     }
 }
 
@@ -123,10 +104,7 @@ mod tests {
     #[test]
     fn limits_apply_from_the_start() {
         let mut shell = Command::new("/bin/sh");
-        limit_before_exec(
-            shell.args(["-c", "ulimit -n"]),
-            vec![(Resource::Nofile, 77)],
-        );
+        limit_before_exec(shell.args(["-c", "ulimit -n"]), vec![(Resource::Nofile, 77)]);
         assert_eq!(shell.output().unwrap().stdout, b"77\n");
     }
 

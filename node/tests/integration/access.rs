@@ -38,18 +38,8 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("GET /v1/kv/{app/k}", "", READ, 200),
     ("PUT /v1/kv/{app/k}", "v", WRITE, 200),
     ("DELETE /v1/kv/{app/none}", "", WRITE, 404),
-    (
-        "POST /v1/txn",
-        r#"{"then":[{"op":"get","key":"app/k"}]}"#,
-        WRITE,
-        200,
-    ),
-    (
-        "POST /v1/batch",
-        r#"{"operations":[{"op":"delete","key":"app/none"}]}"#,
-        WRITE,
-        200,
-    ),
+    ("POST /v1/txn", r#"{"then":[{"op":"get","key":"app/k"}]}"#, WRITE, 200),
+    ("POST /v1/batch", r#"{"operations":[{"op":"delete","key":"app/none"}]}"#, WRITE, 200),
     ("GET /v1/watch?prefix=app/", "", READ, 200),
     ("POST /v1/compact", "{}", ADMIN, 400),
     // A session that expired during the test would change the state hash.
@@ -63,34 +53,14 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("PUT /v1/locks/{app/l}?session=9999999", "", WRITE, 404),
     ("DELETE /v1/locks/{app/l}?session=9999999", "", WRITE, 412),
     ("GET /v1/elections/{app/l}", "", READ, 404),
-    (
-        "PUT /v1/elections/{app/l}?session=9999999",
-        "me",
-        WRITE,
-        404,
-    ),
-    (
-        "DELETE /v1/elections/{app/l}?session=9999999",
-        "",
-        WRITE,
-        412,
-    ),
+    ("PUT /v1/elections/{app/l}?session=9999999", "me", WRITE, 404),
+    ("DELETE /v1/elections/{app/l}?session=9999999", "", WRITE, 412),
     ("GET /v1/cluster", "", READ, 200),
-    (
-        "POST /v1/cluster/members?dry_run=true",
-        r#"{"name":"n9"}"#,
-        ADMIN,
-        200,
-    ),
+    ("POST /v1/cluster/members?dry_run=true", r#"{"name":"n9"}"#, ADMIN, 200),
     ("DELETE /v1/cluster/members/{nobody}", "", ADMIN, 404),
     ("POST /v1/cluster/members/{nobody}/promote", "", ADMIN, 404),
     ("POST /v1/cluster/members/{nobody}/demote", "", ADMIN, 404),
-    (
-        "PUT /v1/cluster/members/{nobody}/address",
-        r#"{"peer":"h:1"}"#,
-        ADMIN,
-        404,
-    ),
+    ("PUT /v1/cluster/members/{nobody}/address", r#"{"peer":"h:1"}"#, ADMIN, 404),
     ("POST /v1/cluster/leader", "{}", ADMIN, 409),
     ("POST /v1/cluster/upgrade", "", ADMIN, 409),
     ("POST /v1/cluster/verify", "", ADMIN, 200),
@@ -127,12 +97,7 @@ fn start_node(flags: &[&str]) -> (TestNode, tempfile::NamedTempFile) {
             None if name == "expired" => "expires = '2020-01-01T00:00:00Z'\n",
             None => "",
         };
-        write!(
-            file,
-            "{}",
-            token_entry(digit, name, ROLES[role], restriction)
-        )
-        .unwrap();
+        write!(file, "{}", token_entry(digit, name, ROLES[role], restriction)).unwrap();
     }
     let path = file.path().to_str().unwrap().to_owned();
     let base_flags = [
@@ -143,10 +108,7 @@ fn start_node(flags: &[&str]) -> (TestNode, tempfile::NamedTempFile) {
         "--compute-local-program-path",
         "/bin/sh",
     ];
-    (
-        TestNode::start_ready(&[&base_flags[..], flags].concat()),
-        file,
-    )
+    (TestNode::start_ready(&[&base_flags[..], flags].concat()), file)
 }
 
 /// Sends a request that appears to come from `client` and returns the status line and headers of
@@ -160,16 +122,10 @@ fn response_headers(
 ) -> String {
     let forwarded = format!("x-forwarded-for: 10.0.{}.{}", client / 256, client % 256);
     let credentials = token.map(bearer);
-    let headers: Vec<&str> = credentials
-        .as_deref()
-        .into_iter()
-        .chain([forwarded.as_str()])
-        .collect();
-    raw::read_until(
-        &mut node.send(raw::format_request(request, &headers, body)),
-        "\r\n\r\n",
-    )
-    .unwrap()
+    let headers: Vec<&str> =
+        credentials.as_deref().into_iter().chain([forwarded.as_str()]).collect();
+    raw::read_until(&mut node.send(raw::format_request(request, &headers, body)), "\r\n\r\n")
+        .unwrap()
 }
 
 /// Returns the status of a request with `token`.
@@ -190,9 +146,7 @@ fn status(head: &str) -> u16 {
 fn state_fingerprint(node: &TestNode, admin: &str) -> Vec<String> {
     let response = node.request("GET /metrics", &[&bearer(admin)], "");
     let names = ["hearth_store_state_hash", "hearth_raft_term"];
-    let samples = response
-        .lines()
-        .filter(|line| names.iter().any(|name| line.starts_with(name)));
+    let samples = response.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
     let state: Vec<String> = samples.map(str::to_owned).collect();
     assert_eq!(state.len(), 2, "{response}");
     state
@@ -215,10 +169,7 @@ fn every_route_enforces_its_access_rule() {
         }
     }
     let covered: BTreeSet<_> = ROUTE_RULES.iter().map(|rule| route(rule.0)).collect();
-    assert_eq!(
-        served, covered,
-        "every route needs an access rule in this file"
-    );
+    assert_eq!(served, covered, "every route needs an access rule in this file");
 
     let admin = token_of("admin");
     assert_eq!(status_as(&node, &admin, "PUT /v1/kv/app/k", "v"), 201);
@@ -235,18 +186,11 @@ fn every_route_enforces_its_access_rule() {
         let accesses_keys = request.contains("app/") || body.contains("app/");
         let mut check = |principal: &str, token: Option<&str>, expected: u16| {
             client += 1;
-            state_before = (expected == 401 || expected == 403).then(|| {
-                state_before
-                    .take()
-                    .unwrap_or_else(|| state_fingerprint(&node, &admin))
-            });
+            state_before = (expected == 401 || expected == 403)
+                .then(|| state_before.take().unwrap_or_else(|| state_fingerprint(&node, &admin)));
             let head = response_headers(&node, &request, body, token, client);
             assert_eq!(status(&head), expected, "{template} as {principal}: {head}");
-            assert_eq!(
-                head.contains("\r\nwww-authenticate: Bearer"),
-                expected == 401,
-                "{head}"
-            );
+            assert_eq!(head.contains("\r\nwww-authenticate: Bearer"), expected == 401, "{head}");
             if let Some(state_before) = &state_before {
                 assert_eq!(
                     state_fingerprint(&node, &admin),
@@ -274,11 +218,8 @@ fn every_route_enforces_its_access_rule() {
 
 fn create_token(node: &TestNode, body: &str) -> String {
     let admin = token_of("admin");
-    let response = node.request(
-        "POST /v1/tokens",
-        &[&format!("authorization: bearer {admin}")],
-        body,
-    );
+    let response =
+        node.request("POST /v1/tokens", &[&format!("authorization: bearer {admin}")], body);
     assert_status(&response, 201);
     let body = raw::parse_json_body(&response).unwrap();
     body["token"].as_str().unwrap().to_owned()
@@ -297,10 +238,7 @@ fn revocation_aborts_in_flight_requests() {
         body["session"].as_u64().unwrap()
     };
     let holder = open_session(&admin);
-    assert_status(
-        &send(&admin, &format!("PUT /v1/locks/jobs?session={holder}")),
-        200,
-    );
+    assert_status(&send(&admin, &format!("PUT /v1/locks/jobs?session={holder}")), 200);
     let fenced = node.request(
         "DELETE /v1/kv/app/k",
         &[&bearer(&token_of("inside")), "if-fence: jobs/1"],
@@ -338,13 +276,7 @@ fn revocation_aborts_in_flight_requests() {
         "{response}"
     );
     assert_eq!(status(&send(&admin, "GET /v1/kv/late")), 404);
-    assert_eq!(
-        status(&send(
-            &admin,
-            &format!("DELETE /v1/locks/jobs?session={holder}")
-        )),
-        204
-    );
+    assert_eq!(status(&send(&admin, &format!("DELETE /v1/locks/jobs?session={holder}"))), 204);
     assert_status(&raw::read_to_end(&mut waiter).unwrap(), 401);
     let lock = send(&admin, "GET /v1/locks/jobs");
     assert!(lock.contains(r#""holders":[]"#), "{lock}");
@@ -363,10 +295,7 @@ fn revocation_rejects_token_and_closes_its_watches() {
     raw::read_until(&mut watch, ": watching\n").unwrap();
     create_token(&node, r#"{"name":"short","role":"read","ttl":"1ms"}"#);
     let listed = node.request("GET /v1/kv", &[&bearer(&token)], "");
-    assert!(
-        listed.contains(r#""key":"k""#) && !listed.contains("hearth/"),
-        "{listed}"
-    );
+    assert!(listed.contains(r#""key":"k""#) && !listed.contains("hearth/"), "{listed}");
 
     // A revoked token is rejected immediately, and its watches are closed.
     assert_eq!(status_as(&node, &admin, "DELETE /v1/tokens/ci", ""), 204);
@@ -398,29 +327,14 @@ fn admin_routes_are_served_only_on_admin_listener() {
     let admin_address = free_address().unwrap();
     let (node, _file) = start_node(&["--http-admin-listen", &admin_address.to_string()]);
     let admin = token_of("admin");
-    for (path, public_status) in [
-        ("/metrics", 404),
-        ("/v1/tokens", 404),
-        ("/v1/logs", 404),
-        ("/cpu", 200),
-        ("/readyz", 200),
-    ] {
-        assert_eq!(
-            status_as(&node, &admin, &format!("GET {path}"), ""),
-            public_status,
-            "{path}"
-        );
+    for (path, public_status) in
+        [("/metrics", 404), ("/v1/tokens", 404), ("/v1/logs", 404), ("/cpu", 200), ("/readyz", 200)]
+    {
+        assert_eq!(status_as(&node, &admin, &format!("GET {path}"), ""), public_status, "{path}");
         let request = raw::format_request(&format!("GET {path}"), &[&bearer(&admin)], "");
-        assert_eq!(
-            status(&raw::exchange(admin_address, request).unwrap()),
-            200,
-            "{path}"
-        );
+        assert_eq!(status(&raw::exchange(admin_address, request).unwrap()), 200, "{path}");
     }
-    assert_eq!(
-        status(&response_headers(&node, "GET /metrics", "", None, 1)),
-        404
-    );
+    assert_eq!(status(&response_headers(&node, "GET /metrics", "", None, 1)), 404);
 }
 
 #[test]

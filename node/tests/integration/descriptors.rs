@@ -22,18 +22,11 @@ fn exchange(stream: &mut TcpStream, request: &str, terminator: &str) -> String {
 }
 
 #[test]
-#[cfg_attr(
-    not(target_os = "linux"),
-    ignore = "needs Linux: a listen backlog above 128"
-)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: a listen backlog above 128")]
 fn idle_clients_do_not_block_checkpoints() {
     let node = TestNode::start_with_fd_limit(
         FD_LIMIT,
-        &[
-            "--storage-checkpoint-interval",
-            "50ms",
-            "--http-connections-max=20000",
-        ],
+        &["--storage-checkpoint-interval", "50ms", "--http-connections-max=20000"],
     );
     let mut connection = node.connect();
     let checkpoint_count = |stream: &mut TcpStream| {
@@ -44,19 +37,15 @@ fn idle_clients_do_not_block_checkpoints() {
         );
         let text = strip_node_label(&text);
         let metric_prefix = "hearth_store_checkpoint_duration_seconds_count ";
-        let line = text
-            .lines()
-            .find_map(|line| line.strip_prefix(metric_prefix))
-            .unwrap();
+        let line = text.lines().find_map(|line| line.strip_prefix(metric_prefix)).unwrap();
         line.trim().parse::<u64>().unwrap()
     };
     let before = checkpoint_count(&mut connection);
     let address = connection.peer_addr().unwrap();
     // Connections over the limit wait in the listen backlog, where they use none of the node's
     // descriptors.
-    let idle_clients: Vec<TcpStream> = (0..IDLE_CLIENTS)
-        .map(|_| TcpStream::connect(address).unwrap())
-        .collect();
+    let idle_clients: Vec<TcpStream> =
+        (0..IDLE_CLIENTS).map(|_| TcpStream::connect(address).unwrap()).collect();
     let deadline = Instant::now() + TIMEOUT;
     while checkpoint_count(&mut connection) < before + 5 {
         assert!(Instant::now() < deadline, "no checkpoints:\n{}", node.log());
@@ -75,48 +64,31 @@ fn startup_warnings(limit: u32, flags: &[&str]) -> Vec<String> {
         TestNode::start_with_fd_limit(limit, &[flags, &["--log-slow-request=1h"]].concat());
     assert!(node.terminate().success());
     let log = node.log();
-    let warnings = log
-        .lines()
-        .filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
+    let warnings = log.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
     // On a busy machine the disk may really stall.
-    warnings
-        .filter(|line| !line.contains("::disk_stall:"))
-        .map(str::to_owned)
-        .collect()
+    warnings.filter(|line| !line.contains("::disk_stall:")).map(str::to_owned).collect()
 }
 
 #[test]
 fn first_start_with_default_limits_logs_no_warning() {
     assert_eq!(startup_warnings(1024, &[]), [""; 0]);
-    assert_eq!(
-        startup_warnings(512, &["--http-admin-listen=127.0.0.1:0"]),
-        [""; 0]
-    );
+    assert_eq!(startup_warnings(512, &["--http-admin-listen=127.0.0.1:0"]), [""; 0]);
 }
 
 #[test]
 fn warns_only_about_configured_values_over_budget() {
     for (flags, key) in [
         (
-            [
-                "--http-connections-max=20000",
-                "--compute-local-program-running-max=8",
-            ],
+            ["--http-connections-max=20000", "--compute-local-program-running-max=8"],
             "http.connections_max",
         ),
         (
-            [
-                "--http-connections-max=100",
-                "--compute-local-program-running-max=256",
-            ],
+            ["--http-connections-max=100", "--compute-local-program-running-max=256"],
             "local_program.running_max",
         ),
     ] {
         let warnings = startup_warnings(1024, &flags);
-        assert!(
-            matches!(&warnings[..], [only] if only.contains(key)),
-            "{warnings:?}"
-        );
+        assert!(matches!(&warnings[..], [only] if only.contains(key)), "{warnings:?}");
     }
 }
 

@@ -28,36 +28,24 @@ impl Client {
     async fn connect(node: &TestNode) -> Self {
         let stream = TcpStream::connect(node.http).await.unwrap();
         let (requests, connection) = h2::client::handshake(stream).await.unwrap();
-        Self {
-            sender: requests,
-            task: tokio::spawn(connection),
-        }
+        Self { sender: requests, task: tokio::spawn(connection) }
     }
 
     /// Sends a request without waiting for the response.
     async fn start_request(&mut self, method: &str, path: &str, body: &str) -> ResponseFuture {
-        let request = Request::builder()
-            .method(method)
-            .uri(format!("http://x{path}"))
-            .body(())
-            .unwrap();
+        let request =
+            Request::builder().method(method).uri(format!("http://x{path}")).body(()).unwrap();
         let mut ready = self.sender.clone().ready().await.unwrap();
         let (response, mut send_stream) = ready.send_request(request, body.is_empty()).unwrap();
         if !body.is_empty() {
-            send_stream
-                .send_data(Bytes::from(body.to_owned()), true)
-                .unwrap();
+            send_stream.send_data(Bytes::from(body.to_owned()), true).unwrap();
         }
         response
     }
 
     async fn request(&mut self, method: &str, path: &str, body: &str) -> Response<String> {
         let response = self.start_request(method, path, body).await;
-        let (head, body) = timeout(TIMEOUT, response)
-            .await
-            .unwrap()
-            .unwrap()
-            .into_parts();
+        let (head, body) = timeout(TIMEOUT, response).await.unwrap().unwrap().into_parts();
         Response::from_parts(head, read_body(body).await)
     }
 }
@@ -82,11 +70,7 @@ async fn responses_match_http_1() {
     assert_eq!(put.status(), 201);
     assert_eq!(put.headers()["cache-control"], "no-store");
     let get = client.request("GET", "/v1/kv/a", "").await;
-    assert!(
-        get.status() == 200 && *get.body() == value,
-        "{:?}",
-        get.headers()
-    );
+    assert!(get.status() == 200 && *get.body() == value, "{:?}", get.headers());
     assert_eq!(get.headers()["etag"], put.headers()["etag"]);
     let head = client.request("HEAD", "/v1/kv/a", "").await;
     assert_eq!(head.headers()["content-length"], "1000000");
@@ -96,9 +80,7 @@ async fn responses_match_http_1() {
         missing.status() == 404 && missing.body().contains("\"code\":\"key_not_found\""),
         "{missing:?}"
     );
-    let large = client
-        .request("PUT", "/v1/kv/a", &"v".repeat(1_572_865))
-        .await;
+    let large = client.request("PUT", "/v1/kv/a", &"v".repeat(1_572_865)).await;
     assert!(
         large.status() == 413 && large.body().contains("\"code\":\"body_too_large\""),
         "{large:?}"
@@ -171,19 +153,8 @@ async fn closes_idle_connection_and_keeps_busy_one() {
 async fn disconnects_client_that_does_not_read() {
     let node = TestNode::start_ready(&["--http-write-timeout", "300ms"]);
     let mut client = Client::connect(&node).await;
-    assert_eq!(
-        client
-            .request("PUT", "/v1/kv/a", &"v".repeat(1_000_000))
-            .await
-            .status(),
-        201
-    );
-    let mut body = client
-        .start_request("GET", "/v1/kv/a", "")
-        .await
-        .await
-        .unwrap()
-        .into_body();
+    assert_eq!(client.request("PUT", "/v1/kv/a", &"v".repeat(1_000_000)).await.status(), 201);
+    let mut body = client.start_request("GET", "/v1/kv/a", "").await.await.unwrap().into_body();
     // Keep the response open without reading it.
     let _ = timeout(TIMEOUT, client.task).await.unwrap();
     let mut bytes = 0;
@@ -196,23 +167,13 @@ async fn disconnects_client_that_does_not_read() {
 /// Runs on one thread, so that `yield_now` sends each request before it is reset.
 #[tokio::test]
 async fn disconnects_client_on_rapid_reset() {
-    let flags = [
-        "--compute-local-program-path",
-        "/bin/sleep",
-        "--compute-local-program-args",
-        "1",
-    ];
-    let node = tokio::task::spawn_blocking(move || TestNode::start_ready(&flags))
-        .await
-        .unwrap();
+    let flags = ["--compute-local-program-path", "/bin/sleep", "--compute-local-program-args", "1"];
+    let node = tokio::task::spawn_blocking(move || TestNode::start_ready(&flags)).await.unwrap();
     let client = Client::connect(&node).await;
     let started = Instant::now();
     let mut resets = 0;
     while !client.task.is_finished() {
-        assert!(
-            started.elapsed() < TIMEOUT,
-            "the connection is still open after {resets} resets"
-        );
+        assert!(started.elapsed() < TIMEOUT, "the connection is still open after {resets} resets");
         let request = Request::get("http://x/local_program").body(()).unwrap();
         let Ok(mut ready) = client.sender.clone().ready().await else {
             break;

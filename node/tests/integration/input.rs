@@ -7,10 +7,7 @@ use crate::test_node::TestNode;
 
 fn call(node: &TestNode, line: &str, headers: &[&str], body: &str) -> (u16, Value) {
     let response = node.request(line, headers, body);
-    (
-        raw::parse_status(&response).unwrap(),
-        raw::parse_json_body(&response).unwrap_or_default(),
-    )
+    (raw::parse_status(&response).unwrap(), raw::parse_json_body(&response).unwrap_or_default())
 }
 
 /// Returns the body of the response to a request without headers or a body.
@@ -48,11 +45,8 @@ fn every_route_rejects_input_that_it_does_not_declare() {
             if operation.get("requestBody").is_none() {
                 rejects(&line, &[], r#"{"ttl":"60s"}"#, "takes no body");
             }
-            for (name, value) in [
-                ("If-Fence", "a/1"),
-                ("If-Match", "*"),
-                ("Idempotency-Key", "k"),
-            ] {
+            for (name, value) in [("If-Fence", "a/1"), ("If-Match", "*"), ("Idempotency-Key", "k")]
+            {
                 let is_declared = operation["parameters"]
                     .as_array()
                     .unwrap()
@@ -66,14 +60,8 @@ fn every_route_rejects_input_that_it_does_not_declare() {
         }
     }
     assert!(routes > 40, "{routes}");
-    assert_eq!(
-        call(&node, "PUT /v1/locks/a?session=1&keep=true", &[], "").0,
-        400
-    );
-    assert_eq!(
-        call(&node, "PUT /v1/kv/a", &["Idempotency-Key-Age: 1"], "").0,
-        400
-    );
+    assert_eq!(call(&node, "PUT /v1/locks/a?session=1&keep=true", &[], "").0, 400);
+    assert_eq!(call(&node, "PUT /v1/kv/a", &["Idempotency-Key-Age: 1"], "").0, 400);
 }
 
 #[test]
@@ -107,15 +95,9 @@ fn every_write_honours_its_fence() {
         let before = state();
         let (_, stale) = call(&node, line, &["If-Fence: job/1"], body);
         let results = stale["results"].as_array().cloned().unwrap_or(vec![stale]);
-        assert!(
-            results.iter().all(|result| result["code"] == "lock_lost"),
-            "{line}: {results:?}"
-        );
+        assert!(results.iter().all(|result| result["code"] == "lock_lost"), "{line}: {results:?}");
         assert_eq!(state(), before, "{line}");
-        assert!(
-            call(&node, line, &[&format!("If-Fence: job/{token}")], body).0 < 300,
-            "{line}"
-        );
+        assert!(call(&node, line, &[&format!("If-Fence: job/{token}")], body).0 < 300, "{line}");
         assert_ne!(state(), before, "{line}");
     }
 }
@@ -145,24 +127,9 @@ fn reads_succeed_on_an_idle_node_with_a_small_buffer_budget() {
     );
     // The transaction reads a value that it has just written, so the node cannot estimate the
     // response size in advance.
-    let (_, txn) = call(
-        &node,
-        "POST /v1/txn",
-        &[],
-        &json!({"then": [put, get]}).to_string(),
-    );
+    let (_, txn) = call(&node, "POST /v1/txn", &[], &json!({"then": [put, get]}).to_string());
     assert_eq!(txn["results"][1]["found"], true);
-    let (_, batch) = call(
-        &node,
-        "POST /v1/batch",
-        &[],
-        &json!({"operations": vec![get; 50]}).to_string(),
-    );
-    assert!(
-        batch["results"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .all(|result| result["status"] == 200)
-    );
+    let (_, batch) =
+        call(&node, "POST /v1/batch", &[], &json!({"operations": vec![get; 50]}).to_string());
+    assert!(batch["results"].as_array().unwrap().iter().all(|result| result["status"] == 200));
 }

@@ -16,11 +16,7 @@ use crate::test_node::TestNode;
 fn walk(path: &Path) -> Vec<PathBuf> {
     let mut paths = vec![path.to_owned()];
     if path.is_dir() {
-        paths.extend(
-            fs::read_dir(path)
-                .unwrap()
-                .flat_map(|entry| walk(&entry.unwrap().path())),
-        );
+        paths.extend(fs::read_dir(path).unwrap().flat_map(|entry| walk(&entry.unwrap().path())));
     }
     paths
 }
@@ -100,22 +96,11 @@ fn shutdown_does_not_wait_for_state_to_load() {
     let manifest = node.data_dir().join("state/manifest");
     fs::remove_file(&manifest).unwrap();
     // Reading the FIFO blocks forever, because nothing is written to it.
-    assert!(
-        Command::new("mkfifo")
-            .args(["-m", "600"])
-            .arg(&manifest)
-            .status()
-            .unwrap()
-            .success()
-    );
+    assert!(Command::new("mkfifo").args(["-m", "600"]).arg(&manifest).status().unwrap().success());
     node.spawn();
     // Fails until the FIFO has a reader.
-    let open_for_writing = || {
-        File::options()
-            .write(true)
-            .custom_flags(libc::O_NONBLOCK)
-            .open(&manifest)
-    };
+    let open_for_writing =
+        || File::options().write(true).custom_flags(libc::O_NONBLOCK).open(&manifest);
     let mut writer = None;
     node.wait_until("the node opens the manifest", || {
         writer = open_for_writing().ok();
@@ -178,9 +163,7 @@ fn reaps_orphans_without_stealing_exit_statuses() {
     let orphan: i32 = fs::read_to_string(&file).unwrap().trim().parse().unwrap();
     kill_process(Pid::from_raw(orphan).unwrap(), Signal::KILL).unwrap();
     // A zombie would still be listed in /proc.
-    node.wait_until("the orphan is reaped", || {
-        !Path::new(&format!("/proc/{orphan}")).exists()
-    });
+    node.wait_until("the orphan is reaped", || !Path::new(&format!("/proc/{orphan}")).exists());
     // Reaping orphans must not consume the exit statuses of local programs.
     for _ in 0..20 {
         assert!(node.get("/local_program").ends_with("\r\n\r\n42"));
@@ -199,10 +182,7 @@ fn stdout_write_failure_prints_error_and_fails() {
     for flag in ["--help", "--version", "--print-config", "--check-config"] {
         let data_dir = tempfile::tempdir().unwrap();
         let args = [flag, "--data-dir", data_dir.path().to_str().unwrap()];
-        let full = hearthd(&args)
-            .stdout(File::create("/dev/full").unwrap())
-            .output()
-            .unwrap();
+        let full = hearthd(&args).stdout(File::create("/dev/full").unwrap()).output().unwrap();
         let stderr_text = String::from_utf8(full.stderr).unwrap();
         assert_eq!(full.status.code(), Some(1), "{flag}: {stderr_text}");
         assert_eq!(
@@ -213,11 +193,7 @@ fn stdout_write_failure_prints_error_and_fails() {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let closed = hearthd(&args).stdout(writer).output().unwrap();
-        assert_eq!(
-            (closed.status.code(), closed.stderr),
-            (Some(0), Vec::new()),
-            "{flag}"
-        );
+        assert_eq!((closed.status.code(), closed.stderr), (Some(0), Vec::new()), "{flag}");
     }
 }
 
@@ -253,16 +229,11 @@ fn check_config_reports_same_errors_as_startup() {
         }
         all_args.extend(args);
         let start = hearthd(&all_args).stdout(Stdio::null()).output().unwrap();
-        let check = hearthd(&[&all_args[..], &["--check-config"]].concat())
-            .output()
-            .unwrap();
+        let check = hearthd(&[&all_args[..], &["--check-config"]].concat()).output().unwrap();
         let stderr_text = String::from_utf8(start.stderr).unwrap();
         assert_eq!(start.status.code(), Some(code), "{args:?}: {stderr_text}");
         assert_eq!(
-            (
-                check.status.code(),
-                String::from_utf8(check.stderr).unwrap()
-            ),
+            (check.status.code(), String::from_utf8(check.stderr).unwrap()),
             (Some(code), stderr_text),
             "{args:?}"
         );

@@ -12,11 +12,8 @@ const LOG_ALL_REQUESTS_FLAG: &str = "--log-level=info,hearth_node::http=debug";
 
 /// Opens a streaming log request on a dedicated connection and reads up to `text`.
 fn follow_logs(node: &TestNode, query: &str, text: &str) -> (TcpStream, String) {
-    let mut stream = node.send(raw::format_request(
-        &format!("GET /v1/logs?follow=true&{query}"),
-        &[],
-        "",
-    ));
+    let mut stream =
+        node.send(raw::format_request(&format!("GET /v1/logs?follow=true&{query}"), &[], ""));
     let received = raw::read_until(&mut stream, text).unwrap();
     (stream, received)
 }
@@ -37,31 +34,17 @@ fn followed_log_streams_until_shutdown() {
     send_request(&node, "before");
     let (mut stream, initial) =
         follow_logs(&node, "request_id=before", "\"request_id\":\"before\"");
-    assert!(
-        initial.contains("content-type: application/x-ndjson; charset=utf-8\r\n"),
-        "{initial}"
-    );
+    assert!(initial.contains("content-type: application/x-ndjson; charset=utf-8\r\n"), "{initial}");
     // A heartbeat: a chunk containing a single newline.
     raw::read_until(&mut stream, "\r\n1\r\n\n\r\n").unwrap();
     send_request(&node, "other");
     send_request(&node, "before");
     let line = raw::read_until(&mut stream, "}\n").unwrap();
-    assert!(
-        line.contains("\"request_id\":\"before\"") && !line.contains("other"),
-        "{line}"
-    );
+    assert!(line.contains("\"request_id\":\"before\"") && !line.contains("other"), "{line}");
     let started = Instant::now();
     assert!(node.terminate().success());
-    assert!(
-        started.elapsed() < Duration::from_secs(15),
-        "{:?}",
-        started.elapsed()
-    );
-    assert!(
-        raw::read_to_end(&mut stream)
-            .unwrap()
-            .ends_with("0\r\n\r\n")
-    );
+    assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
+    assert!(raw::read_to_end(&mut stream).unwrap().ends_with("0\r\n\r\n"));
 }
 
 #[test]
@@ -74,12 +57,7 @@ fn slow_reader_is_notified_of_dropped_lines() {
         assert!(started.elapsed() < TIMEOUT, "no lines were dropped");
         send_request(&node, "many");
     }
-    assert!(
-        reader
-            .join()
-            .unwrap()
-            .contains("lines were dropped because they were logged faster")
-    );
+    assert!(reader.join().unwrap().contains("lines were dropped because they were logged faster"));
 }
 
 #[test]
@@ -96,10 +74,7 @@ fn stalled_reader_is_disconnected_and_releases_its_permit() {
     let long_request_line = format!("{} /livez", "X".repeat(8000));
     node.wait_until("the blocked reader is disconnected", || {
         for _ in 0..10 {
-            assert_eq!(
-                raw::parse_status(&node.request(&long_request_line, &[], "")).unwrap(),
-                405
-            );
+            assert_eq!(raw::parse_status(&node.request(&long_request_line, &[], "")).unwrap(), 405);
         }
         node.get("/v1/logs?limit=1").starts_with("HTTP/1.1 200")
     });
@@ -117,17 +92,8 @@ fn serves_logs_and_diagnostics_before_bootstrap() {
     let diagnosis = raw::parse_json_body(&response).unwrap();
     let files = &diagnosis["files"];
     assert!(
-        files["ready.txt"]
-            .as_str()
-            .unwrap()
-            .contains("waiting for cluster bootstrap"),
+        files["ready.txt"].as_str().unwrap().contains("waiting for cluster bootstrap"),
         "{files}"
     );
-    assert!(
-        files["cluster.json"]
-            .as_str()
-            .unwrap()
-            .contains("no_leader"),
-        "{files}"
-    );
+    assert!(files["cluster.json"].as_str().unwrap().contains("no_leader"), "{files}");
 }

@@ -62,13 +62,8 @@ fn scrape(node: SocketAddr, headers: &[&str]) -> String {
 /// Returns the current value of a series.
 fn metric_value(node: SocketAddr, series: &str) -> f64 {
     let metrics = scrape(node, &[]);
-    let value = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-    value
-        .unwrap_or_else(|| panic!("{series} not found in\n{metrics}"))
-        .parse()
-        .unwrap()
+    let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("{series} not found in\n{metrics}")).parse().unwrap()
 }
 
 /// Starts a node with token authentication and a peer certificate.
@@ -107,10 +102,7 @@ fn secured_node() -> (TestNode, tempfile::TempDir) {
 fn metrics_reference_is_current() {
     // Some families are exported only if their setting is enabled. Nothing listens on this trace
     // endpoint.
-    let flags = [
-        &STABLE_LEADER_FLAGS[..],
-        &["--trace-endpoint=http://127.0.0.1:9"],
-    ];
+    let flags = [&STABLE_LEADER_FLAGS[..], &["--trace-endpoint=http://127.0.0.1:9"]];
     let leader = TestNode::start_cluster(2, &flags.concat());
     let mut nodes = [0, 1].map(|i| leader.cluster.node(i).http);
     nodes.sort_by_key(|node| *node != leader.http);
@@ -130,11 +122,7 @@ fn metrics_reference_is_current() {
 
     let mut page = REFERENCE_HEADER.to_owned();
     for (name, MetricFamily { kind, help, labels }) in &served {
-        assert_eq!(
-            name.ends_with("_total"),
-            kind == "counter",
-            "{name} is a {kind}"
-        );
+        assert_eq!(name.ends_with("_total"), kind == "counter", "{name} is a {kind}");
         let labels: Vec<_> = labels.iter().map(|label| format!("`{label}`")).collect();
         let (labels, help) = (labels.join(", "), help.replace('|', "\\|"));
         writeln!(page, "| `{name}` | {kind} | {labels} | {help} |").unwrap();
@@ -142,12 +130,7 @@ fn metrics_reference_is_current() {
     golden::compare("docs/reference/metrics.md", &page).unwrap();
 
     // Bootstrapping the cluster and serving the requests must have updated these metrics.
-    let total = |series: &str| {
-        nodes
-            .iter()
-            .map(|node| metric_value(*node, series))
-            .sum::<f64>()
-    };
+    let total = |series: &str| nodes.iter().map(|node| metric_value(*node, series)).sum::<f64>();
     assert!(total("hearth_raft_elections_total") >= 1.0);
     assert!(total("hearth_raft_peer_connections{channel=\"append\"}") >= 1.0);
     assert!(total("hearth_raft_read_index_duration_seconds_count") >= 2.0);
@@ -177,9 +160,7 @@ fn rejection_is_counted_per_limit_and_includes_throttling_delay() {
             "the request duration does not include the delay of {rejections} rejections"
         );
         for _ in 0..2 {
-            client
-                .write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n")
-                .unwrap();
+            client.write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
             // Read to the end of the body.
             let response = raw::read_until(&mut client, "\"}").unwrap();
             assert_status(&response, 429);

@@ -111,9 +111,7 @@ impl OpenApiDocument {
     }
 
     fn resolve<'a>(&'a self, schema: &'a Value) -> &'a Value {
-        let reference = schema["$ref"]
-            .as_str()
-            .and_then(|reference| reference.strip_prefix('#'));
+        let reference = schema["$ref"].as_str().and_then(|reference| reference.strip_prefix('#'));
         reference.map_or(schema, |pointer| self.json.pointer(pointer).unwrap())
     }
 
@@ -121,11 +119,7 @@ impl OpenApiDocument {
     fn allows(&self, schema: &Value, value: &Value) -> bool {
         let schema = self.resolve(schema);
         if let Some(variants) = schema["oneOf"].as_array() {
-            return variants
-                .iter()
-                .filter(|variant| self.allows(variant, value))
-                .count()
-                == 1;
+            return variants.iter().filter(|variant| self.allows(variant, value)).count() == 1;
         }
         let kind = match value {
             Value::Null => "null",
@@ -139,9 +133,7 @@ impl OpenApiDocument {
         let kinds = &schema["type"];
         if !kinds.is_null()
             && kinds != kind
-            && !kinds
-                .as_array()
-                .is_some_and(|kinds| kinds.contains(&kind.into()))
+            && !kinds.as_array().is_some_and(|kinds| kinds.contains(&kind.into()))
         {
             return false;
         }
@@ -149,9 +141,7 @@ impl OpenApiDocument {
         let within = |size: f64, min: &str, max: &str| {
             limit(min).is_none_or(|min| size >= min) && limit(max).is_none_or(|max| size <= max)
         };
-        schema["enum"]
-            .as_array()
-            .is_none_or(|all| all.contains(value))
+        schema["enum"].as_array().is_none_or(|all| all.contains(value))
             && match value {
                 Value::Number(number) => within(number.as_f64().unwrap(), "minimum", "maximum"),
                 Value::String(text) => {
@@ -170,15 +160,11 @@ impl OpenApiDocument {
                 Value::Object(fields) => {
                     let required = schema["required"].as_array().into_iter().flatten();
                     let is_closed = schema["additionalProperties"] == false;
-                    required
-                        .into_iter()
-                        .all(|name| fields.contains_key(name.as_str().unwrap()))
-                        && fields
-                            .iter()
-                            .all(|(name, value)| match schema["properties"].get(name) {
-                                Some(schema) => self.allows(schema, value),
-                                None => !is_closed,
-                            })
+                    required.into_iter().all(|name| fields.contains_key(name.as_str().unwrap()))
+                        && fields.iter().all(|(name, value)| match schema["properties"].get(name) {
+                            Some(schema) => self.allows(schema, value),
+                            None => !is_closed,
+                        })
                 }
                 _ => true,
             }
@@ -222,12 +208,7 @@ fn fetch_document(node: &TestNode) -> OpenApiDocument {
 
 #[test]
 fn parameter_validation_matches_schema() {
-    let flags = [
-        "--compute-local-program-path",
-        "/bin/sh",
-        "--request-timeout",
-        "20ms",
-    ];
+    let flags = ["--compute-local-program-path", "/bin/sh", "--request-timeout", "20ms"];
     let node = TestNode::start_ready(&flags);
     let document = fetch_document(&node);
     let (mut failures, mut cases) = (String::new(), 0);
@@ -248,18 +229,15 @@ fn parameter_validation_matches_schema() {
             });
             for parameter in parameters.clone() {
                 let (name, schema) = (parameter["name"].as_str().unwrap(), &parameter["schema"]);
-                let bounds = [&schema["minimum"], &schema["maximum"]]
-                    .into_iter()
-                    .filter_map(Value::as_u64);
+                let bounds =
+                    [&schema["minimum"], &schema["maximum"]].into_iter().filter_map(Value::as_u64);
                 let boundary_values = bounds
                     .flat_map(|bound| [bound.saturating_sub(1), bound, bound + 1])
                     .map(|bound| bound.to_string());
-                let length_max = schema["maxLength"]
-                    .as_u64()
-                    .map(|max| usize::try_from(max).unwrap());
-                let lengths = length_max
-                    .into_iter()
-                    .flat_map(|max| ["x".repeat(max), "x".repeat(max + 1)]);
+                let length_max =
+                    schema["maxLength"].as_u64().map(|max| usize::try_from(max).unwrap());
+                let lengths =
+                    length_max.into_iter().flat_map(|max| ["x".repeat(max), "x".repeat(max + 1)]);
                 for text in SAMPLE_INPUTS
                     .map(str::to_owned)
                     .into_iter()
@@ -291,16 +269,9 @@ fn parameter_validation_matches_schema() {
                     let required =
                         others.filter(|other| other["in"] == "query" && other["required"] == true);
                     let query = required.fold(query, |query, required| {
-                        let value = if required["name"] == "prefix" {
-                            "none"
-                        } else {
-                            "9999999"
-                        };
+                        let value = if required["name"] == "prefix" { "none" } else { "9999999" };
                         let separator = if query.is_empty() { '?' } else { '&' };
-                        format!(
-                            "{query}{separator}{}={value}",
-                            required["name"].as_str().unwrap()
-                        )
+                        format!("{query}{separator}{}={value}", required["name"].as_str().unwrap())
                     });
                     let body = match operation["operationId"].as_str().unwrap() {
                         "age_append" => r#"{"name":"probe","age":1}"#,
@@ -340,10 +311,8 @@ fn parameter_validation_matches_schema() {
 fn every_readiness_check_can_be_excluded() {
     let node = TestNode::start_ready(&[]);
     let response = node.get("/readyz?verbose");
-    let checks: Vec<&str> = response
-        .lines()
-        .filter_map(|line| line.strip_prefix("[+]")?.strip_suffix(" ok"))
-        .collect();
+    let checks: Vec<&str> =
+        response.lines().filter_map(|line| line.strip_prefix("[+]")?.strip_suffix(" ok")).collect();
     assert!(checks.len() > 6, "{response}");
     for check in checks {
         let response = node.get(&format!("/readyz?verbose&exclude={check}"));
@@ -365,13 +334,7 @@ fn valid_bodies() -> Vec<(&'static str, &'static str, Value)> {
         json!({"op": "age", "name": "n", "age": 1, "idempotency_key": "i"}),
         json!({"op": "get", "key": "k"}),
     ]
-    .map(|op| {
-        (
-            "POST /v1/batch",
-            "BatchRequest",
-            json!({"operations": [op]}),
-        )
-    });
+    .map(|op| ("POST /v1/batch", "BatchRequest", json!({"operations": [op]})));
     let transactions = [
         json!({"if": [], "then": [], "else": []}),
         json!({"if": [{"key": "k", "exists": true}]}),
@@ -406,11 +369,7 @@ fn valid_bodies() -> Vec<(&'static str, &'static str, Value)> {
             "NewAddress",
             json!({"peer": "n9:7080", "http": "n9:8080"}),
         ),
-        (
-            "POST /v1/cluster/leader?dry_run=true",
-            "NewLeader",
-            json!({"to": "n1"}),
-        ),
+        ("POST /v1/cluster/leader?dry_run=true", "NewLeader", json!({"to": "n1"})),
     ];
     [&batches[..], &transactions, &others].concat()
 }
@@ -462,10 +421,8 @@ fn body_validation_matches_schema() {
             let allowed = document.allows(&schema, &body);
             let status = status(&node, &raw::format_request(line, &[&admin], &text));
             if is_rejected(status) == allowed {
-                let _ = writeln!(
-                    failures,
-                    "{line} {text:.200}: allowed {allowed}, status {status}"
-                );
+                let _ =
+                    writeln!(failures, "{line} {text:.200}: allowed {allowed}, status {status}");
             }
             cases += 1;
         }
@@ -477,10 +434,9 @@ fn body_validation_matches_schema() {
 /// Returns the JSON pointers to all fields nested in `value`.
 fn json_pointers(value: &Value, prefix: String) -> Vec<String> {
     let inner: Vec<(String, &Value)> = match value {
-        Value::Object(fields) => fields
-            .iter()
-            .map(|(name, value)| (format!("{prefix}/{name}"), value))
-            .collect(),
+        Value::Object(fields) => {
+            fields.iter().map(|(name, value)| (format!("{prefix}/{name}"), value)).collect()
+        }
         Value::Array(items) => items
             .iter()
             .enumerate()

@@ -45,17 +45,11 @@ fn lock_path_comes_from_argument_or_environment() {
     assert_exits_promptly(program().arg(lock.path()));
     assert_exits_promptly(program().env("VERY_IMPORTANT_LOCK", lock.path()));
     assert_exits_promptly(
-        program()
-            .arg(lock.path())
-            .env("VERY_IMPORTANT_LOCK", missing)
-            .arg("unused"),
+        program().arg(lock.path()).env("VERY_IMPORTANT_LOCK", missing).arg("unused"),
     );
     // Variables with a longer or shorter name must not match.
     let mut command = program();
-    command
-        .env("VERY_IMPORTANT_LOCK_", missing)
-        .env("VERY_IMPORTANT_LOC", missing)
-        .env("A", "");
+    command.env("VERY_IMPORTANT_LOCK_", missing).env("VERY_IMPORTANT_LOC", missing).env("A", "");
     assert_exits_promptly(command.env("VERY_IMPORTANT_LOCK", lock.path()));
 }
 
@@ -78,18 +72,14 @@ fn stops_waiting_when_lock_file_appears() {
         assert_valid(child.wait().unwrap());
         started.elapsed() < Duration::from_millis(2900)
     });
-    assert!(
-        exited_early,
-        "the program waited three seconds although the lock file existed"
-    );
+    assert!(exited_early, "the program waited three seconds although the lock file existed");
 }
 
 #[test]
 fn exit_statuses_are_random() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let mut codes: Vec<_> = (0..200)
-        .filter_map(|_| run(program().arg(lock.path())).0.code())
-        .collect();
+    let mut codes: Vec<_> =
+        (0..200).filter_map(|_| run(program().arg(lock.path())).0.code()).collect();
     assert_eq!(codes.len(), 200);
     codes.sort_unstable();
     codes.dedup();

@@ -16,30 +16,21 @@ fn read_until_closed(mut stream: TcpStream) -> String {
 
 #[test]
 fn slow_headers_time_out_without_blocking_other_clients() {
-    let node = TestNode::start_ready(&[
-        "--http-header-timeout",
-        "500ms",
-        "--http-connections-max",
-        "40",
-    ]);
+    let node =
+        TestNode::start_ready(&["--http-header-timeout", "500ms", "--http-connections-max", "40"]);
     let started = Instant::now();
     let mut slow: Vec<TcpStream> = (0..30).map(|_| node.connect()).collect();
     let mut open_count = slow.len();
     // Send one byte at a time, often enough that no individual read times out.
     while open_count > 0 {
-        assert!(
-            started.elapsed() < TIMEOUT,
-            "{open_count} connections are still open"
-        );
+        assert!(started.elapsed() < TIMEOUT, "{open_count} connections are still open");
         assert_status(&node.get("/livez"), 200);
         for stream in &mut slow {
             let _ = stream.write_all(b"G");
         }
         std::thread::sleep(Duration::from_millis(20));
         slow.retain_mut(|stream| {
-            stream
-                .set_read_timeout(Some(Duration::from_millis(1)))
-                .unwrap();
+            stream.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
             let has_response = matches!(stream.read(&mut [0; 512]), Ok(length) if length > 0);
             if has_response {
                 open_count -= 1;
@@ -66,19 +57,14 @@ fn closes_idle_connections_and_keeps_busy_ones() {
             busy = node.connect();
         }
         last_request = Instant::now();
-        busy.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n")
-            .unwrap();
+        busy.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
         raw::read_until(&mut busy, "ok\n").unwrap();
         assert!(started.elapsed() < TIMEOUT);
         std::thread::sleep(Duration::from_millis(30));
     }
     assert_eq!(idle_reader.join().unwrap(), "");
     assert!(started.elapsed() >= Duration::from_secs(2));
-    assert_eq!(
-        read_until_closed(busy),
-        "",
-        "an idle connection is closed without a response"
-    );
+    assert_eq!(read_until_closed(busy), "", "an idle connection is closed without a response");
 }
 
 #[test]
@@ -88,11 +74,7 @@ fn evicts_idle_connections_at_connection_limit() {
     let idle: Vec<TcpStream> = (0..32).map(|_| node.connect()).collect();
     let started = Instant::now();
     assert_status(&node.get("/livez"), 200);
-    assert!(
-        started.elapsed() < Duration::from_secs(30),
-        "{:?}",
-        started.elapsed()
-    );
+    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
     drop(idle);
 }
 
@@ -104,9 +86,7 @@ fn disconnects_client_that_does_not_read() {
     let mut greedy = node.connect();
     // Request far more data than the socket buffers hold. Use a single write, because the
     // connection may be closed before a second one.
-    greedy
-        .write_all(&b"GET /v1/kv/big HTTP/1.1\r\nhost: x\r\n\r\n".repeat(64))
-        .unwrap();
+    greedy.write_all(&b"GET /v1/kv/big HTTP/1.1\r\nhost: x\r\n\r\n".repeat(64)).unwrap();
     // Reading here would consume the response. The remaining connection is the scrape itself.
     node.await_metric("hearth_http_connections 1");
 }
@@ -148,14 +128,7 @@ fn pipelined_requests_and_trailing_garbage_get_ordered_responses() {
 #[test]
 fn overloaded_node_rejects_write_before_reading_body() {
     // The first write must stay in flight for the rest of the test.
-    let flags = [
-        "--http-writes-max",
-        "1",
-        "--http-queue-max",
-        "0",
-        "--request-timeout",
-        "1m",
-    ];
+    let flags = ["--http-writes-max", "1", "--http-queue-max", "0", "--request-timeout", "1m"];
     let leader = TestNode::start_cluster(3, &flags);
     leader.peers().for_each(|peer| peer.pause().unwrap());
     // This write is proposed but cannot commit, so it holds the only write permit.
@@ -181,27 +154,17 @@ fn overloaded_node_rejects_write_before_reading_body() {
     let started = Instant::now();
     send_rejected(&mut stream);
     send_rejected(&mut stream);
-    assert!(
-        started.elapsed() >= Duration::from_secs(1),
-        "{:?}",
-        started.elapsed()
-    );
+    assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
     // Other clients are rejected immediately. A busy machine delays some responses, but throttling
     // would delay all of them.
     let unthrottled_latency_max = Duration::from_millis(900);
     let is_prompt = (0..10).any(|_| send_rejected(&mut leader.connect()) < unthrottled_latency_max);
-    assert!(
-        is_prompt,
-        "the first rejection on a connection was throttled"
-    );
+    assert!(is_prompt, "the first rejection on a connection was throttled");
     let is_unthrottled = (0..10).any(|_| {
         std::thread::sleep(Duration::from_millis(1001));
         send_rejected(&mut stream) < unthrottled_latency_max
     });
-    assert!(
-        is_unthrottled,
-        "a client that honoured Retry-After was throttled"
-    );
+    assert!(is_unthrottled, "a client that honoured Retry-After was throttled");
 }
 
 /// Clients that stall after sending most of a large body hold only the memory for that body.
@@ -242,17 +205,11 @@ fn memory_for_bodies_is_bounded() {
     assert_status(&node.get("/v1/kv/small"), 200);
     drop(stalled_uploads);
     while !node.put_key("b", &value).starts_with("HTTP/1.1 20") {
-        assert!(
-            Instant::now() < deadline,
-            "the buffer memory was not released"
-        );
+        assert!(Instant::now() < deadline, "the buffer memory was not released");
     }
     // A list page with values also needs buffer memory, which is now available.
     let page = node.get("/v1/kv?values=true");
-    assert!(
-        page.starts_with("HTTP/1.1 200") && page.len() > 2_600_000,
-        "{page:.300}"
-    );
+    assert!(page.starts_with("HTTP/1.1 200") && page.len() > 2_600_000, "{page:.300}");
 }
 
 #[test]
@@ -285,10 +242,7 @@ fn backups_have_concurrency_limit_and_write_timeout() {
     // disconnected.
     let deadline = Instant::now() + TIMEOUT;
     while !node.get("/v1/backup").starts_with("HTTP/1.1 200") {
-        assert!(
-            Instant::now() < deadline,
-            "the backup permits were not released"
-        );
+        assert!(Instant::now() < deadline, "the backup permits were not released");
         assert_status(&node.get("/livez"), 200);
         std::thread::sleep(Duration::from_millis(50));
     }

@@ -175,11 +175,7 @@ const CASES: &[Case] = &[
 /// Returns the statuses of all responses, including interim ones.
 fn statuses(responses: &str) -> Vec<u16> {
     let parse_status = |rest: &str| rest.get(2..5).and_then(|digits| digits.parse().ok());
-    responses
-        .split("HTTP/1.")
-        .skip(1)
-        .filter_map(parse_status)
-        .collect()
+    responses.split("HTTP/1.").skip(1).filter_map(parse_status).collect()
 }
 
 #[test]
@@ -248,10 +244,7 @@ fn sends_100_continue_before_reading_body() {
         Content-Length: 1\r\n\
         \r\n";
     stream.write_all(head.as_bytes()).unwrap();
-    assert_eq!(
-        raw::read_until(&mut stream, "\r\n\r\n").unwrap(),
-        "HTTP/1.1 100 Continue\r\n\r\n"
-    );
+    assert_eq!(raw::read_until(&mut stream, "\r\n\r\n").unwrap(), "HTTP/1.1 100 Continue\r\n\r\n");
     stream.write_all(b"x").unwrap();
     assert_status(&raw::read_to_end(&mut stream).unwrap(), 201);
 }
@@ -273,14 +266,8 @@ fn the_documentation_lists_each_case() {
     let transcribed = include_str!("../../src/http/transcripts/standards.txt")
         .lines()
         .filter_map(|line| line.strip_prefix("# RFC ")?.split_once(": "));
-    let tested: BTreeSet<(&str, &str)> = CASES
-        .iter()
-        .map(|(section, rule, ..)| (*section, *rule))
-        .chain(transcribed)
-        .collect();
+    let tested: BTreeSet<(&str, &str)> =
+        CASES.iter().map(|(section, rule, ..)| (*section, *rule)).chain(transcribed).collect();
     let differing: Vec<_> = documented.symmetric_difference(&tested).collect();
-    assert!(
-        differing.is_empty(),
-        "cases that are only documented or only tested: {differing:#?}"
-    );
+    assert!(differing.is_empty(), "cases that are only documented or only tested: {differing:#?}");
 }

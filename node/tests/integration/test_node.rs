@@ -18,9 +18,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Removes the `node` label, which is the same on every line, from the output of `/metrics`.
 pub fn strip_node_label(metrics: &str) -> String {
-    let (_, rest) = metrics
-        .split_once("node=\"")
-        .expect("every line has a node label");
+    let (_, rest) = metrics.split_once("node=\"").expect("every line has a node label");
     let (name, _) = rest.split_once('"').expect("the label value is terminated");
     metrics
         .replace(&format!("{{node=\"{name}\"}}"), "")
@@ -31,19 +29,13 @@ pub fn strip_node_label(metrics: &str) -> String {
 #[track_caller]
 pub fn assert_response(response: &str, status: u16, text: &str) {
     assert_status(response, status);
-    assert!(
-        response.contains(text),
-        "{text:?} is not in {response:.2000}"
-    );
+    assert!(response.contains(text), "{text:?} is not in {response:.2000}");
 }
 
 #[track_caller]
 pub fn assert_status(response: &str, status: u16) {
     let status_line = format!("HTTP/1.1 {status} ");
-    assert!(
-        response.starts_with(&status_line),
-        "expected {status}: {response:.2000}"
-    );
+    assert!(response.starts_with(&status_line), "expected {status}: {response:.2000}");
 }
 
 /// A cluster, and the node in it that receives the test's requests.
@@ -66,11 +58,7 @@ impl TestNode {
         for flag in flags {
             cluster.add_flag(0, flag.replace("{peer}", &peer));
         }
-        Self {
-            cluster,
-            index: 0,
-            http,
-        }
+        Self { cluster, index: 0, http }
     }
 
     /// Starts a single node and waits until it is ready.
@@ -93,10 +81,7 @@ impl TestNode {
         mut setup: impl FnMut() -> rustix::io::Result<()> + Send + Sync + 'static,
     ) -> Self {
         let mut node = Self::new(flags);
-        #[allow(
-            unsafe_code,
-            reason = "the setting must not affect other tests in this process"
-        )]
+        #[allow(unsafe_code, reason = "the setting must not affect other tests in this process")]
         // SAFETY: every caller's `setup` makes only system calls.
         let configure = |command: &mut Command| unsafe {
             command.pre_exec(move || Ok(setup()?));
@@ -110,13 +95,7 @@ impl TestNode {
     pub fn start_with_fd_limit(limit: u32, flags: &[&str]) -> Self {
         let limit = Some(limit.into());
         Self::start_with_setup(flags, move || {
-            setrlimit(
-                Resource::Nofile,
-                Rlimit {
-                    current: limit,
-                    maximum: limit,
-                },
-            )
+            setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })
         })
     }
 
@@ -126,11 +105,7 @@ impl TestNode {
         block_on(cluster.restart_all()).unwrap();
         block_on(cluster.wait_addresses_committed()).unwrap();
         let index = block_on(cluster.leader()).unwrap();
-        Self {
-            http: cluster.node(index).http,
-            cluster,
-            index,
-        }
+        Self { http: cluster.node(index).http, cluster, index }
     }
 
     /// Starts the process without waiting for it.
@@ -162,9 +137,7 @@ impl TestNode {
 
     /// Waits for the process to exit.
     pub fn wait_exit_code(&mut self) -> Option<i32> {
-        block_on(self.cluster.wait_stopped(self.index))
-            .unwrap()
-            .code()
+        block_on(self.cluster.wait_stopped(self.index)).unwrap().code()
     }
 
     pub fn data_dir(&self) -> PathBuf {
@@ -227,12 +200,7 @@ impl TestNode {
 fn prepare_cluster(nodes: usize, flags: &[&str]) -> Cluster {
     binary::use_hearthd(Path::new(env!("CARGO_BIN_EXE_hearthd"))).unwrap();
     let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-    Cluster::prepare(Options {
-        nodes,
-        flags,
-        ..Options::default()
-    })
-    .unwrap()
+    Cluster::prepare(Options { nodes, flags, ..Options::default() }).unwrap()
 }
 
 /// Runs `future` on a temporary runtime. Dropping the runtime closes the harness's pooled
@@ -240,21 +208,14 @@ fn prepare_cluster(nodes: usize, flags: &[&str]) -> Cluster {
 /// multi-threaded runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::task::block_in_place(|| {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap()
-            .block_on(future)
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
     })
 }
 
 /// Starts a node on which `GET /local_program` stays in flight until the returned path is dropped.
 pub fn start_with_blocked_program(flags: &[&str]) -> (TestNode, TempPath) {
     let blocker = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-    let script = format!(
-        "while [ -e '{}' ]; do /bin/sleep 0.05; done",
-        blocker.display()
-    );
+    let script = format!("while [ -e '{}' ]; do /bin/sleep 0.05; done", blocker.display());
     let program = [
         "--compute-local-program-path=/bin/sh",
         "--compute-local-program-args=-c",
@@ -275,11 +236,7 @@ pub fn token_entry(digit: char, name: &str, role: &str, extra_lines: &str) -> St
     let (id, secret) = (digit.to_string().repeat(16), digit.to_string().repeat(64));
     let salt = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &[0; 16]);
     let hash = ring::hmac::sign(&salt, secret.as_bytes());
-    let hash: String = hash
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     let salt = "0".repeat(32);
     format!(
         "[[token]]\n\

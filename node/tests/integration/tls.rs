@@ -30,32 +30,18 @@ fn issue_certificate(
     usage: ExtendedKeyUsagePurpose,
 ) -> (String, KeyPair) {
     let key = KeyPair::generate().unwrap();
-    let mut params = CertificateParams::new(
-        names
-            .iter()
-            .map(|name| (*name).to_owned())
-            .collect::<Vec<_>>(),
-    )
-    .unwrap();
-    subject
-        .iter()
-        .for_each(|(kind, value)| params.distinguished_name.push(kind.clone(), *value));
+    let mut params =
+        CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
+            .unwrap();
+    subject.iter().for_each(|(kind, value)| params.distinguished_name.push(kind.clone(), *value));
     params.extended_key_usages = vec![usage];
     (params.signed_by(&key, ca).unwrap().pem(), key)
 }
 
 /// Returns a client certificate for `role`.
 fn client_identity(ca: &Ca, role: &str) -> Option<(String, KeyPair)> {
-    let subject = [
-        (DnType::CommonName, "alice"),
-        (DnType::OrganizationalUnitName, role),
-    ];
-    Some(issue_certificate(
-        ca,
-        &[],
-        &subject,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ))
+    let subject = [(DnType::CommonName, "alice"), (DnType::OrganizationalUnitName, role)];
+    Some(issue_certificate(ca, &[], &subject, ExtendedKeyUsagePurpose::ClientAuth))
 }
 
 /// The TLS files of a node. Each file is replaced atomically by a rename.
@@ -73,12 +59,8 @@ impl TlsFiles {
     }
 
     fn write_server_certificate(&self, ca: &Ca) {
-        let (certificate, key) = issue_certificate(
-            ca,
-            &["node.example"],
-            &[],
-            ExtendedKeyUsagePurpose::ServerAuth,
-        );
+        let (certificate, key) =
+            issue_certificate(ca, &["node.example"], &[], ExtendedKeyUsagePurpose::ServerAuth);
         self.write("cert", &certificate);
         self.write("key", &key.serialize_pem());
     }
@@ -105,9 +87,7 @@ fn start_tls_node(ca: &Ca, client_ca: &Ca) -> (TestNode, TlsFiles) {
 
 fn client_config(roots: &[&Ca], identity: Option<(String, KeyPair)>) -> Arc<ClientConfig> {
     let mut store = RootCertStore::empty();
-    roots
-        .iter()
-        .for_each(|root| store.add(root.der().clone()).unwrap());
+    roots.iter().for_each(|root| store.add(root.der().clone()).unwrap());
     #[allow(deprecated, reason = "must match the node's provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
@@ -122,9 +102,7 @@ fn client_config(roots: &[&Ca], identity: Option<(String, KeyPair)>) -> Arc<Clie
                     certificate.as_bytes(),
                 );
             let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
-            builder
-                .with_client_auth_cert(vec![certificate.unwrap()], key)
-                .unwrap()
+            builder.with_client_auth_cert(vec![certificate.unwrap()], key).unwrap()
         }
     })
 }
@@ -138,10 +116,7 @@ fn https_get(
     let name = ServerName::try_from("node.example").unwrap();
     let connection = ClientConnection::new(Arc::clone(client), name).unwrap();
     let mut stream = StreamOwned::new(connection, node.connect());
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nhost: node.example\r\nconnection: close\r\n\r\n"
-    )?;
+    write!(stream, "GET {path} HTTP/1.1\r\nhost: node.example\r\nconnection: close\r\n\r\n")?;
     let mut response = String::new();
     // Fails if the connection closes without a TLS `close_notify` (RFC 9112, section 9.8).
     stream.read_to_string(&mut response)?;
@@ -188,24 +163,17 @@ fn rotates_ca_without_restart() {
         Err(_) => None,
     };
     assert_eq!(authenticate(&old_client), Some(Some(HandshakeKind::Full)));
-    assert_eq!(
-        authenticate(&old_client),
-        Some(Some(HandshakeKind::Resumed))
-    );
+    assert_eq!(authenticate(&old_client), Some(Some(HandshakeKind::Resumed)));
     assert_eq!(authenticate(&new_client), None);
 
     files.write("clients", &(old.pem() + &new.pem()));
     node.signal(rustix::process::Signal::HUP);
-    node.wait_until("the new CA is accepted", || {
-        authenticate(&new_client).is_some()
-    });
+    node.wait_until("the new CA is accepted", || authenticate(&new_client).is_some());
     assert!(authenticate(&old_client).is_some());
 
     files.write_server_certificate(&new);
     files.write("clients", &new.pem());
-    node.wait_until("the old CA is rejected", || {
-        authenticate(&old_client).is_none()
-    });
+    node.wait_until("the old CA is rejected", || authenticate(&old_client).is_none());
     assert!(authenticate(&new_client).is_some());
     // The server certificate changes too, possibly only after another reload. Using a new client
     // each time prevents session resumption.

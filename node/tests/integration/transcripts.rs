@@ -73,10 +73,8 @@ const REPLAY_THREADS: usize = 3;
 #[test]
 fn responses_match_transcripts() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/transcripts");
-    let mut files: Vec<_> = std::fs::read_dir(&directory)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .collect();
+    let mut files: Vec<_> =
+        std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
     // `@disk fails` needs prlimit.
     files.retain(|file| cfg!(target_os = "linux") || !file.ends_with("disk_error.txt"));
@@ -111,10 +109,7 @@ fn replay_and_diff(file: &Path) -> String {
     }
     let name = file.file_name().unwrap().to_string_lossy();
     let diff = similar::TextDiff::from_lines(&expected, &actual);
-    diff.unified_diff()
-        .context_radius(6)
-        .header(&name, "actual responses")
-        .to_string()
+    diff.unified_diff().context_radius(6).header(&name, "actual responses").to_string()
 }
 
 /// Error codes that a transcript cannot trigger. The cluster tests cover `wait_interrupted`. The
@@ -142,14 +137,11 @@ fn every_error_has_a_transcript() {
     let node = TestNode::start_ready(&[]);
     let response = node.get("/openapi.json");
     let document = raw::parse_json_body(&response).unwrap();
-    let codes = document["components"]["schemas"]["Code"]["enum"]
-        .as_array()
-        .unwrap();
+    let codes = document["components"]["schemas"]["Code"]["enum"].as_array().unwrap();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http/transcripts");
     let files = std::fs::read_dir(directory).unwrap();
-    let transcripts: String = files
-        .map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap())
-        .collect();
+    let transcripts: String =
+        files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
     let has_transcript = |code: &str| transcripts.contains(&format!("\"code\":\"{code}\""));
     let missing: Vec<&str> = codes
         .iter()
@@ -216,10 +208,9 @@ impl Transcript {
         match word {
             "nodes" => self.node_count = rest.parse().unwrap(),
             "peers" if rest == "stop" => self.node().peers().for_each(|peer| peer.pause().unwrap()),
-            "peers" if rest == "go" => self
-                .node()
-                .peers()
-                .for_each(|peer| peer.signal(Signal::CONT).unwrap()),
+            "peers" if rest == "go" => {
+                self.node().peers().for_each(|peer| peer.signal(Signal::CONT).unwrap())
+            }
             "disk" if rest == "fails" => {
                 sys::limit_file_size(self.node().process().pid(), FAILING_DISK_BYTES).unwrap();
             }
@@ -237,9 +228,7 @@ impl Transcript {
             "flag" => self.flags.push(rest.to_owned()),
             "flags" => {
                 let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
-                let flags = rest
-                    .split_whitespace()
-                    .map(|flag| flag.replace("{tests}", tests));
+                let flags = rest.split_whitespace().map(|flag| flag.replace("{tests}", tests));
                 self.flags.extend(flags);
             }
             "await" => self.await_path = Some(rest.to_owned()),
@@ -270,16 +259,15 @@ impl Transcript {
     /// Returns the node that receives the requests, starting it on first use.
     fn node(&mut self) -> &mut TestNode {
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
-        self.node
-            .get_or_insert_with(|| match (self.node_count, &self.await_path) {
-                (0, Some(path)) => TestNode::start_until_ok(&flags, path),
-                (0, None) => {
-                    let mut node = TestNode::start_ready(&flags);
-                    block_on(node.cluster.wait_addresses_committed()).unwrap();
-                    node
-                }
-                (nodes, _) => TestNode::start_cluster(nodes, &flags),
-            })
+        self.node.get_or_insert_with(|| match (self.node_count, &self.await_path) {
+            (0, Some(path)) => TestNode::start_until_ok(&flags, path),
+            (0, None) => {
+                let mut node = TestNode::start_ready(&flags);
+                block_on(node.cluster.wait_addresses_committed()).unwrap();
+                node
+            }
+            (nodes, _) => TestNode::start_cluster(nodes, &flags),
+        })
     }
 
     fn put_keys(&mut self, keys: usize, prefix: &str) {
@@ -346,10 +334,7 @@ impl Transcript {
             return format!("< (no response: {response:?})\n");
         };
         let mut lines = head.lines();
-        let status = lines
-            .next()
-            .and_then(|line| line.split(' ').nth(1))
-            .unwrap_or_default();
+        let status = lines.next().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
         let mut out = format!("< {status}\n");
         for header in lines {
             let (name, value) = header.split_once(": ").unwrap_or((header, ""));
@@ -374,14 +359,8 @@ impl Transcript {
         if directives.headers_only || body.is_empty() {
             return out;
         }
-        let chunked = head
-            .to_ascii_lowercase()
-            .contains("transfer-encoding: chunked");
-        let body = if chunked {
-            decode_chunked(body)
-        } else {
-            body.to_owned()
-        };
+        let chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
+        let body = if chunked { decode_chunked(body) } else { body.to_owned() };
         let mut body = match directives.types_only {
             true => json_types(&serde_json::from_str(&body).unwrap()).to_string(),
             false => body,
@@ -428,10 +407,7 @@ impl Transcript {
     /// empty, the whole text is the number.
     fn name_revisions(&mut self, text: &str, prefix: &str) -> String {
         if prefix.is_empty() {
-            return self
-                .name_revisions(&format!(" {text}"), " ")
-                .trim_start()
-                .to_owned();
+            return self.name_revisions(&format!(" {text}"), " ").trim_start().to_owned();
         }
         let mut parts = text.split(prefix);
         let mut out = parts.next().unwrap_or_default().to_owned();

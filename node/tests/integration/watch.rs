@@ -13,11 +13,7 @@ use crate::test_node::{TIMEOUT, TestNode, assert_response, assert_status};
 
 /// Opens a watch on a connection that closes with it, and reads until the stream has started.
 fn open_watch(node: &TestNode, query: &str) -> (TcpStream, String) {
-    let mut stream = node.send(raw::format_request(
-        &format!("GET /v1/watch?{query}"),
-        &[],
-        "",
-    ));
+    let mut stream = node.send(raw::format_request(&format!("GET /v1/watch?{query}"), &[], ""));
     let head = raw::read_until(&mut stream, ": watching\n").unwrap();
     (stream, head)
 }
@@ -29,21 +25,15 @@ fn put(node: &TestNode, key: &str, value_bytes: usize) {
 
 /// Returns the remainder of each line that starts with `name`.
 fn field_values<'a>(text: &'a str, name: &str) -> Vec<&'a str> {
-    text.lines()
-        .filter_map(|line| line.strip_prefix(name))
-        .collect()
+    text.lines().filter_map(|line| line.strip_prefix(name)).collect()
 }
 
 /// An idle watch outlives the idle timeout, and its event ID advances with the store even though
 /// none of its keys change.
 #[test]
 fn idle_watch_stays_open_and_advances_its_id() {
-    let node = TestNode::start_ready(&[
-        "--watch-heartbeat-interval",
-        "50ms",
-        "--http-idle-timeout",
-        "1s",
-    ]);
+    let node =
+        TestNode::start_ready(&["--watch-heartbeat-interval", "50ms", "--http-idle-timeout", "1s"]);
     let (mut stream, head) = open_watch(&node, "prefix=quiet/");
     let start_revision: u64 = field_values(&head, "hearth-revision: ")[0].parse().unwrap();
     assert!(
@@ -63,22 +53,14 @@ fn idle_watch_stays_open_and_advances_its_id() {
         put(&node, "busy", 1);
         let frame = raw::read_until(&mut stream, "\n\n").unwrap();
         heartbeats += field_values(&frame, ": heartbeat").len();
-        let ids: Vec<u64> = field_values(&frame, "id: ")
-            .iter()
-            .map(|id| id.parse().unwrap())
-            .collect();
-        assert!(
-            ids.iter().all(|id| *id >= latest_id),
-            "{ids:?} after {latest_id}"
-        );
+        let ids: Vec<u64> =
+            field_values(&frame, "id: ").iter().map(|id| id.parse().unwrap()).collect();
+        assert!(ids.iter().all(|id| *id >= latest_id), "{ids:?} after {latest_id}");
         latest_id = ids.last().copied().unwrap_or(latest_id);
     }
     put(&node, "quiet/a", 1);
     let event = raw::read_until(&mut stream, "\"value\":\"dg==\"}").unwrap();
-    assert!(
-        event.contains("event: put") && event.contains("\"key\":\"quiet/a\""),
-        "{event}"
-    );
+    assert!(event.contains("event: put") && event.contains("\"key\":\"quiet/a\""), "{event}");
 }
 
 /// A client that falls behind the retained history gets the ID to resume after, and has received
@@ -112,20 +94,11 @@ fn slow_reader_receives_overflow_event() {
             digits[..digits.find('"').unwrap()].parse().unwrap()
         })
         .collect();
-    assert!(
-        !keys.is_empty() && keys.len() < 400,
-        "{} events",
-        keys.len()
-    );
+    assert!(!keys.is_empty() && keys.len() < 400, "{} events", keys.len());
     assert!(keys.iter().copied().eq(0..keys.len()), "{keys:?}");
     let last_id = *field_values(&rest, "id: ").last().unwrap();
-    let data = field_values(&rest, "data: {\"code\":\"overflow\"")
-        .pop()
-        .unwrap();
-    assert!(
-        data.ends_with(&format!("\"resume_after\":\"{last_id}\"}}")),
-        "{data} after {last_id}"
-    );
+    let data = field_values(&rest, "data: {\"code\":\"overflow\"").pop().unwrap();
+    assert!(data.ends_with(&format!("\"resume_after\":\"{last_id}\"}}")), "{data} after {last_id}");
     node.await_metric("hearth_watch_dropped_total{reason=\"overflow\"} 1");
     node.await_metric("hearth_watch_dropped_total{reason=\"write_timeout\"} 0");
     node.await_metric("hearth_watch_streams 0");
@@ -134,10 +107,7 @@ fn slow_reader_receives_overflow_event() {
     let compacted = node.get(&format!("/v1/watch?after={last_id}"));
     assert_response(&compacted, 410, "\"code\":\"compacted\"");
     let oldest = field_values(&compacted, "hearth-oldest-revision: ")[0].to_owned();
-    assert!(
-        compacted.contains(&format!("\"oldest_revision\":{oldest},")),
-        "{compacted}"
-    );
+    assert!(compacted.contains(&format!("\"oldest_revision\":{oldest},")), "{compacted}");
     let (_, head) = open_watch(&node, &format!("after={oldest}"));
     assert_status(&head, 200);
 }
@@ -162,10 +132,7 @@ fn stalled_reader_receives_large_values_intact() {
         let (event, value) = (events.next().unwrap(), json!(BASE64_STANDARD.encode(value)));
         assert_eq!(event["version"], version);
         assert!(event["value"] == value, "value {version}");
-        assert!(
-            event["previous"]["value"] == previous,
-            "previous of {version}"
-        );
+        assert!(event["previous"]["value"] == previous, "previous of {version}");
         previous = value;
     }
 }
@@ -184,11 +151,7 @@ fn disconnects_stalled_watcher() {
     node.await_metric("hearth_watch_dropped_total{reason=\"write_timeout\"} 1");
     node.await_metric("hearth_watch_dropped_total{reason=\"overflow\"} 0");
     put(&node, "last", 1);
-    assert!(
-        raw::read_until(&mut healthy, "\n\n")
-            .unwrap()
-            .contains("\"key\":\"last\"")
-    );
+    assert!(raw::read_until(&mut healthy, "\n\n").unwrap().contains("\"key\":\"last\""));
 }
 
 /// Shutdown does not wait for watches. It terminates their streams cleanly so that clients can
@@ -196,9 +159,8 @@ fn disconnects_stalled_watcher() {
 #[test]
 fn shutdown_closes_watch_streams() {
     let mut node = TestNode::start_ready(&["--shutdown-timeout", "30s"]);
-    let mut streams: Vec<TcpStream> = ["", "a", "b"]
-        .map(|prefix| open_watch(&node, &format!("prefix={prefix}")).0)
-        .into();
+    let mut streams: Vec<TcpStream> =
+        ["", "a", "b"].map(|prefix| open_watch(&node, &format!("prefix={prefix}")).0).into();
     let started = Instant::now();
     let status = node.terminate();
     assert!(

@@ -98,33 +98,19 @@ pub(crate) fn estimate(
         Some(anchor) => anchor,
         // A new cluster's clock starts at the wall clock.
         None if latest_timestamp_ms == 0 => {
-            return ClockEstimate {
-                clock_ms: wall_ms,
-                ignored_downtime: None,
-            };
+            return ClockEstimate { clock_ms: wall_ms, ignored_downtime: None };
         }
         // A restored data directory has no anchor yet.
-        None => ClockAnchor {
-            clock_ms: latest_timestamp_ms,
-            wall_ms: latest_timestamp_ms,
-        },
+        None => ClockAnchor { clock_ms: latest_timestamp_ms, wall_ms: latest_timestamp_ms },
     };
     let floor_ms = anchor.clock_ms.max(latest_timestamp_ms);
-    let elapsed_ms = wall_ms
-        .saturating_sub(anchor.wall_ms)
-        .saturating_sub(DRIFT_MAX_MS);
+    let elapsed_ms = wall_ms.saturating_sub(anchor.wall_ms).saturating_sub(DRIFT_MAX_MS);
     let clock_ms = anchor.clock_ms.saturating_add(elapsed_ms).max(floor_ms);
     let downtime = Duration::from_millis(clock_ms - floor_ms);
     if downtime < DOWNTIME_MAX {
-        ClockEstimate {
-            clock_ms,
-            ignored_downtime: None,
-        }
+        ClockEstimate { clock_ms, ignored_downtime: None }
     } else {
-        ClockEstimate {
-            clock_ms: floor_ms,
-            ignored_downtime: Some(downtime),
-        }
+        ClockEstimate { clock_ms: floor_ms, ignored_downtime: Some(downtime) }
     }
 }
 
@@ -145,14 +131,7 @@ mod tests {
         let anchored = |clock_ms| Some(anchor(clock_ms, BASE_MS));
         for (case, anchor, stamp_ms, wall_ms, clock_ms, ignored_days) in [
             ("a new cluster", None, 0, BASE_MS, BASE_MS, None),
-            (
-                "a minute",
-                anchored(BASE_MS),
-                BASE_MS,
-                BASE_MS + 60_100,
-                BASE_MS + 60_000,
-                None,
-            ),
+            ("a minute", anchored(BASE_MS), BASE_MS, BASE_MS + 60_100, BASE_MS + 60_000, None),
             (
                 "a wall clock that is always an hour ahead",
                 anchored(BASE_MS - DAY / 24),
@@ -161,14 +140,7 @@ mod tests {
                 BASE_MS - DAY / 24 + 1000,
                 None,
             ),
-            (
-                "a day",
-                anchored(BASE_MS),
-                BASE_MS,
-                BASE_MS + DAY + 100,
-                BASE_MS + DAY,
-                None,
-            ),
+            ("a day", anchored(BASE_MS), BASE_MS, BASE_MS + DAY + 100, BASE_MS + DAY, None),
             (
                 "a wall clock an hour behind",
                 anchored(BASE_MS),
@@ -177,14 +149,7 @@ mod tests {
                 BASE_MS + 5,
                 None,
             ),
-            (
-                "a dead clock battery",
-                anchored(BASE_MS),
-                BASE_MS + 5,
-                0,
-                BASE_MS + 5,
-                None,
-            ),
+            ("a dead clock battery", anchored(BASE_MS), BASE_MS + 5, 0, BASE_MS + 5, None),
             (
                 "a wall clock a year ahead",
                 anchored(BASE_MS),
@@ -209,32 +174,12 @@ mod tests {
                 BASE_MS + DAY + 5000,
                 None,
             ),
-            (
-                "restored, down for a day",
-                None,
-                BASE_MS,
-                BASE_MS + DAY + 100,
-                BASE_MS + DAY,
-                None,
-            ),
-            (
-                "restored, an hour behind",
-                None,
-                BASE_MS,
-                BASE_MS - DAY,
-                BASE_MS,
-                None,
-            ),
+            ("restored, down for a day", None, BASE_MS, BASE_MS + DAY + 100, BASE_MS + DAY, None),
+            ("restored, an hour behind", None, BASE_MS, BASE_MS - DAY, BASE_MS, None),
         ] {
             let estimate = estimate(anchor, stamp_ms, wall_ms);
-            let days = estimate
-                .ignored_downtime
-                .map(|downtime| (downtime.as_secs() + 60) / 86_400);
-            assert_eq!(
-                (estimate.clock_ms, days),
-                (clock_ms, ignored_days),
-                "{case}"
-            );
+            let days = estimate.ignored_downtime.map(|downtime| (downtime.as_secs() + 60) / 86_400);
+            assert_eq!((estimate.clock_ms, days), (clock_ms, ignored_days), "{case}");
         }
     }
 

@@ -86,9 +86,7 @@ pub(crate) struct ClockSample {
 
 /// Returns the offset of the cluster clock from [`BootTime`], in milliseconds.
 fn offset(clock_ms: u64, at: BootTime) -> i64 {
-    i64::try_from(clock_ms)
-        .unwrap_or(i64::MAX)
-        .saturating_sub(at.as_ms())
+    i64::try_from(clock_ms).unwrap_or(i64::MAX).saturating_sub(at.as_ms())
 }
 
 /// One node's copy of the cluster clock.
@@ -115,10 +113,7 @@ impl Clock {
 
     /// Makes estimates independent of the wall clock, if there is a `boot_anchor`.
     pub(crate) fn with_boot_anchor(self, boot_anchor: Option<ClockAnchor>) -> Self {
-        Self {
-            boot_anchor,
-            ..self
-        }
+        Self { boot_anchor, ..self }
     }
 
     /// Returns this node's response to a clock request. `latest_timestamp_ms` is the latest
@@ -186,18 +181,15 @@ impl Clock {
             }
         }));
         estimates.sort_unstable();
-        self.offset_ms
-            .store(estimates[(estimates.len() - 1) / 2], Ordering::Relaxed);
+        self.offset_ms.store(estimates[(estimates.len() - 1) / 2], Ordering::Relaxed);
     }
 
     /// Syncs a follower with the leader's response. The leader's clock is by now at least the
     /// reported value.
     pub(crate) fn sync_with_leader(&self, sample: ClockSample) {
         if let ClockV1::Known(clock_ms) = sample.clock {
-            self.offset_ms.store(
-                offset_lower_bound(clock_ms, sample.received_at),
-                Ordering::Relaxed,
-            );
+            self.offset_ms
+                .store(offset_lower_bound(clock_ms, sample.received_at), Ordering::Relaxed);
         }
     }
 
@@ -208,8 +200,7 @@ impl Clock {
 
     fn advance_to_at(&self, stamp_ms: u64, now: BootTime) {
         if self.at(now).is_some_and(|now_ms| now_ms < stamp_ms) {
-            self.offset_ms
-                .fetch_max(offset(stamp_ms, now), Ordering::Relaxed);
+            self.offset_ms.fetch_max(offset(stamp_ms, now), Ordering::Relaxed);
         }
     }
 }
@@ -226,9 +217,7 @@ pub(crate) fn wall_clock_ms() -> u64 {
     if let Some(since_epoch) = turmoil::since_epoch() {
         return u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
     }
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -253,10 +242,7 @@ mod tests {
     }
 
     fn sample(clock: ClockV1, received_ms: u64) -> ClockSample {
-        ClockSample {
-            clock,
-            received_at: at(received_ms),
-        }
+        ClockSample { clock, received_at: at(received_ms) }
     }
 
     #[test]
@@ -264,27 +250,16 @@ mod tests {
         let clock = Clock::new(None);
         assert_eq!(clock.at(at(5)), None);
         clock.advance_to_at(7_000, at(5));
-        assert_eq!(
-            clock.at(at(5)),
-            None,
-            "a timestamp alone may be arbitrarily old"
-        );
+        assert_eq!(clock.at(at(5)), None, "a timestamp alone may be arbitrarily old");
         assert!(!clock.adopt_highest(&[]));
         assert!(!clock.adopt_highest(&[sample(Estimated(9_000_000), 6)]));
         assert_eq!(clock.at(at(6)), None);
         // The second sample arrived later, so it does not imply a higher clock.
-        let all = [
-            sample(Known(1_000), 20),
-            sample(Known(1_005), 30),
-            sample(Estimated(9_000), 11),
-        ];
+        let all =
+            [sample(Known(1_000), 20), sample(Known(1_005), 30), sample(Estimated(9_000), 11)];
         assert!(clock.adopt_highest(&all));
         assert_eq!(clock.at(at(20)), Some(999));
-        assert_eq!(
-            clock.at(at(10_020)),
-            Some(10_999),
-            "the clock advances on its own"
-        );
+        assert_eq!(clock.at(at(10_020)), Some(10_999), "the clock advances on its own");
     }
 
     /// Otherwise, it would expire TTLs early after becoming the leader.
@@ -297,11 +272,7 @@ mod tests {
             clock.sync_with_leader(sample(Known(1_000), 140));
             assert_eq!(clock.at(at(140)), Some(999), "from {before}");
             clock.sync_with_leader(sample(Estimated(9_000), 141));
-            assert_eq!(
-                clock.at(at(140)),
-                Some(999),
-                "an estimate from the leader is ignored"
-            );
+            assert_eq!(clock.at(at(140)), Some(999), "an estimate from the leader is ignored");
         }
     }
 
@@ -330,9 +301,6 @@ mod tests {
         clock.advance_to_at(900, at(0));
         assert_eq!(clock.at(at(0)), Some(1_000));
         clock.advance_to_at(3_000, at(100));
-        assert_eq!(
-            (clock.at(at(100)), clock.at(at(101))),
-            (Some(3_000), Some(3_001))
-        );
+        assert_eq!((clock.at(at(100)), clock.at(at(101))), (Some(3_000), Some(3_001)));
     }
 }

@@ -22,10 +22,7 @@ pub(crate) struct Freshness {
 
 impl Freshness {
     pub(crate) fn new() -> Self {
-        Self {
-            origin: BootTime::now(),
-            fresh_as_of_ns: AtomicU64::new(0),
-        }
+        Self { origin: BootTime::now(), fresh_as_of_ns: AtomicU64::new(0) }
     }
 
     /// Records that a read index requested at `requested_at` has been applied.
@@ -45,11 +42,7 @@ impl Freshness {
 
     fn staleness_max_at(&self, now: impl FnOnce() -> BootTime) -> Option<Duration> {
         let ns = self.fresh_as_of_ns.load(Ordering::Acquire).checked_sub(1)?;
-        Some(
-            now()
-                .duration_since(self.origin)
-                .saturating_sub(Duration::from_nanos(ns)),
-        )
+        Some(now().duration_since(self.origin).saturating_sub(Duration::from_nanos(ns)))
     }
 }
 
@@ -59,29 +52,18 @@ mod tests {
 
     #[test]
     fn only_newer_proof_reduces_age() {
-        let freshness = Freshness {
-            origin: BootTime::from_ms(1000),
-            fresh_as_of_ns: AtomicU64::new(0),
-        };
+        let freshness =
+            Freshness { origin: BootTime::from_ms(1000), fresh_as_of_ns: AtomicU64::new(0) };
         let age_ms = |now_ms| {
-            freshness
-                .staleness_max_at(|| BootTime::from_ms(now_ms))
-                .map(|age| age.as_millis())
+            freshness.staleness_max_at(|| BootTime::from_ms(now_ms)).map(|age| age.as_millis())
         };
         assert_eq!(age_ms(1100), None);
-        for (requested_ms, now_ms, expected_ms) in [
-            (1000, 1100, 100),
-            (1500, 1600, 100),
-            (1200, 1600, 100),
-            (1600, 1600, 0),
-        ] {
+        for (requested_ms, now_ms, expected_ms) in
+            [(1000, 1100, 100), (1500, 1600, 100), (1200, 1600, 100), (1600, 1600, 0)]
+        {
             freshness.record_read_index(BootTime::from_ms(requested_ms));
             assert_eq!(age_ms(now_ms), Some(expected_ms), "{requested_ms}");
         }
-        assert_eq!(
-            age_ms(3_601_600),
-            Some(3_600_000),
-            "the machine was suspended"
-        );
+        assert_eq!(age_ms(3_601_600), Some(3_600_000), "the machine was suspended");
     }
 }

@@ -43,10 +43,7 @@ impl CommandBatch {
             bytes.extend_from_slice(command);
             edit(&mut bytes[start..]);
         }
-        Self {
-            bytes: bytes.into(),
-            len: commands.len(),
-        }
+        Self { bytes: bytes.into(), len: commands.len() }
     }
 
     /// Returns the number of bytes that `command` occupies in a batch.
@@ -68,9 +65,7 @@ impl CommandBatch {
         while !rest.is_empty() {
             let command = take_command(&mut rest).ok_or_else(|| CodecError::Malformed {
                 what,
-                source: Box::new(bincode::ErrorKind::Custom(format!(
-                    "command {len} is truncated"
-                ))),
+                source: Box::new(bincode::ErrorKind::Custom(format!("command {len} is truncated"))),
             })?;
             Command::check_header(command)?;
             len += 1;

@@ -43,17 +43,11 @@ pub(crate) struct InvalidCommand {
 
 impl InvalidCommand {
     pub(crate) fn new(field: &str, reason: impl Into<String>) -> Self {
-        Self {
-            field: field.to_owned(),
-            reason: reason.into(),
-        }
+        Self { field: field.to_owned(), reason: reason.into() }
     }
 
     fn with_list_index(self, list: &str, index: usize) -> Self {
-        Self {
-            field: format!("{list}[{index}].{}", self.field),
-            ..self
-        }
+        Self { field: format!("{list}[{index}].{}", self.field), ..self }
     }
 }
 
@@ -154,13 +148,7 @@ impl OpV1<'_> {
 impl Op {
     fn check(&self) -> CheckResult {
         match self {
-            Self::Put {
-                key,
-                value,
-                content_type,
-                expiry,
-                only_if,
-            } => {
+            Self::Put { key, value, content_type, expiry, only_if } => {
                 check_put(key, value, content_type, expiry.ttl_ms())?;
                 check_preconditions(only_if)
             }
@@ -174,19 +162,10 @@ impl Op {
             }
             Self::DeletePrefix { prefix } => check_text("prefix", prefix, KEY_BYTES_MAX),
             Self::Txn(txn) => {
-                check_max(
-                    "operations and conditions",
-                    txn.total_ops(),
-                    TXN_TOTAL_OPS_MAX,
-                )?;
+                check_max("operations and conditions", txn.total_ops(), TXN_TOTAL_OPS_MAX)?;
                 txn.check()
             }
-            Self::Import {
-                revision_min,
-                revision_max,
-                puts,
-                deletes,
-            } => {
+            Self::Import { revision_min, revision_max, puts, deletes } => {
                 check_max("revision_min", *revision_min, IMPORT_REVISION_MAX)?;
                 check_max("revision_max", *revision_max, i64::MAX.cast_unsigned())?;
                 let keys = puts.len() + deletes.len();
@@ -199,12 +178,10 @@ impl Op {
                 check_preconditions(only_if)
             }
             Self::Expire { keys_max } => check_max("keys_max", *keys_max, EXPIRE_KEYS_MAX),
-            Self::OpenSession { id: Some(id), .. } if !is_valid_session_id(*id) => Err(
-                InvalidCommand::new("id", format!("{id} is reserved; choose another ID")),
-            ),
-            Self::OpenSession {
-                ttl_ms, metadata, ..
-            } => {
+            Self::OpenSession { id: Some(id), .. } if !is_valid_session_id(*id) => {
+                Err(InvalidCommand::new("id", format!("{id} is reserved; choose another ID")))
+            }
+            Self::OpenSession { ttl_ms, metadata, .. } => {
                 check_session_ttl(*ttl_ms)?;
                 check_max("metadata", metadata.len(), SESSION_METADATA_BYTES_MAX)
             }
@@ -212,12 +189,7 @@ impl Op {
             | Self::EndSession { .. }
             | Self::ExpireSession { .. }
             | Self::Compact { .. } => Ok(()),
-            Self::AcquireLock {
-                lock,
-                permits,
-                value,
-                ..
-            } => {
+            Self::AcquireLock { lock, permits, value, .. } => {
                 check_lock_name(lock)?;
                 if *permits == 0 {
                     return Err(InvalidCommand::new("permits", "must be at least 1"));
@@ -226,12 +198,7 @@ impl Op {
                 check_max("value", value.len(), LOCK_VALUE_BYTES_MAX)
             }
             Self::ReleaseLock { lock, .. } | Self::CancelWait { lock, .. } => check_lock_name(lock),
-            Self::CreateToken {
-                id,
-                name,
-                ttl_ms,
-                data,
-            } => {
+            Self::CreateToken { id, name, ttl_ms, data } => {
                 check_text("id", id, NAME_BYTES_MAX)?;
                 check_text("name", name, NAME_BYTES_MAX)?;
                 check_put(id.as_bytes(), data, "", *ttl_ms)
@@ -286,21 +253,12 @@ impl Condition {
 impl TxnOp {
     fn check(&self) -> CheckResult {
         match self {
-            Self::Put {
-                ttl_ms: Some(_),
-                session: Some(_),
-                ..
-            } => Err(InvalidCommand::new(
-                "session",
-                "cannot be combined with ttl",
-            )),
-            Self::Put {
-                key,
-                value,
-                content_type,
-                ttl_ms,
-                ..
-            } => check_put(key, value, content_type, *ttl_ms),
+            Self::Put { ttl_ms: Some(_), session: Some(_), .. } => {
+                Err(InvalidCommand::new("session", "cannot be combined with ttl"))
+            }
+            Self::Put { key, value, content_type, ttl_ms, .. } => {
+                check_put(key, value, content_type, *ttl_ms)
+            }
             Self::Delete { key } | Self::Get { key } | Self::Add { key, .. } => {
                 check_text("key", key, KEY_BYTES_MAX)
             }
@@ -355,10 +313,7 @@ fn check_put(
     check_max("value", value.len(), VALUE_BYTES_MAX)?;
     check_max("content_type", content_type.len(), CONTENT_TYPE_BYTES_MAX)?;
     // The content type is returned as a header on every read.
-    if !content_type
-        .bytes()
-        .all(|byte| byte == b' ' || byte.is_ascii_graphic())
-    {
+    if !content_type.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
         return Err(InvalidCommand::new("content_type", "must be visible ASCII"));
     }
     check_max("ttl", ttl_ms.map_or(0, NonZeroU64::get), TTL_MS_MAX)
@@ -392,15 +347,13 @@ fn check_lock_name(name: &str) -> CheckResult {
 
 fn check_preconditions(only_if: &[Precondition]) -> CheckResult {
     check_max("only_if", only_if.len(), PRECONDITIONS_MAX)?;
-    only_if
-        .iter()
-        .try_for_each(|precondition| match precondition {
-            Precondition::Exists | Precondition::Absent => Ok(()),
-            Precondition::Revisions(revisions) | Precondition::NotRevisions(revisions) => {
-                check_max("revisions", revisions.len(), REVISIONS_MAX)
-            }
-            Precondition::LockHeld { lock, .. } => check_lock_name(lock),
-        })
+    only_if.iter().try_for_each(|precondition| match precondition {
+        Precondition::Exists | Precondition::Absent => Ok(()),
+        Precondition::Revisions(revisions) | Precondition::NotRevisions(revisions) => {
+            check_max("revisions", revisions.len(), REVISIONS_MAX)
+        }
+        Precondition::LockHeld { lock, .. } => check_lock_name(lock),
+    })
 }
 
 fn check_each<T>(list: &str, items: &[T], check: impl Fn(&T) -> CheckResult) -> CheckResult {
@@ -414,10 +367,7 @@ fn check_max<T: PartialOrd + Display>(field: &str, value: T, max: T) -> CheckRes
     if value <= max {
         Ok(())
     } else {
-        Err(InvalidCommand::new(
-            field,
-            format!("{value} exceeds the limit of {max}"),
-        ))
+        Err(InvalidCommand::new(field, format!("{value} exceeds the limit of {max}")))
     }
 }
 
@@ -446,61 +396,34 @@ mod tests {
         for (op, expected) in cases {
             let result = plain(&op).check();
             assert_eq!(idempotent(&op, "key", 1000).check(), result, "{op:?}");
-            let result = result.map_or_else(
-                |invalid| invalid.to_string(),
-                |(level, _)| format!("level {level}"),
-            );
+            let result = result
+                .map_or_else(|invalid| invalid.to_string(), |(level, _)| format!("level {level}"));
             assert_eq!(result, expected);
         }
     }
 
     #[test]
     fn checks_limits_of_keys_and_ages() {
-        let only_if = |only_if| Op::Delete {
-            key: "k".into(),
-            only_if,
-        };
-        let held = |lock: &str| {
-            only_if(vec![Precondition::LockHeld {
-                lock: lock.into(),
-                token: 1,
-            }])
-        };
+        let only_if = |only_if| Op::Delete { key: "k".into(), only_if };
+        let held =
+            |lock: &str| only_if(vec![Precondition::LockHeld { lock: lock.into(), token: 1 }]);
         assert_results([
             (put(1024, VALUE_BYTES_MAX, &"t".repeat(256)), "level 7"),
             (put(0, 0, ""), "key: must not be empty"),
             (put(1025, 0, ""), "key: 1025 exceeds the limit of 1024"),
-            (
-                put(1, VALUE_BYTES_MAX + 1, ""),
-                "value: 1572865 exceeds the limit of 1572864",
-            ),
-            (
-                put(1, 1, &"t".repeat(257)),
-                "content_type: 257 exceeds the limit of 256",
-            ),
+            (put(1, VALUE_BYTES_MAX + 1, ""), "value: 1572865 exceeds the limit of 1572864"),
+            (put(1, 1, &"t".repeat(257)), "content_type: 257 exceeds the limit of 256"),
             (put(1, 1, "a\nb"), "content_type: must be visible ASCII"),
             (age(&"n".repeat(256), 150), "level 7"),
             (Op::age_delete("n"), "level 7"),
             (Op::age_delete(""), "name: must not be empty"),
-            (
-                age(&"n".repeat(257), 150),
-                "name: 257 exceeds the limit of 256",
-            ),
+            (age(&"n".repeat(257), 150), "name: 257 exceeds the limit of 256"),
             (age("n", 151), "age: 151 exceeds the limit of 150"),
-            (
-                Op::DeletePrefix { prefix: "".into() },
-                "prefix: must not be empty",
-            ),
-            (
-                Op::Expire { keys_max: u32::MAX },
-                "keys_max: 4294967295 exceeds the limit of 1000",
-            ),
+            (Op::DeletePrefix { prefix: "".into() }, "prefix: must not be empty"),
+            (Op::Expire { keys_max: u32::MAX }, "keys_max: 4294967295 exceeds the limit of 1000"),
             (held("l"), "level 7"),
             (held(""), "lock: must not be empty"),
-            (
-                only_if(vec![Precondition::Exists; 17]),
-                "only_if: 17 exceeds the limit of 16",
-            ),
+            (only_if(vec![Precondition::Exists; 17]), "only_if: 17 exceeds the limit of 16"),
             (
                 only_if(vec![Precondition::Revisions(vec![1; 1025])]),
                 "revisions: 1025 exceeds the limit of 1024",
@@ -525,10 +448,7 @@ mod tests {
             wait: true,
         };
         assert_results([
-            (
-                session(999, 0),
-                "ttl: 999 ms; must be 1000 to 9000000000000",
-            ),
+            (session(999, 0), "ttl: 999 ms; must be 1000 to 9000000000000"),
             (
                 session(SESSION_TTL_MS_MAX + 1, 0),
                 "ttl: 9000000000001 ms; must be 1000 to 9000000000000",
@@ -537,28 +457,16 @@ mod tests {
             (with_id(u64::MAX, 1000), "level 7"),
             (with_id(0, 1000), "id: 0 is reserved; choose another ID"),
             (with_id(1, 0), "ttl: 0 ms; must be 1000 to 9000000000000"),
-            (
-                session(1000, 1025),
-                "metadata: 1025 exceeds the limit of 1024",
-            ),
+            (session(1000, 1025), "metadata: 1025 exceeds the limit of 1024"),
             (Op::end_session(1), "level 7"),
             (acquire("l", 1000, 4096), "level 7"),
             (acquire("", 1, 0), "lock: must not be empty"),
             (acquire("a\0b", 1, 0), "lock: must not contain a NUL byte"),
             (acquire("l", 0, 0), "permits: must be at least 1"),
+            (acquire("l", 1001, 0), "permits: 1001 exceeds the limit of 1000"),
+            (acquire("l", 1, 4097), "value: 4097 exceeds the limit of 4096"),
             (
-                acquire("l", 1001, 0),
-                "permits: 1001 exceeds the limit of 1000",
-            ),
-            (
-                acquire("l", 1, 4097),
-                "value: 4097 exceeds the limit of 4096",
-            ),
-            (
-                Op::ReleaseLock {
-                    lock: "l".repeat(257),
-                    session: 1,
-                },
+                Op::ReleaseLock { lock: "l".repeat(257), session: 1 },
                 "lock: 257 exceeds the limit of 256",
             ),
         ]);
@@ -593,10 +501,7 @@ mod tests {
         let available = usize::try_from(COMMAND_BYTES_MAX).unwrap() - command(0).bytes().len();
         assert_eq!(command(available).check().unwrap().0, LEVEL_OLDEST);
         let error = command(available + 1).check().unwrap_err().to_string();
-        assert_eq!(
-            error,
-            "command size: 33553409 exceeds the limit of 33553408"
-        );
+        assert_eq!(error, "command size: 33553409 exceeds the limit of 33553408");
     }
 
     #[test]
@@ -606,17 +511,10 @@ mod tests {
             let mut bytes = command.bytes().to_vec();
             let at = if at == 0 { bytes.len() - 13 } else { at };
             bytes[at] = byte;
-            Command::from_bytes(bytes.into())
-                .unwrap()
-                .check()
-                .unwrap_err()
-                .to_string()
+            Command::from_bytes(bytes.into()).unwrap().check().unwrap_err().to_string()
         };
         let unknown = corrupt(0, 77);
-        assert!(
-            unknown.starts_with("operation: ") && unknown.contains("77"),
-            "{unknown}"
-        );
+        assert!(unknown.starts_with("operation: ") && unknown.contains("77"), "{unknown}");
         for (at, byte) in [(17, 0xff), (19, 9), (20, 0xff)] {
             let error = corrupt(at, byte);
             assert!(error.starts_with("envelope: "), "{error}");

@@ -67,9 +67,5 @@ pub struct Fence {
 ///
 /// A lone principal keeps most of the capacity, and a faulty one cannot exhaust it.
 pub const fn principal_share(capacity: u64) -> u64 {
-    if capacity <= 1 {
-        capacity
-    } else {
-        capacity - capacity.div_ceil(4)
-    }
+    if capacity <= 1 { capacity } else { capacity - capacity.div_ceil(4) }
 }

@@ -214,10 +214,7 @@ impl KeyRange {
 
     /// Returns the range that contains only `key`.
     pub fn single(key: impl AsRef<[u8]>) -> Self {
-        Self {
-            start: key.as_ref().into(),
-            end: Some(successor(key.as_ref())),
-        }
+        Self { start: key.as_ref().into(), end: Some(successor(key.as_ref())) }
     }
 
     /// Returns whether `key` is in the range.
@@ -237,10 +234,7 @@ impl KeyRange {
 
     /// Returns whether `start` is the only key that can be in the range.
     pub(crate) fn is_single(&self) -> bool {
-        let suffix = self
-            .end
-            .as_ref()
-            .and_then(|end| end.strip_prefix(&*self.start));
+        let suffix = self.end.as_ref().and_then(|end| end.strip_prefix(&*self.start));
         matches!(suffix, Some([0]))
     }
 
@@ -270,10 +264,7 @@ impl KeyRange {
     /// Returns the bounds for a map lookup. The end is never below the start.
     pub(crate) fn bounds(&self) -> (Bound<Key>, Bound<Key>) {
         let end = self.end.as_ref().map(|end| end.max(&self.start).clone());
-        (
-            Bound::Included(self.start.clone()),
-            end.map_or(Bound::Unbounded, Bound::Excluded),
-        )
+        (Bound::Included(self.start.clone()), end.map_or(Bound::Unbounded, Bound::Excluded))
     }
 
     /// Returns a prefix that all keys in the range share.
@@ -291,10 +282,7 @@ impl KeyRange {
     pub(crate) fn without_internal_keys(&self) -> [Self; 2] {
         let internal = Self::prefix(INTERNAL_KEY_PREFIX);
         let (start, end) = (internal.end.unwrap_or_default(), None);
-        [
-            self.before(internal.start),
-            self.intersect(&Self { start, end }),
-        ]
+        [self.before(internal.start), self.intersect(&Self { start, end })]
     }
 }
 
@@ -338,15 +326,9 @@ mod tests {
                 assert_eq!(single.contains(key), key == bound);
                 assert_eq!(KeyRange::all().after(bound).contains(key), key > bound);
                 assert_eq!(KeyRange::all().before(bound).contains(key), key < bound);
-                assert_eq!(
-                    prefix.includes(&KeyRange::prefix(key)),
-                    key.starts_with(bound)
-                );
+                assert_eq!(prefix.includes(&KeyRange::prefix(key)), key.starts_with(bound));
                 let between = KeyRange::all().after(bound).before(key);
-                assert_eq!(
-                    between.is_single(),
-                    between == KeyRange::single(&between.start)
-                );
+                assert_eq!(between.is_single(), between == KeyRange::single(&between.start));
                 let common_prefix = between.common_prefix();
                 let mut inside = keys.iter().filter(|key| between.contains(key));
                 assert!(inside.all(|key| key.starts_with(&common_prefix)));

@@ -42,21 +42,14 @@ mod tests {
         );
         let revision = created.await.unwrap().revision;
         let id = ADDED_MEMBER_ID_MIN + revision;
-        let member = Member {
-            level: LEVEL_LATEST - 1,
-            ..Member::new("n1", "h:1")
-        };
+        let member = Member { level: LEVEL_LATEST - 1, ..Member::new("n1", "h:1") };
         let membership =
             Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).unwrap();
         let last_applied = Some(LogId::new_term_index(0, revision));
         let membership = Arc::new(StoredMembership::new(last_applied, membership));
         checkpoint::write_initial(
             &dir.path().join(STATE_DIR),
-            &State {
-                last_applied,
-                membership,
-                ..State::default()
-            },
+            &State { last_applied, membership, ..State::default() },
         )
         .unwrap();
         let open = async || {
@@ -69,9 +62,7 @@ mod tests {
                 ..simulation::node::options("n1", dir.path())
             };
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let store = Store::open(options, listener, &Registry::new())
-                .await
-                .unwrap();
+            let store = Store::open(options, listener, &Registry::new()).await.unwrap();
             store.linearizable_view().await.unwrap();
             store
         };

@@ -115,11 +115,7 @@ impl Command {
             fingerprint,
             window_ms: u64::try_from(window.as_millis()).unwrap_or(u64::MAX),
         };
-        Ok(Self(
-            [encode_preamble(context, Some(&idempotency))?, op]
-                .concat()
-                .into(),
-        ))
+        Ok(Self([encode_preamble(context, Some(&idempotency))?, op].concat().into()))
     }
 
     /// Wraps bytes from a peer. They are decoded when applied, and validated by
@@ -137,11 +133,9 @@ impl Command {
             None => Err(CodecError::Empty { what: "command" }),
             Some(&FORMAT) if bytes.len() > HEADER_BYTES => Ok(()),
             Some(&FORMAT) => Err(CodecError::Empty { what: "command" }),
-            Some(&found) => Err(CodecError::UnknownFormat {
-                what: "command",
-                found,
-                known: FORMAT,
-            }),
+            Some(&found) => {
+                Err(CodecError::UnknownFormat { what: "command", found, known: FORMAT })
+            }
         }
     }
 
@@ -242,10 +236,7 @@ fn encode_preamble(
 }
 
 fn envelope_too_long() -> CodecError {
-    CodecError::Malformed {
-        what: "envelope",
-        source: Box::new(bincode::ErrorKind::SizeLimit),
-    }
+    CodecError::Malformed { what: "envelope", source: Box::new(bincode::ErrorKind::SizeLimit) }
 }
 
 /// Prints only the size, because keys and values are user data and must not be logged.
@@ -277,14 +268,9 @@ mod tests {
     #[test]
     fn round_trip() {
         for op in ops() {
-            let context = WriteContext {
-                bulk: true,
-                ..principal_context("app")
-            };
-            let command = Command::encode_with_context(&context, &op)
-                .unwrap()
-                .with_clock(77)
-                .with_quota(88);
+            let context = WriteContext { bulk: true, ..principal_context("app") };
+            let command =
+                Command::encode_with_context(&context, &op).unwrap().with_clock(77).with_quota(88);
             assert_eq!(
                 command.decode().unwrap(),
                 DecodedCommand {
@@ -315,9 +301,8 @@ mod tests {
             only_if: vec![],
         };
         let put = plain(&put).with_clock(258).with_quota(9);
-        let mut expected = vec![
-            4, 2, 1, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0,
-        ];
+        let mut expected =
+            vec![4, 2, 1, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0];
         expected.extend([3, 0, 0, 0, 0, 0, 0, 0, b'a', b'/', b'b']);
         expected.extend([2, 0, 0, 0, 0, 0, 0, 0, 0, 0xff]);
         expected.extend([3, 0, 0, 0, 0, 0, 0, 0, b'x', b'/', b'y']);
@@ -336,11 +321,7 @@ mod tests {
             condition("a", Predicate::Precondition(Precondition::Absent)),
             condition("b", Predicate::Value("v".into())),
         ];
-        let op = txn(
-            conditions,
-            vec![txn_put("a", "1"), txn_add("n", -1)],
-            vec![txn_get("a")],
-        );
+        let op = txn(conditions, vec![txn_put("a", "1"), txn_add("n", -1)], vec![txn_get("a")]);
         let ranges = ["b", "a"].map(KeyRange::single);
         assert_eq!(plain(&op).deciding_ranges(), ranges[..1]);
         assert_eq!(idempotent(&op).deciding_ranges(), ranges);
@@ -353,13 +334,7 @@ mod tests {
     #[test]
     fn fingerprints_are_stable_and_distinct() {
         let fingerprint = |op: &Op| {
-            idempotent(op)
-                .with_clock(9)
-                .decode()
-                .unwrap()
-                .idempotency
-                .unwrap()
-                .fingerprint
+            idempotent(op).with_clock(9).decode().unwrap().idempotency.unwrap().fingerprint
         };
         let all: Vec<u128> = ops().iter().map(fingerprint).collect();
         assert_eq!(all, ops().iter().map(fingerprint).collect::<Vec<_>>());
@@ -370,9 +345,7 @@ mod tests {
 
     #[test]
     fn rejects_truncated_commands() {
-        let both = ops()
-            .into_iter()
-            .flat_map(|op| [plain(&op), idempotent(&op)]);
+        let both = ops().into_iter().flat_map(|op| [plain(&op), idempotent(&op)]);
         for bytes in both.map(|command| command.bytes().clone()) {
             for cut in 0..bytes.len() {
                 let truncated = Command::from_bytes(bytes.slice(..cut)).and_then(|c| c.decode());

@@ -251,10 +251,7 @@ pub enum Expiry {
 impl Expiry {
     /// Returns the expiry for a session or else a TTL in milliseconds, if either is given.
     pub fn new(session: Option<u64>, ttl_ms: Option<NonZeroU64>) -> Self {
-        session
-            .map(Self::Session)
-            .or(ttl_ms.map(Self::Ttl))
-            .unwrap_or(Self::Never)
+        session.map(Self::Session).or(ttl_ms.map(Self::Ttl)).unwrap_or(Self::Never)
     }
 
     /// Returns the TTL in milliseconds, if there is one.
@@ -280,44 +277,28 @@ impl Op {
 
     /// Returns an [`Op::Delete`] without preconditions.
     pub fn delete(key: impl Into<Key>) -> Self {
-        Self::Delete {
-            key: key.into(),
-            only_if: Vec::new(),
-        }
+        Self::Delete { key: key.into(), only_if: Vec::new() }
     }
 
     /// Returns an [`Op::AgeDelete`] without preconditions.
     pub fn age_delete(name: impl Into<String>) -> Self {
-        Self::AgeDelete {
-            name: name.into(),
-            only_if: Vec::new(),
-        }
+        Self::AgeDelete { name: name.into(), only_if: Vec::new() }
     }
 
     /// Returns an [`Op::OpenSession`] without metadata.
     pub fn open_session(id: Option<u64>, ttl_ms: u64) -> Self {
-        Self::OpenSession {
-            id,
-            ttl_ms,
-            metadata: Bytes::new(),
-        }
+        Self::OpenSession { id, ttl_ms, metadata: Bytes::new() }
     }
 
     /// Returns an [`Op::EndSession`] that closes the session on request.
     pub fn end_session(session: u64) -> Self {
-        Self::EndSession {
-            session,
-            expired: false,
-        }
+        Self::EndSession { session, expired: false }
     }
 
     /// Returns the IDs of the sessions that the operation names, in either branch of a transaction.
     pub(crate) fn session_ids(&self) -> Vec<u64> {
         match self {
-            Self::Put {
-                expiry: Expiry::Session(session),
-                ..
-            }
+            Self::Put { expiry: Expiry::Session(session), .. }
             | Self::EndSession { session, .. }
             | Self::AcquireLock { session, .. }
             | Self::ReleaseLock { session, .. }
@@ -514,10 +495,7 @@ impl TxnOp {
     fn session(&self) -> Option<u64> {
         match *self {
             Self::Put { session, .. } => session,
-            Self::Set {
-                session: Attachment::Session(session),
-                ..
-            } => Some(session),
+            Self::Set { session: Attachment::Session(session), .. } => Some(session),
             _ => None,
         }
     }
@@ -565,10 +543,7 @@ impl FromStr for IdempotencyKey {
     /// Returns a message that names the limit unless `text` is 1 to 128 bytes of visible ASCII.
     fn from_str(text: &str) -> Result<Self, String> {
         if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&text.len()) {
-            return Err(format!(
-                "{} bytes; must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX}",
-                text.len()
-            ));
+            return Err(format!("{} bytes; must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX}", text.len()));
         }
         if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("only visible ASCII characters are allowed, without spaces".to_owned());

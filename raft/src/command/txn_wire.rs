@@ -126,25 +126,15 @@ impl TxnV1<'_> {
         for op in self.then.iter().chain(&self.or_else) {
             match op {
                 TxnOpV1::Txn(txn) => txn.collect_deciding_ranges(is_reply_cached, out),
-                TxnOpV1::Set {
-                    key, value: None, ..
-                } => out.push(KeyRange::single(key)),
+                TxnOpV1::Set { key, value: None, .. } => out.push(KeyRange::single(key)),
                 _ if !is_reply_cached => {}
-                TxnOpV1::Get { key }
-                | TxnOpV1::Set {
-                    key,
-                    return_previous: true,
-                    ..
-                } => out.push(KeyRange::single(key)),
-                TxnOpV1::DeleteRange {
-                    range,
-                    return_previous: true,
+                TxnOpV1::Get { key } | TxnOpV1::Set { key, return_previous: true, .. } => {
+                    out.push(KeyRange::single(key))
                 }
-                | TxnOpV1::Range(RangeQuery {
-                    range,
-                    keys_only: false,
-                    ..
-                }) => out.push(range.clone()),
+                TxnOpV1::DeleteRange { range, return_previous: true }
+                | TxnOpV1::Range(RangeQuery { range, keys_only: false, .. }) => {
+                    out.push(range.clone())
+                }
                 _ => {}
             }
         }
@@ -155,19 +145,10 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
     fn from(condition: &'a Condition) -> Self {
         let key = &condition.key;
         match &condition.predicate {
-            Predicate::Precondition(expect) => Self::Expect {
-                key,
-                expect: expect.clone(),
-            },
+            Predicate::Precondition(expect) => Self::Expect { key, expect: expect.clone() },
             Predicate::Value(value) => Self::Value { key, value },
-            Predicate::Version(version) => Self::Version {
-                key,
-                version: *version,
-            },
-            Predicate::Compare(comparison) => Self::Compare {
-                key,
-                comparison: comparison.clone(),
-            },
+            Predicate::Version(version) => Self::Version { key, version: *version },
+            Predicate::Compare(comparison) => Self::Compare { key, comparison: comparison.clone() },
         }
     }
 }
@@ -180,50 +161,28 @@ impl ConditionV1<'_> {
             Self::Version { key, version } => (key, Predicate::Version(version)),
             Self::Compare { key, comparison } => (key, Predicate::Compare(comparison)),
         };
-        Condition {
-            key: key.into(),
-            predicate,
-        }
+        Condition { key: key.into(), predicate }
     }
 }
 
 impl<'a> From<&'a TxnOp> for TxnOpV1<'a> {
     fn from(op: &'a TxnOp) -> Self {
         match op {
-            TxnOp::Put {
-                key,
-                value,
-                content_type,
-                ttl_ms,
-                session,
-            } => Self::Put {
-                key,
-                value,
-                content_type,
-                ttl_ms: *ttl_ms,
-                session: *session,
-            },
+            TxnOp::Put { key, value, content_type, ttl_ms, session } => {
+                Self::Put { key, value, content_type, ttl_ms: *ttl_ms, session: *session }
+            }
             TxnOp::Delete { key } => Self::Delete { key },
             TxnOp::Get { key } => Self::Get { key },
             TxnOp::Add { key, by } => Self::Add { key, by: *by },
-            TxnOp::Set {
-                key,
-                value,
-                session,
-                return_previous,
-            } => Self::Set {
+            TxnOp::Set { key, value, session, return_previous } => Self::Set {
                 key,
                 value: value.as_deref(),
                 session: *session,
                 return_previous: *return_previous,
             },
-            TxnOp::DeleteRange {
-                range,
-                return_previous,
-            } => Self::DeleteRange {
-                range: range.clone(),
-                return_previous: *return_previous,
-            },
+            TxnOp::DeleteRange { range, return_previous } => {
+                Self::DeleteRange { range: range.clone(), return_previous: *return_previous }
+            }
             TxnOp::Range(query) => Self::Range(query.clone()),
             TxnOp::Txn(txn) => Self::Txn(txn.into()),
         }
@@ -233,13 +192,7 @@ impl<'a> From<&'a TxnOp> for TxnOpV1<'a> {
 impl TxnOpV1<'_> {
     fn into_op(self, command: &Bytes) -> TxnOp {
         match self {
-            Self::Put {
-                key,
-                value,
-                content_type,
-                ttl_ms,
-                session,
-            } => TxnOp::Put {
+            Self::Put { key, value, content_type, ttl_ms, session } => TxnOp::Put {
                 key: key.into(),
                 value: command.slice_ref(value),
                 content_type: content_type.to_owned(),
@@ -248,28 +201,16 @@ impl TxnOpV1<'_> {
             },
             Self::Delete { key } => TxnOp::Delete { key: key.into() },
             Self::Get { key } => TxnOp::Get { key: key.into() },
-            Self::Add { key, by } => TxnOp::Add {
-                key: key.into(),
-                by,
-            },
-            Self::Set {
-                key,
-                value,
-                session,
-                return_previous,
-            } => TxnOp::Set {
+            Self::Add { key, by } => TxnOp::Add { key: key.into(), by },
+            Self::Set { key, value, session, return_previous } => TxnOp::Set {
                 key: key.into(),
                 value: value.map(|value| command.slice_ref(value)),
                 session,
                 return_previous,
             },
-            Self::DeleteRange {
-                range,
-                return_previous,
-            } => TxnOp::DeleteRange {
-                range,
-                return_previous,
-            },
+            Self::DeleteRange { range, return_previous } => {
+                TxnOp::DeleteRange { range, return_previous }
+            }
             Self::Range(query) => TxnOp::Range(query),
             Self::Txn(txn) => TxnOp::Txn(txn.into_txn(command)),
         }

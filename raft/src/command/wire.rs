@@ -140,32 +140,17 @@ pub(super) enum OpV1<'a> {
 impl<'a> From<&'a Op> for OpV1<'a> {
     fn from(op: &'a Op) -> Self {
         match op {
-            Op::Put {
-                key,
-                value,
-                content_type,
-                expiry,
-                only_if,
-            } => Self::put(key, value, content_type, *expiry, only_if.clone()),
+            Op::Put { key, value, content_type, expiry, only_if } => {
+                Self::put(key, value, content_type, *expiry, only_if.clone())
+            }
             Op::Delete { key, only_if } if only_if.is_empty() => Self::Delete { key },
-            Op::Delete { key, only_if } => Self::DeleteIf {
-                key,
-                only_if: only_if.clone(),
-            },
+            Op::Delete { key, only_if } => Self::DeleteIf { key, only_if: only_if.clone() },
             Op::AgeAppend { name, age } => Self::AgeAppend { name, age: *age },
             Op::AgeDelete { name, only_if } if only_if.is_empty() => Self::AgeDelete { name },
-            Op::AgeDelete { name, only_if } => Self::AgeDeleteIf {
-                name,
-                only_if: only_if.clone(),
-            },
+            Op::AgeDelete { name, only_if } => Self::AgeDeleteIf { name, only_if: only_if.clone() },
             Op::DeletePrefix { prefix } => Self::DeletePrefix { prefix },
             Op::Txn(txn) => Self::Txn(txn.into()),
-            Op::Import {
-                revision_min,
-                revision_max,
-                puts,
-                deletes,
-            } => Self::Import {
+            Op::Import { revision_min, revision_max, puts, deletes } => Self::Import {
                 revision_min: *revision_min,
                 revision_max: *revision_max,
                 puts: puts.clone(),
@@ -173,11 +158,7 @@ impl<'a> From<&'a Op> for OpV1<'a> {
             },
             &Op::Expire { keys_max } => Self::Expire { keys_max },
             Op::HashCheck => Self::Expire { keys_max: 0 },
-            &Op::OpenSession {
-                id,
-                ttl_ms,
-                ref metadata,
-            } => match id {
+            &Op::OpenSession { id, ttl_ms, ref metadata } => match id {
                 None => Self::OpenSession { ttl_ms, metadata },
                 Some(id) => {
                     debug_assert!(metadata.is_empty(), "the layout has no metadata");
@@ -186,48 +167,17 @@ impl<'a> From<&'a Op> for OpV1<'a> {
             },
             &Op::ExpireSession { created_revision } => Self::ExpireSession { created_revision },
             &Op::EndSession { session, expired } => Self::EndSession { session, expired },
-            Op::AcquireLock {
-                lock,
-                session,
-                permits,
-                value,
-                wait,
-            } => Self::AcquireLock {
-                lock,
-                session: *session,
-                permits: *permits,
-                value,
-                wait: *wait,
-            },
-            Op::ReleaseLock { lock, session } => Self::ReleaseLock {
-                lock,
-                session: *session,
-            },
-            Op::CancelWait {
-                lock,
-                session,
-                revision,
-            } => Self::CancelWait {
-                lock,
-                session: *session,
-                revision: *revision,
-            },
-            Op::Add { key, by, only_if } => Self::Add {
-                key,
-                by: *by,
-                only_if: only_if.clone(),
-            },
-            Op::CreateToken {
-                id,
-                name,
-                ttl_ms,
-                data,
-            } => Self::CreateToken {
-                id,
-                name,
-                ttl_ms: *ttl_ms,
-                data,
-            },
+            Op::AcquireLock { lock, session, permits, value, wait } => {
+                Self::AcquireLock { lock, session: *session, permits: *permits, value, wait: *wait }
+            }
+            Op::ReleaseLock { lock, session } => Self::ReleaseLock { lock, session: *session },
+            Op::CancelWait { lock, session, revision } => {
+                Self::CancelWait { lock, session: *session, revision: *revision }
+            }
+            Op::Add { key, by, only_if } => Self::Add { key, by: *by, only_if: only_if.clone() },
+            Op::CreateToken { id, name, ttl_ms, data } => {
+                Self::CreateToken { id, name, ttl_ms: *ttl_ms, data }
+            }
             Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
             &Op::Compact { revision } => Self::Compact { revision },
         }
@@ -244,31 +194,14 @@ impl<'a> OpV1<'a> {
         only_if: Vec<Precondition>,
     ) -> Self {
         match expiry {
-            Expiry::Never if only_if.is_empty() => Self::Put {
-                key,
-                value,
-                content_type,
-            },
-            Expiry::Never | Expiry::Ttl(_) => Self::PutWith {
-                key,
-                value,
-                content_type,
-                ttl_ms: expiry.ttl_ms(),
-                only_if,
-            },
-            Expiry::Session(session) => Self::PutInSession {
-                key,
-                value,
-                content_type,
-                session,
-                only_if,
-            },
-            Expiry::Keep => Self::PutKeepingExpiry {
-                key,
-                value,
-                content_type,
-                only_if,
-            },
+            Expiry::Never if only_if.is_empty() => Self::Put { key, value, content_type },
+            Expiry::Never | Expiry::Ttl(_) => {
+                Self::PutWith { key, value, content_type, ttl_ms: expiry.ttl_ms(), only_if }
+            }
+            Expiry::Session(session) => {
+                Self::PutInSession { key, value, content_type, session, only_if }
+            }
+            Expiry::Keep => Self::PutKeepingExpiry { key, value, content_type, only_if },
         }
     }
 
@@ -283,115 +216,59 @@ impl<'a> OpV1<'a> {
             only_if,
         };
         match self {
-            Self::Put {
-                key,
-                value,
-                content_type,
-            } => put(key, value, content_type, Expiry::Never, Vec::new()),
-            Self::PutWith {
-                key,
-                value,
-                content_type,
-                ttl_ms,
-                only_if,
-            } => put(key, value, content_type, Expiry::new(None, ttl_ms), only_if),
-            Self::PutInSession {
-                key,
-                value,
-                content_type,
-                session,
-                only_if,
-            } => put(key, value, content_type, Expiry::Session(session), only_if),
-            Self::PutKeepingExpiry {
-                key,
-                value,
-                content_type,
-                only_if,
-            } => put(key, value, content_type, Expiry::Keep, only_if),
+            Self::Put { key, value, content_type } => {
+                put(key, value, content_type, Expiry::Never, Vec::new())
+            }
+            Self::PutWith { key, value, content_type, ttl_ms, only_if } => {
+                put(key, value, content_type, Expiry::new(None, ttl_ms), only_if)
+            }
+            Self::PutInSession { key, value, content_type, session, only_if } => {
+                put(key, value, content_type, Expiry::Session(session), only_if)
+            }
+            Self::PutKeepingExpiry { key, value, content_type, only_if } => {
+                put(key, value, content_type, Expiry::Keep, only_if)
+            }
             Self::Delete { key } => Op::delete(key),
-            Self::DeleteIf { key, only_if } => Op::Delete {
-                key: key.into(),
-                only_if,
-            },
-            Self::AgeAppend { name, age } => Op::AgeAppend {
-                name: name.to_owned(),
-                age,
-            },
+            Self::DeleteIf { key, only_if } => Op::Delete { key: key.into(), only_if },
+            Self::AgeAppend { name, age } => Op::AgeAppend { name: name.to_owned(), age },
             Self::AgeDelete { name } => Op::age_delete(name),
-            Self::AgeDeleteIf { name, only_if } => Op::AgeDelete {
-                name: name.to_owned(),
-                only_if,
-            },
-            Self::DeletePrefix { prefix } => Op::DeletePrefix {
-                prefix: prefix.into(),
-            },
+            Self::AgeDeleteIf { name, only_if } => Op::AgeDelete { name: name.to_owned(), only_if },
+            Self::DeletePrefix { prefix } => Op::DeletePrefix { prefix: prefix.into() },
             Self::Txn(txn) => Op::Txn(txn.into_txn(command)),
-            Self::Import {
-                revision_min,
-                revision_max,
-                puts,
-                deletes,
-            } => Op::Import {
-                revision_min,
-                revision_max,
-                puts,
-                deletes,
-            },
+            Self::Import { revision_min, revision_max, puts, deletes } => {
+                Op::Import { revision_min, revision_max, puts, deletes }
+            }
             Self::Expire { keys_max: 0 } => Op::HashCheck,
             Self::Expire { keys_max } => Op::Expire { keys_max },
-            Self::OpenSession { ttl_ms, metadata } => Op::OpenSession {
-                id: None,
-                ttl_ms,
-                metadata: command.slice_ref(metadata),
-            },
+            Self::OpenSession { ttl_ms, metadata } => {
+                Op::OpenSession { id: None, ttl_ms, metadata: command.slice_ref(metadata) }
+            }
             Self::OpenSessionWithId { id, ttl_ms } => Op::open_session(Some(id), ttl_ms),
             Self::ExpireSession { created_revision } => Op::ExpireSession { created_revision },
             Self::EndSession { session, expired } => Op::EndSession { session, expired },
-            Self::AcquireLock {
-                lock,
-                session,
-                permits,
-                value,
-                wait,
-            } => Op::AcquireLock {
+            Self::AcquireLock { lock, session, permits, value, wait } => Op::AcquireLock {
                 lock: lock.to_owned(),
                 session,
                 permits,
                 value: command.slice_ref(value),
                 wait,
             },
-            Self::ReleaseLock { lock, session } => Op::ReleaseLock {
-                lock: lock.to_owned(),
-                session,
-            },
-            Self::CancelWait {
-                lock,
-                session,
-                revision,
-            } => Op::CancelWait {
-                lock: lock.to_owned(),
-                session,
-                revision,
-            },
-            Self::Add { key, by, only_if } => Op::Add {
-                key: key.into(),
-                by,
-                only_if,
-            },
-            Self::CreateToken {
-                id,
-                name,
-                ttl_ms,
-                data,
-            } => Op::CreateToken {
+            Self::ReleaseLock { lock, session } => {
+                Op::ReleaseLock { lock: lock.to_owned(), session }
+            }
+            Self::CancelWait { lock, session, revision } => {
+                Op::CancelWait { lock: lock.to_owned(), session, revision }
+            }
+            Self::Add { key, by, only_if } => Op::Add { key: key.into(), by, only_if },
+            Self::CreateToken { id, name, ttl_ms, data } => Op::CreateToken {
                 id: id.to_owned(),
                 name: name.to_owned(),
                 ttl_ms,
                 data: command.slice_ref(data),
             },
-            Self::RevokeToken { name_or_id } => Op::RevokeToken {
-                name_or_id: name_or_id.to_owned(),
-            },
+            Self::RevokeToken { name_or_id } => {
+                Op::RevokeToken { name_or_id: name_or_id.to_owned() }
+            }
             Self::Compact { revision } => Op::Compact { revision },
         }
     }

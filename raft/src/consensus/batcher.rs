@@ -165,11 +165,7 @@ impl ProposalBatcher {
         request_timeout: Duration,
     ) -> Self {
         let durations = metrics.propose_duration_seconds.local();
-        let shared = Arc::new(Shared {
-            queue: Mutex::default(),
-            ready: Notify::new(),
-            metrics,
-        });
+        let shared = Arc::new(Shared { queue: Mutex::default(), ready: Notify::new(), metrics });
         let task = BatchTask {
             shared: Arc::clone(&shared),
             raft,
@@ -179,11 +175,7 @@ impl ProposalBatcher {
             in_flight: Vec::new(),
             durations,
         };
-        Self {
-            shared,
-            proposals_max,
-            task: tokio::spawn(task.run()).abort_handle(),
-        }
+        Self { shared, proposals_max, task: tokio::spawn(task.run()).abort_handle() }
     }
 
     /// Returns the memory that is reserved for the commands that are not applied yet, in bytes.
@@ -196,9 +188,7 @@ impl ProposalBatcher {
         let mut queue = self.shared.queue.lock();
         if queue.proposals.len() + queue.commands_in_flight >= self.proposals_max {
             drop(queue);
-            return self
-                .shared
-                .fail(&mut proposal.caller, ProposeError::Overloaded);
+            return self.shared.fail(&mut proposal.caller, ProposeError::Overloaded);
         }
         // If a batch could already start, the task has been notified or is about to check.
         let could_start = queue.can_start();
@@ -277,8 +267,7 @@ impl BatchTask {
                 commands.push(proposal.command);
                 callers.push(proposal.caller);
             } else {
-                self.shared
-                    .fail(&mut proposal.caller, ProposeError::NotLeader(None));
+                self.shared.fail(&mut proposal.caller, ProposeError::NotLeader(None));
             }
         }
         let Some(clock_ms) = clock_ms.filter(|_| !commands.is_empty()) else {
@@ -287,12 +276,7 @@ impl BatchTask {
         let batch = CommandBatch::stamped(&commands, clock_ms, self.capacity.data_bytes_max());
         drop(commands);
         let (sender, result) = oneshot::channel();
-        self.in_flight.push(InFlightBatch {
-            callers,
-            commands: count,
-            memory_bytes,
-            result,
-        });
+        self.in_flight.push(InFlightBatch { callers, commands: count, memory_bytes, result });
         let responder = Responder(Box::new(move |result| drop(sender.send(result))));
         // If the Raft core is down or its queue stays full, the responder is dropped, which
         // completes the batch. Waiting longer would delay the deadlines of other commands.
@@ -303,17 +287,13 @@ impl BatchTask {
     /// Responds to the callers of a completed batch. `result` is `None` if Raft has stopped.
     fn deliver(&mut self, mut batch: InFlightBatch, result: Option<ClientWriteResult<TypeConfig>>) {
         // Release the capacity first, because a caller may submit its next command immediately.
-        self.shared
-            .queue
-            .lock()
-            .finish_batch(batch.commands, batch.memory_bytes);
+        self.shared.queue.lock().finish_batch(batch.commands, batch.memory_bytes);
         let error = match result {
             Some(Ok(written)) => {
                 assert_eq!(written.data.len(), batch.callers.len());
                 let now = Instant::now();
                 for caller in &batch.callers {
-                    self.durations
-                        .observe((now - caller.submitted_at).as_secs_f64());
+                    self.durations.observe((now - caller.submitted_at).as_secs_f64());
                 }
                 self.durations.flush();
                 let waiting = batch.callers.iter().filter(|caller| caller.is_waiting());
@@ -344,23 +324,15 @@ impl BatchTask {
         // In-flight batches may have to wait for the next leader to resolve them, but queued
         // commands can be retried there immediately.
         let is_leader = self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
-        let withdrawn = self
-            .shared
-            .queue
-            .lock()
-            .withdraw(|caller| !is_leader || caller.deadline <= now);
+        let withdrawn =
+            self.shared.queue.lock().withdraw(|caller| !is_leader || caller.deadline <= now);
         for mut proposal in withdrawn {
-            self.shared
-                .fail(&mut proposal.caller, ProposeError::NotLeader(None));
+            self.shared.fail(&mut proposal.caller, ProposeError::NotLeader(None));
         }
-        let callers = self
-            .in_flight
-            .iter_mut()
-            .flat_map(|batch| &mut batch.callers);
+        let callers = self.in_flight.iter_mut().flat_map(|batch| &mut batch.callers);
         for caller in callers.filter(|caller| caller.is_local() && caller.deadline <= now) {
             let reason = format!("not applied within {:?}", self.request_timeout);
-            self.shared
-                .fail(caller, ProposeError::OutcomeUnknown(reason));
+            self.shared.fail(caller, ProposeError::OutcomeUnknown(reason));
         }
     }
 }

@@ -45,10 +45,7 @@ pub(crate) struct ClusterCapacity {
 
 impl CapacityV1 {
     pub(crate) fn disk(&self) -> DiskSpace {
-        DiskSpace {
-            free_bytes: self.disk_free_bytes,
-            free_min: self.disk_free_min,
-        }
+        DiskSpace { free_bytes: self.disk_free_bytes, free_min: self.disk_free_min }
     }
 }
 
@@ -82,8 +79,7 @@ impl ClusterCapacity {
         self.memory_bytes_max.store(memory_quota, Ordering::Relaxed);
         self.reports.store(Arc::new(reports));
         self.data_bytes_max.store(quota, Ordering::Relaxed);
-        self.is_any_disk_low
-            .store(is_any_disk_low, Ordering::Relaxed);
+        self.is_any_disk_low.store(is_any_disk_low, Ordering::Relaxed);
     }
 
     /// Returns the current reports.
@@ -137,11 +133,7 @@ impl ClusterCapacity {
         value: impl Fn(&CapacityV1) -> T,
     ) -> Vec<(Vec<T>, usize)> {
         let value_of = |id: &u64| {
-            if *id == self.own_id {
-                Some(own)
-            } else {
-                reports.members.get(id).map(&value)
-            }
+            if *id == self.own_id { Some(own) } else { reports.members.get(id).map(&value) }
         };
         let rank = |voters: &Vec<u64>| {
             let mut values: Vec<T> = voters.iter().filter_map(value_of).collect();

@@ -38,10 +38,7 @@ impl ElectionGate {
     }
 
     fn new(set_enabled: impl Fn(bool) + Send + Sync + 'static) -> Self {
-        Self {
-            blockers: Mutex::default(),
-            set_enabled: Box::new(set_enabled),
-        }
+        Self { blockers: Mutex::default(), set_enabled: Box::new(set_enabled) }
     }
 
     /// Returns whether the node may campaign.
@@ -87,16 +84,10 @@ mod tests {
         elections.block(ElectionBlocker::DiskStall);
         elections.block(ElectionBlocker::DiskStall);
         elections.unblock(ElectionBlocker::DiskStall);
-        assert!(
-            !enabled(),
-            "the disk has recovered, but the node is still not a member"
-        );
+        assert!(!enabled(), "the disk has recovered, but the node is still not a member");
         elections.block(ElectionBlocker::Quarantine);
         elections.unblock(ElectionBlocker::Removal);
-        assert!(
-            !enabled(),
-            "the node is a member again, but still quarantined"
-        );
+        assert!(!enabled(), "the node is a member again, but still quarantined");
         elections.unblock(ElectionBlocker::Quarantine);
         assert!(enabled());
     }

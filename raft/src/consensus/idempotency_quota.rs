@@ -43,10 +43,7 @@ pub(crate) struct IdempotencyQuota {
 
 impl IdempotencyQuota {
     pub(crate) fn new(limits: IdempotencyLimits) -> Self {
-        Self {
-            limits,
-            logged_level: AtomicU8::new(WarningLevel::Normal as u8),
-        }
+        Self { limits, logged_level: AtomicU8::new(WarningLevel::Normal as u8) }
     }
 
     /// Rejects `command` if its response must be cached and the table is full. Called on the
@@ -58,10 +55,7 @@ impl IdempotencyQuota {
         command: &Command,
     ) -> Result<(), ProposeError> {
         let (cached_responses, bytes) = state_handle.idempotency_usage();
-        let IdempotencyLimits {
-            bytes_max,
-            keys_max,
-        } = self.limits;
+        let IdempotencyLimits { bytes_max, keys_max } = self.limits;
         let usage_reaches = |percent: u64| {
             cached_responses >= keys_max.saturating_mul(percent) / 100
                 || bytes >= bytes_max.saturating_mul(percent) / 100
@@ -71,8 +65,7 @@ impl IdempotencyQuota {
         if !may_be_full && !usage_reaches(50) {
             // Check before storing, so that the common case only reads this cache line.
             if self.logged_level.load(Ordering::Relaxed) != WarningLevel::Normal as u8 {
-                self.logged_level
-                    .store(WarningLevel::Normal as u8, Ordering::Relaxed);
+                self.logged_level.store(WarningLevel::Normal as u8, Ordering::Relaxed);
             }
             return Ok(());
         }
@@ -84,10 +77,7 @@ impl IdempotencyQuota {
         let is_full = |state: &State| {
             let table = &state.cached_responses;
             table.key_usage.limit_reached(principal, keys_max).is_some()
-                || table
-                    .byte_usage
-                    .limit_reached(principal, bytes_max)
-                    .is_some()
+                || table.byte_usage.limit_reached(principal, bytes_max).is_some()
         };
         if !(may_be_full && state_handle.with_state(is_full)) {
             if usage_reaches(60) && self.should_warn(WarningLevel::High) {
@@ -113,10 +103,7 @@ impl IdempotencyQuota {
                         "{FULL_WARNING}"
                     );
                 }
-                Err(ProposeError::IdempotencyTableFull {
-                    cached_responses,
-                    expires_in_ms,
-                })
+                Err(ProposeError::IdempotencyTableFull { cached_responses, expires_in_ms })
             }
         }
     }
@@ -137,16 +124,10 @@ const FULL_WARNING: &str = "idempotency.bytes_max or idempotency.keys_max has be
 /// Returns the milliseconds from `clock_ms` until the oldest cached response expires, or `None` if
 /// the write is a retry whose response is already cached.
 fn next_expiry_in_ms(state: &State, idempotency: &Idempotency, clock_ms: u64) -> Option<u64> {
-    if state
-        .cached_responses
-        .contains_unexpired(&idempotency.key, clock_ms)
-    {
+    if state.cached_responses.contains_unexpired(&idempotency.key, clock_ms) {
         return None;
     }
-    let expires_at_ms = state
-        .cached_responses
-        .oldest_expires_at_ms()
-        .unwrap_or(clock_ms);
+    let expires_at_ms = state.cached_responses.oldest_expires_at_ms().unwrap_or(clock_ms);
     Some(expires_at_ms.saturating_sub(clock_ms))
 }
 
@@ -164,10 +145,7 @@ mod tests {
     }
 
     fn new_quota(bytes_max: u64, keys_max: u64) -> IdempotencyQuota {
-        IdempotencyQuota::new(IdempotencyLimits {
-            bytes_max,
-            keys_max,
-        })
+        IdempotencyQuota::new(IdempotencyLimits { bytes_max, keys_max })
     }
 
     #[test]
@@ -179,11 +157,7 @@ mod tests {
         let state_handle = StateHandle::new(Arc::new(state));
         let another = write("c");
         let clock = Clock::new(None);
-        for full in [
-            new_quota(bytes, u64::MAX),
-            new_quota(u64::MAX, 2),
-            new_quota(1, 1),
-        ] {
+        for full in [new_quota(bytes, u64::MAX), new_quota(u64::MAX, 2), new_quota(1, 1)] {
             let result = full.check(&state_handle, &clock, &another);
             let Err(ProposeError::IdempotencyTableFull {
                 cached_responses: 2,
@@ -200,9 +174,7 @@ mod tests {
                 full.check(&state_handle, &clock, &accepted).unwrap();
             }
         }
-        new_quota(bytes + 1, 3)
-            .check(&state_handle, &clock, &another)
-            .unwrap();
+        new_quota(bytes + 1, 3).check(&state_handle, &clock, &another).unwrap();
     }
 
     /// The state's clock does not advance while every write is rejected.
@@ -219,13 +191,7 @@ mod tests {
         };
         let error = check(31_000).unwrap_err();
         assert!(
-            matches!(
-                error,
-                ProposeError::IdempotencyTableFull {
-                    expires_in_ms: 1..=30_000,
-                    ..
-                }
-            ),
+            matches!(error, ProposeError::IdempotencyTableFull { expires_in_ms: 1..=30_000, .. }),
             "{error:?}"
         );
         check(61_000).unwrap();
@@ -242,11 +208,7 @@ mod tests {
         );
         let another = write("c");
         quota
-            .check(
-                &StateHandle::new(Arc::new(State::default())),
-                &Clock::new(None),
-                &another,
-            )
+            .check(&StateHandle::new(Arc::new(State::default())), &Clock::new(None), &another)
             .unwrap();
         assert!(quota.should_warn(WarningLevel::High));
     }

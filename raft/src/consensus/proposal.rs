@@ -45,13 +45,7 @@ impl Caller {
         deadline: Instant,
         span: Option<Span>,
     ) -> Self {
-        Self {
-            recipient: Some(recipient),
-            submitted_at,
-            deadline,
-            is_proposed: false,
-            span,
-        }
+        Self { recipient: Some(recipient), submitted_at, deadline, is_proposed: false, span }
     }
 
     /// Records that the command is being passed to openraft.

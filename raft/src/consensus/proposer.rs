@@ -97,8 +97,7 @@ impl Proposer {
     /// # Errors
     /// See [`Proposer::propose_until`].
     pub(crate) async fn propose(&self, command: Command) -> ProposeResult {
-        self.propose_until(command, Instant::now() + self.limits.request_timeout)
-            .await
+        self.propose_until(command, Instant::now() + self.limits.request_timeout).await
     }
 
     /// Proposes `command` and waits until it is applied locally, which happens after a majority has
@@ -148,11 +147,7 @@ impl Proposer {
             })
         });
         match admitted {
-            Ok(cost) => self.propose_if_readable(Proposal {
-                command,
-                cost,
-                caller,
-            }),
+            Ok(cost) => self.propose_if_readable(Proposal { command, cost, caller }),
             Err(error) => {
                 self.metrics.count_failed_proposal(&error);
                 caller.respond(Err(error));
@@ -245,8 +240,7 @@ impl Proposer {
         {
             return Err(ProposeError::NotLeader(None));
         }
-        self.idempotency_quota
-            .check(&self.state, &self.clock, command)?;
+        self.idempotency_quota.check(&self.state, &self.clock, command)?;
         let data_bytes_max = self.capacity.data_bytes_max();
         let shortage = self.capacity.quorum_shortage();
         if shortage.is_none()
@@ -288,7 +282,5 @@ fn is_retry(command: &Command, state: &State) -> bool {
     let Ok(Some(idempotency)) = command.idempotency() else {
         return false;
     };
-    state
-        .cached_responses
-        .contains_unexpired(&idempotency.key, state.clock_ms)
+    state.cached_responses.contains_unexpired(&idempotency.key, state.clock_ms)
 }

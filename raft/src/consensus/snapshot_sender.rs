@@ -80,9 +80,7 @@ pub(crate) async fn send_snapshot(
             )))
         }
         ResponseV1::Failed(reason) => Err(io::Error::other(reason)),
-        other => Err(io::Error::other(format!(
-            "unexpected response to a snapshot: {other:?}"
-        ))),
+        other => Err(io::Error::other(format!("unexpected response to a snapshot: {other:?}"))),
     }
 }
 
@@ -95,9 +93,7 @@ async fn send_files(
 ) -> io::Result<()> {
     let sizes: Vec<u64> = files.sizes().collect();
     if offsets.len() != sizes.len() || offsets.iter().zip(&sizes).any(|(at, size)| at > size) {
-        return Err(invalid_data(
-            "the peer's offsets do not match the snapshot's files",
-        ));
+        return Err(invalid_data("the peer's offsets do not match the snapshot's files"));
     }
     count(usize::try_from(offsets.iter().sum::<u64>()).unwrap_or(usize::MAX));
     let mut buffer = vec![0; SNAPSHOT_CHUNK_BYTES];

@@ -102,10 +102,9 @@ impl<'a> ChangeReader<'a> {
             if is_watched(range, change.key) {
                 let previous = match change.previous {
                     PreviousV1::At(address) => match read_change(&mut self.lookups, address)?.0 {
-                        ChangeV1 {
-                            outcome: OutcomeV1::Put(record),
-                            ..
-                        } => PreviousV1::Record(record),
+                        ChangeV1 { outcome: OutcomeV1::Put(record), .. } => {
+                            PreviousV1::Record(record)
+                        }
                         _ => return Err(broken_chain(self.log, address)),
                     },
                     previous => previous,
@@ -202,11 +201,7 @@ fn read_change<'a>(
 }
 
 fn broken_chain(log: &ValueLog, address: u64) -> io::Error {
-    corruption_error(
-        log,
-        address,
-        "the change is not an earlier version of its key",
-    )
+    corruption_error(log, address, "the change is not an earlier version of its key")
 }
 
 /// Fetches the record that `key` had at `revision`, because reading it failed with `local`. Blocks.
@@ -216,10 +211,7 @@ pub(super) fn fetch_record(
     revision: u64,
     local: io::Error,
 ) -> io::Result<Record> {
-    let request = ReplicaRequestV1::Record {
-        key: key.clone(),
-        revision,
-    };
+    let request = ReplicaRequestV1::Record { key: key.clone(), revision };
     let response = log.fetch_blocking(request, local).map_err(unreadable)?;
     let record: RecordV1<'_> = codec::decode_v2("record", &response)?;
     Ok(record.to_record(key, &mut Arc::default()))

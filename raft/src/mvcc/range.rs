@@ -65,10 +65,9 @@ impl RangeRequest {
             (None, false) => self.range.after(after),
             (None, true) => self.range.before(after),
             // In descending order, a common prefix follows the longer names that begin with it.
-            (Some(prefix), true) if prefix.len() < after.len() => self.range.intersect(&KeyRange {
-                start: Key::default(),
-                end: KeyRange::prefix(prefix).end,
-            }),
+            (Some(prefix), true) if prefix.len() < after.len() => self
+                .range
+                .intersect(&KeyRange { start: Key::default(), end: KeyRange::prefix(prefix).end }),
             (Some(prefix), reverse) => past_prefix(&self.range, prefix, reverse),
         }
     }
@@ -85,10 +84,8 @@ impl Rollup {
     /// Groups the keys that begin with `prefix` by their part up to and including the next
     /// `delimiter`. Returns `None` if `delimiter` is empty.
     pub fn new(prefix: &[u8], delimiter: &[u8]) -> Option<Self> {
-        (!delimiter.is_empty()).then(|| Self {
-            prefix_bytes: prefix.len(),
-            delimiter: delimiter.into(),
-        })
+        (!delimiter.is_empty())
+            .then(|| Self { prefix_bytes: prefix.len(), delimiter: delimiter.into() })
     }
 
     /// Returns the common prefix that stands for `key`, or `None` if the key is listed itself.
@@ -161,10 +158,7 @@ pub(crate) fn read_page(state: &State, request: &RangeRequest) -> io::Result<Ran
         let record = record_of(key, source)?;
         bytes += key.len() + record.content_type.len();
         bytes += usize::from(request.count_values) * record.value_bytes();
-        records.push((
-            key.clone(),
-            PinnedRecord::new(key, record, &state.history.log),
-        ));
+        records.push((key.clone(), PinnedRecord::new(key, record, &state.history.log)));
     }
     Ok(RangePage {
         revision,
@@ -283,20 +277,17 @@ fn surviving_keys<'a>(
 ) -> Keys<'a> {
     let current = state.client_keys(range);
     if revision == state.revision() {
-        return ordered(
-            current.map(|(key, record)| (key, Source::Current(record))),
-            reverse,
-        );
+        return ordered(current.map(|(key, record)| (key, Source::Current(record))), reverse);
     }
-    let surviving = current
-        .filter(move |(_, record)| record.created_revision <= revision)
-        .map(move |(key, record)| {
+    let surviving = current.filter(move |(_, record)| record.created_revision <= revision).map(
+        move |(key, record)| {
             if record.revision <= revision {
                 (key, Source::Current(record))
             } else {
                 (key, Source::History(record.address))
             }
-        });
+        },
+    );
     ordered(surviving, reverse)
 }
 
@@ -354,11 +345,7 @@ fn ordered<'a>(
     keys: impl DoubleEndedIterator<Item = (&'a Key, Source<'a>)> + 'a,
     reverse: bool,
 ) -> Keys<'a> {
-    if reverse {
-        Box::new(keys.rev())
-    } else {
-        Box::new(keys)
-    }
+    if reverse { Box::new(keys.rev()) } else { Box::new(keys) }
 }
 
 #[cfg(test)]

@@ -63,12 +63,7 @@ fn read(state: &State, request: &ReplicaRequestV1) -> io::Result<Option<Bytes>> 
                 None => None,
             }
         }
-        ReplicaRequestV1::Changes {
-            range,
-            after,
-            revision,
-            events_max,
-        } => {
+        ReplicaRequestV1::Changes { range, after, revision, events_max } => {
             let after = EventId::within_revision(after.0, after.1);
             if after.last_complete_revision() < oldest {
                 return Ok(None);

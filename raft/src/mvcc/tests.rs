@@ -153,13 +153,7 @@ impl Model {
 
     fn apply_txn_op(&mut self, op: &TxnOp) {
         match op {
-            TxnOp::Put {
-                key,
-                value,
-                content_type,
-                ttl_ms,
-                session,
-            } => {
+            TxnOp::Put { key, value, content_type, ttl_ms, session } => {
                 let (old, revision) = (self.keys.get(key), self.next_revision());
                 let new = Version {
                     value: value.clone(),
@@ -204,8 +198,7 @@ impl Model {
     /// Forgets the revisions after `revision`.
     fn truncate(&mut self, revision: u64) {
         self.keys = self.keys_at(revision).clone();
-        self.revisions
-            .truncate(usize::try_from(revision).unwrap() + 1);
+        self.revisions.truncate(usize::try_from(revision).unwrap() + 1);
         self.events.retain(|event| event.id.revision() <= revision);
     }
 
@@ -286,10 +279,7 @@ fn random_range(rng: &mut StdRng) -> KeyRange {
         1 => KeyRange::prefix(random_key(rng)),
         2 => KeyRange::all().after(random_key(rng)),
         // This range is often empty or inverted.
-        3 => KeyRange {
-            start: random_key(rng),
-            end: Some(random_key(rng)),
-        },
+        3 => KeyRange { start: random_key(rng), end: Some(random_key(rng)) },
         _ => KeyRange::all(),
     }
 }
@@ -322,15 +312,10 @@ fn random_op(rng: &mut StdRng, state: &State) -> Op {
         (0..2, _) => Op::Compact {
             revision: rng.random_range(state.compacted_revision()..=state.revision()),
         },
-        (2..4, _) => Op::DeletePrefix {
-            prefix: random_key(rng),
-        },
+        (2..4, _) => Op::DeletePrefix { prefix: random_key(rng) },
         (4..10, _) => Op::Expire { keys_max: 100 },
         (10..20, None) => Op::open_session(None, 1000),
-        (10..13, Some(session)) => Op::EndSession {
-            session,
-            expired: true,
-        },
+        (10..13, Some(session)) => Op::EndSession { session, expired: true },
         (13..20, Some(session)) => Op::AcquireLock {
             lock: state.revision().to_string(),
             session,
@@ -457,13 +442,8 @@ fn scan_for_rare_events_is_bounded() {
     let rare = events_of(&mut state, &put("rare", b""));
     let (range, revision) = (KeyRange::single("rare"), state.revision());
     let mut reader = ChangeReader::new(&state.history.log);
-    let first = reader
-        .events(&range, EventId::end_of(0), revision, 9)
-        .unwrap();
+    let first = reader.events(&range, EventId::end_of(0), revision, 9).unwrap();
     assert!(first.events.is_empty() && first.scanned < EventId::end_of(20_000));
     let second = reader.events(&range, first.scanned, revision, 9).unwrap();
-    assert_eq!(
-        (second.events, second.scanned),
-        (rare, EventId::end_of(revision))
-    );
+    assert_eq!((second.events, second.scanned), (rare, EventId::end_of(revision)));
 }

@@ -64,9 +64,7 @@ pub(crate) async fn read_values(
 
 /// Requests a value from the other members, and caches it until its file is repaired.
 async fn fetch(directory: &ValueDirectory, record: &PinnedRecord) -> io::Result<Bytes> {
-    let request = record
-        .replica_request()
-        .ok_or(io::ErrorKind::InvalidInput)?;
+    let request = record.replica_request().ok_or(io::ErrorKind::InvalidInput)?;
     let bytes = directory.replicas.fetch(request).await?;
     if let (Some(segment), Some(value)) = (record.segment(), record.stored_value()) {
         segment.cache(value, &bytes);

@@ -114,9 +114,6 @@ pub enum RecoveryError {
 impl RecoveryError {
     /// Returns a function that attributes an I/O error to the data directory `dir`.
     pub(super) fn io_in(dir: &Path) -> impl Fn(io::Error) -> Self + Copy {
-        move |source| Self::Io {
-            path: dir.display().to_string(),
-            source,
-        }
+        move |source| Self::Io { path: dir.display().to_string(), source }
     }
 }

@@ -120,11 +120,7 @@ impl StagedCluster {
         let state_dir = staging.path().join(STATE_DIR);
         std::fs::create_dir(&state_dir).map_err(io_error)?;
         let values = ValueDirectory::new(&state_dir, INSPECTION_CACHE_BYTES).map_err(io_error)?;
-        Ok(Self {
-            importer: ValueImporter::new(&values),
-            staging,
-            data_dir: data_dir.clone(),
-        })
+        Ok(Self { importer: ValueImporter::new(&values), staging, data_dir: data_dir.clone() })
     }
 
     /// Replaces the contents of the data directory with a new cluster that has `state`, and
@@ -167,20 +163,14 @@ impl StagedCluster {
 
 /// Returns the system time in milliseconds since the Unix epoch, unless the clock is not set.
 fn now_ms() -> Result<u64, RecoveryError> {
-    Some(wall_clock_ms())
-        .filter(|now_ms| *now_ms >= CLOCK_MIN_MS)
-        .ok_or(RecoveryError::ClockNotSet)
+    Some(wall_clock_ms()).filter(|now_ms| *now_ms >= CLOCK_MIN_MS).ok_or(RecoveryError::ClockNotSet)
 }
 
 /// Returns the first revision of a new cluster, and whether the system time is earlier than the
 /// time that `source_revision` encodes.
 fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
     let now_us = now_ms.saturating_sub(REVISION_EPOCH_MS) * 1000;
-    if now_us > source_revision {
-        (now_us, false)
-    } else {
-        (source_revision + now_us, true)
-    }
+    if now_us > source_revision { (now_us, false) } else { (source_revision + now_us, true) }
 }
 
 /// Removes everything that the old cluster may have expired or revoked since `state` was current.
@@ -261,13 +251,8 @@ async fn write_node_files(
     mut state: State,
     revision: u64,
 ) -> io::Result<(u128, Option<PathBuf>)> {
-    let (node_id, member) = (
-        ADDED_MEMBER_ID_MIN + revision,
-        Member {
-            level: LEVEL_LATEST,
-            ..member
-        },
-    );
+    let (node_id, member) =
+        (ADDED_MEMBER_ID_MIN + revision, Member { level: LEVEL_LATEST, ..member });
     let last = LogIdV1 {
         term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
         index: revision,
@@ -278,15 +263,8 @@ async fn write_node_files(
     state.last_applied = Some(last.into());
     state.membership = Arc::new(StoredMembership::new(Some(last.into()), membership));
 
-    write_log(
-        &staging.path().join(LOG_DIR),
-        VoteV1 {
-            term: last.term,
-            node_id,
-            committed: false,
-        },
-    )
-    .await?;
+    write_log(&staging.path().join(LOG_DIR), VoteV1 { term: last.term, node_id, committed: false })
+        .await?;
     checkpoint::write_initial(&staging.path().join(STATE_DIR), &state)?;
     let anchor = BootTime::now().anchor(state.clock_ms);
     anchor.write_for_boot(&staging.path().join(BOOT_CLOCK_FILE))?;
@@ -300,10 +278,7 @@ async fn write_node_files(
         pending_members: Vec::new(),
         feature_level: LEVEL_LATEST,
     };
-    marker::write_atomically(
-        &staging.path().join(IDENTITY_FILE),
-        identity.to_json().as_bytes(),
-    )?;
+    marker::write_atomically(&staging.path().join(IDENTITY_FILE), identity.to_json().as_bytes())?;
     Ok((cluster_id, staging.commit()?))
 }
 
@@ -328,10 +303,7 @@ mod tests {
         let reached = first + 9_000_000;
         for source in [0, 500, first, reached] {
             let (second, is_clock_behind) = first_revision(source, now_ms + 10_000);
-            assert!(
-                second > reached && second < 1 << 53 && !is_clock_behind,
-                "{source}: {second}"
-            );
+            assert!(second > reached && second < 1 << 53 && !is_clock_behind, "{source}: {second}");
         }
         let (after_clock_error, is_clock_behind) = first_revision(reached, now_ms);
         assert!(after_clock_error > reached + 1_000_000_000_000 && is_clock_behind);

@@ -77,10 +77,7 @@ pub async fn rejoin(options: &StoreOptions) -> Result<Option<PathBuf>, RecoveryE
         }
         Ok(Some(_)) if is_superseded()? => (
             None,
-            format!(
-                "{}: an existing cluster supersedes this one",
-                data_dir.display()
-            ),
+            format!("{}: an existing cluster supersedes this one", data_dir.display()),
             replace_self(),
         ),
         Ok(Some(identity)) => match find_corruption(data_dir, &identity).await? {
@@ -95,11 +92,9 @@ pub async fn rejoin(options: &StoreOptions) -> Result<Option<PathBuf>, RecoveryE
                 return Ok(None);
             }
         },
-        Ok(None) => (
-            None,
-            format!("{}: {IDENTITY_FILE} is missing", data_dir.display()),
-            replace_self(),
-        ),
+        Ok(None) => {
+            (None, format!("{}: {IDENTITY_FILE} is missing", data_dir.display()), replace_self())
+        }
         Err(error @ DataDirError::IdentityCorrupt { .. }) => {
             (None, error.to_string(), replace_self())
         }
@@ -115,10 +110,8 @@ pub async fn rejoin(options: &StoreOptions) -> Result<Option<PathBuf>, RecoveryE
     let dir = Arc::new(dir);
     let client = prepare_join(options, Arc::clone(&dir), old_identity.as_ref(), replaces);
     let path = || data_dir.display().to_string();
-    let rejected = |reason: &str| RecoveryError::Rejected {
-        path: path(),
-        reason: reason.to_owned(),
-    };
+    let rejected =
+        |reason: &str| RecoveryError::Rejected { path: path(), reason: reason.to_owned() };
     if client.addresses.is_empty() {
         return Err(rejected(
             "no other member is known. Add --join with the peer address of a running member",
@@ -128,11 +121,7 @@ pub async fn rejoin(options: &StoreOptions) -> Result<Option<PathBuf>, RecoveryE
         Ok(Ok(reserved)) => reserved,
         Ok(Err(rejection)) => return Err(rejected(&rejection.to_string())),
         Err(reason) => {
-            return Err(RecoveryError::ClusterUnavailable {
-                path: path(),
-                damage,
-                reason,
-            });
+            return Err(RecoveryError::ClusterUnavailable { path: path(), damage, reason });
         }
     };
     if old_identity.is_some_and(|old_identity| old_identity.cluster_id != reserved.cluster_id) {
@@ -231,10 +220,8 @@ fn prepare_join(
     known: Option<&Identity>,
     replaces: Option<String>,
 ) -> JoinClient {
-    let known = known
-        .iter()
-        .flat_map(|identity| &identity.initial_members)
-        .map(|(_, member)| member);
+    let known =
+        known.iter().flat_map(|identity| &identity.initial_members).map(|(_, member)| member);
     // Members that joined after this node are known only from the manifest, if it is readable.
     let stored = stored_membership(&options.data_dir.join(STATE_DIR)).unwrap_or_default();
     let others = options
@@ -245,10 +232,7 @@ fn prepare_join(
         .filter(|member| member.name != options.name);
     let mut addresses = options.join.clone();
     addresses.extend(others.map(|member| member.peer.clone()));
-    let (peer, http) = (
-        options.peer_advertise.clone(),
-        options.http_advertise.clone(),
-    );
+    let (peer, http) = (options.peer_advertise.clone(), options.http_advertise.clone());
     let join = JoinRequest {
         name: options.name.clone(),
         peer: peer.clone(),
@@ -259,11 +243,5 @@ fn prepare_join(
         level: LEVEL_LATEST,
     };
     let registry = PeerRegistry::new(NodeAddresses { peer, http }, options.peer_security.clone());
-    JoinClient {
-        dir,
-        request: join,
-        addresses,
-        reservation: None,
-        registry,
-    }
+    JoinClient { dir, request: join, addresses, reservation: None, registry }
 }

@@ -19,15 +19,8 @@ use crate::types::member::Member;
 
 /// Files that a node creates while it waits for a cluster, or that an interrupted restore leaves
 /// behind.
-const EMPTY_NODE_FILES: [&str; 7] = [
-    LOCK_FILE,
-    LOG_DIR,
-    "log-newest",
-    STATE_DIR,
-    "ballast",
-    BOOTSTRAP_FILE,
-    STAGING_DIR,
-];
+const EMPTY_NODE_FILES: [&str; 7] =
+    [LOCK_FILE, LOG_DIR, "log-newest", STATE_DIR, "ballast", BOOTSTRAP_FILE, STAGING_DIR];
 
 /// Creates a new cluster in `data_dir` from `backup`, with `member` as its only member. Blocks on
 /// I/O. Large values are streamed to disk, so only the key index has to fit in memory.
@@ -116,16 +109,9 @@ fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
         entries => entries.map_err(io_error)?,
     };
     for entry in entries {
-        let found = entry
-            .map_err(io_error)?
-            .file_name()
-            .to_string_lossy()
-            .into_owned();
+        let found = entry.map_err(io_error)?.file_name().to_string_lossy().into_owned();
         if !is_system_entry(&found) && !EMPTY_NODE_FILES.contains(&found.as_str()) {
-            return Err(RecoveryError::NotEmpty {
-                path: dir.display().to_string(),
-                found,
-            });
+            return Err(RecoveryError::NotEmpty { path: dir.display().to_string(), found });
         }
     }
     Ok(())
@@ -133,30 +119,20 @@ fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
 
 /// Removes the log and state of a node that never joined a cluster. Fails if they contain data.
 async fn remove_empty_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
-    let (path, dir_name) = (
-        |name: &str| dir.path().join(name),
-        || dir.path().display().to_string(),
-    );
-    let Some(found) = [LOG_DIR, STATE_DIR]
-        .into_iter()
-        .find(|name| path(name).exists())
-    else {
+    let (path, dir_name) =
+        (|name: &str| dir.path().join(name), || dir.path().display().to_string());
+    let Some(found) = [LOG_DIR, STATE_DIR].into_iter().find(|name| path(name).exists()) else {
         return Ok(());
     };
     match storage::create(Arc::clone(dir)).await {
         Err(OpenError::DataDir(DataDirError::IdentityMissing { .. }) | OpenError::Corrupt(_)) => {
-            return Err(RecoveryError::NotEmpty {
-                path: dir_name(),
-                found: found.to_owned(),
-            });
+            return Err(RecoveryError::NotEmpty { path: dir_name(), found: found.to_owned() });
         }
         created => created?,
     }
     fs::remove_file(path("log-newest"))
         .and_then(|()| {
-            [LOG_DIR, STATE_DIR]
-                .into_iter()
-                .try_for_each(|name| fs::remove_dir_all(path(name)))
+            [LOG_DIR, STATE_DIR].into_iter().try_for_each(|name| fs::remove_dir_all(path(name)))
         })
         .map_err(RecoveryError::io_in(dir.path()))
 }

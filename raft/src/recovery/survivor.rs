@@ -85,9 +85,7 @@ impl SurvivingNode {
     /// key index is corrupt.
     pub async fn inspect(data_dir: &Path) -> Result<Self, RecoveryError> {
         staging_dir::recover_interrupted_replacement(data_dir)?;
-        let no_node = || RecoveryError::IdentityMissing {
-            path: data_dir.display().to_string(),
-        };
+        let no_node = || RecoveryError::IdentityMissing { path: data_dir.display().to_string() };
         let identity = read_identity(data_dir)?.ok_or_else(no_node)?;
         let (dir, identity) = DataDir::open(data_dir, &identity.name)?;
         let (dir, identity) = (Arc::new(dir), identity.ok_or_else(no_node)?);
@@ -111,18 +109,14 @@ impl SurvivingNode {
             let start = state.applied_index() + 1;
             let entries = log.limited_get_log_entries(start, end).await;
             for entry in entries.map_err(OpenError::Storage)? {
-                replay
-                    .apply(&mut state, entry)
-                    .map_err(OpenError::Corrupt)?;
+                replay.apply(&mut state, entry).map_err(OpenError::Corrupt)?;
             }
         }
         let damaged_keys = replay.omit_damaged_keys(&mut state);
         let uncertain_keys = &replay.uncertain_keys - &damaged_keys;
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let membership = state.membership.membership();
-        let names = membership
-            .voter_ids()
-            .filter_map(|id| membership.get_node(&id));
+        let names = membership.voter_ids().filter_map(|id| membership.get_node(&id));
         let summary = SurvivingState {
             name: identity.name.clone(),
             cluster_id: identity.cluster_id,
@@ -135,15 +129,7 @@ impl SurvivingNode {
             keys: (state.keys.len() - state.scan_prefix(INTERNAL_KEY_PREFIX).count()) as u64,
             data_bytes: state.data_bytes,
         };
-        Ok(Self {
-            summary,
-            damaged_keys,
-            uncertain_keys,
-            has_damaged_files,
-            dir,
-            identity,
-            state,
-        })
+        Ok(Self { summary, damaged_keys, uncertain_keys, has_damaged_files, dir, identity, state })
     }
 
     /// Makes the node the only member of a new cluster. Its previous data is kept in
@@ -152,18 +138,9 @@ impl SurvivingNode {
     /// # Errors
     /// Returns [`RecoveryError`] if, for example, there is not enough free space.
     pub async fn recover(self, tokens: TokenPolicy) -> Result<NewCluster, RecoveryError> {
-        let Self {
-            dir,
-            identity,
-            mut state,
-            ..
-        } = self;
-        let member = state
-            .membership
-            .membership()
-            .get_node(&identity.node_id)
-            .cloned()
-            .unwrap_or_default();
+        let Self { dir, identity, mut state, .. } = self;
+        let member =
+            state.membership.membership().get_node(&identity.node_id).cloned().unwrap_or_default();
         let items = state.keys.len() + state.ages.len() + state.cached_responses.len();
         let mut staged = StagedCluster::create(Arc::clone(&dir), state.data_bytes, items as u64)?;
         import_values(&mut state, &mut staged.importer)
@@ -292,16 +269,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let created = create_node(dir.path()).await;
         let survivor = SurvivingNode::inspect(dir.path()).await.unwrap();
-        let SurvivingState {
-            cluster_id,
-            voters,
-            is_sole_voter,
-            ..
-        } = &survivor.summary;
-        assert_eq!(
-            (*cluster_id, voters.as_slice()),
-            (created.cluster_id, &["n1".to_owned()][..])
-        );
+        let SurvivingState { cluster_id, voters, is_sole_voter, .. } = &survivor.summary;
+        assert_eq!((*cluster_id, voters.as_slice()), (created.cluster_id, &["n1".to_owned()][..]));
         assert!(is_sole_voter);
     }
 
@@ -309,16 +278,9 @@ mod tests {
     async fn refuses_quarantined_node() {
         let dir = TempDir::new().unwrap();
         create_node(dir.path()).await;
-        let cause = quarantine::Divergence {
-            index: 7,
-            local_hash: 1,
-            majority_hash: 2,
-        };
+        let cause = quarantine::Divergence { index: 7, local_hash: 1, majority_hash: 2 };
         quarantine::write_marker(&dir.path().join(QUARANTINE_FILE), cause).unwrap();
         let error = SurvivingNode::inspect(dir.path()).await.err().unwrap();
-        assert!(
-            matches!(error, RecoveryError::Quarantined { .. }),
-            "{error}"
-        );
+        assert!(matches!(error, RecoveryError::Quarantined { .. }), "{error}");
     }
 }

@@ -16,22 +16,12 @@ pub struct AgeList {
 impl AgeList {
     /// Creates a list that contains `age`, written at `revision`.
     pub(crate) fn new(age: u8, revision: u64, hash: u64) -> Self {
-        Self {
-            ages: Vector::unit(age),
-            created_revision: revision,
-            revision,
-            hash,
-        }
+        Self { ages: Vector::unit(age), created_revision: revision, revision, hash }
     }
 
     /// Creates an empty list during a restore. The caller must fill it with [`AgeList::extend`].
     pub(crate) fn empty(created_revision: u64) -> Self {
-        Self {
-            ages: Vector::new(),
-            created_revision,
-            revision: created_revision,
-            hash: 0,
-        }
+        Self { ages: Vector::new(), created_revision, revision: created_revision, hash: 0 }
     }
 
     /// Appends restored ages. The last of them was written at `revision`.
@@ -46,10 +36,7 @@ impl AgeList {
     }
 
     /// Returns the number of ages, which is never 0.
-    #[expect(
-        clippy::len_without_is_empty,
-        reason = "a list always contains at least one age"
-    )]
+    #[expect(clippy::len_without_is_empty, reason = "a list always contains at least one age")]
     pub fn len(&self) -> usize {
         self.ages.len()
     }
@@ -61,11 +48,7 @@ impl AgeList {
 
     /// Returns the ages starting at index `start`.
     pub fn iter_from(&self, start: usize) -> impl Iterator<Item = u8> + '_ {
-        self.ages
-            .focus()
-            .narrow(start.min(self.ages.len())..)
-            .into_iter()
-            .copied()
+        self.ages.focus().narrow(start.min(self.ages.len())..).into_iter().copied()
     }
 
     /// Returns the revision that created the list.

@@ -94,10 +94,7 @@ impl State {
 
     /// Returns the metadata for a snapshot of this state.
     pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
-        SnapshotMeta {
-            last_log_id: self.last_applied,
-            last_membership: (*self.membership).clone(),
-        }
+        SnapshotMeta { last_log_id: self.last_applied, last_membership: (*self.membership).clone() }
     }
 
     /// Creates the stand-in for a state that was discarded to make room for a snapshot. It has only
@@ -106,19 +103,11 @@ impl State {
         last_applied: Option<LogId>,
         membership: Arc<StoredMembership>,
     ) -> Self {
-        Self {
-            last_applied,
-            membership,
-            is_discarded: true,
-            ..Self::default()
-        }
+        Self { last_applied, membership, is_discarded: true, ..Self::default() }
     }
 
     /// Creates a mutable state from `view`, which must already be fully checkpointed.
     pub(crate) fn from_checkpointed(view: &Self) -> Self {
-        Self {
-            dirty: DirtySet::tracking_since(view.last_applied, view.revision),
-            ..view.clone()
-        }
+        Self { dirty: DirtySet::tracking_since(view.last_applied, view.revision), ..view.clone() }
     }
 }

@@ -52,10 +52,7 @@ const END_OF_REVISION: u32 = u32::MAX;
 impl EventId {
     /// Returns the position after all events of `revision`.
     pub fn end_of(revision: u64) -> Self {
-        Self {
-            revision,
-            position: END_OF_REVISION,
-        }
+        Self { revision, position: END_OF_REVISION }
     }
 
     /// Returns the position after the first `position` events of `revision`.
@@ -145,14 +142,9 @@ mod tests {
 
     #[test]
     fn event_ids_round_trip() {
-        for text in [
-            "0",
-            "17",
-            "17.1",
-            "17.4294967294",
-            "18446744073709551615",
-            "18446744073709551615.9",
-        ] {
+        for text in
+            ["0", "17", "17.1", "17.4294967294", "18446744073709551615", "18446744073709551615.9"]
+        {
             assert_eq!(text.parse::<EventId>().unwrap().to_string(), text);
         }
         for text in [

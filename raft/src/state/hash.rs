@@ -45,9 +45,9 @@ pub(crate) fn of_ages(
     ages: impl Iterator<Item = u8>,
 ) -> u64 {
     let name = list_seed(name, created_revision);
-    (start..).zip(ages).fold(0, |sum, (position, age)| {
-        sum.wrapping_add(of_age(name, position, age))
-    })
+    (start..)
+        .zip(ages)
+        .fold(0, |sum, (position, age)| sum.wrapping_add(of_age(name, position, age)))
 }
 
 pub(crate) fn splitmix64(mut z: u64) -> u64 {

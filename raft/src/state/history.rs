@@ -55,17 +55,13 @@ impl History {
             deletions: OrdMap::new(),
             tombstone_bytes: 0,
         };
-        deletions
-            .into_iter()
-            .for_each(|deletion| history.add_deletion(deletion));
+        deletions.into_iter().for_each(|deletion| history.add_deletion(deletion));
         history
     }
 
     fn add_deletion(&mut self, deletion: Deletion) {
-        let tombstone = Tombstone {
-            created_revision: deletion.created_revision,
-            address: deletion.address,
-        };
+        let tombstone =
+            Tombstone { created_revision: deletion.created_revision, address: deletion.address };
         let bytes = memory::tombstone_bytes(&deletion.key);
         let id = (deletion.key, deletion.revision);
         if self.deletions.insert(id, tombstone).is_none() {

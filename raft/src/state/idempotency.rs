@@ -24,8 +24,7 @@ const EVICTIONS_PER_COMMAND_MAX: usize = 64;
 impl State {
     /// Returns whether a reply is cached under the idempotency key `key` of `principal`.
     pub fn has_cached_reply(&self, principal: Option<&str>, key: &IdempotencyKey) -> bool {
-        self.cached_responses
-            .contains_unexpired(&key.scoped_to(principal), self.clock_ms)
+        self.cached_responses.contains_unexpired(&key.scoped_to(principal), self.clock_ms)
     }
 
     /// Returns the reply to a command whose idempotency key was used before.
@@ -37,19 +36,17 @@ impl State {
         idempotency: &Idempotency,
     ) -> Result<Option<CommittedWrite>, CodecError> {
         let cached = self.cached_responses.get(&idempotency.key);
-        Ok(
-            match cached.filter(|cached| cached.expires_at_ms() > self.clock_ms) {
-                None => None,
-                Some(cached) if cached.fingerprint() != idempotency.fingerprint => {
-                    Some(self.outcome(Reply::KeyReused))
-                }
-                Some(cached) => Some(CommittedWrite {
-                    revision: cached.revision(),
-                    reply: cached.reply()?,
-                    replayed: true,
-                }),
-            },
-        )
+        Ok(match cached.filter(|cached| cached.expires_at_ms() > self.clock_ms) {
+            None => None,
+            Some(cached) if cached.fingerprint() != idempotency.fingerprint => {
+                Some(self.outcome(Reply::KeyReused))
+            }
+            Some(cached) => Some(CommittedWrite {
+                revision: cached.revision(),
+                reply: cached.reply()?,
+                replayed: true,
+            }),
+        })
     }
 
     /// Caches the reply to the command that was just applied, and returns it.
@@ -105,12 +102,8 @@ impl State {
         self.hash = self.hash.wrapping_add(hash::of_cached_response(&response));
         let (principal, _) = IdempotencyKey::split_scope(key);
         self.cached_responses.key_usage.add(principal, 1);
-        self.cached_responses
-            .byte_usage
-            .add(principal, response.memory_bytes());
-        self.cached_responses
-            .by_revision
-            .insert(ByRevision(response.clone()));
+        self.cached_responses.byte_usage.add(principal, response.memory_bytes());
+        self.cached_responses.by_revision.insert(ByRevision(response.clone()));
         let replaced = self.cached_responses.by_key.insert(response.clone());
         assert!(replaced.is_none(), "a cached response was counted twice");
         Ok(response)
@@ -136,9 +129,7 @@ impl State {
         };
         let (principal, _) = IdempotencyKey::split_scope(key);
         self.cached_responses.key_usage.subtract(principal, 1);
-        self.cached_responses
-            .byte_usage
-            .subtract(principal, entry.memory_bytes());
+        self.cached_responses.byte_usage.subtract(principal, entry.memory_bytes());
         self.hash = self.hash.wrapping_sub(hash::of_cached_response(&entry));
         self.dirty.mark_response_removed(&entry);
         self.cached_responses.by_revision.remove(&ByRevision(entry));

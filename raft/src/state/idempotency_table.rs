@@ -59,10 +59,7 @@ impl IdempotencyEntry {
             expires_at_ms: response.expires_at_ms,
             key_bytes,
         };
-        Ok(Self(ThinArc::from_header_and_slice(
-            header,
-            &[key.as_bytes(), &reply].concat(),
-        )))
+        Ok(Self(ThinArc::from_header_and_slice(header, &[key.as_bytes(), &reply].concat())))
     }
 
     fn header(&self) -> &EntryHeader {
@@ -217,14 +214,11 @@ impl IdempotencyTable {
 
     /// Returns whether `key` has an entry that has not expired at `clock_ms`.
     pub(crate) fn contains_unexpired(&self, key: &str, clock_ms: u64) -> bool {
-        self.get(key)
-            .is_some_and(|entry| entry.expires_at_ms() > clock_ms)
+        self.get(key).is_some_and(|entry| entry.expires_at_ms() > clock_ms)
     }
 
     /// Returns the expiry time of the oldest entry.
     pub(crate) fn oldest_expires_at_ms(&self) -> Option<u64> {
-        self.by_revision
-            .get_min()
-            .map(|oldest| oldest.0.expires_at_ms())
+        self.by_revision.get_min().map(|oldest| oldest.0.expires_at_ms())
     }
 }

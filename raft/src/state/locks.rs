@@ -52,29 +52,16 @@ pub struct LockEntry<'a> {
 impl LockRequest<'_> {
     fn encode(&self, granted: bool) -> Vec<u8> {
         let number = u64::from(self.permits) | if granted { GRANTED_FLAG } else { 0 };
-        Row {
-            number,
-            label: self.token_id,
-            data: self.value,
-        }
-        .encode()
+        Row { number, label: self.token_id, data: self.value }.encode()
     }
 }
 
 impl<'a> LockEntry<'a> {
     fn decode(record: &'a Record) -> Self {
-        let Row {
-            number,
-            label: token_id,
-            data: value,
-        } = Row::decode(record);
+        let Row { number, label: token_id, data: value } = Row::decode(record);
         let permits = u32::try_from(number & !GRANTED_FLAG).unwrap_or(1);
-        let request = LockRequest {
-            session: record.session().unwrap_or_default(),
-            permits,
-            value,
-            token_id,
-        };
+        let request =
+            LockRequest { session: record.session().unwrap_or_default(), permits, value, token_id };
         Self {
             token: record.created_revision,
             granted: number & GRANTED_FLAG != 0,
@@ -108,8 +95,7 @@ fn lock_range_end(lock: &str) -> String {
 impl State {
     /// Returns the queue of a lock: first the holders, then the waiters.
     pub fn lock_entries<'a>(&'a self, lock: &str) -> impl Iterator<Item = LockEntry<'a>> + use<'a> {
-        self.scan_prefix(lock_prefix(lock))
-            .map(|(_, record)| LockEntry::decode(record))
+        self.scan_prefix(lock_prefix(lock)).map(|(_, record)| LockEntry::decode(record))
     }
 
     /// Returns the names of the held locks that begin with `prefix` and sort after `after`, in byte
@@ -140,8 +126,7 @@ impl State {
 
     /// Returns the names of the locks that a session holds or waits for, in byte order.
     pub fn locks_of_session(&self, session: u64) -> impl Iterator<Item = &str> {
-        self.attached_keys_from(session, LOCK_PREFIX)
-            .map_while(|key| lock_name_of_key(key))
+        self.attached_keys_from(session, LOCK_PREFIX).map_while(|key| lock_name_of_key(key))
     }
 
     pub(super) fn lock_entry_of(&self, lock: &str, session: u64) -> Option<LockEntry<'_>> {
@@ -164,36 +149,21 @@ impl State {
         if existing.is_none() {
             self.check_session_capacity(request.session)?;
             if self.locks_of_session(request.session).count() >= SESSION_LOCKS_MAX {
-                return Err(SessionError::SessionFull {
-                    keys_max: SESSION_LOCKS_MAX as u64,
-                });
+                return Err(SessionError::SessionFull { keys_max: SESSION_LOCKS_MAX as u64 });
             }
         }
         if let Some(first) = self.lock_entries(lock).next()
             && first.request.permits != request.permits
         {
-            return Err(SessionError::PermitsMismatch {
-                permits: first.request.permits,
-            });
+            return Err(SessionError::PermitsMismatch { permits: first.request.permits });
         }
         let (token, granted) = match existing {
             // A request that does not wait must not supersede one that does.
-            Some(LockEntry {
-                token,
-                granted: false,
-                ..
-            }) if !wait => {
-                return Ok(Reply::Lock {
-                    token,
-                    granted: false,
-                });
+            Some(LockEntry { token, granted: false, .. }) if !wait => {
+                return Ok(Reply::Lock { token, granted: false });
             }
             Some(entry) => (entry.token, entry.granted),
-            None => match self
-                .lock_entries(lock)
-                .count()
-                .checked_sub(request.permits as usize)
-            {
+            None => match self.lock_entries(lock).count().checked_sub(request.permits as usize) {
                 None => (changes.revision(), true),
                 Some(_) if !wait => return Err(SessionError::LockTaken),
                 Some(LOCK_WAITERS_MAX..) => {
@@ -223,15 +193,11 @@ impl State {
         lock: &str,
         session: u64,
     ) -> Reply {
-        let key = self
-            .lock_entry_of(lock, session)
-            .map(|entry| lock_entry_key(lock, entry.token));
+        let key = self.lock_entry_of(lock, session).map(|entry| lock_entry_key(lock, entry.token));
         if let Some(key) = &key {
             self.remove_attached_key(changes, key.as_bytes(), Removal::Deleted);
         }
-        Reply::Deleted {
-            existed: key.is_some(),
-        }
+        Reply::Deleted { existed: key.is_some() }
     }
 
     /// Removes a waiting entry. Replies with [`Reply::Lock`] instead if the lock was granted or
@@ -244,10 +210,9 @@ impl State {
         revision: u64,
     ) -> Reply {
         match self.lock_entry_of(lock, session) {
-            Some(entry) if entry.granted || entry.revision != revision => Reply::Lock {
-                token: entry.token,
-                granted: entry.granted,
-            },
+            Some(entry) if entry.granted || entry.revision != revision => {
+                Reply::Lock { token: entry.token, granted: entry.granted }
+            }
             _ => self.release_lock(changes, lock, session),
         }
     }
@@ -288,13 +253,7 @@ impl State {
             self.remove(changes, key.as_bytes(), Removal::Deleted);
         }
         if let Some((key, value, session)) = next {
-            self.put_with_expiry(
-                changes,
-                key.into(),
-                &value,
-                "",
-                Some(session_expiry(session)),
-            );
+            self.put_with_expiry(changes, key.into(), &value, "", Some(session_expiry(session)));
         }
     }
 }

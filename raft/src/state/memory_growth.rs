@@ -29,13 +29,7 @@ pub(crate) fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
         None => key_bytes(key.len(), COUNTER_BYTES_MAX, COUNTER_BYTES_MAX, false),
     };
     match op {
-        Op::Put {
-            key,
-            value,
-            content_type,
-            expiry,
-            ..
-        } => {
+        Op::Put { key, value, content_type, expiry, .. } => {
             let expires = (*expiry != Expiry::Keep).then_some(*expiry != Expiry::Never);
             put(key, Some(value.len()), content_type.len(), expires)
         }
@@ -48,22 +42,11 @@ pub(crate) fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
         }
         Op::Txn(txn) => {
             let growth = txn.all_ops().into_iter().map(|op| match op {
-                TxnOp::Put {
-                    key,
-                    value,
-                    content_type,
-                    ttl_ms,
-                    session,
-                } => {
+                TxnOp::Put { key, value, content_type, ttl_ms, session } => {
                     let expires = ttl_ms.is_some() || session.is_some();
                     put(key, Some(value.len()), content_type.len(), Some(expires))
                 }
-                TxnOp::Set {
-                    key,
-                    value,
-                    session,
-                    ..
-                } => {
+                TxnOp::Set { key, value, session, .. } => {
                     let kept = old(key).filter(|_| value.is_none());
                     let content_type = kept.map_or(0, |old| old.content_type.len());
                     let expires = match session {
@@ -71,12 +54,7 @@ pub(crate) fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
                         Attachment::Detached => Some(false),
                         Attachment::Session(_) => Some(true),
                     };
-                    put(
-                        key,
-                        value.as_ref().map(|value| value.len()),
-                        content_type,
-                        expires,
-                    )
+                    put(key, value.as_ref().map(|value| value.len()), content_type, expires)
                 }
                 TxnOp::Add { key, .. } => add(key),
                 TxnOp::Delete { .. }
@@ -107,9 +85,7 @@ pub(super) fn internal_value_bytes(op: &Op, state: Option<&State>) -> Option<usi
         {
             None
         }
-        Op::OpenSession {
-            metadata: value, ..
-        }
+        Op::OpenSession { metadata: value, .. }
         | Op::AcquireLock { value, .. }
         | Op::CreateToken { data: value, .. } => Some(value.len()),
         // The callers count these.

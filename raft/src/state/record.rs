@@ -160,10 +160,7 @@ impl<'a> RecordV1<'a> {
 impl<'a> From<&'a Record> for RecordV1<'a> {
     fn from(record: &'a Record) -> Self {
         let inline = || ValueV1::Inline(&record.0.slice);
-        Self::new(
-            record,
-            record.stored_value().map_or_else(inline, ValueV1::Stored),
-        )
+        Self::new(record, record.stored_value().map_or_else(inline, ValueV1::Stored))
     }
 }
 
@@ -207,8 +204,7 @@ impl Record {
 
     /// Returns the length of the value.
     pub fn value_bytes(&self) -> usize {
-        self.stored_value()
-            .map_or(self.0.slice.len(), |value| value.bytes as usize)
+        self.stored_value().map_or(self.0.slice.len(), |value| value.bytes as usize)
     }
 
     /// Returns the value if it is in memory. Otherwise, use [`State::pin`](crate::State::pin) and
@@ -359,10 +355,7 @@ impl PinnedRecord {
     pub(crate) fn unreadable(&self, cause: &io::Error) -> io::Error {
         let key = self.stored_key().map(Key::to_string_lossy);
         let key = key.unwrap_or_default();
-        io::Error::new(
-            cause.kind(),
-            format!("cannot read the value of {key:?}: {cause}"),
-        )
+        io::Error::new(cause.kind(), format!("cannot read the value of {key:?}: {cause}"))
     }
 
     fn read_with(
@@ -410,10 +403,7 @@ fn record_hash(key: &[u8], metadata: &Metadata, payload: &[u8]) -> u64 {
         skip_address: _,
     } = metadata;
     let mut hash = xxh3_64_with_seed(key, *revision);
-    hash = xxh3_64_with_seed(
-        content_type.as_bytes(),
-        hash ^ created_revision.rotate_left(32),
-    );
+    hash = xxh3_64_with_seed(content_type.as_bytes(), hash ^ created_revision.rotate_left(32));
     hash = splitmix64(hash ^ version);
     if let Some(expires_at_ms) = expires_at_ms {
         hash = splitmix64(hash ^ expires_at_ms.get());

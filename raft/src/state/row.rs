@@ -14,13 +14,8 @@ pub(super) struct Row<'a> {
 impl<'a> Row<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let length = self.label.len() as u64;
-        [
-            &self.number.to_le_bytes(),
-            &length.to_le_bytes(),
-            self.label.as_bytes(),
-            self.data,
-        ]
-        .concat()
+        [&self.number.to_le_bytes(), &length.to_le_bytes(), self.label.as_bytes(), self.data]
+            .concat()
     }
 
     /// Decodes the value of `record`. Returns an empty row if the layout is unrecognized, which

@@ -52,9 +52,7 @@ impl State {
             (None, Some(range.without_internal_keys()))
         };
         let parts = parts.into_iter().flatten().filter(|part| !part.is_empty());
-        single
-            .into_iter()
-            .chain(parts.flat_map(|part| self.range(&part)))
+        single.into_iter().chain(parts.flat_map(|part| self.range(&part)))
     }
 
     /// Returns the keys that begin with `prefix`, in byte order.

@@ -39,11 +39,9 @@ impl State {
             .map_err(|failure| (0, failure))
             .and_then(|()| self.check_path(&path));
         let failed = |changes: &mut Changes, (operation, failure): (u32, Failure)| match failure {
-            Failure::Rejected(reason) => Reply::TxnFailed {
-                succeeded: path.succeeded(),
-                operation,
-                reason,
-            },
+            Failure::Rejected(reason) => {
+                Reply::TxnFailed { succeeded: path.succeeded(), operation, reason }
+            }
             Failure::Io(error) => {
                 changes.error = Some(error);
                 Reply::Nothing
@@ -95,13 +93,7 @@ impl State {
     }
 
     fn check_set(&self, op: &TxnOp) -> Result<(), TxnError> {
-        let TxnOp::Set {
-            key,
-            value,
-            session,
-            ..
-        } = op
-        else {
+        let TxnOp::Set { key, value, session, .. } = op else {
             return Ok(());
         };
         if (value.is_none() || *session == Attachment::Unchanged) && self.get(key).is_none() {
@@ -136,31 +128,19 @@ impl State {
         budget: &mut TxnBudget,
     ) -> Result<TxnResult, Failure> {
         Ok(match op {
-            TxnOp::Put {
-                key,
-                value,
-                content_type,
-                session: Some(session),
-                ..
-            } => {
+            TxnOp::Put { key, value, content_type, session: Some(session), .. } => {
                 let created =
                     self.put_in_session(changes, key.clone(), value, content_type, *session);
                 TxnResult::Put {
                     created: created.map_err(|rejection| TxnError::Session(*session, rejection))?,
                 }
             }
-            TxnOp::Put {
-                key,
-                value,
-                content_type,
-                ttl_ms,
-                session: None,
-            } => TxnResult::Put {
+            TxnOp::Put { key, value, content_type, ttl_ms, session: None } => TxnResult::Put {
                 created: self.put(changes, key.clone(), value, content_type, *ttl_ms),
             },
-            TxnOp::Delete { key } => TxnResult::Deleted {
-                existed: self.remove(changes, key, Removal::Deleted),
-            },
+            TxnOp::Delete { key } => {
+                TxnResult::Deleted { existed: self.remove(changes, key, Removal::Deleted) }
+            }
             TxnOp::Get { key } => TxnResult::Get(match self.get(key) {
                 None => None,
                 Some(record) => {
@@ -176,12 +156,7 @@ impl State {
                 }
             }),
             TxnOp::Add { key, by } => TxnResult::Added(self.add_to_counter(changes, key, *by)?),
-            TxnOp::Set {
-                key,
-                value,
-                session,
-                return_previous,
-            } => {
+            TxnOp::Set { key, value, session, return_previous } => {
                 let previous = return_previous.then(|| self.get(key)).flatten();
                 let previous =
                     previous.map(|old| self.read_entry(changes, key, old, false, budget));
@@ -189,10 +164,9 @@ impl State {
                 self.set(changes, key, value.as_ref(), *session, budget)?;
                 TxnResult::Set { previous }
             }
-            TxnOp::DeleteRange {
-                range,
-                return_previous,
-            } => self.delete_range(changes, range, *return_previous, budget)?,
+            TxnOp::DeleteRange { range, return_previous } => {
+                self.delete_range(changes, range, *return_previous, budget)?
+            }
             TxnOp::Range(query) if query.revision.is_some() => TxnResult::PastRange,
             TxnOp::Range(query) => TxnResult::Range(self.read_range(changes, query, budget)?),
             TxnOp::Txn(_) => unreachable!("a path contains no transactions"),
@@ -216,10 +190,7 @@ impl State {
             Some(value) => (value.clone(), Arc::default()),
             None => {
                 let old = old()?;
-                (
-                    self.read_value(changes, key, old, budget)?,
-                    Arc::clone(&old.content_type),
-                )
+                (self.read_value(changes, key, old, budget)?, Arc::clone(&old.content_type))
             }
         };
         match session {
@@ -264,11 +235,9 @@ impl State {
         // A selection that is cut off by its size exceeds the budget, so it is never returned.
         let mut selection = Selection::new(query, budget.excessive_result_bytes());
         let (mut keys, mut count) = (self.client_keys(&query.range), 0);
-        while let Some((key, record)) = if selection.is_descending() {
-            keys.next_back()
-        } else {
-            keys.next()
-        } {
+        while let Some((key, record)) =
+            if selection.is_descending() { keys.next_back() } else { keys.next() }
+        {
             budget.visit_key()?;
             count += 1;
             if !selection.is_complete() {
@@ -280,11 +249,7 @@ impl State {
             .into_entries()
             .map(|(key, record)| self.read_entry(changes, &key, &record, query.keys_only, budget))
             .collect::<Result<_, _>>()?;
-        Ok(RangeResult {
-            entries,
-            has_more,
-            count,
-        })
+        Ok(RangeResult { entries, has_more, count })
     }
 
     fn read_entry(
@@ -328,9 +293,7 @@ impl State {
                 return Ok(Bytes::new());
             }
         }
-        record.map_or(Ok(Bytes::new()), |record| {
-            self.read_value(changes, key, record, budget)
-        })
+        record.map_or(Ok(Bytes::new()), |record| self.read_value(changes, key, record, budget))
     }
 
     /// Returns the value of `record`, and counts it towards `budget`.
@@ -380,22 +343,16 @@ impl State {
     ) -> Result<i64, TxnError> {
         let number = match self.get(key) {
             // A stored value is too long to be an integer.
-            Some(old) => old
-                .inline_value()
-                .and_then(parse_integer)
-                .ok_or(TxnError::NotAnInteger)?,
+            Some(old) => {
+                old.inline_value().and_then(parse_integer).ok_or(TxnError::NotAnInteger)?
+            }
             None => 0,
         };
         let sum = number.checked_add(by).ok_or(TxnError::Overflow)?;
-        self.upsert(
-            changes,
-            key.clone(),
-            sum.to_string().as_bytes(),
-            |old| match old {
-                Some(old) => (Arc::clone(&old.content_type), old.expires_at_ms),
-                None => (COUNTER_CONTENT_TYPE.into(), None),
-            },
-        );
+        self.upsert(changes, key.clone(), sum.to_string().as_bytes(), |old| match old {
+            Some(old) => (Arc::clone(&old.content_type), old.expires_at_ms),
+            None => (COUNTER_CONTENT_TYPE.into(), None),
+        });
         Ok(sum)
     }
 
@@ -405,17 +362,12 @@ impl State {
         // subtracted only once.
         let mut keys = HashSet::new();
         let deltas = self.expected_ops(txn).into_iter().rev().map(|op| match op {
-            TxnOp::Put {
-                key,
-                value,
-                content_type,
-                ..
-            } if keys.insert(key) => self.put_size_delta(key, value.len(), content_type),
-            TxnOp::Set {
-                key,
-                value: Some(value),
-                ..
-            } if keys.insert(key) => self.put_size_delta(key, value.len(), ""),
+            TxnOp::Put { key, value, content_type, .. } if keys.insert(key) => {
+                self.put_size_delta(key, value.len(), content_type)
+            }
+            TxnOp::Set { key, value: Some(value), .. } if keys.insert(key) => {
+                self.put_size_delta(key, value.len(), "")
+            }
             TxnOp::Add { key, .. } => self.add_size_delta(key),
             _ => 0,
         });

@@ -51,11 +51,7 @@ impl TxnBudget {
 
     /// Returns a budget that allows no disk I/O, and ranges of `keys_max` keys in total.
     pub(crate) fn in_memory(keys_max: usize, result_bytes_max: u64) -> Self {
-        Self {
-            keys_max: keys_max as u64,
-            stored_bytes_max: 0,
-            ..Self::new(result_bytes_max)
-        }
+        Self { keys_max: keys_max as u64, stored_bytes_max: 0, ..Self::new(result_bytes_max) }
     }
 
     /// Counts one key of a range.
@@ -86,9 +82,5 @@ impl TxnBudget {
 
 fn add_bytes(used: &mut u64, bytes: usize, bytes_max: u64) -> Result<(), TxnError> {
     *used += bytes as u64;
-    if *used > bytes_max {
-        Err(TxnError::ResultTooLarge { bytes_max })
-    } else {
-        Ok(())
-    }
+    if *used > bytes_max { Err(TxnError::ResultTooLarge { bytes_max }) } else { Ok(()) }
 }

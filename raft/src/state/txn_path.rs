@@ -43,10 +43,7 @@ fn nest(
         TxnOp::Txn(nested) => Some(TxnResult::Txn(nest(nested, outcomes, results))),
         _ => results.next(),
     });
-    TxnReply {
-        succeeded,
-        results: results.collect(),
-    }
+    TxnReply { succeeded, results: results.collect() }
 }
 
 impl State {

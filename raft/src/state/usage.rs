@@ -34,11 +34,7 @@ impl ResourceUsage {
     /// `capacity`, or `capacity` itself.
     pub(crate) fn limit_reached(&self, principal: &str, capacity: u64) -> Option<u64> {
         let share = principal_share(capacity);
-        if self
-            .by_principal
-            .get(principal)
-            .is_some_and(|used| *used >= share)
-        {
+        if self.by_principal.get(principal).is_some_and(|used| *used >= share) {
             return Some(share);
         }
         (self.total >= capacity).then_some(capacity)

@@ -69,9 +69,7 @@ impl HashChecks {
         let (checks, index) = (self.clone(), view.applied_index());
         *self.0.latest.lock() = Some((index, HashStatus::InProgress));
         let hashing = background::run("state-hash", move || {
-            Ok(digest(&view, &checks.0.throttle_control, || {
-                checks.status_at(index).is_some()
-            }))
+            Ok(digest(&view, &checks.0.throttle_control, || checks.status_at(index).is_some()))
         });
         let checks = self.clone();
         tokio::spawn(async move {
@@ -123,10 +121,7 @@ fn digest(
             }
         }
     }
-    Some(StateDigest {
-        recomputed,
-        incremental: view.hash,
-    })
+    Some(StateDigest { recomputed, incremental: view.hash })
 }
 
 #[cfg(test)]
@@ -143,11 +138,7 @@ mod tests {
         let slot = state.keys.get_mut(key.as_bytes()).unwrap();
         let mut value = slot.inline_value().unwrap().to_vec();
         value[0] ^= 1;
-        *slot = Record::new(
-            key.as_bytes(),
-            Metadata::clone(slot),
-            ValueV1::Inline(&value),
-        );
+        *slot = Record::new(key.as_bytes(), Metadata::clone(slot), ValueV1::Inline(&value));
         state
     }
 
@@ -167,10 +158,7 @@ mod tests {
         let (index, checks) = (state.applied_index(), HashChecks::default());
         checks.start(Arc::new(state.clone()));
         let healthy = wait_for_digest(&checks, index).await;
-        assert!(
-            healthy.is_consistent() && healthy.incremental == state.hash,
-            "{healthy:?}"
-        );
+        assert!(healthy.is_consistent() && healthy.incremental == state.hash, "{healthy:?}");
         checks.start(Arc::new(with_bit_flip(&state, "a")));
         let corrupt = wait_for_digest(&checks, index).await;
         assert!(
@@ -193,9 +181,6 @@ mod tests {
 
     #[test]
     fn hashing_stops_when_cancelled() {
-        assert_eq!(
-            digest(&sample_state(), &ThrottleControl::default(), || false),
-            None
-        );
+        assert_eq!(digest(&sample_state(), &ThrottleControl::default(), || false), None);
     }
 }

@@ -31,11 +31,7 @@ pub struct Divergence {
 
 impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            index,
-            local_hash,
-            majority_hash,
-        } = self;
+        let Self { index, local_hash, majority_hash } = self;
         write!(
             f,
             "state hash {local_hash:016x} differs from the majority's hash {majority_hash:016x} \
@@ -55,10 +51,7 @@ pub(crate) struct Quarantine {
 impl Quarantine {
     /// Returns the cause if the node is quarantined.
     pub(crate) fn cause(&self) -> Option<Divergence> {
-        self.is_set
-            .load(Ordering::Acquire)
-            .then(|| *self.cause.borrow())
-            .flatten()
+        self.is_set.load(Ordering::Acquire).then(|| *self.cause.borrow()).flatten()
     }
 
     /// Quarantines the node. If it is already quarantined, keeps the original cause.
@@ -99,11 +92,7 @@ pub(crate) fn read_marker(path: &Path) -> io::Result<Option<Divergence>> {
         std::fs::remove_file(path)?;
         return Ok(None);
     }
-    Ok(Some(Divergence {
-        index,
-        local_hash,
-        majority_hash,
-    }))
+    Ok(Some(Divergence { index, local_hash, majority_hash }))
 }
 
 /// Durably writes a quarantine marker for `cause` to `path`. Blocks on disk I/O.
@@ -121,25 +110,14 @@ mod tests {
 
     #[tokio::test]
     async fn keeps_first_cause_and_persists_it() {
-        let first = Divergence {
-            index: 7,
-            local_hash: 1,
-            majority_hash: 2,
-        };
-        let second = Divergence {
-            index: 9,
-            local_hash: 3,
-            majority_hash: 4,
-        };
+        let first = Divergence { index: 7, local_hash: 1, majority_hash: 2 };
+        let second = Divergence { index: 9, local_hash: 3, majority_hash: 4 };
         let quarantine = Quarantine::default();
         assert_eq!(quarantine.cause(), None);
         quarantine.enter(first);
         quarantine.enter(second);
         assert_eq!(
-            (
-                quarantine.cause(),
-                quarantine.wait_until_quarantined().await
-            ),
+            (quarantine.cause(), quarantine.wait_until_quarantined().await),
             (Some(first), first)
         );
 

@@ -79,25 +79,16 @@ impl LeaderRouter {
             return self.proposer.propose_until(command, deadline).await;
         };
         let link = self.peers.link(Channel::Forward, id, &member.peer);
-        let request = RequestV1::Write {
-            command: command.bytes(),
-        };
+        let request = RequestV1::Write { command: command.bytes() };
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let span = self
-            .tracer
-            .as_ref()
-            .and_then(|tracer| tracer.current_child_span("forward"));
+        let span = self.tracer.as_ref().and_then(|tracer| tracer.current_child_span("forward"));
         let response = match span {
             None => link.call(&request, timeout).await,
             Some(mut span) => {
                 span.set_client_kind();
                 span.set_attribute("hearth.leader", member.name.clone());
                 let TraceContext { trace_id, span_id } = span.context();
-                let traced = RequestV1::WriteTraced {
-                    command: command.bytes(),
-                    trace_id,
-                    span_id,
-                };
+                let traced = RequestV1::WriteTraced { command: command.bytes(), trace_id, span_id };
                 link.call(&traced, timeout).await
             }
         };
@@ -135,10 +126,7 @@ impl LeaderRouter {
         };
         let link = self.peers.link(Channel::Control, id, &member.peer);
         let timeout = deadline.saturating_duration_since(Instant::now());
-        match link
-            .call(&RequestV1::Change(request.clone()), timeout)
-            .await
-        {
+        match link.call(&RequestV1::Change(request.clone()), timeout).await {
             Ok(ResponseV1::Change(result)) => result,
             Ok(other) => Err(ChangeError::OutcomeUnknown(format!(
                 "{member}: unexpected response: {other:?}"
@@ -158,11 +146,7 @@ impl LeaderRouter {
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
             _ if leadership.is_leader => {
-                return self
-                    .read_index
-                    .request_index_uncoalesced()
-                    .await
-                    .map_err(|_| ());
+                return self.read_index.request_index_uncoalesced().await.map_err(|_| ());
             }
             Some(leader) => leader,
             None => return Err(()),
@@ -170,9 +154,7 @@ impl LeaderRouter {
         let link = self.peers.link(Channel::Control, id, &member.peer);
         match link
             .call(
-                &RequestV1::ReadIndex {
-                    sender_vote: self.read_index.current_vote(),
-                },
+                &RequestV1::ReadIndex { sender_vote: self.read_index.current_vote() },
                 READ_INDEX_TIMEOUT,
             )
             .await
@@ -211,10 +193,7 @@ impl LeaderRouter {
         timeout: Duration,
     ) -> Result<Bytes, String> {
         let link = self.peers.link(Channel::Admin, id, &member.peer);
-        match link
-            .call(&RequestV1::Admin { topic, payload }, timeout)
-            .await
-        {
+        match link.call(&RequestV1::Admin { topic, payload }, timeout).await {
             Ok(ResponseV1::Admin(response)) => Ok(response),
             Ok(ResponseV1::Failed(reason)) => Err(reason),
             Ok(other) => Err(format!("unexpected response: {other:?}")),
@@ -224,13 +203,7 @@ impl LeaderRouter {
 
     /// Waits until a member stops responding.
     pub(super) async fn wait_until_unreachable(&self, id: u64) {
-        let member = self
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .get_node(&id)
-            .cloned();
+        let member = self.raft.metrics().borrow_watched().membership_config.get_node(&id).cloned();
         let Some(member) = member else { return };
         while self.fetch_report(id, &member).await.is_ok() {
             tokio::time::sleep(REACHABILITY_POLL_INTERVAL).await;
@@ -268,10 +241,7 @@ pub(super) fn watch_leadership(
                 elections.inc();
             }
             let leader = current.current_leader.and_then(|id| {
-                current
-                    .membership_config
-                    .get_node(&id)
-                    .map(|member| (id, Arc::new(member.clone())))
+                current.membership_config.get_node(&id).map(|member| (id, Arc::new(member.clone())))
             });
             let leadership = Leadership {
                 term: current.vote.leader_id.term,
@@ -293,10 +263,7 @@ pub(super) fn watch_leadership(
                     && is_settled
                 {
                     leader_changes.inc();
-                    let leader = leadership
-                        .leader
-                        .as_ref()
-                        .map(|(_, member)| member.name.as_str());
+                    let leader = leadership.leader.as_ref().map(|(_, member)| member.name.as_str());
                     tracing::info!(leader, term = leadership.term, "a leader was elected");
                 } else if before.leader.is_some() && leadership.leader.is_none() {
                     tracing::warn!(term = leadership.term, "lost the leader");

@@ -31,11 +31,7 @@ impl LeadershipTransfer {
         peers: Arc<Peers>,
         leadership: watch::Receiver<Leadership>,
     ) -> Self {
-        Self {
-            raft,
-            peers,
-            leadership,
-        }
+        Self { raft, peers, leadership }
     }
 
     /// Returns whether this node is the leader.
@@ -71,9 +67,7 @@ impl LeadershipTransfer {
     /// log is durable.
     pub(crate) async fn start(&self, tried: &[u64]) -> Option<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let replication = metrics
-            .replication
-            .filter(|_| self.leadership.borrow().is_leader)?;
+        let replication = metrics.replication.filter(|_| self.leadership.borrow().is_leader)?;
         let membership = metrics.membership_config.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
         let mut others: Vec<_> = replication
@@ -89,9 +83,7 @@ impl LeadershipTransfer {
             // openraft cannot cancel a transfer, so skip voters that would reject it. A voter that
             // does not respond may just be busy.
             if !matches!(
-                self.peers
-                    .is_healthy(id, &member.peer, HEALTH_CHECK_TIMEOUT)
-                    .await,
+                self.peers.is_healthy(id, &member.peer, HEALTH_CHECK_TIMEOUT).await,
                 Ok(false)
             ) {
                 successor = Some(id);

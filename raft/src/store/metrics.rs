@@ -181,10 +181,8 @@ impl RaftGauges {
             |gauge: &IntGauge, index: u64| gauge.set(i64::try_from(index).unwrap_or(i64::MAX));
         let index_of = |id: &Option<LogId>| id.map_or(0, |id| id.index);
         index(&self.term, metrics.current_term);
-        self.is_leader
-            .set(i64::from(metrics.state == ServerState::Leader));
-        self.has_leader
-            .set(i64::from(metrics.current_leader.is_some()));
+        self.is_leader.set(i64::from(metrics.state == ServerState::Leader));
+        self.has_leader.set(i64::from(metrics.current_leader.is_some()));
         let last = metrics.last_log_index.unwrap_or(0);
         index(&self.last_log_index, last);
         index(&self.commit_index, index_of(&metrics.local_committed));
@@ -194,18 +192,14 @@ impl RaftGauges {
         index(&self.purged_index, index_of(&metrics.purged));
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
-        self.voters
-            .set(i64::try_from(voters.len()).unwrap_or(i64::MAX));
+        self.voters.set(i64::try_from(voters.len()).unwrap_or(i64::MAX));
         let mut voters_reachable =
             i64::from(metrics.replication.is_some() && voters.contains(&metrics.id));
         // Only the leader has per-peer data, so clear values from an earlier term.
         self.replication_lag.reset();
         self.peer_reachable.reset();
-        for (peer, matched) in metrics
-            .replication
-            .iter()
-            .flatten()
-            .filter(|(peer, _)| **peer != metrics.id)
+        for (peer, matched) in
+            metrics.replication.iter().flatten().filter(|(peer, _)| **peer != metrics.id)
         {
             let Some(member) = membership.get_node(peer) else {
                 continue;
@@ -218,9 +212,7 @@ impl RaftGauges {
                 .and_then(|contacts| contacts.get(peer).cloned().flatten());
             let is_reachable =
                 contact.is_some_and(|at| at.into_inner().elapsed() < PEER_SILENCE_MAX);
-            self.peer_reachable
-                .with_label_values(&[&member.name])
-                .set(i64::from(is_reachable));
+            self.peer_reachable.with_label_values(&[&member.name]).set(i64::from(is_reachable));
             voters_reachable += i64::from(is_reachable && voters.contains(peer));
         }
         self.voters_reachable.set(voters_reachable);

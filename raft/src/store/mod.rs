@@ -122,11 +122,7 @@ pub struct Store {
 
 /// Returns `view` unless it is the placeholder of a discarded state.
 fn readable(view: View) -> Result<View, ReadError> {
-    if view.is_discarded {
-        Err(ReadError::AwaitingSnapshot)
-    } else {
-        Ok(view)
-    }
+    if view.is_discarded { Err(ReadError::AwaitingSnapshot) } else { Ok(view) }
 }
 
 impl Drop for Store {
@@ -183,10 +179,7 @@ impl Store {
 
     /// Rejects reads if the node is quarantined.
     fn check_not_quarantined(&self) -> Result<(), ReadError> {
-        self.state
-            .quarantine()
-            .cause()
-            .map_or(Ok(()), |cause| Err(ReadError::Quarantined(cause)))
+        self.state.quarantine().cause().map_or(Ok(()), |cause| Err(ReadError::Quarantined(cause)))
     }
 
     /// Returns a view that is stale by at most `age_max`. Uses the local view if it is provably
@@ -218,9 +211,7 @@ impl Store {
         let deadline = started + self.options.request_timeout;
         let no_leader = || match self.membership.removal_reason() {
             Some(reason) => ReadError::Removed(reason),
-            None => ReadError::NoLeader {
-                waited: started.elapsed(),
-            },
+            None => ReadError::NoLeader { waited: started.elapsed() },
         };
         loop {
             match tokio::time::timeout_at(deadline, self.read_barrier.view())
@@ -250,12 +241,9 @@ impl Store {
         // Do not hold the view while waiting, because it keeps overwritten values in memory.
         drop(view);
         let reached = self.state.view_at_revision(revision);
-        tokio::time::timeout(self.options.request_timeout, reached)
-            .await
-            .map_err(|_| ReadError::RevisionNotReached {
-                requested: revision,
-                applied: self.revision(),
-            })
+        tokio::time::timeout(self.options.request_timeout, reached).await.map_err(|_| {
+            ReadError::RevisionNotReached { requested: revision, applied: self.revision() }
+        })
     }
 
     /// Performs a write through the current leader.
@@ -305,10 +293,9 @@ impl Store {
         loop {
             let command = encode().map_err(|error| WriteError::Invalid(error.to_string()))?;
             let error = match self.router.try_write(command, deadline).await {
-                Ok(CommittedWrite {
-                    reply: Reply::Rejected(rejection),
-                    ..
-                }) => Some(WriteError::Rejected(rejection)),
+                Ok(CommittedWrite { reply: Reply::Rejected(rejection), .. }) => {
+                    Some(WriteError::Rejected(rejection))
+                }
                 Ok(written) => return Ok(written),
                 Err(ProposeError::NotLeader(_)) => None,
                 Err(ProposeError::OutcomeUnknown(reason)) if delivery == Delivery::Idempotent => {
@@ -323,28 +310,18 @@ impl Store {
                 }
                 Err(ProposeError::Unreadable(reason)) => Some(WriteError::Unreadable(reason)),
                 Err(ProposeError::Overloaded) => Some(WriteError::Overloaded),
-                Err(ProposeError::StorageFull { data_bytes_max }) => Some(WriteError::Rejected(
-                    Rejection::QuotaExceeded(data_bytes_max),
-                )),
+                Err(ProposeError::StorageFull { data_bytes_max }) => {
+                    Some(WriteError::Rejected(Rejection::QuotaExceeded(data_bytes_max)))
+                }
                 Err(ProposeError::MemoryFull { memory_bytes_max }) => {
                     Some(WriteError::MemoryFull { memory_bytes_max })
                 }
-                Err(ProposeError::LowDiskSpace {
-                    free_bytes,
-                    free_min,
-                }) => Some(WriteError::LowDiskSpace {
-                    free_bytes,
-                    disk_free_min: free_min,
-                }),
-                Err(ProposeError::IdempotencyTableFull {
-                    cached_responses,
-                    expires_in_ms,
-                }) => {
+                Err(ProposeError::LowDiskSpace { free_bytes, free_min }) => {
+                    Some(WriteError::LowDiskSpace { free_bytes, disk_free_min: free_min })
+                }
+                Err(ProposeError::IdempotencyTableFull { cached_responses, expires_in_ms }) => {
                     let retry_after = Duration::from_millis(expires_in_ms);
-                    Some(WriteError::IdempotencyTableFull {
-                        cached_responses,
-                        retry_after,
-                    })
+                    Some(WriteError::IdempotencyTableFull { cached_responses, retry_after })
                 }
             };
             let timed_out = error.is_none()
@@ -360,9 +337,7 @@ impl Store {
                 (None, None) => {
                     return Err(match self.membership.removal_reason() {
                         Some(reason) => WriteError::Removed(reason),
-                        None => WriteError::NoLeader {
-                            waited: started.elapsed(),
-                        },
+                        None => WriteError::NoLeader { waited: started.elapsed() },
                     });
                 }
             }
@@ -372,12 +347,7 @@ impl Store {
     /// Prepares a backup of `view`, without writing it yet.
     pub fn backup(&self, view: View) -> Backup {
         let clock_ms = self.clock_ms(&view);
-        Backup::new(
-            view,
-            self.identity.cluster_id,
-            &self.identity.name,
-            clock_ms,
-        )
+        Backup::new(view, self.identity.cluster_id, &self.identity.name, clock_ms)
     }
 
     /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since
@@ -387,9 +357,7 @@ impl Store {
     }
 
     fn clock_ms_at_least(&self, floor_ms: u64) -> u64 {
-        self.clock
-            .now_ms()
-            .map_or(floor_ms, |now_ms| now_ms.max(floor_ms))
+        self.clock.now_ms().map_or(floor_ms, |now_ms| now_ms.max(floor_ms))
     }
 
     /// Returns the revision that this node has reached.
@@ -413,11 +381,7 @@ impl Store {
     ) -> Result<ChangeOutcome, ChangeError> {
         let deadline = Instant::now() + 2 * self.options.request_timeout;
         loop {
-            match self
-                .router
-                .try_change_membership(&self.membership, request, deadline)
-                .await
-            {
+            match self.router.try_change_membership(&self.membership, request, deadline).await {
                 Err(ChangeError::NotLeader(_))
                     if tokio::time::timeout_at(deadline, self.router.wait_before_retry())
                         .await
@@ -435,15 +399,11 @@ impl Store {
             leadership = Leadership::default();
         }
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let committed = metrics
-            .cluster_committed
-            .max(metrics.local_committed)
-            .map_or(0, |id| id.index);
+        let committed =
+            metrics.cluster_committed.max(metrics.local_committed).map_or(0, |id| id.index);
         NodeStatus {
             term: metrics.current_term,
-            leader: leadership
-                .leader
-                .map(|(id, member)| (id, member.name.clone())),
+            leader: leadership.leader.map(|(id, member)| (id, member.name.clone())),
             is_leader: leadership.is_leader,
             is_running: metrics.running_state.is_ok(),
             is_caught_up: *self.caught_up.borrow() && !self.state.is_discarded(),
@@ -527,9 +487,8 @@ impl Store {
     /// Updates the gauges. Call this before reading them.
     pub fn refresh_metrics(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let (applied_index, state_hash) = self
-            .state
-            .with_state(|state| (state.applied_index(), state.hash));
+        let (applied_index, state_hash) =
+            self.state.with_state(|state| (state.applied_index(), state.hash));
         self.gauges.observe(&metrics, applied_index, state_hash);
         let history = self.state.with_state(|state| state.history.clone());
         let directory = self.checkpoints.value_directory();
@@ -541,12 +500,7 @@ impl Store {
 
     /// Returns the leader, if known.
     pub fn leader(&self) -> Option<Arc<Member>> {
-        self.router
-            .leadership
-            .borrow()
-            .leader
-            .as_ref()
-            .map(|(_, member)| Arc::clone(member))
+        self.router.leadership.borrow().leader.as_ref().map(|(_, member)| Arc::clone(member))
     }
 
     /// Shuts the store down within `timeout`. Writes a final checkpoint, so that the next startup
@@ -558,20 +512,12 @@ impl Store {
     /// without dropping the store, because dropping it also waits for the disk.
     pub async fn close(&self, timeout: Duration) -> Result<(), CloseError> {
         let deadline = Instant::now() + timeout;
-        let timed_out = |waiting_for| {
-            move |_| CloseError {
-                waiting_for,
-                timeout,
-            }
-        };
+        let timed_out = |waiting_for| move |_| CloseError { waiting_for, timeout };
         // Drain the writes that peers forwarded before they learned of the new leader. Otherwise,
         // their clients would never learn the outcome.
         self.stopping.send_replace(true);
         let drained = self.stopping.closed();
-        if tokio::time::timeout(DRAIN_TIMEOUT.min(timeout / 2), drained)
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(DRAIN_TIMEOUT.min(timeout / 2), drained).await.is_err() {
             tracing::warn!("forwarded writes are still in flight at shutdown; aborting them");
         }
         // Stop serving peers, so that they notice immediately. openraft also reports an error for
@@ -607,10 +553,7 @@ impl Store {
     /// If this node is the leader, transfers leadership to the most up-to-date voter and waits for
     /// completion, with a timeout.
     pub async fn transfer_leadership(&self) {
-        let (peers, leadership) = (
-            Arc::clone(&self.router.peers),
-            self.router.leadership.clone(),
-        );
+        let (peers, leadership) = (Arc::clone(&self.router.peers), self.router.leadership.clone());
         LeadershipTransfer::new(self.raft.clone(), peers, leadership)
             .transfer_and_wait(&self.router)
             .await;

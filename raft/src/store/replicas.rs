@@ -289,10 +289,7 @@ pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peer
             if collector.state.blocked_index() == Some(index) {
                 let it = Arc::clone(&collector);
                 blocking(move || it.state.discard(&it.checkpoints, &it.watches)).await??;
-                tracing::warn!(
-                    index,
-                    "discarded a state that cannot advance; awaiting a snapshot"
-                );
+                tracing::warn!(index, "discarded a state that cannot advance; awaiting a snapshot");
             }
             io::Result::Ok(())
         };
@@ -311,30 +308,16 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let (key, revision) = (|| "k".into(), 258);
-        let value = ReplicaRequestV1::Value {
-            key: key(),
-            revision,
-            bytes: 1,
-            digest: 2,
-        };
-        let record = ReplicaRequestV1::Record {
-            key: key(),
-            revision,
-        };
+        let value = ReplicaRequestV1::Value { key: key(), revision, bytes: 1, digest: 2 };
+        let record = ReplicaRequestV1::Record { key: key(), revision };
         let changes = ReplicaRequestV1::Changes {
             range: KeyRange::single("k"),
             after: (1, 2),
             revision,
             events_max: 3,
         };
-        let unreadable = ReplicaRequestV1::Unreadable {
-            records: vec![(key(), 1)],
-            revision,
-        };
-        let report = RepairReport {
-            repairs: 1,
-            lost_values: 2,
-        };
+        let unreadable = ReplicaRequestV1::Unreadable { records: vec![(key(), 1)], revision };
+        let report = RepairReport { repairs: 1, lost_values: 2 };
         let written = [
             ("value", codec::encode("", &value)),
             ("record", codec::encode("", &record)),

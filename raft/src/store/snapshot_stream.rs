@@ -29,9 +29,7 @@ pub(super) async fn read_manifest(reader: &mut Reader) -> io::Result<Bytes> {
     let frame = reader.next_frame().await?.ok_or_else(truncated_error)?;
     match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
         RequestV1::SnapshotManifest { bytes } => Ok(frame.body.slice_ref(bytes)),
-        _ => Err(invalid_data(
-            "SnapshotBegin must be followed by SnapshotManifest",
-        )),
+        _ => Err(invalid_data("SnapshotBegin must be followed by SnapshotManifest")),
     }
 }
 
@@ -72,9 +70,7 @@ async fn read_chunks(
             }
             RequestV1::SnapshotEnd => return Ok(()),
             _ => {
-                return Err(invalid_data(
-                    "unexpected request during a snapshot transfer",
-                ));
+                return Err(invalid_data("unexpected request during a snapshot transfer"));
             }
         }
     }
@@ -124,9 +120,7 @@ pub(super) async fn unless_superseded<T>(
 }
 
 pub(super) async fn respond(writer: &mut PeerWriter, response: &ResponseV1) -> io::Result<()> {
-    writer
-        .write_all(&frame::encode("response", 0, response)?)
-        .await
+    writer.write_all(&frame::encode("response", 0, response)?).await
 }
 
 pub(super) async fn respond_and_close(
@@ -144,16 +138,11 @@ pub(super) async fn respond_and_close(
 /// Returns the final response to a failed transfer.
 pub(super) fn error_response(error: &io::Error) -> ResponseV1 {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(FileMismatch { index }) => ResponseV1::SnapshotFileMismatch {
-            index: *index as u64,
-        },
+        Some(FileMismatch { index }) => ResponseV1::SnapshotFileMismatch { index: *index as u64 },
         None => ResponseV1::Failed(error.to_string()),
     }
 }
 
 fn truncated_error() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::UnexpectedEof,
-        "the snapshot transfer ended prematurely",
-    )
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the snapshot transfer ended prematurely")
 }

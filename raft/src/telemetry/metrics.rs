@@ -26,17 +26,11 @@ pub(crate) fn counter_vec(
     help: &str,
     label: &str,
 ) -> Result<IntCounterVec> {
-    register(
-        registry,
-        IntCounterVec::new(Opts::new(name, help), &[label])?,
-    )
+    register(registry, IntCounterVec::new(Opts::new(name, help), &[label])?)
 }
 
 pub(crate) fn peer_gauge_vec(registry: &Registry, name: &str, help: &str) -> Result<IntGaugeVec> {
-    register(
-        registry,
-        IntGaugeVec::new(Opts::new(name, help), &["peer"])?,
-    )
+    register(registry, IntGaugeVec::new(Opts::new(name, help), &["peer"])?)
 }
 
 pub(crate) fn histogram(
@@ -45,8 +39,5 @@ pub(crate) fn histogram(
     help: &str,
     buckets: Vec<f64>,
 ) -> Result<Histogram> {
-    register(
-        registry,
-        Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?,
-    )
+    register(registry, Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?)
 }

@@ -38,15 +38,13 @@ pub(crate) fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> impl Future<Output = io::Result<T>> + Send + 'static {
     let (sender, result) = tokio::sync::oneshot::channel();
-    let started = std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(move || {
-            if priority == Priority::Low {
-                lower_priority();
-            }
-            // If the receiver was dropped, the result is not needed.
-            drop(sender.send(work()));
-        });
+    let started = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        if priority == Priority::Low {
+            lower_priority();
+        }
+        // If the receiver was dropped, the result is not needed.
+        drop(sender.send(work()));
+    });
     async move {
         started?;
         result.await.map_err(io::Error::other)?
@@ -65,27 +63,24 @@ pub(crate) fn with_low_priority<T: Send>(
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new()
-            .name("background".to_owned())
-            .spawn_scoped(scope, || {
+        let thread = std::thread::Builder::new().name("background".to_owned()).spawn_scoped(
+            scope,
+            || {
                 lower_priority();
                 work()
-            })?;
-        thread
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            },
+        )?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
 /// Drops `value` on a low-priority thread, because freeing a large state or deleting files is slow.
 /// Returns the thread, or `None` if none could be spawned and the value was dropped immediately.
 pub(crate) fn spawn_drop<T: Send + 'static>(value: T) -> Option<JoinHandle<()>> {
-    let spawned = std::thread::Builder::new()
-        .name("dispose".to_owned())
-        .spawn(move || {
-            lower_priority();
-            drop(value);
-        });
+    let spawned = std::thread::Builder::new().name("dispose".to_owned()).spawn(move || {
+        lower_priority();
+        drop(value);
+    });
     spawned
         .inspect_err(|error| tracing::debug!(%error, "failed to spawn a thread to free old state"))
         .ok()

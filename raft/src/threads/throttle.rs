@@ -22,10 +22,7 @@ pub(crate) struct Throttle<'a> {
 impl<'a> Throttle<'a> {
     /// Creates a throttle for work that starts now.
     pub(crate) fn new(control: &'a ThrottleControl) -> Self {
-        Self {
-            control,
-            working_since: Instant::now(),
-        }
+        Self { control, working_since: Instant::now() }
     }
 
     /// Sleeps for as long as the task has worked since the last sleep. Call this after each unit of
@@ -82,8 +79,7 @@ impl ThrottleControl {
     /// Sleeps for `duration`, or until throttling is turned off.
     pub(crate) fn wait(&self, duration: Duration) {
         let is_enabled = |mode: &mut ThrottleMode| *mode == ThrottleMode::Enabled;
-        self.changed
-            .wait_while_for(&mut self.state.lock(), is_enabled, duration);
+        self.changed.wait_while_for(&mut self.state.lock(), is_enabled, duration);
     }
 
     fn set(&self, mode: ThrottleMode) {

@@ -54,11 +54,7 @@ struct YieldPolicy {
 }
 
 impl YieldPolicy {
-    const NEW: Self = Self {
-        score: 0,
-        pause: PAUSE_RANGE.0,
-        paused_until: None,
-    };
+    const NEW: Self = Self { score: 0, pause: PAUSE_RANGE.0, paused_until: None };
 
     fn may_yield(&self, now: Instant) -> bool {
         self.paused_until.is_none_or(|at| at <= now)
@@ -110,11 +106,7 @@ mod tests {
 
     fn one_slow_in(period: u32) -> impl Fn(u32) -> Duration {
         move |number| {
-            if number.is_multiple_of(period) {
-                SLOW_YIELD
-            } else {
-                FAST_YIELD
-            }
+            if number.is_multiple_of(period) { SLOW_YIELD } else { FAST_YIELD }
         }
     }
 
@@ -135,10 +127,7 @@ mod tests {
         // Five yields, then one after each pause of 0.1, 0.2 … 6.4 s, then one every 10 s.
         assert!((10..=20).contains(&yields), "{yields}");
         let (_, slow) = simulate(Duration::from_secs(60), one_slow_in(4));
-        assert!(
-            (10..=40).contains(&slow),
-            "with one slow yield in 4: {slow} slow yields"
-        );
+        assert!((10..=40).contains(&slow), "with one slow yield in 4: {slow} slow yields");
     }
 
     #[test]

@@ -121,12 +121,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// frame.
     pub(crate) fn new(input: R) -> Self {
         let buffer = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
-        Self {
-            input,
-            buffer,
-            frame_bytes_max: HANDSHAKE_BYTES_MAX - LEN_BYTES,
-            read_timeout: None,
-        }
+        Self { input, buffer, frame_bytes_max: HANDSHAKE_BYTES_MAX - LEN_BYTES, read_timeout: None }
     }
 
     /// Raises the frame size limit to `frame_bytes_max` after the handshake.
@@ -223,10 +218,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self.buffer.advance(LEN_BYTES);
         let mut frame = self.buffer.split_to(len);
         let id = frame.get_u64_le();
-        Ok(Some(Frame {
-            id,
-            body: frame.freeze(),
-        }))
+        Ok(Some(Frame { id, body: frame.freeze() }))
     }
 }
 
@@ -273,10 +265,7 @@ mod tests {
             for id in 0..5usize {
                 let frame = reader.next_frame().await.unwrap().unwrap();
                 assert_eq!(frame.id, id as u64);
-                assert_eq!(
-                    codec::decode::<Vec<u8>>("test", &frame.body).unwrap().len(),
-                    id * 3000
-                );
+                assert_eq!(codec::decode::<Vec<u8>>("test", &frame.body).unwrap().len(), id * 3000);
             }
             assert!(reader.next_frame().await.unwrap().is_none());
         }
@@ -289,19 +278,11 @@ mod tests {
         let mut reader = FrameReader::new(receiver);
         reader.set_read_timeout(TIMEOUT);
         let started = Instant::now();
-        for bytes in [
-            KEEPALIVE,
-            KEEPALIVE,
-            encode("test", 5, &1u64).unwrap(),
-            KEEPALIVE,
-        ] {
+        for bytes in [KEEPALIVE, KEEPALIVE, encode("test", 5, &1u64).unwrap(), KEEPALIVE] {
             sender.write_all(&bytes).await.unwrap();
         }
         assert_eq!(reader.next_frame().await.unwrap().unwrap().id, 5);
-        assert_eq!(
-            reader.next_frame().await.unwrap_err().kind(),
-            io::ErrorKind::TimedOut
-        );
+        assert_eq!(reader.next_frame().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert!(started.elapsed() >= TIMEOUT);
     }
 
@@ -324,19 +305,10 @@ mod tests {
     async fn rejects_malformed_frames() {
         let truncated = &encode("test", 1, &5u64).unwrap()[..10];
         let cases: [(&[u8], &str); 5] = [
-            (
-                b"HTTP/1.1 400 Bad Request",
-                &ForeignProtocol::HttpResponse.to_string(),
-            ),
-            (
-                b"GET /readyz HTTP/1.1",
-                &ForeignProtocol::HttpRequest.to_string(),
-            ),
+            (b"HTTP/1.1 400 Bad Request", &ForeignProtocol::HttpResponse.to_string()),
+            (b"GET /readyz HTTP/1.1", &ForeignProtocol::HttpRequest.to_string()),
             (&[0, 0, 0, 1, 0], "invalid frame length: 1 bytes"),
-            (
-                &[0xff, 0xff, 0xff, 0xff, 0],
-                "invalid frame length: 4294967295 bytes",
-            ),
+            (&[0xff, 0xff, 0xff, 0xff, 0], "invalid frame length: 4294967295 bytes"),
             (truncated, "connection closed in the middle of a frame"),
         ];
         for (bytes, message) in cases {

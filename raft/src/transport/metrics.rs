@@ -6,13 +6,8 @@ use crate::telemetry::metrics::gauge;
 use crate::transport::handshake::message::Channel;
 
 /// The channels on which members connect.
-const MEMBER_CHANNELS: [Channel; 5] = [
-    Channel::Control,
-    Channel::Append,
-    Channel::Forward,
-    Channel::Snapshot,
-    Channel::Admin,
-];
+const MEMBER_CHANNELS: [Channel; 5] =
+    [Channel::Control, Channel::Append, Channel::Forward, Channel::Snapshot, Channel::Admin];
 
 /// Gauges for peer connections and snapshot transfers.
 #[derive(Clone)]
@@ -89,10 +84,7 @@ pub(crate) struct GaugeGuard {
 
 impl GaugeGuard {
     fn new(gauge: &IntGauge) -> Self {
-        Self {
-            gauge: gauge.clone(),
-            added: 0,
-        }
+        Self { gauge: gauge.clone(), added: 0 }
     }
 
     pub(crate) fn add(&mut self, amount: usize) {
@@ -115,12 +107,7 @@ mod tests {
     #[test]
     fn dropped_guard_is_subtracted_from_gauge() {
         let metrics = PeerMetrics::register(&Registry::new()).unwrap();
-        let values = || {
-            (
-                metrics.snapshot_sent_bytes.get(),
-                metrics.snapshot_sending_bytes.get(),
-            )
-        };
+        let values = || (metrics.snapshot_sent_bytes.get(), metrics.snapshot_sending_bytes.get());
         let (mut sent, _total) = metrics.track_snapshot_send(100);
         sent.add(30);
         sent.add(10);

@@ -13,10 +13,7 @@ pub(crate) struct LogIdV1 {
 
 impl From<LogId> for LogIdV1 {
     fn from(id: LogId) -> Self {
-        Self {
-            term: *id.leader_id,
-            index: id.index,
-        }
+        Self { term: *id.leader_id, index: id.index }
     }
 }
 

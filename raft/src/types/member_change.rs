@@ -116,16 +116,8 @@ pub fn quorum(voters: usize) -> usize {
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Add {
-                name,
-                replaces: None,
-                ..
-            } => write!(f, "add {name}"),
-            Self::Add {
-                name,
-                replaces: Some(old),
-                ..
-            } => write!(f, "replace {old} with {name}"),
+            Self::Add { name, replaces: None, .. } => write!(f, "add {name}"),
+            Self::Add { name, replaces: Some(old), .. } => write!(f, "replace {old} with {name}"),
             Self::Promote { member } => write!(f, "promote {member}"),
             Self::Demote { member } => write!(f, "demote {member}"),
             Self::Remove { member } => write!(f, "remove {member}"),
@@ -139,8 +131,5 @@ impl fmt::Display for Change {
 
 /// Returns the cluster's feature level, which is the minimum over all members.
 pub(crate) fn cluster_feature_level<'a>(members: impl Iterator<Item = &'a Member>) -> u16 {
-    members
-        .map(|member| member.level)
-        .min()
-        .unwrap_or(LEVEL_OLDEST)
+    members.map(|member| member.level).min().unwrap_or(LEVEL_OLDEST)
 }

@@ -63,10 +63,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Membership, CodecError> {
 
 impl From<Member> for MemberAddressV1 {
     fn from(member: Member) -> Self {
-        Self {
-            name: member.name,
-            peer: member.peer,
-        }
+        Self { name: member.name, peer: member.peer }
     }
 }
 
@@ -78,51 +75,15 @@ impl From<MemberAddressV1> for Member {
 
 impl From<Member> for MemberV2 {
     fn from(member: Member) -> Self {
-        let Member {
-            name,
-            peer,
-            http,
-            role,
-            replaces,
-            reserved,
-            public_key,
-            level,
-        } = member;
-        Self {
-            name,
-            peer,
-            http,
-            role,
-            replaces,
-            reserved,
-            public_key,
-            level,
-        }
+        let Member { name, peer, http, role, replaces, reserved, public_key, level } = member;
+        Self { name, peer, http, role, replaces, reserved, public_key, level }
     }
 }
 
 impl From<MemberV2> for Member {
     fn from(member: MemberV2) -> Self {
-        let MemberV2 {
-            name,
-            peer,
-            http,
-            role,
-            replaces,
-            reserved,
-            public_key,
-            level,
-        } = member;
-        Self {
-            name,
-            peer,
-            http,
-            role,
-            replaces,
-            reserved,
-            public_key,
-            level,
-        }
+        let MemberV2 { name, peer, http, role, replaces, reserved, public_key, level } = member;
+        Self { name, peer, http, role, replaces, reserved, public_key, level }
     }
 }
 
@@ -130,10 +91,7 @@ impl From<&Membership> for MembershipV2 {
     fn from(membership: &Membership) -> Self {
         Self {
             voters: membership.get_joint_config().clone(),
-            members: membership
-                .nodes()
-                .map(|(id, member)| (*id, member.clone().into()))
-                .collect(),
+            members: membership.nodes().map(|(id, member)| (*id, member.clone().into())).collect(),
         }
     }
 }
@@ -150,32 +108,23 @@ impl TryFrom<MembershipV2> for Membership {
             source: Box::new(bincode::ErrorKind::Custom(reason)),
         };
         // Stops a downgraded node before it applies entries that it may not understand.
-        if let Some(level) = stored
-            .members
-            .values()
-            .map(|member| member.level)
-            .find(|level| *level > LEVEL_LATEST)
+        if let Some(level) =
+            stored.members.values().map(|member| member.level).find(|level| *level > LEVEL_LATEST)
         {
             return Err(malformed(format!(
                 "feature level {level} is not supported (maximum {LEVEL_LATEST}); a newer Hearth \
                  wrote it. Upgrade this node"
             )));
         }
-        let members: BTreeMap<u64, Member> = stored
-            .members
-            .into_iter()
-            .map(|(id, m)| (id, m.into()))
-            .collect();
+        let members: BTreeMap<u64, Member> =
+            stored.members.into_iter().map(|(id, m)| (id, m.into())).collect();
         Membership::new(stored.voters, members).map_err(|error| malformed(error.to_string()))
     }
 }
 
 impl From<&StoredMembership> for StoredMembershipV2 {
     fn from(stored: &StoredMembership) -> Self {
-        Self {
-            log_id: stored.log_id().map(Into::into),
-            membership: stored.membership().into(),
-        }
+        Self { log_id: stored.log_id().map(Into::into), membership: stored.membership().into() }
     }
 }
 
@@ -183,10 +132,7 @@ impl TryFrom<StoredMembershipV2> for StoredMembership {
     type Error = CodecError;
 
     fn try_from(stored: StoredMembershipV2) -> Result<Self, CodecError> {
-        Ok(StoredMembership::new(
-            stored.log_id.map(Into::into),
-            stored.membership.try_into()?,
-        ))
+        Ok(StoredMembership::new(stored.log_id.map(Into::into), stored.membership.try_into()?))
     }
 }
 
@@ -216,10 +162,7 @@ mod tests {
 
     #[test]
     fn rejects_membership_with_newer_feature_level() {
-        let newer = membership(Member {
-            level: LEVEL_LATEST + 1,
-            ..Member::new("n1", "h:1")
-        });
+        let newer = membership(Member { level: LEVEL_LATEST + 1, ..Member::new("n1", "h:1") });
         let error = decode(&encode(&newer).unwrap()).unwrap_err().to_string();
         assert!(
             error.contains("feature level") && error.contains("a newer Hearth wrote it"),

@@ -24,11 +24,7 @@ impl SegmentBuilder {
         let writer = FileWriter::new(directory);
         writer.handle.mark_obsolete();
         Self {
-            index: SegmentIndex {
-                start,
-                end: start,
-                ..SegmentIndex::default()
-            },
+            index: SegmentIndex { start, end: start, ..SegmentIndex::default() },
             writer,
             block: Vec::with_capacity(BLOCK_BYTES),
             offset: DATA_OFFSET,
@@ -89,12 +85,7 @@ pub(crate) struct ValueImporter {
 
 impl ValueImporter {
     pub(crate) fn new(directory: &Arc<ValueDirectory>) -> Self {
-        Self {
-            directory: Arc::clone(directory),
-            segments: Vec::new(),
-            builder: None,
-            end: 0,
-        }
+        Self { directory: Arc::clone(directory), segments: Vec::new(), builder: None, end: 0 }
     }
 
     /// Appends `value` and returns its reference.
@@ -118,13 +109,8 @@ impl ValueImporter {
     /// # Errors
     /// Returns any file system error.
     pub(crate) fn finish(mut self) -> io::Result<ValueLog> {
-        self.segments
-            .extend(self.builder.map(SegmentBuilder::finish).transpose()?);
+        self.segments.extend(self.builder.map(SegmentBuilder::finish).transpose()?);
         self.directory.sync()?;
-        Ok(ValueLog {
-            segments: Arc::new(self.segments),
-            end: self.end,
-            is_open: false,
-        })
+        Ok(ValueLog { segments: Arc::new(self.segments), end: self.end, is_open: false })
     }
 }

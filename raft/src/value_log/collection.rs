@@ -72,12 +72,9 @@ impl ValueLog {
         let mut live_bytes = vec![0; cold.len()];
         live_values().for_each(|(index, value)| live_bytes[index] += u64::from(value.bytes));
         let mut rewrites = match low_free_bytes {
-            Some(free) => select(
-                cold,
-                &live_bytes,
-                LOW_DISK_GARBAGE_DIVISOR,
-                SEGMENT_BYTES.min(free / 2),
-            ),
+            Some(free) => {
+                select(cold, &live_bytes, LOW_DISK_GARBAGE_DIVISOR, SEGMENT_BYTES.min(free / 2))
+            }
             None => select(cold, &live_bytes, GARBAGE_DIVISOR, SEGMENT_BYTES),
         };
         if rewrites.iter().any(|rewrite| rewrite.live_bytes > 0) {
@@ -157,12 +154,10 @@ fn select(
     let (mut dead, mut groups) = (Rewrite::default(), vec![Rewrite::default()]);
     for (segment, &live_bytes) in cold.iter().zip(live_bytes) {
         // Rewriting would not shrink the index of a segment that was already collected.
-        let file_bytes = segment
-            .file()
-            .map_or(0, |file| match segment.last_revision() {
-                0 => file.descriptor().index_offset,
-                _ => file.descriptor().bytes,
-            });
+        let file_bytes = segment.file().map_or(0, |file| match segment.last_revision() {
+            0 => file.descriptor().index_offset,
+            _ => file.descriptor().bytes,
+        });
         if live_bytes == 0 {
             dead.add(segment, file_bytes, 0);
             continue;
@@ -194,10 +189,7 @@ fn select(
 impl Rewrite {
     /// Returns a rewrite of `segment` alone, for a caller that writes the output itself.
     pub(crate) fn of(segment: &Arc<Segment>) -> Self {
-        Self {
-            inputs: vec![Arc::clone(segment)],
-            ..Self::default()
-        }
+        Self { inputs: vec![Arc::clone(segment)], ..Self::default() }
     }
 
     fn add(&mut self, segment: &Arc<Segment>, file_bytes: u64, live_bytes: u64) {
@@ -207,9 +199,7 @@ impl Rewrite {
     }
 
     fn has(&self, segment: &Arc<Segment>) -> bool {
-        let found = self
-            .inputs
-            .binary_search_by_key(&segment.start(), |input| input.start());
+        let found = self.inputs.binary_search_by_key(&segment.start(), |input| input.start());
         found.is_ok_and(|index| Arc::ptr_eq(&self.inputs[index], segment))
     }
 

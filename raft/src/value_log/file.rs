@@ -130,12 +130,7 @@ impl ValueFile {
         // The bytes before an unreadable sector may suffice.
         drop(file.read_to_end(&mut frame));
         let (start, end, extents) = codec::decode_frame_unverified(&frame)?;
-        let index = SegmentIndex {
-            start,
-            end,
-            extents,
-            ..SegmentIndex::default()
-        };
+        let index = SegmentIndex { start, end, extents, ..SegmentIndex::default() };
         let is_plausible = index.is_plausible(descriptor.index_offset);
         is_plausible.then_some((this, index))
     }
@@ -166,8 +161,7 @@ impl ValueFile {
 
     /// Fills `buffer` from `offset` on. The caller must verify the bytes.
     pub(super) fn read_at(&self, file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        file.read_exact_at(buffer, offset)
-            .map_err(|error| self.classify_read_error(&error))
+        file.read_exact_at(buffer, offset).map_err(|error| self.classify_read_error(&error))
     }
 
     /// Verifies the whole of a finished file against its hash. Calls `pause` after each read.

@@ -131,8 +131,7 @@ impl SegmentIndex {
             self.marks.push(mark);
         }
         self.last_change = Some(mark);
-        self.replaced_values
-            .extend(change.replaced_value.map(|value| (change.revision, value)));
+        self.replaced_values.extend(change.replaced_value.map(|value| (change.revision, value)));
         self.deletions.extend(change.deletion());
     }
 
@@ -149,20 +148,18 @@ impl SegmentIndex {
     /// Returns the last run of consecutive addresses that starts at or before `address`, and its
     /// file offset.
     pub(super) fn run_at(&self, address: u64) -> Option<(Range<u64>, u64)> {
-        let next = self
-            .extents
-            .partition_point(|extent| extent.address <= address);
+        let next = self.extents.partition_point(|extent| extent.address <= address);
         let extent = self.extents.get(next.checked_sub(1)?)?;
-        let end = self.extents.get(next).map_or(self.end, |next| {
-            extent.address + (next.offset - extent.offset)
-        });
+        let end = self
+            .extents
+            .get(next)
+            .map_or(self.end, |next| extent.address + (next.offset - extent.offset));
         Some((extent.address..end, extent.offset))
     }
 
     /// Returns the file offset of `address`, or `None` if the file does not have it.
     pub(super) fn offset_of(&self, address: u64) -> Option<u64> {
         let (run, offset) = self.run_at(address)?;
-        run.contains(&address)
-            .then(|| offset + (address - run.start))
+        run.contains(&address).then(|| offset + (address - run.start))
     }
 }

@@ -101,11 +101,7 @@ impl ValueLog {
             segment.forget_replaced_values(compacted_revision);
             segments.push(Arc::new(segment));
         }
-        let log = Self {
-            segments: Arc::new(segments),
-            end,
-            is_open: false,
-        };
+        let log = Self { segments: Arc::new(segments), end, is_open: false };
         assert!(log.is_disjoint(), "segments overlap: {:?}", log.segments);
         Ok((log, deletions))
     }
@@ -170,9 +166,7 @@ impl ValueLog {
 
     /// Returns the segment that covers `address`.
     pub(crate) fn segment_at(&self, address: u64) -> Option<&Arc<Segment>> {
-        let next = self
-            .segments
-            .partition_point(|segment| segment.start() <= address);
+        let next = self.segments.partition_point(|segment| segment.start() <= address);
         self.segments.get(next.checked_sub(1)?)
     }
 
@@ -257,13 +251,8 @@ impl ValueLog {
         from: u64,
     ) -> io::Result<Vec<Arc<ValueFile>>> {
         assert!(!self.is_open, "the value log must be sealed");
-        let new = self
-            .segments
-            .iter()
-            .filter(|segment| segment.start() >= from);
-        let files = new
-            .map(|segment| segment.write(directory))
-            .collect::<io::Result<Vec<_>>>()?;
+        let new = self.segments.iter().filter(|segment| segment.start() >= from);
+        let files = new.map(|segment| segment.write(directory)).collect::<io::Result<Vec<_>>>()?;
         if !files.is_empty() {
             directory.sync()?;
         }
@@ -274,13 +263,8 @@ impl ValueLog {
     /// their files. A writer that waits for disk space must not delay their deletion.
     #[must_use]
     pub(crate) fn tail(&self, address: u64) -> Self {
-        let first = self
-            .segments
-            .partition_point(|segment| segment.start() < address);
-        Self {
-            segments: Arc::new(self.segments[first..].to_vec()),
-            ..*self
-        }
+        let first = self.segments.partition_point(|segment| segment.start() < address);
+        Self { segments: Arc::new(self.segments[first..].to_vec()), ..*self }
     }
 
     /// Returns the [`ValueLog::tail`] that begins after the last finished file.
@@ -318,10 +302,7 @@ impl ValueLog {
         let select = |is_garbage: bool| {
             let all = self.segments.iter().zip(&garbage);
             let selected = all.filter(|(_, flag)| **flag == is_garbage);
-            Self {
-                segments: Arc::new(selected.map(|(it, _)| Arc::clone(it)).collect()),
-                ..*self
-            }
+            Self { segments: Arc::new(selected.map(|(it, _)| Arc::clone(it)).collect()), ..*self }
         };
         let (kept, removed) = (select(false), select(true));
         assert!(
@@ -350,17 +331,14 @@ impl ValueLog {
 
     /// Marks all files for deletion, because the state that owns this log was replaced.
     pub(crate) fn mark_obsolete(&self) {
-        self.segments
-            .iter()
-            .for_each(|segment| segment.mark_obsolete());
+        self.segments.iter().for_each(|segment| segment.mark_obsolete());
     }
 
     /// Returns an address from which a scan finds every change from number `position` of `revision`
     /// on. `revision` must not be compacted.
     pub(crate) fn seek(&self, revision: u64, position: u32) -> u64 {
-        let next = self
-            .segments
-            .partition_point(|segment| segment.last_revision() < revision.max(1));
+        let next =
+            self.segments.partition_point(|segment| segment.last_revision() < revision.max(1));
         self.segments.get(next).map_or(self.end, |segment| {
             let mark =
                 segment.last_mark(|mark| (mark.revision, mark.position) <= (revision, position));

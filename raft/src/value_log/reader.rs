@@ -23,12 +23,7 @@ pub(crate) struct FrameReader<'a> {
 
 impl<'a> FrameReader<'a> {
     pub(crate) fn new(log: &'a ValueLog) -> Self {
-        Self {
-            log,
-            window: Vec::new(),
-            window_address: 0,
-            open_file: OpenFile::default(),
-        }
+        Self { log, window: Vec::new(), window_address: 0, open_file: OpenFile::default() }
     }
 
     /// Verifies and decodes the frame at `address`, with one retry. Also returns the address after
@@ -75,19 +70,10 @@ impl<'a> FrameReader<'a> {
             return Ok(&self.window[offset..offset + bytes]);
         }
         let Some(segment) = self.log.segment_at(address) else {
-            return Err(corruption_error(
-                self.log,
-                address,
-                "the segment is missing",
-            ));
+            return Err(corruption_error(self.log, address, "the segment is missing"));
         };
         let mut window = std::mem::take(&mut self.window);
-        segment.read(
-            address,
-            bytes.max(WINDOW_BYTES),
-            &mut window,
-            &mut self.open_file,
-        )?;
+        segment.read(address, bytes.max(WINDOW_BYTES), &mut window, &mut self.open_file)?;
         (self.window, self.window_address) = (window, address);
         Ok(&self.window[..bytes.min(self.window.len())])
     }

@@ -61,10 +61,7 @@ impl ValueLog {
         let has_lost_changes = lost_revision.is_some() && !gap.is_empty();
         let mut builder = has_lost_changes.then(|| new_builder(gap.start));
         let first = missing.partition_point(|value| value.address < gap.start);
-        for value in missing[first..]
-            .iter()
-            .take_while(|it| it.address < gap.end)
-        {
+        for value in missing[first..].iter().take_while(|it| it.address < gap.end) {
             let salvaged = self.segment_at(value.address).filter(|it| it.holds(*value));
             let read = salvaged.map(|it| it.read_unverified(*value, &mut OpenFile::default()));
             let mut bytes = match read {

@@ -35,10 +35,9 @@ impl Segment {
         deletions: impl FnOnce() -> Vec<Deletion>,
     ) -> io::Result<Arc<Self>> {
         let input = self.file().ok_or(io::ErrorKind::NotFound)?;
-        let mut index = input.read_index().unwrap_or_else(|_| SegmentIndex {
-            deletions: deletions(),
-            ..self.index()
-        });
+        let mut index = input
+            .read_index()
+            .unwrap_or_else(|_| SegmentIndex { deletions: deletions(), ..self.index() });
         let offset_of = |(address, value): (&u64, _)| Some((index.offset_of(*address)?, value));
         let patches: Vec<(u64, &Bytes)> = patches.iter().filter_map(offset_of).collect();
         let mut writer = FileWriter::new(&input.directory);

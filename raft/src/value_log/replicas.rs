@@ -19,28 +19,15 @@ const QUEUE_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ReplicaRequestV1 {
     /// The stored value that `revision` wrote to `key`, with its length and digest.
-    Value {
-        key: Key,
-        revision: u64,
-        bytes: u32,
-        digest: u64,
-    },
+    Value { key: Key, revision: u64, bytes: u32, digest: u64 },
     /// The record that `key` had at `revision`.
     Record { key: Key, revision: u64 },
     /// Up to `events_max` changes in `range`, from the revision and position `after` to the end of
     /// `revision`.
-    Changes {
-        range: KeyRange,
-        after: (u64, u32),
-        revision: u64,
-        events_max: u32,
-    },
+    Changes { range: KeyRange, after: (u64, u32), revision: u64, events_max: u32 },
     /// Which of `records`, each a key and the revision that wrote it, are still current but have an
     /// unreadable value. The member must have applied `revision`.
-    Unreadable {
-        records: Vec<(Key, u64)>,
-        revision: u64,
-    },
+    Unreadable { records: Vec<(Key, u64)>, revision: u64 },
 }
 
 /// A request, and the destination of its result.

@@ -72,31 +72,17 @@ impl Segment {
         let index = SegmentIndex {
             start,
             end: start,
-            extents: vec![Extent {
-                address: start,
-                offset: DATA_OFFSET,
-            }],
+            extents: vec![Extent { address: start, offset: DATA_OFFSET }],
             ..SegmentIndex::default()
         };
-        Self::with_contents(Contents {
-            index,
-            written: start,
-            ..Contents::default()
-        })
+        Self::with_contents(Contents { index, written: start, ..Contents::default() })
     }
 
     /// Creates the segment of a finished file.
     pub(super) fn finished(file: Arc<ValueFile>, index: SegmentIndex) -> Self {
-        let contents = Contents {
-            written: index.end,
-            index,
-            is_sealed: true,
-            ..Contents::default()
-        };
-        Self {
-            file: file.into(),
-            ..Self::with_contents(contents)
-        }
+        let contents =
+            Contents { written: index.end, index, is_sealed: true, ..Contents::default() };
+        Self { file: file.into(), ..Self::with_contents(contents) }
     }
 
     fn with_contents(contents: Contents) -> Self {
@@ -126,11 +112,7 @@ impl Segment {
 
     /// Returns whether `addresses` lie in a gap between two of the segment's values.
     pub(super) fn skips(&self, addresses: Range<u64>) -> bool {
-        let run = self
-            .contents
-            .read()
-            .index
-            .run_at(addresses.end.saturating_sub(1));
+        let run = self.contents.read().index.run_at(addresses.end.saturating_sub(1));
         addresses.end < self.end() && run.is_some_and(|(run, _)| run.end <= addresses.start)
     }
 
@@ -308,10 +290,7 @@ impl Segment {
             Some((number, file)) if *number == handle.number => file,
             slot => &mut slot.insert((handle.number, handle.open_for_reading()?)).1,
         };
-        buffer.resize(
-            usize::try_from(available).map_or(bytes_max, |n| n.min(bytes_max)),
-            0,
-        );
+        buffer.resize(usize::try_from(available).map_or(bytes_max, |n| n.min(bytes_max)), 0);
         handle.read_at(file, buffer, offset)
     }
 
@@ -342,14 +321,9 @@ impl Segment {
             let bytes = buffered.get(..value.bytes as usize)?;
             return value.matches(bytes).then(|| Bytes::copy_from_slice(bytes));
         }
-        let ValueFile {
-            directory, number, ..
-        } = &**self.file()?;
+        let ValueFile { directory, number, .. } = &**self.file()?;
         let cached = directory.cache.get(&(*number, value.address))?;
-        directory
-            .counters
-            .cache_hits
-            .fetch_add(1, Ordering::Relaxed);
+        directory.counters.cache_hits.fetch_add(1, Ordering::Relaxed);
         Some(cached)
     }
 
@@ -369,9 +343,7 @@ impl Segment {
     /// Adds the verified `bytes` of `value` to the cache.
     pub(crate) fn cache(&self, value: ValueRef, bytes: &Bytes) {
         if let Some(file) = self.file() {
-            let ValueDirectory {
-                cache, counters, ..
-            } = &*file.directory;
+            let ValueDirectory { cache, counters, .. } = &*file.directory;
             counters.cache_misses.fetch_add(1, Ordering::Relaxed);
             cache.insert((file.number, value.address), bytes.clone());
         }

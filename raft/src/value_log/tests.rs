@@ -31,12 +31,8 @@ const STORED_VALUE: [u8; 513] = [0xee; 513];
 fn small_file() -> (Disk, ValueLog, PathBuf) {
     let disk = Disk::new();
     let path = disk.directory.path(1);
-    let mut state = state_after([
-        put("k", b"1"),
-        put("k", &STORED_VALUE),
-        put("k", b"2"),
-        Op::delete("k"),
-    ]);
+    let mut state =
+        state_after([put("k", b"1"), put("k", &STORED_VALUE), put("k", b"2"), Op::delete("k")]);
     disk.persist(&mut state);
     (disk, state.history.log, path)
 }
@@ -88,10 +84,7 @@ fn golden_bytes() {
     let written = [
         ("before the value", &file[..start]),
         ("after the value", &file[start + STORED_VALUE.len()..]),
-        (
-            "descriptor",
-            &codec::encode_v2("file", &descriptor).unwrap(),
-        ),
+        ("descriptor", &codec::encode_v2("file", &descriptor).unwrap()),
     ];
     let written = written.map(|(name, bytes)| (name.to_owned(), bytes.to_vec()));
     golden::check(golden::VALUES, "", &written);
@@ -120,10 +113,7 @@ fn detects_every_bit_flip() {
             let value = salvaged.segment_at(stored.address).and_then(read);
             // The locations of the values take seven bytes after the frame's header.
             let is_located = !(8..15).contains(&(offset - files[0].index_offset));
-            assert!(
-                value.map_or(!is_located, |it| it == STORED_VALUE[..]),
-                "{bit}"
-            );
+            assert!(value.map_or(!is_located, |it| it == STORED_VALUE[..]), "{bit}");
             continue;
         }
         let (log, _) = opened.unwrap();
@@ -340,10 +330,7 @@ fn rewrites_fit_in_the_space_of_a_low_disk() {
     }
     let revision = compact_all(&disk, &mut state);
     let values = || state.stored_values();
-    let plan = state
-        .history
-        .log
-        .plan_collection(revision, Some(20_000), values);
+    let plan = state.history.log.plan_collection(revision, Some(20_000), values);
     assert_eq!(plan[0].live_bytes(), 5000);
 }
 
@@ -442,12 +429,7 @@ fn opens_a_dead_file_inside_a_merged_one() {
 
 #[test]
 fn collection_does_not_copy_a_corrupt_value() {
-    let ops = [
-        put("a", &[1; 9000]),
-        put("b", &[2; 600]),
-        put("c", &[0; 9000]),
-        put("c", b""),
-    ];
+    let ops = [put("a", &[1; 9000]), put("b", &[2; 600]), put("c", &[0; 9000]), put("c", b"")];
     let (mut state, disk) = (state_after(ops), Disk::new());
     let revision = compact_all(&disk, &mut state);
     let value = state.get("b").unwrap().stored_value().unwrap();

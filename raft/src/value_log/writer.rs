@@ -25,10 +25,7 @@ pub(crate) struct BackgroundWriter {
 
 impl BackgroundWriter {
     pub(crate) fn new(directory: Arc<ValueDirectory>) -> Self {
-        Self {
-            directory,
-            in_flight: None,
-        }
+        Self { directory, in_flight: None }
     }
 
     /// Starts writing the new bytes of `log`. Waits only while more than [`BUFFERED_BYTES_MAX`] are
@@ -47,10 +44,7 @@ impl BackgroundWriter {
             let buffered_bytes: u64 = unfinished.clone().map(|s| s.buffered_bytes()).sum();
             let must_wait = buffered_bytes > BUFFERED_BYTES_MAX;
             let may_postpone = is_shrinking || !must_wait;
-            if let Some(task) = self
-                .in_flight
-                .take_if(|task| must_wait || task.is_finished())
-            {
+            if let Some(task) = self.in_flight.take_if(|task| must_wait || task.is_finished()) {
                 match task.await.map_err(io::Error::other)? {
                     Ok(()) => {}
                     // The next checkpoint reports the full disk.

@@ -188,11 +188,7 @@ impl Watches {
         let registry = &mut *self.lock();
         // An import compacts its own changes, so the watchers find that they have fallen behind.
         let has_import = state.history.imported_revision > registry.revision;
-        let mut wakeups = if has_import {
-            registry.wake_all()
-        } else {
-            Wakeups::default()
-        };
+        let mut wakeups = if has_import { registry.wake_all() } else { Wakeups::default() };
         registry.advance_to(state);
         if has_import || registry.watchers.is_empty() {
             events.clear();

@@ -114,10 +114,7 @@ impl Reader {
         let (waker, mut events) = (Arc::clone(&self.wakeups).into(), VecDeque::new());
         let cx = &mut Context::from_waker(&waker);
         let outcome = self.watcher.poll_events(cx, events_max, &mut events);
-        assert_eq!(
-            outcome == Poll::Ready(WatchOutcome::Events),
-            !events.is_empty()
-        );
+        assert_eq!(outcome == Poll::Ready(WatchOutcome::Events), !events.is_empty());
         assert!(events.len() <= events_max);
         for event in events {
             if let Change::Put(record) = &event.change
@@ -135,10 +132,7 @@ impl Reader {
     /// Reads all available events. Returns the outcome that ended the watcher, or `None` if it is
     /// waiting.
     async fn read(&mut self, events_max: usize) -> Option<WatchOutcome> {
-        let (end, started) = (
-            EventId::end_of(self.watches.lock().revision),
-            Instant::now(),
-        );
+        let (end, started) = (EventId::end_of(self.watches.lock().revision), Instant::now());
         loop {
             assert!(started.elapsed() < Duration::from_secs(60), "no progress");
             match self.poll(events_max) {
@@ -241,14 +235,7 @@ async fn resumes_after_any_event_from_memory_and_from_disk() {
     // The last matching event of a revision has the ID of the whole revision.
     let all = ["1.1 a1", "1 a2", "3.2 a3", "3 a4"];
     for _ in 0..2 {
-        for (after, first) in [
-            ("0", 0),
-            ("1.1", 1),
-            ("1.2", 1),
-            ("1.9", 2),
-            ("1", 2),
-            ("3.2", 3),
-        ] {
+        for (after, first) in [("0", 0), ("1.1", 1), ("1.2", 1), ("1.9", 2), ("1", 2), ("3.2", 3)] {
             let mut reader = node.reader(KeyRange::prefix("a"), after);
             assert_eq!(reader.next_events().await, all[first..], "after {after}");
         }
@@ -263,10 +250,7 @@ async fn skips_late_events_before_start_position() {
     let mut reader = node.reader(KeyRange::all(), "2.1");
     assert_eq!(reader.read(9).await, None);
     node.write(&["a"]);
-    assert_eq!(
-        (reader.read(9).await, reader.position()),
-        (None, "2.1".into())
-    );
+    assert_eq!((reader.read(9).await, reader.position()), (None, "2.1".into()));
     node.write(&["b", "c"]);
     assert_eq!(reader.next_events().await, ["2 c"]);
 }
@@ -294,11 +278,7 @@ async fn overflows_only_if_own_events_are_compacted() {
     node.compact(6);
     assert_eq!(quiet.read(9).await, Some(WatchOutcome::Overflow));
     assert_eq!((quiet.position(), quiet.received.len()), ("5".into(), 0));
-    let resume = |after: &str| {
-        node.watches
-            .watch(KeyRange::all(), after.parse().ok())
-            .err()
-    };
+    let resume = |after: &str| node.watches.watch(KeyRange::all(), after.parse().ok()).err();
     assert_eq!(["5", "6.1", "6"].map(resume), [Some(6), Some(6), None]);
 }
 
@@ -445,11 +425,7 @@ async fn watchers_see_no_gaps() {
             action @ 0..80 => {
                 let mut events = Vec::new();
                 for _ in 0..rng.random_range(1..4) {
-                    let count = if rng.random_ratio(1, 60) {
-                        80
-                    } else {
-                        rng.random_range(0..4)
-                    };
+                    let count = if rng.random_ratio(1, 60) { 80 } else { rng.random_range(0..4) };
                     let all_keys = ["a", "aa", "ab", "b", "ba", "bb", "c"];
                     let keys: Vec<_> = (0..count).map(|_| *all_keys.choose(rng).unwrap()).collect();
                     events.extend(node.write_unrecorded(&keys));
@@ -483,19 +459,12 @@ async fn watchers_see_no_gaps() {
             _ => {
                 let kept = reader.received.len().saturating_sub(rng.random_range(0..5));
                 reader.received.truncate(kept);
-                let last_id = reader
-                    .received
-                    .last()
-                    .and_then(|last| last.split(' ').next());
+                let last_id = reader.received.last().and_then(|last| last.split(' ').next());
                 resume_after = Some(last_id.unwrap_or("0").parse().unwrap());
             }
         }
         let reader = &mut readers[index];
-        assert!(
-            expected[index].starts_with(&reader.received),
-            "{:?}",
-            ranges[index]
-        );
+        assert!(expected[index].starts_with(&reader.received), "{:?}", ranges[index]);
         if let Some(ended) = ended {
             assert_eq!(ended, WatchOutcome::Overflow);
             assert!(reader.watcher.position().last_complete_revision() < compacted);

@@ -19,10 +19,7 @@ impl WaiterIndex {
         let watchers = match self.by_prefix.get_mut(prefix) {
             Some(watchers) => watchers,
             None => {
-                *self
-                    .prefix_counts_by_length
-                    .entry(prefix.len())
-                    .or_default() += 1;
+                *self.prefix_counts_by_length.entry(prefix.len()).or_default() += 1;
                 self.by_prefix.entry(prefix.clone()).or_default()
             }
         };
@@ -60,10 +57,7 @@ impl WaiterIndex {
             && length <= key.len()
         {
             from = length + 1;
-            self.take(&key[..length])
-                .into_iter()
-                .flatten()
-                .for_each(&mut on_match);
+            self.take(&key[..length]).into_iter().flatten().for_each(&mut on_match);
         }
     }
 

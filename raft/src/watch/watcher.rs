@@ -165,10 +165,8 @@ impl Watcher {
             }
             Some(EventBatch { scanned, .. }) if scanned >= end => {
                 self.scanned = scanned;
-                let (waker, slot) = (
-                    cx.waker().clone(),
-                    registry.waiting.add(&self.prefix, self.id),
-                );
+                let (waker, slot) =
+                    (cx.waker().clone(), registry.waiting.add(&self.prefix, self.id));
                 let state = WatcherState::Waiting { waker, slot };
                 registry.watchers.insert(self.id, state);
                 return Poll::Pending;
@@ -226,9 +224,8 @@ impl Drop for Watcher {
             return;
         };
         if let Some(moved) = registry.waiting.remove(&self.prefix, slot)
-            && let Some(WatcherState::Waiting {
-                slot: moved_slot, ..
-            }) = registry.watchers.get_mut(&moved)
+            && let Some(WatcherState::Waiting { slot: moved_slot, .. }) =
+                registry.watchers.get_mut(&moved)
         {
             *moved_slot = slot;
         }

@@ -24,10 +24,7 @@ struct NodeDir {
 
 impl NodeDir {
     fn new(name: &'static str) -> Self {
-        Self {
-            name,
-            dir: TempDir::new().unwrap(),
-        }
+        Self { name, dir: TempDir::new().unwrap() }
     }
 
     fn path(&self) -> PathBuf {
@@ -47,12 +44,7 @@ impl NodeDir {
         let address = listener.local_addr().unwrap().to_string();
         let mut options = self.options(&address);
         configure(&mut options);
-        (
-            Store::open(options, listener, &Registry::new())
-                .await
-                .unwrap(),
-            address,
-        )
+        (Store::open(options, listener, &Registry::new()).await.unwrap(), address)
     }
 
     fn options(&self, address: &str) -> StoreOptions {
@@ -76,9 +68,7 @@ impl NodeDir {
         let (listener, address) = listen().await;
         let options = self.options(&address);
         hearth_raft::rejoin(&options).await.unwrap();
-        Store::open(options, listener, &Registry::new())
-            .await
-            .unwrap()
+        Store::open(options, listener, &Registry::new()).await.unwrap()
     }
 
     /// Bootstraps a new single-member cluster.
@@ -90,8 +80,7 @@ impl NodeDir {
     }
 
     async fn join(&self, address: &str) -> (Store, String) {
-        self.open(|options| options.join = vec![address.to_owned()])
-            .await
+        self.open(|options| options.join = vec![address.to_owned()]).await
     }
 }
 
@@ -110,9 +99,7 @@ async fn apply_change(
 }
 
 fn remove(member: &str) -> MemberChange {
-    MemberChange::Remove {
-        member: member.to_owned(),
-    }
+    MemberChange::Remove { member: member.to_owned() }
 }
 
 async fn put(store: &Store, key: &str) {
@@ -121,22 +108,13 @@ async fn put(store: &Store, key: &str) {
 }
 
 async fn has_key(store: &Store, key: &str) -> bool {
-    store
-        .linearizable_view()
-        .await
-        .unwrap()
-        .keys
-        .contains_key(key.as_bytes())
+    store.linearizable_view().await.unwrap().keys.contains_key(key.as_bytes())
 }
 
 /// Returns the names of the voters according to `store`.
 async fn voters(store: &Store) -> Vec<String> {
     let members = store.members().await;
-    members
-        .into_iter()
-        .filter(|member| member.is_voter)
-        .map(|member| member.member.name)
-        .collect()
+    members.into_iter().filter(|member| member.is_voter).map(|member| member.member.name).collect()
 }
 
 /// Waits until `store` reports exactly the expected voters.
@@ -162,11 +140,7 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
     assert_eq!(n1.cluster_status().await.feature_level, 7);
     let (n2, n2_address) = disks[1].join(&n1_address).await;
     assert!(has_key(&n2, "before").await);
-    assert_eq!(
-        voters(&n1).await,
-        ["n1"],
-        "two voters are less available than one"
-    );
+    assert_eq!(voters(&n1).await, ["n1"], "two voters are less available than one");
     // A node can join through any member.
     let (n3, _) = disks[2].join(&n2_address).await;
     wait_for_voters(&n3, &["n1", "n2", "n3"]).await;
@@ -174,36 +148,19 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
 
     // Remove the leader through a follower.
     let removed = apply_change(&n2, remove("n1"), None).await.unwrap_err();
-    assert!(
-        matches!(
-            removed,
-            ChangeError::Risky {
-                risk: Risk::EvenVoters,
-                ..
-            }
-        ),
-        "{removed}"
-    );
-    let removed = apply_change(&n2, remove("n1"), Some(Risk::EvenVoters))
-        .await
-        .unwrap();
+    assert!(matches!(removed, ChangeError::Risky { risk: Risk::EvenVoters, .. }), "{removed}");
+    let removed = apply_change(&n2, remove("n1"), Some(Risk::EvenVoters)).await.unwrap();
     assert_ne!(removed.leader_after, "n1");
     wait_for_voters(&n2, &["n2", "n3"]).await;
     put(&n2, "without n1").await;
-    wait_until("n1 knows that it was removed", async || {
-        n1.status().removal_reason.is_some()
-    })
-    .await;
+    wait_until("n1 knows that it was removed", async || n1.status().removal_reason.is_some()).await;
     assert!(n1.status().leader.is_none() && !n1.status().is_leader);
 
     let term = n2.status().term;
     apply_change(&n3, remove("n3"), None).await.unwrap();
     wait_for_voters(&n2, &["n2"]).await;
     assert!(has_key(&n2, "with three").await && has_key(&n2, "without n1").await);
-    assert!(
-        n2.status().term <= term + 1,
-        "removed members must not trigger elections"
-    );
+    assert!(n2.status().term <= term + 1, "removed members must not trigger elections");
     let last = apply_change(&n2, remove("n2"), None).await.unwrap_err();
     assert!(matches!(last, ChangeError::Impossible(_)), "{last}");
     for store in [n1, n2, n3] {
@@ -223,10 +180,8 @@ async fn forwarded_writes_have_known_outcome_when_leader_stops() {
         stores[0].linearizable_view().await.unwrap();
         let leader = stores[0].status().leader.unwrap();
         let stopped = disks.iter().position(|disk| disk.name == leader.1).unwrap();
-        let (should_stop, written) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicUsize::new(0)),
-        );
+        let (should_stop, written) =
+            (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
             let store = Arc::clone(&stores[(stopped + 1 + writer % 2) % 3]);
@@ -241,10 +196,7 @@ async fn forwarded_writes_have_known_outcome_when_leader_stops() {
         let wait_for_progress = async |writers: &mut JoinSet<()>| {
             let target = written.load(Ordering::Relaxed) + 10 * WRITERS;
             while written.load(Ordering::Relaxed) < target {
-                assert!(
-                    writers.try_join_next().is_none(),
-                    "round {round}: a writer has failed"
-                );
+                assert!(writers.try_join_next().is_none(), "round {round}: a writer has failed");
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
@@ -357,27 +309,18 @@ async fn manually_set_address_of_unreachable_member_is_kept() {
         peer: Some(peer.to_owned()),
         http: None,
     };
-    let rejection = apply_change(&n1, address("n3", "127.0.0.1:1"), None)
-        .await
-        .unwrap_err()
-        .to_string();
+    let rejection =
+        apply_change(&n1, address("n3", "127.0.0.1:1"), None).await.unwrap_err().to_string();
     assert!(
         rejection.starts_with("n3 is reachable and advertises its own addresses"),
         "{rejection}"
     );
     close(n3).await;
-    apply_change(&n1, address("n3", "127.0.0.1:1"), None)
-        .await
-        .unwrap();
+    apply_change(&n1, address("n3", "127.0.0.1:1"), None).await.unwrap();
     // The leader checks for address changes four times per second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let members = n1.members().await;
-    assert!(
-        members
-            .iter()
-            .any(|member| member.member.peer == "127.0.0.1:1"),
-        "{members:?}"
-    );
+    assert!(members.iter().any(|member| member.member.peer == "127.0.0.1:1"), "{members:?}");
     for store in [n1, n2] {
         close(store).await;
     }

@@ -44,10 +44,8 @@ async fn write(store: &Store, keys: std::ops::Range<usize>) {
 /// Lists `dir` recursively, with each directory before its contents.
 fn walk(dir: &Path) -> Vec<PathBuf> {
     let mut paths = Vec::new();
-    let mut entries: Vec<PathBuf> = fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .collect();
+    let mut entries: Vec<PathBuf> =
+        fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     entries.sort();
     for path in entries {
         paths.push(path.clone());
@@ -60,10 +58,7 @@ fn walk(dir: &Path) -> Vec<PathBuf> {
 
 fn copy_dir(from: &Path) -> TempDir {
     let copy = TempDir::new().unwrap();
-    for path in walk(from)
-        .into_iter()
-        .filter(|path| !path.ends_with("ballast"))
-    {
+    for path in walk(from).into_iter().filter(|path| !path.ends_with("ballast")) {
         let target = copy.path().join(path.strip_prefix(from).unwrap());
         if path.is_dir() {
             fs::create_dir(target).unwrap();
@@ -75,12 +70,7 @@ fn copy_dir(from: &Path) -> TempDir {
 }
 
 fn remove(path: &Path) {
-    if path.is_dir() {
-        fs::remove_dir_all(path)
-    } else {
-        fs::remove_file(path)
-    }
-    .unwrap();
+    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -138,32 +128,16 @@ async fn missing_file_is_reported_or_harmless() {
                     "{}",
                     name.display()
                 );
-                assert!(
-                    view.keys.iter().eq(expected.keys.iter()),
-                    "{}",
-                    name.display()
-                );
+                assert!(view.keys.iter().eq(expected.keys.iter()), "{}", name.display());
                 close(store).await;
             }
         }
     }
-    for needed in [
-        "identity.json",
-        "log",
-        "log-newest",
-        "state",
-        "state/manifest",
-    ] {
-        assert!(
-            required_files.iter().any(|name| name == needed),
-            "started without {needed}"
-        );
+    for needed in ["identity.json", "log", "log-newest", "state", "state/manifest"] {
+        assert!(required_files.iter().any(|name| name == needed), "started without {needed}");
     }
     for part in [".wal", "state/journal-"] {
-        assert!(
-            required_files.iter().any(|name| name.contains(part)),
-            "started without {part}"
-        );
+        assert!(required_files.iter().any(|name| name.contains(part)), "started without {part}");
     }
 
     // Remove several files at once.
@@ -176,9 +150,7 @@ async fn missing_file_is_reported_or_harmless() {
     ];
     for missing in combinations {
         let copy = copy_dir(dir.path());
-        missing
-            .iter()
-            .for_each(|name| remove(&copy.path().join(name)));
+        missing.iter().for_each(|name| remove(&copy.path().join(name)));
         let error = open(copy.path())
             .await
             .err()
@@ -194,23 +166,16 @@ async fn missing_file_is_reported_or_harmless() {
     fs::rename(old_copy.path().join("state"), copy.path().join("state")).unwrap();
     let error = open(copy.path()).await.err().unwrap().to_string();
     println!("an older state: {error}");
-    assert!(
-        error.contains("is older than the log") && error.contains("--rejoin"),
-        "{error}"
-    );
+    assert!(error.contains("is older than the log") && error.contains("--rejoin"), "{error}");
 }
 
 #[tokio::test]
 async fn rejects_outdated_data_directory_without_modifying_it() {
     // Commit 5c7bca9 wrote all three formats, depending on how the node joined. The last two cases
     // are interrupted restores.
-    for (format, node_dir, extra_dir) in [
-        (1, "", "log"),
-        (2, "", "log"),
-        (3, "", "log"),
-        (3, "", "new.part"),
-        (3, "new-T", "new-T"),
-    ] {
+    for (format, node_dir, extra_dir) in
+        [(1, "", "log"), (2, "", "log"), (3, "", "log"), (3, "", "new.part"), (3, "new-T", "new-T")]
+    {
         let dir = TempDir::new().unwrap();
         let dir = dir.path();
         fs::create_dir(dir.join(extra_dir)).unwrap();
@@ -230,11 +195,9 @@ async fn rejects_outdated_data_directory_without_modifying_it() {
             rejoin(&options(dir, "h:1")).await.unwrap_err().to_string(),
             SurvivingNode::inspect(dir).await.err().unwrap().to_string(),
         ] {
-            for part in [
-                &format!("has format {format}"),
-                "hearth backup save",
-                "hearth backup restore",
-            ] {
+            for part in
+                [&format!("has format {format}"), "hearth backup save", "hearth backup restore"]
+            {
                 assert!(error.contains(part), "{error}");
             }
         }
@@ -286,10 +249,7 @@ async fn invalid_backup_leaves_directory_unchanged() {
     fs::create_dir(&empty).unwrap();
     fs::create_dir_all(interrupted.join("new.part")).unwrap();
     fs::write(interrupted.join("LOCK"), "").unwrap();
-    let (backup, file) = (
-        include_bytes!("../fixtures/0.2.0/backup"),
-        dir.path().join("file"),
-    );
+    let (backup, file) = (include_bytes!("../fixtures/0.2.0/backup"), dir.path().join("file"));
     fs::write(&file, &backup[..backup.len() - 1]).unwrap();
     let paths = walk(dir.path());
     for data_dir in [missing, empty, interrupted] {
@@ -319,16 +279,10 @@ async fn interrupted_restore_never_becomes_an_empty_cluster() {
             fs::write(dir.join("LOCK"), "").unwrap();
             let mut waiting = options(dir, "h:1");
             waiting.initial_cluster.clear();
-            assert!(
-                Store::open(waiting, listener, &Registry::new())
-                    .await
-                    .is_err()
-            );
+            assert!(Store::open(waiting, listener, &Registry::new()).await.is_err());
             assert!(dir.join("state/manifest").exists());
         }
-        restore_from(&backup[..backup.len() - 1], dir)
-            .await
-            .unwrap_err();
+        restore_from(&backup[..backup.len() - 1], dir).await.unwrap_err();
         for _ in 0..2 {
             let error = open(dir).await.err().unwrap().to_string();
             assert!(error.contains("was not completed"), "{error}");
@@ -339,14 +293,7 @@ async fn interrupted_restore_never_becomes_an_empty_cluster() {
 
         restore_from(backup, dir).await.unwrap();
         let store = open(dir).await.unwrap();
-        assert!(
-            store
-                .linearizable_view()
-                .await
-                .unwrap()
-                .get("base/sum")
-                .is_some()
-        );
+        assert!(store.linearizable_view().await.unwrap().get("base/sum").is_some());
         close(store).await;
     }
 }
@@ -358,11 +305,5 @@ async fn rejoin_reports_unreadable_superseded_marker() {
     // Reading a directory fails even for root.
     fs::create_dir(dir.path().join("superseded")).unwrap();
     let error = rejoin(&options(dir.path(), "h:1")).await.unwrap_err();
-    assert!(
-        matches!(
-            error,
-            hearth_raft::RecoveryError::Open(OpenError::Storage(_))
-        ),
-        "{error}"
-    );
+    assert!(matches!(error, hearth_raft::RecoveryError::Open(OpenError::Storage(_))), "{error}");
 }

@@ -44,27 +44,14 @@ async fn acknowledged_writes_survive_closing() {
     for round in 0..4 {
         let (store, _) = open(dir.path()).await.unwrap();
         let view = store.linearizable_view().await.unwrap();
-        assert_eq!(
-            view.ages.get("n").map_or(0, |list| list.len()),
-            written,
-            "round {round}"
-        );
+        assert_eq!(view.ages.get("n").map_or(0, |list| list.len()), written, "round {round}");
         for _ in 0..23 {
-            let age = Op::AgeAppend {
-                name: "n".into(),
-                age: u8::try_from(written).unwrap(),
-            };
+            let age = Op::AgeAppend { name: "n".into(), age: u8::try_from(written).unwrap() };
             store.write(&age).await.unwrap();
             written += 1;
         }
         let ages = store.linearizable_view().await.unwrap();
-        let ages: Vec<_> = ages
-            .ages
-            .get("n")
-            .unwrap()
-            .iter()
-            .map(usize::from)
-            .collect();
+        let ages: Vec<_> = ages.ages.get("n").unwrap().iter().map(usize::from).collect();
         assert_eq!(ages, (0..written).collect::<Vec<_>>());
         close(store).await;
     }
@@ -77,10 +64,7 @@ async fn data_limit_rejects_only_growth() {
     store.write(&put("a", 400)).await.unwrap();
     store.write(&put("b", 400)).await.unwrap();
     let full = store.write(&put("c", 400)).await.unwrap_err();
-    assert_eq!(
-        full,
-        WriteError::Rejected(hearth_raft::Rejection::QuotaExceeded(1000))
-    );
+    assert_eq!(full, WriteError::Rejected(hearth_raft::Rejection::QuotaExceeded(1000)));
     let smaller = store.write(&put("a", 300)).await.unwrap();
     assert_eq!(smaller.reply, Reply::Written { created: false });
     let deleted = store.write(&Op::delete("b")).await.unwrap();
@@ -107,10 +91,7 @@ async fn purges_log_after_checkpoint() {
     let (store, registry) = open(dir.path()).await.unwrap();
     let mut writes = 0;
     while metric(&store, &registry, "hearth_raft_purged_index") < 300.0 {
-        store
-            .write(&put(&format!("k{}", writes % 7), writes % 50))
-            .await
-            .unwrap();
+        store.write(&put(&format!("k{}", writes % 7), writes % 50)).await.unwrap();
         writes += 1;
         assert!(writes < 100_000, "the log was not purged");
     }
@@ -131,10 +112,7 @@ async fn change_is_readable_when_its_event_arrives() {
     const PUTS: usize = 500;
     let dir = TempDir::new().unwrap();
     let store = Arc::new(open(dir.path()).await.unwrap().0);
-    let mut watcher = store
-        .watch(KeyRange::prefix("k"), Some(EventId::end_of(0)))
-        .await
-        .unwrap();
+    let mut watcher = store.watch(KeyRange::prefix("k"), Some(EventId::end_of(0))).await.unwrap();
     let reader_store = Arc::clone(&store);
     let reader = tokio::spawn(async move {
         let mut received = 0;
@@ -144,10 +122,7 @@ async fn change_is_readable_when_its_event_arrives() {
             assert_eq!(watched, WatchOutcome::Events);
             for event in events {
                 let (view, _) = reader_store.local_view().unwrap();
-                let read_revision = view
-                    .keys
-                    .get(&event.key)
-                    .map_or(0, |record| record.revision);
+                let read_revision = view.keys.get(&event.key).map_or(0, |record| record.revision);
                 assert!(
                     read_revision >= event.id.revision(),
                     "received {event:?} but read revision {read_revision}"
@@ -157,10 +132,7 @@ async fn change_is_readable_when_its_event_arrives() {
         }
     });
     for number in 0..PUTS {
-        store
-            .write(&put(&format!("k{}", number % 3), 10))
-            .await
-            .unwrap();
+        store.write(&put(&format!("k{}", number % 3), 10)).await.unwrap();
     }
     reader.await.unwrap();
     close(Arc::into_inner(store).unwrap()).await;
@@ -174,39 +146,23 @@ async fn watch_waits_for_future_revision_and_rejects_compacted_one() {
     let written = store.write(&put("a", 10)).await.unwrap();
     let future_id = EventId::end_of(written.revision + 1);
     let second = put("b", 10);
-    let (watched, put_b) = tokio::join!(
-        store.watch(KeyRange::all(), Some(future_id)),
-        store.write(&second)
-    );
+    let (watched, put_b) =
+        tokio::join!(store.watch(KeyRange::all(), Some(future_id)), store.write(&second));
     assert_eq!(put_b.unwrap().revision, written.revision + 1);
     let mut watcher = watched.unwrap();
     store.write(&put("c", 10)).await.unwrap();
     let mut events = VecDeque::new();
     poll_fn(|cx| watcher.poll_events(cx, 10, &mut events)).await;
-    assert_eq!(
-        events
-            .iter()
-            .map(|event| event.key.to_string())
-            .collect::<Vec<_>>(),
-        ["c"]
-    );
+    assert_eq!(events.iter().map(|event| event.key.to_string()).collect::<Vec<_>>(), ["c"]);
     drop(watcher);
 
     let revision = store.revision();
     store.write(&Op::Compact { revision }).await.unwrap();
-    let error = store
-        .watch(KeyRange::all(), Some(EventId::end_of(written.revision)))
-        .await
-        .err()
-        .unwrap();
-    let WatchError::Compacted { oldest, .. } = error else {
-        panic!("{error}")
-    };
+    let error =
+        store.watch(KeyRange::all(), Some(EventId::end_of(written.revision))).await.err().unwrap();
+    let WatchError::Compacted { oldest, .. } = error else { panic!("{error}") };
     assert_eq!(oldest, revision);
-    let mut watcher = store
-        .watch(KeyRange::all(), Some(EventId::end_of(oldest)))
-        .await
-        .unwrap();
+    let mut watcher = store.watch(KeyRange::all(), Some(EventId::end_of(oldest))).await.unwrap();
     store.stop_watchers();
     events.clear();
     let outcome = poll_fn(|cx| watcher.poll_events(cx, 10, &mut events)).await;
@@ -291,10 +247,8 @@ async fn assert_history(store: &Store, watcher: &mut Watcher, history: &KeyHisto
         assert_eq!(previous.map(|record| record.value_bytes()), previous_size);
         previous_size = size;
 
-        let request = RangeRequest {
-            revision: Some(revision),
-            ..RangeRequest::new(KeyRange::single("k"))
-        };
+        let request =
+            RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::single("k")) };
         let view = store.linearizable_view().await.unwrap();
         let page = store.range(view, request).await.unwrap();
         let records = page.records.into_iter().map(|(_, record)| record).collect();
@@ -379,10 +333,7 @@ async fn history_and_open_watcher_survive_snapshot_install() {
     })
     .await;
     is_connected.send_replace(true);
-    wait_until("a snapshot is installed", async || {
-        installs() > installs_before
-    })
-    .await;
+    wait_until("a snapshot is installed", async || installs() > installs_before).await;
     assert_history(&learner, &mut watcher, &missed).await;
     let later = write_history(&leader).await;
     assert_history(&learner, &mut watcher, &later).await;

@@ -88,22 +88,13 @@ impl Client {
         let mut shared = Shared {
             endpoints: Arc::new(EndpointSet::new(Arc::new([]))),
             discovery: Discovery::default(),
-            authorization: options
-                .token
-                .as_ref()
-                .map(Token::authorization)
-                .transpose()?,
+            authorization: options.token.as_ref().map(Token::authorization).transpose()?,
             connector: OnceLock::new(),
             options,
         };
-        let connections = endpoints
-            .into_iter()
-            .map(|endpoint| shared.new_pool(endpoint));
+        let connections = endpoints.into_iter().map(|endpoint| shared.new_pool(endpoint));
         shared.endpoints = Arc::new(EndpointSet::new(connections.collect::<Result<_, _>>()?));
-        Ok(Self {
-            shared: Arc::new(shared),
-            fences: Vec::new(),
-        })
+        Ok(Self { shared: Arc::new(shared), fences: Vec::new() })
     }
 
     /// Returns a client whose writes of keys and ages, including transactions and batches, fail
@@ -118,9 +109,7 @@ impl Client {
 
     /// Adds this client's fences to a write of keys or ages.
     pub(crate) fn with_fences(&self, call: Call) -> Result<Call, Error> {
-        self.fences
-            .iter()
-            .try_fold(call, |call, fence| call.header(IF_FENCE, fence.as_str()))
+        self.fences.iter().try_fold(call, |call, fence| call.header(IF_FENCE, fence.as_str()))
     }
 
     /// Returns the configured endpoints in the order given.
@@ -148,8 +137,7 @@ impl Client {
     /// Sends the call to each endpoint in turn, retrying until it succeeds, a retry would be
     /// unsafe, or the request timeout expires.
     pub async fn call(&self, call: Call) -> Result<HttpResponse, Error> {
-        self.call_until(call, Instant::now() + self.options().request_timeout)
-            .await
+        self.call_until(call, Instant::now() + self.options().request_timeout).await
     }
 
     /// Like `call`, but with an explicit deadline.
@@ -184,9 +172,7 @@ impl Client {
                 );
             }
             let sent_at = Instant::now();
-            let attempt_deadline = call
-                .kind
-                .deadline_for_attempt(sent_at, deadline, pools.len());
+            let attempt_deadline = call.kind.deadline_for_attempt(sent_at, deadline, pools.len());
             let failure = match self.attempt(connections, &call, attempt_deadline).await {
                 Ok(response) => {
                     shared.endpoints.prefer(&connections.endpoint);
@@ -242,13 +228,9 @@ impl Client {
     ) -> Result<HttpResponse, Error> {
         let call = Call::write(method, path, Some(&IdempotencyKey::random()));
         self.call(call).await.map_err(|error| match error {
-            Error::OutcomeUnknown {
-                endpoint, reason, ..
-            } => Error::OutcomeUnknown {
-                endpoint,
-                reason,
-                idempotency_key: None,
-            },
+            Error::OutcomeUnknown { endpoint, reason, .. } => {
+                Error::OutcomeUnknown { endpoint, reason, idempotency_key: None }
+            }
             other => other,
         })
     }
@@ -260,20 +242,14 @@ impl Client {
         let deadline = Instant::now() + shared.options.request_timeout;
         let connections = self.pool_for(endpoint)?;
         let request = self.build_request(endpoint, call)?;
-        connections
-            .exchange(request, deadline, &shared.options)
-            .await
-            .map_err(|failed| {
-                let (TransportError::NotSent(reason)
-                | TransportError::MaybeSent(reason)
-                | TransportError::ResponseTooLarge(_, reason)) = failed;
-                Error::Unreachable {
-                    tried: vec![EndpointFailure {
-                        endpoint: endpoint.clone(),
-                        reason,
-                    }],
-                }
-            })
+        connections.exchange(request, deadline, &shared.options).await.map_err(|failed| {
+            let (TransportError::NotSent(reason)
+            | TransportError::MaybeSent(reason)
+            | TransportError::ResponseTooLarge(_, reason)) = failed;
+            Error::Unreachable {
+                tried: vec![EndpointFailure { endpoint: endpoint.clone(), reason }],
+            }
+        })
     }
 
     /// Sends the call to one endpoint once and returns a streaming response. `deadline` applies
@@ -284,14 +260,10 @@ impl Client {
         call: &Call,
         deadline: Instant,
     ) -> Result<(HeaderMap, StreamingBody), AttemptError> {
-        let request = self
-            .build_request(&connections.endpoint, call)
-            .map_err(AttemptError::Fatal)?;
+        let request =
+            self.build_request(&connections.endpoint, call).map_err(AttemptError::Fatal)?;
         let opening = connections.open_stream(request, deadline, &self.shared.options);
-        match self
-            .with_liveness_probe(connections, call.kind, opening)
-            .await?
-        {
+        match self.with_liveness_probe(connections, call.kind, opening).await? {
             StreamResponse::Stream(headers, body) => {
                 self.shared.observe(StatusCode::OK, &headers);
                 Ok((headers, body))
@@ -330,10 +302,7 @@ impl Client {
 
     /// Returns the TLS connector for `endpoint`, or `None` if the endpoint does not use TLS.
     pub fn connector(&self, endpoint: &Endpoint) -> Result<Option<TlsConnector>, Error> {
-        endpoint
-            .is_tls()
-            .then(|| self.shared.connector().cloned())
-            .transpose()
+        endpoint.is_tls().then(|| self.shared.connector().cloned()).transpose()
     }
 
     /// Sends the call to one endpoint, without retrying.
@@ -343,13 +312,10 @@ impl Client {
         call: &Call,
         deadline: Instant,
     ) -> Result<HttpResponse, AttemptError> {
-        let request = self
-            .build_request(&connections.endpoint, call)
-            .map_err(AttemptError::Fatal)?;
+        let request =
+            self.build_request(&connections.endpoint, call).map_err(AttemptError::Fatal)?;
         let exchange = connections.exchange(request, deadline, &self.shared.options);
-        let response = self
-            .with_liveness_probe(connections, call.kind, exchange)
-            .await?;
+        let response = self.with_liveness_probe(connections, call.kind, exchange).await?;
         self.shared.observe(response.status, &response.headers);
         if response.status.is_success() {
             Ok(response)
@@ -388,10 +354,9 @@ impl Client {
             // Wait at least the connect timeout, so that a request that cannot connect fails first
             // and is reported as not sent.
             sleep(LIVENESS_TIMEOUT.max(options.connect_timeout)).await;
-            let Ok(request) = self.build_request(
-                &connections.endpoint,
-                &Call::get(RequestKind::Read, "/livez"),
-            ) else {
+            let Ok(request) =
+                self.build_request(&connections.endpoint, &Call::get(RequestKind::Read, "/livez"))
+            else {
                 return std::future::pending().await;
             };
             if connections
@@ -440,18 +405,13 @@ impl Client {
 impl Shared {
     /// Passes a response on to member discovery.
     fn observe(&self, status: StatusCode, headers: &HeaderMap) {
-        self.discovery
-            .observe(status, headers, &self.endpoints, &self.options);
+        self.discovery.observe(status, headers, &self.endpoints, &self.options);
     }
 
     /// Creates a connection pool for `endpoint` without connecting. Returns [`Error::Usage`] if a
     /// TLS file cannot be loaded.
     fn new_pool(&self, endpoint: Endpoint) -> Result<Arc<ConnectionPool>, Error> {
-        let connector = if endpoint.is_tls() {
-            Some(self.connector()?.clone())
-        } else {
-            None
-        };
+        let connector = if endpoint.is_tls() { Some(self.connector()?.clone()) } else { None };
         Ok(Arc::new(ConnectionPool::new(endpoint, connector)))
     }
 
@@ -516,10 +476,8 @@ impl AttemptError {
                 Self::ResponseLost(format!("received status {status} without error details"))
             }
             None => {
-                let detail = response
-                    .short_text()
-                    .map(|line| format!(": {line}"))
-                    .unwrap_or_default();
+                let detail =
+                    response.short_text().map(|line| format!(": {line}")).unwrap_or_default();
                 Self::Fatal(response.protocol_error(format!("status {status}{detail}")))
             }
         }
@@ -572,11 +530,7 @@ impl Call {
         } else {
             RequestKind::Write
         };
-        Self {
-            method,
-            idempotency_key: idempotency_key.cloned(),
-            ..Self::get(kind, path)
-        }
+        Self { method, idempotency_key: idempotency_key.cloned(), ..Self::get(kind, path) }
     }
 
     /// Adds a header. Returns [`Error::Usage`] if `value` is not a valid header value.
@@ -626,10 +580,7 @@ impl HttpResponse {
 
     /// Builds an [`Error::Protocol`] for this response.
     pub fn protocol_error(&self, reason: String) -> Error {
-        Error::Protocol {
-            endpoint: self.endpoint.clone(),
-            reason,
-        }
+        Error::Protocol { endpoint: self.endpoint.clone(), reason }
     }
 }
 

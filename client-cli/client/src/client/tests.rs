@@ -23,18 +23,12 @@ fn client(endpoints: &[&Endpoint]) -> Client {
 }
 
 fn with_timeout(request_timeout: Duration) -> Options {
-    Options {
-        request_timeout,
-        ..Options::default()
-    }
+    Options { request_timeout, ..Options::default() }
 }
 
 /// Starts one server that sends `first` and another that sends `second`.
 async fn two_servers(first: Reply, second: Reply) -> (MockServer, MockServer) {
-    (
-        MockServer::start(vec![first]).await,
-        MockServer::start(vec![second]).await,
-    )
+    (MockServer::start(vec![first]).await, MockServer::start(vec![second]).await)
 }
 
 fn request_counts(first: &MockServer, second: &MockServer) -> (usize, usize) {
@@ -48,13 +42,7 @@ async fn put(client: &Client) -> Result<WriteResult<PutResponse>, Error> {
 #[tokio::test]
 async fn connection_is_reused_until_the_server_closes_it() {
     let close = json(WRITTEN).with_header("Connection: close");
-    let replies = vec![
-        close.clone(),
-        close,
-        json(WRITTEN),
-        json(WRITTEN),
-        json(WRITTEN),
-    ];
+    let replies = vec![close.clone(), close, json(WRITTEN), json(WRITTEN), json(WRITTEN)];
     let server = MockServer::start(replies).await;
     let client = server.client();
     for connection in [0, 1, 2, 2, 2] {
@@ -80,13 +68,8 @@ async fn error_lists_all_unreachable_endpoints() {
     let (first, second) = (closed_endpoint().await, closed_endpoint().await);
     let error = put(&client(&[&first, &second])).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
-    let Error::Unreachable { tried } = error else {
-        panic!("{error:?}")
-    };
-    let refused = |endpoint| EndpointFailure {
-        endpoint,
-        reason: "connection refused".into(),
-    };
+    let Error::Unreachable { tried } = error else { panic!("{error:?}") };
+    let refused = |endpoint| EndpointFailure { endpoint, reason: "connection refused".into() };
     assert_eq!(tried, [refused(first), refused(second)]);
 }
 
@@ -122,23 +105,15 @@ async fn write_is_retried_only_if_not_applied() {
         (503, false, "not_applied", false),
         (504, true, "unknown", false),
     ] {
-        let (rejecting, other) = two_servers(
-            problem(status, "some_code", retryable, outcome),
-            json(WRITTEN),
-        )
-        .await;
+        let (rejecting, other) =
+            two_servers(problem(status, "some_code", retryable, outcome), json(WRITTEN)).await;
         let client = client(&[&rejecting.endpoint, &other.endpoint]);
         let result = put(&client).await;
         assert_eq!(result.is_ok(), is_retried, "{status} {retryable} {outcome}");
         assert_eq!(other.request_lines().len(), usize::from(is_retried));
         if let Err(error) = result {
-            let Error::Api(problem) = error else {
-                panic!("{error:?}")
-            };
-            assert_eq!(
-                (problem.code.as_str(), problem.request_id.as_str()),
-                ("some_code", "r1")
-            );
+            let Error::Api(problem) = error else { panic!("{error:?}") };
+            assert_eq!((problem.code.as_str(), problem.request_id.as_str()), ("some_code", "r1"));
         }
     }
 }
@@ -151,10 +126,7 @@ async fn membership_change_rejected_by_leader_is_not_retried() {
         let (leader, frozen) = two_servers(member_unreachable(), Reply::Hang).await;
         let client = client(&[&leader.endpoint, &frozen.endpoint]);
         let change = MembershipChange::TransferLeadership(Some("n2".to_owned()));
-        let error = client
-            .change_membership(&change, mode, None)
-            .await
-            .unwrap_err();
+        let error = client.change_membership(&change, mode, None).await.unwrap_err();
         assert!(error.has_code(Code::MemberUnreachable), "{error:?}");
         assert_eq!(request_counts(&leader, &frozen), (1, 0));
     }
@@ -180,13 +152,7 @@ async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
             &[&failing.endpoint, &other.endpoint],
             with_timeout(Duration::from_secs(1)),
         );
-        assert_eq!(
-            client
-                .list_ages("n", Consistency::Linearizable)
-                .await
-                .unwrap(),
-            []
-        );
+        assert_eq!(client.list_ages("n", Consistency::Linearizable).await.unwrap(), []);
         assert_eq!(request_counts(&failing, &other), (1, 1));
     }
 }
@@ -196,23 +162,15 @@ async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
 async fn only_unresponsive_node_is_abandoned_early() {
     let alive = || text_reply(200, "text/plain", "ok");
     let cases = [
-        (
-            vec![Reply::Hang, Reply::Hang],
-            &["PUT /v1/kv/k", "GET /livez"][..],
-        ),
+        (vec![Reply::Hang, Reply::Hang], &["PUT /v1/kv/k", "GET /livez"][..]),
         // The node is probed repeatedly until its share of the timeout is used up.
-        (
-            vec![Reply::Hang, alive(), alive()],
-            &["PUT /v1/kv/k", "GET /livez", "GET /livez"],
-        ),
+        (vec![Reply::Hang, alive(), alive()], &["PUT /v1/kv/k", "GET /livez", "GET /livez"]),
     ];
     for (replies, expected) in cases {
         let silent = MockServer::start(replies).await;
         let other = MockServer::start(vec![json(WRITTEN)]).await;
         let options = with_timeout(Duration::from_secs(5));
-        put_once(&[&silent.endpoint, &other.endpoint], options)
-            .await
-            .unwrap();
+        put_once(&[&silent.endpoint, &other.endpoint], options).await.unwrap();
         assert_eq!(silent.request_lines(), expected);
         assert_eq!(other.request_lines(), ["PUT /v1/kv/k"]);
     }
@@ -222,28 +180,21 @@ async fn only_unresponsive_node_is_abandoned_early() {
 async fn reports_rejection_rather_than_connection_error() {
     let rejecting = MockServer::start(vec![problem(503, "no_leader", true, "not_applied")]).await;
     let down = closed_endpoint().await;
-    let error = put(&client(&[&rejecting.endpoint, &down]))
-        .await
-        .unwrap_err();
+    let error = put(&client(&[&rejecting.endpoint, &down])).await.unwrap_err();
     assert!(error.has_code(Code::NoLeader), "{error:?}");
 }
 
 #[tokio::test]
 async fn failed_read_has_outcome_not_applied() {
     let server = MockServer::start(vec![problem(504, "timeout", false, "unknown")]).await;
-    assert_eq!(
-        server.client().cpu().await.unwrap_err().outcome(),
-        Outcome::NotApplied
-    );
+    assert_eq!(server.client().cpu().await.unwrap_err().outcome(), Outcome::NotApplied);
 }
 
 /// The key's age lets a node detect a retry that arrives after its cached response has expired.
 #[tokio::test]
 async fn retried_write_sends_idempotency_key_age() {
     let server = MockServer::start(vec![Reply::Close, json(WRITTEN)]).await;
-    put_once(&[&server.endpoint], Options::default())
-        .await
-        .unwrap();
+    put_once(&[&server.endpoint], Options::default()).await.unwrap();
     let ages = server.header_values("idempotency-key-age");
     assert!(ages[0].is_empty() && !ages[1].is_empty(), "{ages:?}");
 }
@@ -268,18 +219,10 @@ async fn local_program_is_not_retried_if_it_may_have_run() {
 #[tokio::test]
 async fn enforces_response_size_limit() {
     let server = MockServer::start(vec![json(&"1".repeat(200))]).await;
-    let options = Options {
-        response_bytes_max: 100,
-        ..Options::default()
-    };
+    let options = Options { response_bytes_max: 100, ..Options::default() };
     let client = client_with(&[&server.endpoint], options);
     let error = client.cpu().await.unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .ends_with("the response exceeds the limit of 100 bytes"),
-        "{error}"
-    );
+    assert!(error.to_string().ends_with("the response exceeds the limit of 100 bytes"), "{error}");
     assert_eq!(server.request_lines().len(), 1);
 }
 
@@ -307,25 +250,14 @@ async fn sends_traceparent_and_token_but_never_prints_the_token() {
     server.requests()[0].assert_header("authorization: Bearer s3cret");
     server.requests()[0].assert_header("traceparent: 00-1-2-01");
 
-    let options = Options {
-        token: Some("s3cret\n2".parse().unwrap()),
-        ..Options::default()
-    };
-    let error = Client::new(vec![server.endpoint.clone()], options)
-        .err()
-        .unwrap();
-    assert!(
-        matches!(&error, Error::Usage(text) if !text.contains("s3cret")),
-        "{error:?}"
-    );
+    let options = Options { token: Some("s3cret\n2".parse().unwrap()), ..Options::default() };
+    let error = Client::new(vec![server.endpoint.clone()], options).err().unwrap();
+    assert!(matches!(&error, Error::Usage(text) if !text.contains("s3cret")), "{error:?}");
 }
 
 #[test]
 fn requires_at_least_one_endpoint() {
-    assert!(matches!(
-        Client::new(Vec::new(), Options::default()),
-        Err(Error::Usage(_))
-    ));
+    assert!(matches!(Client::new(Vec::new(), Options::default()), Err(Error::Usage(_))));
 }
 
 #[tokio::test]
@@ -344,10 +276,7 @@ async fn health_check_queries_only_the_given_endpoint() {
         assert_eq!(health.failing_checks().collect::<Vec<_>>(), failing);
         assert_eq!(health.healthy, failing.is_empty());
     }
-    assert!(matches!(
-        client.check_readiness(&other).await,
-        Err(Error::Unreachable { .. })
-    ));
+    assert!(matches!(client.check_readiness(&other).await, Err(Error::Unreachable { .. })));
     assert_eq!(server.request_lines(), ["GET /readyz?verbose"; 3]);
 }
 
@@ -356,10 +285,8 @@ async fn put_once(
     endpoints: &[&Endpoint],
     options: Options,
 ) -> Result<WriteResult<PutResponse>, Error> {
-    let put = PutOptions {
-        idempotency_key: Some("once".parse().unwrap()),
-        ..PutOptions::default()
-    };
+    let put =
+        PutOptions { idempotency_key: Some("once".parse().unwrap()), ..PutOptions::default() };
     client_with(endpoints, options).kv_put("k", "v", &put).await
 }
 
@@ -367,17 +294,10 @@ async fn put_once(
 async fn idempotent_write_is_retried_after_unknown_outcome() {
     let unknown = || problem(504, "outcome_unknown", true, "unknown");
     let replay = || json(WRITTEN).with_header("Hearth-Idempotent-Replay: true");
-    for reply in [
-        Reply::Close,
-        Reply::Hang,
-        unknown(),
-        text_reply(502, "text/html", ""),
-    ] {
+    for reply in [Reply::Close, Reply::Hang, unknown(), text_reply(502, "text/html", "")] {
         let (failing, other) = two_servers(reply, replay()).await;
         let options = with_timeout(Duration::from_secs(1));
-        let written = put_once(&[&failing.endpoint, &other.endpoint], options)
-            .await
-            .unwrap();
+        let written = put_once(&[&failing.endpoint, &other.endpoint], options).await.unwrap();
         assert_eq!((written.revision, written.replayed), (7, true));
         for server in [failing, other] {
             let requests = server.requests();
@@ -394,15 +314,9 @@ async fn retries_same_endpoint_with_backoff() {
     let server =
         MockServer::start(vec![Reply::Close, unknown(), Reply::Close, json(WRITTEN)]).await;
     let started = Instant::now();
-    put_once(&[&server.endpoint], Options::default())
-        .await
-        .unwrap();
+    put_once(&[&server.endpoint], Options::default()).await.unwrap();
     // At least half of 50, 100 and 200 ms.
-    assert!(
-        started.elapsed() >= Duration::from_millis(175),
-        "{:?}",
-        started.elapsed()
-    );
+    assert!(started.elapsed() >= Duration::from_millis(175), "{:?}", started.elapsed());
     assert_eq!(server.request_lines(), ["PUT /v1/kv/k"; 4]);
 }
 
@@ -412,19 +326,12 @@ async fn honors_retry_after_within_deadline() {
     let server = MockServer::start(vec![busy(), json(WRITTEN)]).await;
     let started = Instant::now();
     put(&server.client()).await.unwrap();
-    assert!(
-        started.elapsed() >= Duration::from_secs(1),
-        "{:?}",
-        started.elapsed()
-    );
+    assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
 
     let long = || problem_with_retry_after(503, "no_leader", 60);
     let (first, second) = two_servers(long(), long()).await;
     let started = Instant::now();
-    let error = client(&[&first.endpoint, &second.endpoint])
-        .cpu()
-        .await
-        .unwrap_err();
+    let error = client(&[&first.endpoint, &second.endpoint]).cpu().await.unwrap_err();
     assert!(error.has_code(Code::NoLeader), "{error}");
     assert!(
         started.elapsed() < Duration::from_secs(5),
@@ -437,9 +344,8 @@ async fn honors_retry_after_within_deadline() {
 async fn rejection_without_retry_after_is_not_retried_on_same_endpoint() {
     let full = || problem(507, "storage_full", true, "not_applied");
     let (first, second) = two_servers(full(), full()).await;
-    let error = put_once(&[&first.endpoint, &second.endpoint], Options::default())
-        .await
-        .unwrap_err();
+    let error =
+        put_once(&[&first.endpoint, &second.endpoint], Options::default()).await.unwrap_err();
     assert!(error.has_code(Code::StorageFull), "{error}");
     assert_eq!(request_counts(&first, &second), (1, 1));
 }
@@ -449,46 +355,30 @@ async fn lost_write_stays_unknown_without_definitive_response() {
     let failing = MockServer::start(vec![Reply::Close]).await;
     let rejecting = MockServer::start(vec![problem_with_retry_after(503, "no_leader", 60)]).await;
     let options = with_timeout(Duration::from_millis(300));
-    let error = put_once(&[&failing.endpoint, &rejecting.endpoint], options)
-        .await
-        .unwrap_err();
-    let Error::OutcomeUnknown {
-        endpoint,
-        idempotency_key,
-        ..
-    } = &error
-    else {
+    let error = put_once(&[&failing.endpoint, &rejecting.endpoint], options).await.unwrap_err();
+    let Error::OutcomeUnknown { endpoint, idempotency_key, .. } = &error else {
         panic!("{error:?}")
     };
-    assert_eq!(
-        (endpoint, idempotency_key.as_ref().unwrap().as_str()),
-        (&failing.endpoint, "once")
-    );
+    assert_eq!((endpoint, idempotency_key.as_ref().unwrap().as_str()), (&failing.endpoint, "once"));
 
     // A response that the cluster caches under the idempotency key is definitive.
     let failing = MockServer::start(vec![Reply::Close]).await;
     let failed = rejection(412, "precondition_failed");
     let healthy = MockServer::start(vec![failed]).await;
-    let error = put_once(&[&failing.endpoint, &healthy.endpoint], Options::default())
-        .await
-        .unwrap_err();
+    let error =
+        put_once(&[&failing.endpoint, &healthy.endpoint], Options::default()).await.unwrap_err();
     assert!(error.has_code(Code::PreconditionFailed), "{error:?}");
 }
 
 #[tokio::test]
 async fn waits_for_node_until_unreachable_timeout() {
     let endpoint = closed_endpoint().await;
-    let options = Options {
-        unreachable_timeout: Duration::from_secs(8),
-        ..Options::default()
-    };
+    let options = Options { unreachable_timeout: Duration::from_secs(8), ..Options::default() };
     let endpoints = [&endpoint];
     let mut waiting = std::pin::pin!(put_once(&endpoints, options));
     // Without `unreachable_timeout`, the call would have failed long before this.
     assert!(
-        tokio::time::timeout(Duration::from_millis(300), &mut waiting)
-            .await
-            .is_err(),
+        tokio::time::timeout(Duration::from_millis(300), &mut waiting).await.is_err(),
         "the client gave up too early"
     );
     let late = MockServer::start_on(&endpoint.to_string(), vec![json(WRITTEN)]).await;

@@ -98,11 +98,7 @@ struct Refused(StatusCode);
 
 impl Refresher {
     fn new(endpoints: Arc<EndpointSet>, options: Options) -> Self {
-        Self {
-            endpoints,
-            options,
-            discovered: Vec::new(),
-        }
+        Self { endpoints, options, discovered: Vec::new() }
     }
 
     async fn run(mut self, cluster_id: watch::Receiver<HeaderValue>, interval: Duration) {
@@ -158,18 +154,12 @@ impl Refresher {
                 return Err(Refused(response.status));
             }
             let status = serde_json::from_slice::<ClusterStatus>(&response.body);
-            let Ok(
-                status @ ClusterStatus {
-                    leader: Some(_), ..
-                },
-            ) = status
-            else {
+            let Ok(status @ ClusterStatus { leader: Some(_), .. }) = status else {
                 continue;
             };
             self.update_members(&status, cluster_id).await;
             let has_alternative = self.endpoints.configured().len() + self.discovered.len() > 1;
-            self.endpoints
-                .require_cluster(has_alternative.then_some(cluster_id));
+            self.endpoints.require_cluster(has_alternative.then_some(cluster_id));
             configured.extend(self.discovered.iter().map(|(_, pool)| Arc::clone(pool)));
             self.endpoints.replace(configured);
             // Moves off a failed or removed node, and back to a configured endpoint.

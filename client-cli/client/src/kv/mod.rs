@@ -115,9 +115,7 @@ impl Client {
     }
 
     async fn get_value(&self, query: Query) -> Result<Option<Value>, Error> {
-        let result = self
-            .call(Call::get(RequestKind::Read, query.finish()))
-            .await;
+        let result = self.call(Call::get(RequestKind::Read, query.finish())).await;
         let Some(response) = none_if(Code::KeyNotFound, result)? else {
             return Ok(None);
         };
@@ -171,10 +169,7 @@ impl Client {
             store_revision(&response.headers)
                 .ok_or_else(|| response.protocol_error("Hearth-Revision is missing".to_owned()))
         };
-        self.send_delete(key, options)
-            .await?
-            .map(revision)
-            .transpose()
+        self.send_delete(key, options).await?.map(revision).transpose()
     }
 
     async fn send_delete(

@@ -103,10 +103,9 @@ impl RequestKind {
             FailureKind::Rejected(problem) if problem.outcome == Outcome::Unknown => {
                 RetryDecision::Retry(problem.retry_after)
             }
-            FailureKind::Rejected(Problem {
-                retry_after: Some(after),
-                ..
-            }) => RetryDecision::Retry(Some(*after)),
+            FailureKind::Rejected(Problem { retry_after: Some(after), .. }) => {
+                RetryDecision::Retry(Some(*after))
+            }
             FailureKind::Rejected(_) => RetryDecision::Failover,
         }
     }
@@ -187,9 +186,9 @@ impl RequestKind {
         previous_duration: Duration,
     ) -> Instant {
         match self {
-            Self::MembershipChange => deadline
-                .checked_sub(previous_duration * 3 / 2)
-                .unwrap_or(deadline),
+            Self::MembershipChange => {
+                deadline.checked_sub(previous_duration * 3 / 2).unwrap_or(deadline)
+            }
             _ => deadline,
         }
     }
@@ -219,13 +218,7 @@ impl EndpointBackoff {
     /// one at index `first`.
     pub(crate) fn new(count: usize, first: usize, now: Instant) -> Self {
         Self {
-            endpoints: vec![
-                BackoffState {
-                    ready_at: Some(now),
-                    failures: 0
-                };
-                count
-            ],
+            endpoints: vec![BackoffState { ready_at: Some(now), failures: 0 }; count],
             preferred_index: first,
         }
     }
@@ -277,9 +270,7 @@ impl EndpointBackoff {
 /// failed together do not retry together.
 pub fn backoff_delay(failures: u32, jitter: f64) -> Duration {
     let doubled = BACKOFF_INITIAL.saturating_mul(1 << failures.saturating_sub(1).min(16));
-    doubled
-        .min(BACKOFF_MAX)
-        .mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)
+    doubled.min(BACKOFF_MAX).mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)
 }
 
 #[cfg(test)]

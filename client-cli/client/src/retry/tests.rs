@@ -75,11 +75,7 @@ fn retry_decision_for_every_code_and_request_kind() {
         assert_eq!(actual, [read, read, write, idempotent], "{problem:?}");
         assert_eq!(decide(RequestKind::AcquireLock), idempotent, "{problem:?}");
         // A rejection by the leader is final, even if it is marked as retryable.
-        let change = if problem.code == "no_leader" {
-            Retry(SECOND)
-        } else {
-            Stop
-        };
+        let change = if problem.code == "no_leader" { Retry(SECOND) } else { Stop };
         assert_eq!(
             [RequestKind::MembershipChange, RequestKind::DryRun].map(decide),
             [change, change],
@@ -164,10 +160,7 @@ fn every_code_is_classified_as_definitive_or_not() {
     let (definitive, non_definitive): (Vec<Problem>, Vec<Problem>) =
         problems().into_iter().partition(Problem::is_definitive);
     let codes = |problems: Vec<Problem>| {
-        problems
-            .into_iter()
-            .map(|problem| problem.code)
-            .collect::<Vec<_>>()
+        problems.into_iter().map(|problem| problem.code).collect::<Vec<_>>()
     };
     assert_eq!(codes(definitive), expected_definitive);
     assert_eq!(codes(non_definitive), expected_non_definitive);
@@ -201,26 +194,15 @@ fn retry_without_response_depends_on_whether_request_was_sent() {
         (RequestKind::MembershipChange, Stop),
         (RequestKind::DryRun, Retry(None)),
     ] {
-        assert_eq!(
-            kind.retry_decision(&FailureKind::NotSent),
-            Retry(None),
-            "{kind:?}"
-        );
-        assert_eq!(
-            kind.retry_decision(&FailureKind::ResponseLost),
-            lost,
-            "{kind:?}"
-        );
+        assert_eq!(kind.retry_decision(&FailureKind::NotSent), Retry(None), "{kind:?}");
+        assert_eq!(kind.retry_decision(&FailureKind::ResponseLost), lost, "{kind:?}");
     }
 }
 
 #[test]
 fn backoff_doubles_up_to_one_second_with_jitter() {
     let ms = |failures, jitter| backoff_delay(failures, jitter).as_millis();
-    assert_eq!(
-        [1, 2, 3, 4, 5, 6, 40].map(|n| ms(n, 1.0)),
-        [50, 100, 200, 400, 800, 1000, 1000]
-    );
+    assert_eq!([1, 2, 3, 4, 5, 6, 40].map(|n| ms(n, 1.0)), [50, 100, 200, 400, 800, 1000, 1000]);
     assert_eq!([1, 5, 6].map(|n| ms(n, 0.0)), [25, 400, 500]);
     assert_eq!(ms(2, 0.5), 75);
 }
@@ -233,11 +215,7 @@ fn tries_each_endpoint_immediately_then_after_backoff() {
         assert!(!backoff.all_tried());
         assert_eq!(backoff.next_endpoint(), Some((expected, now)));
         // `Retry-After` overrides the backoff only if it is longer.
-        let retry_after = [
-            Some(Duration::from_secs(2)),
-            None,
-            Some(Duration::from_millis(1)),
-        ];
+        let retry_after = [Some(Duration::from_secs(2)), None, Some(Duration::from_millis(1))];
         backoff.schedule_retry(expected, now, retry_after[step], 1.0);
     }
     assert!(backoff.all_tried());
@@ -266,31 +244,15 @@ fn abandonable_attempt_gets_fraction_of_remaining_time() {
     let now = Instant::now();
     let after = |ms| now + Duration::from_millis(ms);
     for kind in [RequestKind::Read, RequestKind::IdempotentWrite] {
-        assert_eq!(
-            kind.deadline_for_attempt(now, after(10_000), 3),
-            after(5500)
-        );
-        assert_eq!(
-            kind.deadline_for_attempt(now, after(60_000), 3),
-            after(6000)
-        );
-        assert_eq!(
-            kind.deadline_for_attempt(now, after(10_000), 1),
-            after(10_000)
-        );
+        assert_eq!(kind.deadline_for_attempt(now, after(10_000), 3), after(5500));
+        assert_eq!(kind.deadline_for_attempt(now, after(60_000), 3), after(6000));
+        assert_eq!(kind.deadline_for_attempt(now, after(10_000), 1), after(10_000));
         assert_eq!(kind.deadline_for_attempt(now, after(150), 3), after(100));
         assert_eq!(kind.deadline_for_attempt(now, after(5), 3), after(5));
         assert_eq!(kind.deadline_for_attempt(after(10), after(5), 3), after(5));
     }
-    assert_eq!(
-        RequestKind::DryRun.deadline_for_attempt(now, after(30_000), 3),
-        after(12_000)
-    );
-    for kind in [
-        RequestKind::Compute,
-        RequestKind::Write,
-        RequestKind::MembershipChange,
-    ] {
+    assert_eq!(RequestKind::DryRun.deadline_for_attempt(now, after(30_000), 3), after(12_000));
+    for kind in [RequestKind::Compute, RequestKind::Write, RequestKind::MembershipChange] {
         assert_eq!(kind.deadline_for_attempt(now, after(9000), 3), after(9000));
     }
 }
@@ -317,9 +279,6 @@ fn membership_change_is_retried_only_with_time_for_response() {
         RequestKind::IdempotentWrite,
         RequestKind::DryRun,
     ] {
-        assert_eq!(
-            kind.latest_retry_time(after(30), previous_duration),
-            after(30)
-        );
+        assert_eq!(kind.latest_retry_time(after(30), previous_duration), after(30));
     }
 }

@@ -64,14 +64,12 @@ impl Tls {
                             key.display()
                         ))
                     })?;
-                config
-                    .with_client_auth_cert(chain, private_key)
-                    .map_err(|error| {
-                        let (cert, key) = (cert.display(), key.display());
-                        Error::Usage(format!(
-                            "certificate {cert} does not match private key {key}: {error}"
-                        ))
-                    })?
+                config.with_client_auth_cert(chain, private_key).map_err(|error| {
+                    let (cert, key) = (cert.display(), key.display());
+                    Error::Usage(format!(
+                        "certificate {cert} does not match private key {key}: {error}"
+                    ))
+                })?
             }
         };
         Ok(TlsConnector::from(Arc::new(config)))
@@ -83,10 +81,7 @@ impl Tls {
         if let Some(file) = &self.ca {
             for certificate in read_certificates(file)? {
                 let invalid_ca = |error| {
-                    Error::Usage(format!(
-                        "{}: invalid CA certificate: {error}",
-                        file.display()
-                    ))
+                    Error::Usage(format!("{}: invalid CA certificate: {error}", file.display()))
                 };
                 roots.add(certificate).map_err(invalid_ca)?;
             }
@@ -96,11 +91,8 @@ impl Tls {
         // The system store may contain old certificates that cannot be parsed. Skip them.
         roots.add_parsable_certificates(native.certs);
         if roots.is_empty() {
-            let cause = native
-                .errors
-                .first()
-                .map(|error| format!(" ({error})"))
-                .unwrap_or_default();
+            let cause =
+                native.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
             let message = format!(
                 "no system CA certificates found{cause}: specify the cluster's CA with --ca FILE \
                  or HEARTH_CA"
@@ -117,14 +109,10 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error>
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     match parsed {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(Error::Usage(format!(
-            "{} contains no certificate",
-            file.display()
-        ))),
-        Err(error) => Err(Error::Usage(format!(
-            "{} is not a valid PEM file: {error}",
-            file.display()
-        ))),
+        Ok(_) => Err(Error::Usage(format!("{} contains no certificate", file.display()))),
+        Err(error) => {
+            Err(Error::Usage(format!("{} is not a valid PEM file: {error}", file.display())))
+        }
     }
 }
 
@@ -141,12 +129,7 @@ pub async fn connect_tls(
     stream: TcpStream,
 ) -> Result<TlsStream<TcpStream>, String> {
     // An IPv6 zone ID is local to this machine and never appears in a certificate.
-    let host = endpoint
-        .host()
-        .split('%')
-        .next()
-        .unwrap_or_default()
-        .to_owned();
+    let host = endpoint.host().split('%').next().unwrap_or_default().to_owned();
     let name = ServerName::try_from(host)
         .map_err(|_| "the host is not a valid TLS server name".to_owned())?;
     connector
@@ -195,10 +178,7 @@ fn describe_certificate_error(error: &CertificateError) -> String {
                 format_timestamp(not_before.as_secs())
             )
         }
-        CertificateError::NotValidForNameContext {
-            expected,
-            presented,
-        } => {
+        CertificateError::NotValidForNameContext { expected, presented } => {
             let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
             let (expected, names) = (expected.to_str(), names.join(", "));
             format!(
@@ -212,10 +192,7 @@ fn describe_certificate_error(error: &CertificateError) -> String {
 
 /// Extracts `n1` from `DnsName("n1")`, the format in which rustls lists names.
 fn bare_name(name: &str) -> &str {
-    let inner = name
-        .split_once('(')
-        .and_then(|(_, rest)| rest.strip_suffix(')'))
-        .unwrap_or(name);
+    let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')')).unwrap_or(name);
     inner.trim_matches('"')
 }
 

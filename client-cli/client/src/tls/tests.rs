@@ -52,27 +52,18 @@ impl Ca {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         params.not_after = date_time_ymd(if is_expired { 2021 } else { 2100 }, 1, 1);
         let key = KeyPair::generate().unwrap();
-        (
-            params.signed_by(&key, &self.issuer).unwrap().pem(),
-            key.serialize_pem(),
-        )
+        (params.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
     }
 
     /// Starts a server with a valid certificate from this CA.
     async fn serve(&self, replies: Vec<Reply>) -> MockServer {
-        MockServer::start_tls(
-            server_config(self.issue("127.0.0.1", false), None, &TLS13),
-            replies,
-        )
-        .await
+        MockServer::start_tls(server_config(self.issue("127.0.0.1", false), None, &TLS13), replies)
+            .await
     }
 
     /// Writes a client certificate and its key to files.
     fn identity(&self) -> Identity {
-        let (cert, key) = (
-            self.dir.path().join("me.crt"),
-            self.dir.path().join("me.key"),
-        );
+        let (cert, key) = (self.dir.path().join("me.crt"), self.dir.path().join("me.key"));
         let (certificate, key_pem) = self.issue("me", false);
         std::fs::write(&cert, certificate).unwrap();
         std::fs::write(&key, key_pem).unwrap();
@@ -102,35 +93,20 @@ fn server_config(
         }
     };
     let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()];
-    builder
-        .with_single_cert(
-            chain,
-            PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap(),
-        )
-        .unwrap()
+    builder.with_single_cert(chain, PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap()).unwrap()
 }
 
 fn client(endpoints: Vec<Endpoint>, ca: &Ca, identity: Option<Identity>) -> Client {
-    let tls = Tls {
-        ca: Some(ca.cert_path()),
-        identity,
-    };
+    let tls = Tls { ca: Some(ca.cert_path()), identity };
     Client::new(
         endpoints,
-        Options {
-            tls,
-            token: Some("s3cret".parse().unwrap()),
-            ..Options::default()
-        },
+        Options { tls, token: Some("s3cret".parse().unwrap()), ..Options::default() },
     )
     .unwrap()
 }
 
 async fn put(client: &Client) -> Result<(), Error> {
-    client
-        .kv_put("k", "v", &PutOptions::default())
-        .await
-        .map(drop)
+    client.kv_put("k", "v", &PutOptions::default()).await.map(drop)
 }
 
 #[tokio::test]
@@ -146,10 +122,7 @@ async fn reuses_one_connection_to_trusted_server() {
         request.assert_header(&host);
         request.assert_header("authorization: Bearer s3cret");
     }
-    assert!(
-        client.check_readiness(&node.endpoint).await.is_err(),
-        "no third reply was scripted"
-    );
+    assert!(client.check_readiness(&node.endpoint).await.is_err(), "no third reply was scripted");
 }
 
 /// Attempts a write that must fail without reaching `node`, and returns the reason.
@@ -159,14 +132,10 @@ async fn write_failure_reason(
     ca: &Ca,
     identity: Option<Identity>,
 ) -> String {
-    let error = put(&client(vec![endpoint.clone()], ca, identity))
-        .await
-        .unwrap_err();
+    let error = put(&client(vec![endpoint.clone()], ca, identity)).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}");
     assert!(node.requests().is_empty() && !error.to_string().contains("s3cret"));
-    let Error::Unreachable { tried } = error else {
-        panic!("{error:?}")
-    };
+    let Error::Unreachable { tried } = error else { panic!("{error:?}") };
     tried.into_iter().map(|tried| tried.reason).collect()
 }
 
@@ -195,10 +164,7 @@ async fn reports_invalid_server_certificate_without_sending_request() {
             vec![json(PUT_RESPONSE)],
         )
         .await;
-        assert_eq!(
-            write_failure_reason(&node, &node.endpoint, &ca, None).await,
-            expected
-        );
+        assert_eq!(write_failure_reason(&node, &node.endpoint, &ca, None).await, expected);
     }
 }
 
@@ -232,10 +198,7 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
-        stream
-            .write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
-            .await
-            .unwrap();
+        stream.write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n").await.unwrap();
     });
     let client = client(vec![format!("https://{plain}").parse().unwrap()], &ca, None);
     let error = put(&client).await.unwrap_err();
@@ -249,10 +212,7 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
     let node = ca.serve(Vec::new()).await;
     let authority = node.endpoint.authority();
     let reason = write_failure_reason(&node, &authority.parse().unwrap(), &ca, None).await;
-    assert_eq!(
-        reason,
-        format!("the endpoint requires TLS: use https://{authority}")
-    );
+    assert_eq!(reason, format!("the endpoint requires TLS: use https://{authority}"));
 }
 
 #[tokio::test]
@@ -275,30 +235,17 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
         (
             &missing,
             None,
-            format!(
-                "cannot read {}: No such file or directory (os error 2)",
-                missing.display()
-            ),
+            format!("cannot read {}: No such file or directory (os error 2)", missing.display()),
         ),
-        (
-            &identity.key,
-            None,
-            format!("{} contains no certificate", identity.key.display()),
-        ),
+        (&identity.key, None, format!("{} contains no certificate", identity.key.display())),
         (
             &ca_file,
-            Some(Identity {
-                key: ca_file.clone(),
-                ..identity.clone()
-            }),
+            Some(Identity { key: ca_file.clone(), ..identity.clone() }),
             format!("{} contains no unencrypted private key", ca_file.display()),
         ),
         (
             &ca_file,
-            Some(Identity {
-                cert: identity.cert.clone(),
-                key: key.clone(),
-            }),
+            Some(Identity { cert: identity.cert.clone(), key: key.clone() }),
             format!(
                 "certificate {} does not match private key {}: ",
                 identity.cert.display(),
@@ -308,25 +255,15 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
         (&ca_file, Some(Identity { cert, key }), String::new()),
     ] {
         let new_client = |endpoint: &str| {
-            let tls = Tls {
-                ca: Some(ca.clone()),
-                identity: identity.clone(),
-            };
-            Client::new(
-                vec![endpoint.parse().unwrap()],
-                Options {
-                    tls,
-                    ..Options::default()
-                },
-            )
+            let tls = Tls { ca: Some(ca.clone()), identity: identity.clone() };
+            Client::new(vec![endpoint.parse().unwrap()], Options { tls, ..Options::default() })
         };
         assert!(new_client("localhost:1").is_ok());
         match new_client("https://localhost:1") {
             Ok(_) => assert_eq!(expected, ""),
-            Err(Error::Usage(text)) => assert!(
-                !expected.is_empty() && text.starts_with(&expected),
-                "{text}"
-            ),
+            Err(Error::Usage(text)) => {
+                assert!(!expected.is_empty() && text.starts_with(&expected), "{text}")
+            }
             Err(other) => panic!("{other:?}"),
         }
     }

@@ -79,10 +79,8 @@ impl Txn {
         let value: Value = serde_json::from_slice(bytes)
             .map_err(|error| format!("the transaction is not valid JSON: {error}"))?;
         let Value::Object(fields) = value else {
-            return Err(
-                "the transaction must be a JSON object with the fields if, then and else"
-                    .to_owned(),
-            );
+            return Err("the transaction must be a JSON object with the fields if, then and else"
+                .to_owned());
         };
         let mut txn = Self::default();
         for (name, value) in fields {
@@ -104,14 +102,7 @@ impl Txn {
 impl Condition {
     /// Creates a condition on `key` with no comparison set.
     pub(super) fn new(key: String) -> Self {
-        Self {
-            key,
-            exists: None,
-            revision: None,
-            version: None,
-            value: None,
-            text: None,
-        }
+        Self { key, exists: None, revision: None, version: None, value: None, text: None }
     }
 
     fn validate(&self) -> Result<(), &'static str> {
@@ -138,14 +129,7 @@ impl Op {
         session: Option<u64>,
     ) -> Self {
         let (value, ttl) = (Some(Base64(value)), ttl.map(format_ms));
-        Self::Put {
-            key,
-            value,
-            text: None,
-            content_type,
-            ttl,
-            session,
-        }
+        Self::Put { key, value, text: None, content_type, ttl, session }
     }
 
     fn validate(&self) -> Result<(), &'static str> {
@@ -153,11 +137,9 @@ impl Op {
             Self::Put { value, text, .. } if value.is_some() == text.is_some() => {
                 Err("specify exactly one of value, text")
             }
-            Self::Put {
-                ttl: Some(_),
-                session: Some(_),
-                ..
-            } => Err("specify at most one of ttl, session"),
+            Self::Put { ttl: Some(_), session: Some(_), .. } => {
+                Err("specify at most one of ttl, session")
+            }
             _ => Ok(()),
         }
     }

@@ -131,13 +131,7 @@ impl Compare {
 impl Op {
     /// Sets a key.
     pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> PutOp {
-        PutOp {
-            key: key.into(),
-            value: value.into(),
-            content_type: None,
-            ttl: None,
-            session: None,
-        }
+        PutOp { key: key.into(), value: value.into(), content_type: None, ttl: None, session: None }
     }
 
     /// Deletes a key, if it exists.
@@ -152,10 +146,7 @@ impl Op {
 
     /// Adds `by` to a value that is a 64-bit decimal integer. A missing key is treated as 0.
     pub fn add(key: impl Into<String>, by: i64) -> Self {
-        Self(json::Op::Add {
-            key: key.into(),
-            by,
-        })
+        Self(json::Op::Add { key: key.into(), by })
     }
 }
 
@@ -182,13 +173,7 @@ impl PutOp {
 
 impl From<PutOp> for Op {
     fn from(put: PutOp) -> Self {
-        Self(json::Op::put(
-            put.key,
-            put.value,
-            put.content_type,
-            put.ttl,
-            put.session,
-        ))
+        Self(json::Op::put(put.key, put.value, put.content_type, put.ttl, put.session))
     }
 }
 
@@ -213,11 +198,7 @@ mod tests {
             .only_if("c", Compare::Revision(7))
             .only_if("d", Compare::Value(vec![0, 255].into()))
             .only_if("e", Compare::Version(2))
-            .then(
-                Op::put("lock", "me")
-                    .content_type("text/plain")
-                    .ttl(Duration::from_millis(1500)),
-            )
+            .then(Op::put("lock", "me").content_type("text/plain").ttl(Duration::from_millis(1500)))
             .then(Op::delete("x"))
             .then(Op::add("visits", -1))
             .or_else(Op::put("e", "").session(12))
@@ -236,18 +217,12 @@ mod tests {
                      {"op": "delete", "key": "x"}, {"op": "add", "key": "visits", "by": -1}],
             "else": [{"op": "put", "key": "e", "value": "", "session": 12}, {"op": "get", "key": "greeting"}],
         });
-        assert_eq!(
-            serde_json::from_slice::<serde_json::Value>(&sent.body).unwrap(),
-            expected
-        );
+        assert_eq!(serde_json::from_slice::<serde_json::Value>(&sent.body).unwrap(), expected);
         // The wire format is also the file format.
         assert_eq!(Txn::from_json(&sent.body).unwrap(), txn);
 
         assert!(result.succeeded && result.revision == 4 && !result.replayed);
         let reserialized = serde_json::to_value(&result).unwrap();
-        assert_eq!(
-            reserialized,
-            serde_json::from_str::<serde_json::Value>(response).unwrap()
-        );
+        assert_eq!(reserialized, serde_json::from_str::<serde_json::Value>(response).unwrap());
     }
 }

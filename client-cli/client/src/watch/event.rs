@@ -118,9 +118,7 @@ impl ReadOutcome {
             "vacant" => Ok(Self::Leader(None)),
             "overflow" => {
                 let ErrorEventData { detail, .. } = parse_data(message)?;
-                Ok(Self::Overflow(format!(
-                    "the client could not keep up: {detail}"
-                )))
+                Ok(Self::Overflow(format!("the client could not keep up: {detail}")))
             }
             "error" => {
                 let ErrorEventData { code, detail, .. } = parse_data(message)?;

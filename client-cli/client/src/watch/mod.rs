@@ -125,21 +125,16 @@ impl Watch {
                 }
                 ReadOutcome::End(reason) => {
                     self.last_event_id = stream.last_event_id().or(self.last_event_id.take());
-                    Ok(WatchUpdate::Disconnected {
-                        endpoint: stream.endpoint.clone(),
-                        reason,
-                    })
+                    Ok(WatchUpdate::Disconnected { endpoint: stream.endpoint.clone(), reason })
                 }
                 // Ignore the ID of an overflow event. It marks where the server stopped, which may
                 // be after the last event received.
-                ReadOutcome::Overflow(reason) => Ok(WatchUpdate::Disconnected {
-                    endpoint: stream.endpoint.clone(),
-                    reason,
-                }),
-                ReadOutcome::Malformed(reason) => Err(Error::Protocol {
-                    endpoint: stream.endpoint.clone(),
-                    reason,
-                }),
+                ReadOutcome::Overflow(reason) => {
+                    Ok(WatchUpdate::Disconnected { endpoint: stream.endpoint.clone(), reason })
+                }
+                ReadOutcome::Malformed(reason) => {
+                    Err(Error::Protocol { endpoint: stream.endpoint.clone(), reason })
+                }
             };
             self.opener.prepare_reconnect(stream.has_delivered());
             self.stream = None;
@@ -168,26 +163,15 @@ impl Watch {
         let call = self.build_call()?;
         let (endpoint, headers, body) = self.opener.open(&call).await?;
         let revision = store_revision(&headers);
-        self.last_event_id = self
-            .last_event_id
-            .take()
-            .or(revision.map(|revision| revision.to_string()));
-        self.stream = Some(Box::new(EventStream::new(
-            endpoint.clone(),
-            body,
-            self.options.event_bytes_max,
-        )));
+        self.last_event_id =
+            self.last_event_id.take().or(revision.map(|revision| revision.to_string()));
+        self.stream =
+            Some(Box::new(EventStream::new(endpoint.clone(), body, self.options.event_bytes_max)));
         Ok(WatchUpdate::Opened { endpoint, revision })
     }
 
     fn build_call(&self) -> Result<Call, Error> {
-        let WatchOptions {
-            prefix,
-            key,
-            start,
-            end,
-            ..
-        } = &self.options;
+        let WatchOptions { prefix, key, start, end, .. } = &self.options;
         let bounds = [("key", key), ("start", start), ("end", end)];
         let query = Query::new("/v1/watch")
             .with_keys(prefix, &bounds)

@@ -43,19 +43,13 @@ async fn serve(revision: u64, parts: &[&str]) -> MockServer {
 async fn serve_compacted(oldest: u64) -> MockServer {
     let body = format!(r#"{{"code":"compacted","detail":"oldest is {oldest}"}}"#);
     let reply = text_reply(410, "application/problem+json", &body);
-    MockServer::start(vec![
-        reply.with_header(&format!("Hearth-Oldest-Revision: {oldest}")),
-    ])
-    .await
+    MockServer::start(vec![reply.with_header(&format!("Hearth-Oldest-Revision: {oldest}"))]).await
 }
 
 fn client(endpoints: &[&Endpoint]) -> Client {
     client_with(
         endpoints,
-        Options {
-            request_timeout: Duration::from_secs(2),
-            ..Options::default()
-        },
+        Options { request_timeout: Duration::from_secs(2), ..Options::default() },
     )
 }
 
@@ -64,10 +58,7 @@ fn watch_all(endpoints: &[&Endpoint]) -> Watch {
 }
 
 fn options_after(id: &str) -> WatchOptions {
-    WatchOptions {
-        after: Some(id.to_owned()),
-        ..WatchOptions::default()
-    }
+    WatchOptions { after: Some(id.to_owned()), ..WatchOptions::default() }
 }
 
 async fn next_id(watch: &mut Watch) -> String {
@@ -75,10 +66,8 @@ async fn next_id(watch: &mut Watch) -> String {
 }
 
 async fn assert_disconnected(watch: &mut Watch, server: &MockServer, reason: &str) {
-    let expected = WatchUpdate::Disconnected {
-        endpoint: server.endpoint.clone(),
-        reason: reason.to_owned(),
-    };
+    let expected =
+        WatchUpdate::Disconnected { endpoint: server.endpoint.clone(), reason: reason.to_owned() };
     assert_eq!(watch.next().await.unwrap(), expected);
 }
 
@@ -101,17 +90,11 @@ async fn decodes_events_in_order() {
     let bytes: Vec<String> = all.chars().map(String::from).collect();
     for parts in [vec![all], bytes] {
         let server = MockServer::start(vec![Reply::Stream(parts, StreamEnd::Hang)]).await;
-        let options = WatchOptions {
-            prefix: "a/b c".into(),
-            values: false,
-            ..WatchOptions::default()
-        };
+        let options =
+            WatchOptions { prefix: "a/b c".into(), values: false, ..WatchOptions::default() };
         let mut watch = server.client().watch(options);
         assert_eq!(watch.last_event_id(), None);
-        let opened = WatchUpdate::Opened {
-            endpoint: server.endpoint.clone(),
-            revision: Some(5),
-        };
+        let opened = WatchUpdate::Opened { endpoint: server.endpoint.clone(), revision: Some(5) };
         assert_eq!(watch.next().await.unwrap(), opened);
         assert_eq!(watch.last_event_id(), Some("5"));
         let set = PutEvent {
@@ -140,10 +123,7 @@ async fn decodes_events_in_order() {
             assert_eq!(watch.next().await.unwrap(), WatchUpdate::Event(event));
             assert_eq!(watch.last_event_id(), Some(id));
         }
-        assert_eq!(
-            server.request_lines(),
-            ["GET /v1/watch?prefix=a%2Fb%20c&values=false"]
-        );
+        assert_eq!(server.request_lines(), ["GET /v1/watch?prefix=a%2Fb%20c&values=false"]);
         assert_eq!(server.header_values("last-event-id"), [""]);
     }
 }
@@ -153,18 +133,12 @@ async fn resumes_on_another_node_after_last_event() {
     // The third event of the first stream is truncated, so its ID must be ignored.
     let truncated = put_event("8", "c");
     let truncated = truncated.split_at(truncated.len() - 1).0;
-    let first = stream(
-        5,
-        &[&put_event("6.1", "a"), &put_event("6", "b"), truncated],
-        StreamEnd::Close,
-    );
+    let first =
+        stream(5, &[&put_event("6.1", "a"), &put_event("6", "b"), truncated], StreamEnd::Close);
     let first_server = MockServer::start(vec![first]).await;
     let second_server = serve(6, &[&put_event("8", "c")]).await;
     let mut watch = watch_all(&[&first_server.endpoint, &second_server.endpoint]);
-    assert!(matches!(
-        watch.next().await.unwrap(),
-        WatchUpdate::Opened { .. }
-    ));
+    assert!(matches!(watch.next().await.unwrap(), WatchUpdate::Opened { .. }));
     for id in ["6.1", "6"] {
         let WatchUpdate::Event(event) = watch.next().await.unwrap() else {
             panic!("expected an event")
@@ -172,10 +146,8 @@ async fn resumes_on_another_node_after_last_event() {
         assert_eq!(event.id, id);
     }
     assert_disconnected(&mut watch, &first_server, "the stream ended").await;
-    let reopened = WatchUpdate::Opened {
-        endpoint: second_server.endpoint.clone(),
-        revision: Some(6),
-    };
+    let reopened =
+        WatchUpdate::Opened { endpoint: second_server.endpoint.clone(), revision: Some(6) };
     assert_eq!(watch.next().await.unwrap(), reopened);
     assert_eq!(next_id(&mut watch).await, "8");
     assert_eq!(first_server.header_values("last-event-id"), [""]);
@@ -198,10 +170,8 @@ async fn heartbeat_advances_resume_position() {
 async fn abandons_idle_stream() {
     let silent = serve(5, &[&put_event("6", "a")]).await;
     let other = serve(6, &[&put_event("7", "b")]).await;
-    let options = WatchOptions {
-        idle_timeout: Duration::from_millis(200),
-        ..WatchOptions::default()
-    };
+    let options =
+        WatchOptions { idle_timeout: Duration::from_millis(200), ..WatchOptions::default() };
     let mut watch = client(&[&silent.endpoint, &other.endpoint]).watch(options);
     next_id(&mut watch).await;
     assert_disconnected(&mut watch, &silent, "no data received for 200 ms").await;
@@ -211,10 +181,8 @@ async fn abandons_idle_stream() {
 #[tokio::test]
 async fn comments_keep_a_stream_alive() {
     let server = serve(5, &[":\n\n"; 2000]).await;
-    let options = WatchOptions {
-        idle_timeout: Duration::from_millis(300),
-        ..WatchOptions::default()
-    };
+    let options =
+        WatchOptions { idle_timeout: Duration::from_millis(300), ..WatchOptions::default() };
     let mut watch = server.client().watch(options);
     watch.next().await.unwrap();
     assert_disconnected(&mut watch, &server, "no data received for 300 ms").await;
@@ -226,19 +194,11 @@ async fn slow_reader_resumes_after_last_received_event() {
         id: 99\n\
         data: {\"code\":\"overflow\",\"detail\":\"too slow\",\"resume_after\":\"99\"}\n\n";
     let first = stream(5, &[&put_event("6", "a"), overflow], StreamEnd::Close);
-    let server = MockServer::start(vec![
-        first,
-        stream(6, &[&put_event("7", "b")], StreamEnd::Hang),
-    ])
-    .await;
+    let server =
+        MockServer::start(vec![first, stream(6, &[&put_event("7", "b")], StreamEnd::Hang)]).await;
     let mut watch = server.client().watch(WatchOptions::default());
     next_id(&mut watch).await;
-    assert_disconnected(
-        &mut watch,
-        &server,
-        "the client could not keep up: too slow",
-    )
-    .await;
+    assert_disconnected(&mut watch, &server, "the client could not keep up: too slow").await;
     next_id(&mut watch).await;
     assert_eq!(server.header_values("last-event-id"), ["", "6"]);
 }
@@ -251,28 +211,13 @@ async fn tries_every_node_once_after_compaction() {
         .watch(options_after("5"));
     next_id(&mut watch).await;
 
-    let (first, second, down) = (
-        serve_compacted(70).await,
-        serve_compacted(50).await,
-        closed_endpoint().await,
-    );
+    let (first, second, down) =
+        (serve_compacted(70).await, serve_compacted(50).await, closed_endpoint().await);
     let mut watch = client(&[&first.endpoint, &second.endpoint, &down]).watch(options_after("5"));
     let error = watch.next().await.unwrap_err();
-    assert!(
-        matches!(
-            &error,
-            Error::Compacted {
-                oldest_revision: Some(50),
-                ..
-            }
-        ),
-        "{error:?}"
-    );
+    assert!(matches!(&error, Error::Compacted { oldest_revision: Some(50), .. }), "{error:?}");
     assert_eq!(error.to_string(), "events were missed: oldest is 50");
-    assert_eq!(
-        (first.request_lines().len(), second.request_lines().len()),
-        (1, 1)
-    );
+    assert_eq!((first.request_lines().len(), second.request_lines().len()), (1, 1));
 }
 
 #[tokio::test]
@@ -290,22 +235,13 @@ async fn fails_if_initially_unreachable_or_reconnect_times_out() {
     let error = watch_all(&[&down]).next().await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
 
-    let server = MockServer::start(vec![
-        stream(5, &[], StreamEnd::Close),
-        Reply::Close,
-        Reply::Close,
-    ])
-    .await;
-    let options = WatchOptions {
-        reconnect_timeout: Duration::from_millis(100),
-        ..WatchOptions::default()
-    };
+    let server =
+        MockServer::start(vec![stream(5, &[], StreamEnd::Close), Reply::Close, Reply::Close]).await;
+    let options =
+        WatchOptions { reconnect_timeout: Duration::from_millis(100), ..WatchOptions::default() };
     let mut watch = server.client().watch(options);
     watch.next().await.unwrap();
-    assert!(matches!(
-        watch.next().await.unwrap(),
-        WatchUpdate::Disconnected { .. }
-    ));
+    assert!(matches!(watch.next().await.unwrap(), WatchUpdate::Disconnected { .. }));
     let error = watch.next().await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
 }
@@ -322,11 +258,7 @@ async fn backs_off_after_short_lived_streams() {
     let result: Result<(), _> = tokio::time::timeout(Duration::from_millis(500), steps).await;
     assert!(result.is_err());
     // One immediate attempt, then backoffs of at least 25, 50, 100 and 200 ms.
-    assert!(
-        (2..=6).contains(&server.request_lines().len()),
-        "{:?}",
-        server.request_lines()
-    );
+    assert!((2..=6).contains(&server.request_lines().len()), "{:?}", server.request_lines());
 }
 
 #[tokio::test]
@@ -337,21 +269,13 @@ async fn malformed_stream_error_names_the_node() {
             format!("{}{}", put_event("7", "a"), put_event("6", "b")),
             "event out of order: revision 6 arrived after revision 7",
         ),
-        (
-            "event: put\nid: 6\ndata: {}\n\n".to_owned(),
-            "invalid data in \"put\" event: missing",
-        ),
-        (
-            "event: delete\ndata: {\"key\":\"k\",\"revision\":6}\n\n".to_owned(),
-            "event has no ID",
-        ),
+        ("event: put\nid: 6\ndata: {}\n\n".to_owned(), "invalid data in \"put\" event: missing"),
+        ("event: delete\ndata: {\"key\":\"k\",\"revision\":6}\n\n".to_owned(), "event has no ID"),
         (large, "event exceeds the limit of 150 bytes"),
     ] {
         let server = serve(5, &[&events]).await;
-        let options = WatchOptions {
-            event_bytes_max: 150.try_into().unwrap(),
-            ..WatchOptions::default()
-        };
+        let options =
+            WatchOptions { event_bytes_max: 150.try_into().unwrap(), ..WatchOptions::default() };
         let mut watch = server.client().watch(options);
         let error = loop {
             if let Err(error) = watch.next().await {
@@ -359,10 +283,7 @@ async fn malformed_stream_error_names_the_node() {
             }
         };
         assert!(
-            error.starts_with(&format!(
-                "unexpected response from {}: {expected}",
-                server.endpoint
-            )),
+            error.starts_with(&format!("unexpected response from {}: {expected}", server.endpoint)),
             "{error}"
         );
     }
@@ -370,10 +291,7 @@ async fn malformed_stream_error_names_the_node() {
 
 #[tokio::test]
 async fn skips_unknown_event_types() {
-    let events = format!(
-        "event: lease\nid: 6\ndata: [1]\n\nretry: 5\n\n{}",
-        put_event("7", "a")
-    );
+    let events = format!("event: lease\nid: 6\ndata: [1]\n\nretry: 5\n\n{}", put_event("7", "a"));
     let server = serve(5, &[&events]).await;
     let mut watch = server.client().watch(WatchOptions::default());
     assert_eq!(next_id(&mut watch).await, "7");
@@ -407,10 +325,7 @@ async fn watch_reports_error_event_and_resumes_on_another_node() {
     let stale = serve(4, &["id: 6\n\n", STALE_ERROR_EVENT]).await;
     let current = serve(6, &[&put_event("7", "k")]).await;
     let mut watch = watch_all(&[&stale.endpoint, &current.endpoint]);
-    assert!(matches!(
-        watch.next().await.unwrap(),
-        WatchUpdate::Opened { .. }
-    ));
+    assert!(matches!(watch.next().await.unwrap(), WatchUpdate::Opened { .. }));
     assert_disconnected(&mut watch, &stale, "stale (no_leader)").await;
     assert_eq!(next_id(&mut watch).await, "7");
     current.requests()[0].assert_header("last-event-id: 6");

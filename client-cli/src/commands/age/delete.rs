@@ -31,15 +31,7 @@ impl Delete {
     /// Deletes the age list and prints a confirmation.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
-        client
-            .delete_ages(&self.name, Some(&self.idempotency.key_or_random()))
-            .await?;
-        output.json_or_line(
-            &DeleteOutput {
-                name: &self.name,
-                deleted: true,
-            },
-            "deleted",
-        )
+        client.delete_ages(&self.name, Some(&self.idempotency.key_or_random())).await?;
+        output.json_or_line(&DeleteOutput { name: &self.name, deleted: true }, "deleted")
     }
 }

@@ -19,19 +19,14 @@ pub struct Get {
 impl Get {
     /// Fetches and prints the age list.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let ages = client
-            .list_ages(&self.name, self.read_args.consistency())
-            .await?;
+        let ages = client.list_ages(&self.name, self.read_args.consistency()).await?;
         match output.format {
             Format::Json => output.json(&ages),
             Format::Table if ages.is_empty() => {
                 output.line(&format!("no ages for {:?}", self.name))
             }
             Format::Table => {
-                let rows = ages
-                    .into_iter()
-                    .map(|(name, age)| [name, age.to_string()])
-                    .collect();
+                let rows = ages.into_iter().map(|(name, age)| [name, age.to_string()]).collect();
                 output.table(["NAME", "AGE"], rows)
             }
         }

@@ -31,11 +31,7 @@ impl Put {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
         let written = client
-            .append_age(
-                &self.name,
-                self.age,
-                Some(&self.idempotency.key_or_random()),
-            )
+            .append_age(&self.name, self.age, Some(&self.idempotency.key_or_random()))
             .await?;
         output.json_or_line(&written, &format!("added, revision {}", written.revision))
     }

@@ -53,9 +53,7 @@ async fn verify_object(object: &Location) -> Result<Header, Failure> {
     while let Some(chunk) = download.next_part().await? {
         verifier.update(&chunk);
     }
-    verifier
-        .finish()
-        .map_err(|error| Failure::Failed(format!("{} {error}", download.url())))
+    verifier.finish().map_err(|error| Failure::Failed(format!("{} {error}", download.url())))
 }
 
 fn verify_reader(mut input: impl Read, name: &Path) -> Result<Header, Failure> {
@@ -68,7 +66,5 @@ fn verify_reader(mut input: impl Read, name: &Path) -> Result<Header, Failure> {
             Err(error) => return Err(Failure::file("read", name, error)),
         }
     }
-    verifier
-        .finish()
-        .map_err(|invalid| Failure::Failed(format!("{} {invalid}", name.display())))
+    verifier.finish().map_err(|invalid| Failure::Failed(format!("{} {invalid}", name.display())))
 }

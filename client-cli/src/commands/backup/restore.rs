@@ -32,20 +32,9 @@ pub struct Restore {
 impl Restore {
     /// Replaces this process with `hearthd`. Returns only on failure.
     pub fn run(self) -> Failure {
-        let Self {
-            file,
-            data_dir,
-            name,
-            keep_tokens,
-            trust_clock,
-        } = self;
-        let flags = [
-            "restore".into(),
-            "--data-dir".into(),
-            data_dir.into(),
-            "--name".into(),
-            name.into(),
-        ];
+        let Self { file, data_dir, name, keep_tokens, trust_clock } = self;
+        let flags =
+            ["restore".into(), "--data-dir".into(), data_dir.into(), "--name".into(), name.into()];
         // `--` keeps a file name that starts with a dash from being parsed as a flag.
         exec_hearthd(
             flags

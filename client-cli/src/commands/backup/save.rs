@@ -58,11 +58,7 @@ impl Save {
             None => self.write_file(client).await?,
         };
         if output.format == Format::Table {
-            output.line(&format!(
-                "wrote {}, {}",
-                self.file.display(),
-                format_size(bytes)
-            ))?;
+            output.line(&format!("wrote {}, {}", self.file.display(), format_size(bytes)))?;
         }
         print_header(&header, output)
     }
@@ -71,9 +67,7 @@ impl Save {
     /// complete.
     async fn upload(&self, client: &Client, object: &Location) -> Result<(Header, u64), Failure> {
         if !self.force && object.start_download().await?.is_some() {
-            return Err(Failure::Failed(format!(
-                "{object} exists: pass --force to replace it"
-            )));
+            return Err(Failure::Failed(format!("{object} exists: pass --force to replace it")));
         }
         let (mut upload, mut bytes) = (object.start_upload().await?, 0);
         let write = async |chunk: &[u8]| {
@@ -81,11 +75,7 @@ impl Save {
             Ok(upload.write(chunk).await?)
         };
         let uploaded = match self.stream_backup(client, write).await {
-            Ok(header) => upload
-                .finish()
-                .await
-                .map(|()| (header, bytes))
-                .map_err(Failure::from),
+            Ok(header) => upload.finish().await.map(|()| (header, bytes)).map_err(Failure::from),
             Err(failure) => Err(failure),
         };
         match uploaded {
@@ -99,18 +89,14 @@ impl Save {
     async fn write_file(&self, client: &Client) -> Result<(Header, u64), Failure> {
         if !self.force && self.file.exists() {
             let file = self.file.display();
-            return Err(Failure::Failed(format!(
-                "{file} exists: pass --force to replace it"
-            )));
+            return Err(Failure::Failed(format!("{file} exists: pass --force to replace it")));
         }
         let mut name = self.file.clone().into_os_string();
         name.push(".part");
         let temporary = PartialFile(name.into());
         let mut file = temporary.create()?;
         let header = self
-            .stream_backup(client, async |chunk| {
-                temporary.with_context(file.write_all(chunk))
-            })
+            .stream_backup(client, async |chunk| temporary.with_context(file.write_all(chunk)))
             .await?;
         temporary.with_context(file.sync_all())?;
         let bytes = temporary.with_context(file.metadata())?.len();
@@ -151,15 +137,11 @@ impl Save {
             }
             // The expected length excludes the framing around the data.
             progress.set_position(
-                verifier
-                    .bytes_processed()
-                    .min(progress.length().unwrap_or_default()),
+                verifier.bytes_processed().min(progress.length().unwrap_or_default()),
             );
         }
         progress.finish_and_clear();
-        verifier
-            .finish()
-            .map_err(|error| Failure::Failed(format!("the received data {error}")))
+        verifier.finish().map_err(|error| Failure::Failed(format!("the received data {error}")))
     }
 }
 
@@ -167,9 +149,9 @@ impl Save {
 /// backup is useless.
 fn require_stdout_write(written: Result<(), Failure>) -> Result<(), Failure> {
     written.map_err(|failure| match failure {
-        Failure::Output(error) => Failure::Failed(format!(
-            "cannot write the complete backup to stdout: {error}"
-        )),
+        Failure::Output(error) => {
+            Failure::Failed(format!("cannot write the complete backup to stdout: {error}"))
+        }
         other => other,
     })
 }
@@ -189,9 +171,7 @@ impl PartialFile {
 
     /// Durably renames the file to its final name.
     fn persist(self, file: &Path) -> Result<(), Failure> {
-        let directory = file
-            .parent()
-            .filter(|parent| !parent.as_os_str().is_empty());
+        let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
         let renamed = fs::rename(&self.0, file)
             .and_then(|()| File::open(directory.unwrap_or(Path::new(".")))?.sync_all());
         self.with_context(renamed)

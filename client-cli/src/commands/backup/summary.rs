@@ -30,9 +30,7 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
     fields.iter().try_for_each(|(name, value)| {
         output.line(&format!("{name}: {}", escape_control_chars(value)))
     })?;
-    omitted_lines(header)
-        .iter()
-        .try_for_each(|line| output.line(line))
+    omitted_lines(header).iter().try_for_each(|line| output.line(line))
 }
 
 /// Returns one line for each omitted key that the header names, and one for the others.

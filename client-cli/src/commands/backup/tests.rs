@@ -53,19 +53,12 @@ async fn save_overwrites_only_with_force_and_complete_backup() {
     let (file, good) = (dir.path().join("b"), sample_backup(1));
     let error = save(&good[..90], &file, "").await.error();
     assert!(error.starts_with("the received data is truncated"));
-    assert_eq!(
-        fs::read_dir(dir.path()).unwrap().count(),
-        0,
-        "a partial file was left behind"
-    );
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "a partial file was left behind");
 
     let saved = save(&good, &file, "").await;
     saved.result.unwrap();
     let expected = format!("wrote {}, {} B\n{SUMMARY}", file.display(), good.len());
-    assert_eq!(
-        (saved.stdout, fs::read(&file).unwrap()),
-        (expected, good.clone())
-    );
+    assert_eq!((saved.stdout, fs::read(&file).unwrap()), (expected, good.clone()));
     let error = save(&good, &file, "").await.error();
     assert!(error.ends_with("b exists: pass --force to replace it"));
     let result = save(&good[..90], &file, " --force").await.result;
@@ -106,14 +99,8 @@ async fn save_to_closed_pipe_fails() {
     for (bytes_max, is_complete) in [(good.len(), true), (good.len() - 1, false)] {
         let server = MockServer::start(vec![response(200, &good)]).await;
         let cli = parse_line(&format!("backup save - --endpoints {}", server.endpoint)).unwrap();
-        let mut output = Output::to_writers(
-            Format::Table,
-            Pipe {
-                bytes_written: 0,
-                bytes_max,
-            },
-            io::sink(),
-        );
+        let mut output =
+            Output::to_writers(Format::Table, Pipe { bytes_written: 0, bytes_max }, io::sink());
         match commands::run(cli, &mut output).await {
             Ok(()) => assert!(is_complete),
             Err(Failure::Failed(reason)) => assert!(

@@ -28,10 +28,7 @@ pub(super) fn write(report: &Report, path: &Path) -> Result<(), Failure> {
 
 fn render(report: &Report) -> Result<String, Box<dyn std::error::Error>> {
     let time_series = |value: fn(&IntervalStats) -> Option<f64>| {
-        let points = report
-            .seconds
-            .iter()
-            .filter_map(|second| Some((second.at_s, value(second)?)));
+        let points = report.seconds.iter().filter_map(|second| Some((second.at_s, value(second)?)));
         points.collect::<Vec<_>>()
     };
     let seconds = |x: &f64| format!("{} s", (x * 10.0).round() / 10.0);
@@ -39,58 +36,36 @@ fn render(report: &Report) -> Result<String, Box<dyn std::error::Error>> {
         "Responses per second",
         0.0..report.elapsed_s,
         (11, &seconds),
-        &[(
-            "responses",
-            BLUE,
-            time_series(|second| Some(second.per_second)),
-        )],
+        &[("responses", BLUE, time_series(|second| Some(second.per_second)))],
     )?;
     let latency = plot(
         "Latency in ms",
         0.0..report.elapsed_s,
         (11, &seconds),
         &[
-            (
-                "max",
-                RGBColor(200, 200, 200),
-                time_series(|second| second.max_ms),
-            ),
+            ("max", RGBColor(200, 200, 200), time_series(|second| second.max_ms)),
             ("p99", RED, time_series(|second| second.p99_ms)),
             ("p50", BLUE, time_series(|second| second.p50_ms)),
         ],
     )?;
     // Logarithmic axis: each additional nine (90 %, 99 %, 99.9 %) takes the same width.
     let nines = |quantile: f64| -(1.0 - quantile).log10();
-    let points: Vec<_> = report
-        .spread
-        .iter()
-        .map(|point| (nines(point.quantile), point.ms))
-        .collect();
+    let points: Vec<_> =
+        report.spread.iter().map(|point| (nines(point.quantile), point.ms)).collect();
     let last = points.last().map_or(1.0, |(x, _)| x.max(1.0));
     let percent = |x: &f64| format!("{} %", ((1.0 - 10_f64.powf(-x)) * 1e7).round() / 1e5);
-    let distribution = plot(
-        "Latency in ms by percentile",
-        0.0..last,
-        (5, &percent),
-        &[("", BLUE, points)],
-    )?;
+    let distribution =
+        plot("Latency in ms by percentile", 0.0..last, (5, &percent), &[("", BLUE, points)])?;
 
     let mut page = String::new();
-    let title = format!(
-        "hearth bench {}, {}",
-        escape_html(report.workload),
-        escape_html(&report.began)
-    );
+    let title =
+        format!("hearth bench {}, {}", escape_html(report.workload), escape_html(&report.began));
     write!(
         page,
         "<!doctype html><html lang=en><meta \
          charset=utf-8><title>{title}</title><style>{STYLE}</style>"
     )?;
-    write!(
-        page,
-        "<h1>{title}</h1><p>{}</p>",
-        escape_html(&report.to_string())
-    )?;
+    write!(page, "<h1>{title}</h1><p>{}</p>", escape_html(&report.to_string()))?;
     write!(
         page,
         "<table><tr><th>request<th>responses<th>per second<th>mean \
@@ -119,10 +94,8 @@ fn plot(
     lines: &[Series<'_>],
 ) -> Result<String, Box<dyn std::error::Error>> {
     let mut svg = String::new();
-    let highest = lines
-        .iter()
-        .flat_map(|(_, _, points)| points)
-        .fold(0.0_f64, |max, (_, y)| max.max(*y));
+    let highest =
+        lines.iter().flat_map(|(_, _, points)| points).fold(0.0_f64, |max, (_, y)| max.max(*y));
     let root = SVGBackend::with_string(&mut svg, CHART_SIZE).into_drawing_area();
     let mut chart = ChartBuilder::on(&root)
         .caption(title, ("sans-serif", 18))
@@ -146,11 +119,7 @@ fn plot(
         }
     }
     if lines.len() > 1 {
-        chart
-            .configure_series_labels()
-            .background_style(WHITE)
-            .border_style(BLACK)
-            .draw()?;
+        chart.configure_series_labels().background_style(WHITE).border_style(BLACK).draw()?;
     }
     root.present()?;
     drop(chart);

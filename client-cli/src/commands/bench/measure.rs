@@ -66,24 +66,14 @@ async fn measure_workload(
     let (wall_start, begin) = (SystemTime::now(), Instant::now() + load.warm_up);
     let end = begin + load.duration;
     let plan = Plan {
-        weights: workload
-            .requests
-            .iter()
-            .map(|request| request.weight)
-            .collect(),
+        weights: workload.requests.iter().map(|request| request.weight).collect(),
         keys: workload.key_distribution,
         timeout: client.options().request_timeout,
         begin,
         end,
     };
-    let pace = |number| {
-        Pace::open_loop(
-            load.rate?.into(),
-            number,
-            load.connections,
-            begin - load.warm_up,
-        )
-    };
+    let pace =
+        |number| Pace::open_loop(load.rate?.into(), number, load.connections, begin - load.warm_up);
     let paces = (0..load.connections).map(|number| pace(number).unwrap_or(Pace::Closed));
     let connections = requesters.into_iter().zip(paces).collect();
     let seed = load.seed.unwrap_or_else(rand::random);
@@ -141,12 +131,8 @@ async fn clean_up(
         return Ok(());
     };
     if let Some(remove) = &workload.cleanup {
-        let remove = create_requesters(
-            client,
-            endpoints,
-            SETUP_CONNECTIONS,
-            slice::from_ref(remove),
-        )?;
+        let remove =
+            create_requesters(client, endpoints, SETUP_CONNECTIONS, slice::from_ref(remove))?;
         let removed = send_per_key(remove, 0..data.keys, &Arc::default()).await;
         return removed.map_err(|reason| {
             Failure::Failed(format!("cannot remove the benchmark's age lists: {reason}"))
@@ -177,10 +163,7 @@ fn create_requesters(
                 )
             });
             let connection = http1::Connection::new(endpoint.clone(), client.connector(endpoint)?);
-            Ok(PreparedRequester {
-                connection,
-                requests: encoded.collect::<Result<_, _>>()?,
-            })
+            Ok(PreparedRequester { connection, requests: encoded.collect::<Result<_, _>>()? })
         })
         .collect()
 }
@@ -211,9 +194,7 @@ async fn collect_measurements(
             _ = ctrl_c() => is_finished = true,
         }
         let samples = runner.take_samples();
-        let until = Instant::now()
-            .min(window.end)
-            .saturating_duration_since(window.start);
+        let until = Instant::now().min(window.end).saturating_duration_since(window.start);
         // Late responses count toward the last second.
         if until > measurements.elapsed {
             let second = IntervalStats::new(&samples, measurements.elapsed, until);

@@ -167,23 +167,15 @@ impl Bench {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let (workload, load) = match self {
             Self::Put { load, data } => (workload::put(data), load),
-            Self::Batch {
-                operations,
-                json,
-                load,
-                data,
-            } => (workload::batch(data, operations, json), load),
-            Self::Get {
-                read_args,
-                load,
-                data,
-            } => (workload::get(data, read_args.consistency()), load),
-            Self::Mixed {
-                reads,
-                read_args,
-                load,
-                data,
-            } => (workload::mixed(data, read_args.consistency(), reads), load),
+            Self::Batch { operations, json, load, data } => {
+                (workload::batch(data, operations, json), load)
+            }
+            Self::Get { read_args, load, data } => {
+                (workload::get(data, read_args.consistency()), load)
+            }
+            Self::Mixed { reads, read_args, load, data } => {
+                (workload::mixed(data, read_args.consistency(), reads), load)
+            }
             Self::Txn { load, data } => (workload::txn(data), load),
             Self::Age { load, data } => (workload::age(data), load),
             Self::Cpu { load } => (workload::simple("cpu", "/cpu"), load),

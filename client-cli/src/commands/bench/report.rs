@@ -184,9 +184,7 @@ impl Report {
             }
         }
         output.flush()?;
-        self.warnings()
-            .iter()
-            .for_each(|warning| output.note(warning));
+        self.warnings().iter().for_each(|warning| output.note(warning));
         Ok(())
     }
 
@@ -204,10 +202,8 @@ impl Report {
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let achieved: f64 = self.requests.iter().map(|request| request.per_second).sum();
-        if let Some(rate) = self
-            .settings
-            .rate
-            .filter(|rate| achieved < f64::from(*rate) * RATE_FRACTION_MIN)
+        if let Some(rate) =
+            self.settings.rate.filter(|rate| achieved < f64::from(*rate) * RATE_FRACTION_MIN)
         {
             warnings.push(format!(
                 "achieved {achieved:.0} requests per second, below the target of {rate}: the \
@@ -228,21 +224,8 @@ impl Report {
 impl fmt::Display for Report {
     /// Formats the run's settings on one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Settings {
-            endpoints,
-            connections,
-            rate,
-            keys,
-            zipf,
-            value_bytes,
-            ..
-        } = &self.settings;
-        write!(
-            f,
-            "{}: {connections} connections to {}",
-            self.workload,
-            endpoints.join(", ")
-        )?;
+        let Settings { endpoints, connections, rate, keys, zipf, value_bytes, .. } = &self.settings;
+        write!(f, "{}: {connections} connections to {}", self.workload, endpoints.join(", "))?;
         if let (Some(keys), Some(value_bytes)) = (keys, value_bytes) {
             write!(f, "; {keys} keys")?;
             if let Some(zipf) = zipf {
@@ -293,11 +276,7 @@ impl IntervalStats {
 impl fmt::Display for IntervalStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (p50, p99) = (format_ms(self.p50_ms), format_ms(self.p99_ms));
-        write!(
-            f,
-            "{:.0}/s, p50 {p50} ms, p99 {p99} ms, {} errors",
-            self.per_second, self.errors
-        )
+        write!(f, "{:.0}/s, p50 {p50} ms, p99 {p99} ms, {} errors", self.per_second, self.errors)
     }
 }
 
@@ -325,16 +304,8 @@ fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> Option<f64> {
 fn distribution(histogram: &Histogram<u64>) -> Vec<QuantilePoint> {
     let quantiles = (0..).map(|step| 1.0 - 10_f64.powf(-0.1 * f64::from(step)));
     let quantile_max = 1.0 - 1.0 / (histogram.len().max(1) as f64);
-    let point = |quantile| {
-        Some(QuantilePoint {
-            quantile,
-            ms: quantile_ms(histogram, quantile)?,
-        })
-    };
-    quantiles
-        .take_while(|quantile| *quantile <= quantile_max)
-        .filter_map(point)
-        .collect()
+    let point = |quantile| Some(QuantilePoint { quantile, ms: quantile_ms(histogram, quantile)? });
+    quantiles.take_while(|quantile| *quantile <= quantile_max).filter_map(point).collect()
 }
 
 /// Rounds milliseconds to the nearest microsecond.
@@ -348,9 +319,5 @@ fn format_ms(ms: Option<f64>) -> String {
 }
 
 fn per_second(count: u64, time: Duration) -> f64 {
-    if time.is_zero() {
-        0.0
-    } else {
-        count as f64 / time.as_secs_f64()
-    }
+    if time.is_zero() { 0.0 } else { count as f64 / time.as_secs_f64() }
 }

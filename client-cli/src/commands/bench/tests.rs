@@ -14,17 +14,10 @@ async fn bench(args: &str, replies: Vec<Reply>) -> Run {
 async fn sends_regular_client_requests_and_cleans_up() {
     let written = json(r#"{"key":"k","revision":7,"created":true}"#);
     // The final cleanup is retried until the timeout.
-    let run = bench(
-        "put --value-bytes 3 --keys 1 --timeout 2s",
-        vec![written; 22],
-    )
-    .await;
+    let run = bench("put --value-bytes 3 --keys 1 --timeout 2s", vec![written; 22]).await;
     // Once the scripted replies run out, the server responds with errors.
     let text = run.stdout;
-    assert!(
-        run.result.is_err() && text.contains("put") && text.contains("status 500"),
-        "{text}"
-    );
+    assert!(run.result.is_err() && text.contains("put") && text.contains("status 500"), "{text}");
     let requests = run.server.requests();
     let (first, second) = (&requests[1], &requests[2]);
     assert!(
@@ -37,10 +30,7 @@ async fn sends_regular_client_requests_and_cleans_up() {
     );
     assert_eq!(first.body, b"vvv");
     let removed = &requests.last().unwrap().line;
-    assert!(
-        removed.starts_with("DELETE /v1/kv?prefix=bench%2F"),
-        "{removed}"
-    );
+    assert!(removed.starts_with("DELETE /v1/kv?prefix=bench%2F"), "{removed}");
 }
 
 #[tokio::test]
@@ -59,10 +49,7 @@ async fn reports_run_as_json_and_html() {
     let run = bench(&args, vec![json("{}"); 100_000]).await;
     run.result.unwrap();
     let report: serde_json::Value = serde_json::from_str(&run.stdout).unwrap();
-    assert!(
-        report["requests"][0]["answers"].as_u64() > Some(10),
-        "{report}"
-    );
+    assert!(report["requests"][0]["answers"].as_u64() > Some(10), "{report}");
     let page = std::fs::read_to_string(html).unwrap();
     assert!(
         page.matches("<svg").count() == 3 && page.contains("ping") && !page.contains("NaN"),

@@ -78,13 +78,7 @@ impl Workload {
 
 impl RequestSpec {
     fn new(name: &'static str, make_call: MakeCall) -> Self {
-        Self {
-            name,
-            weight: 1,
-            make_call,
-            body_bytes: None,
-            forbidden_text: None,
-        }
+        Self { name, weight: 1, make_call, body_bytes: None, forbidden_text: None }
     }
 }
 
@@ -106,10 +100,7 @@ pub(super) fn batch(data: DataArgs, operations: u16, is_json: bool) -> Result<Wo
     // The body reports each operation's result, and a failure has a `code` field. In CBOR, a
     // four-byte string starts with 0x64 (`d`).
     let forbidden_text = Some(if is_json { "\"code\":" } else { "dcode" });
-    let batch = RequestSpec {
-        forbidden_text,
-        ..RequestSpec::new("batch", call)
-    };
+    let batch = RequestSpec { forbidden_text, ..RequestSpec::new("batch", call) };
     Workload::on_keys("batch", vec![batch], run_prefix, data)
 }
 
@@ -131,10 +122,7 @@ pub(super) fn mixed(
 ) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
     let get = get_request(&data, &run_prefix, consistency, reads);
-    let put = RequestSpec {
-        weight: 100 - reads,
-        ..put_request(&data, &run_prefix)
-    };
+    let put = RequestSpec { weight: 100 - reads, ..put_request(&data, &run_prefix) };
     Ok(Workload {
         setup: Some(put_request(&data, &run_prefix)),
         ..Workload::on_keys("mixed", vec![get, put], run_prefix, data)?
@@ -188,9 +176,7 @@ fn key_distribution(data: &DataArgs) -> Result<KeyDistribution, Failure> {
         return Ok(KeyDistribution::Uniform(data.keys));
     };
     KeyDistribution::zipf(data.keys, exponent).ok_or_else(|| {
-        Failure::Usage(format!(
-            "invalid --zipf {exponent}: must be a non-negative number"
-        ))
+        Failure::Usage(format!("invalid --zipf {exponent}: must be a non-negative number"))
     })
 }
 
@@ -198,10 +184,7 @@ fn put_request(data: &DataArgs, prefix: &str) -> RequestSpec {
     let (value, prefix) = ("v".repeat(data.value_bytes), prefix.to_owned());
     let call: MakeCall = Box::new(move |key| {
         let path = resource_path("/v1/kv", "key", &format!("{prefix}{key}"))?;
-        Ok(Call {
-            body: value.clone().into(),
-            ..Call::write(Method::PUT, path, None)
-        })
+        Ok(Call { body: value.clone().into(), ..Call::write(Method::PUT, path, None) })
     });
     RequestSpec::new("put", call)
 }
@@ -215,14 +198,7 @@ fn get_request(
     let prefix = prefix.to_owned();
     let call: MakeCall = Box::new(move |key| {
         let path = resource_path("/v1/kv", "key", &format!("{prefix}{key}"))?;
-        Ok(Call::get(
-            RequestKind::Read,
-            consistency.add_to_query(Query::new(path)).finish(),
-        ))
+        Ok(Call::get(RequestKind::Read, consistency.add_to_query(Query::new(path)).finish()))
     });
-    RequestSpec {
-        weight,
-        body_bytes: Some(data.value_bytes),
-        ..RequestSpec::new("get", call)
-    }
+    RequestSpec { weight, body_bytes: Some(data.value_bytes), ..RequestSpec::new("get", call) }
 }

@@ -53,12 +53,8 @@ pub(super) struct Fault {
 }
 
 impl FaultKind {
-    pub(super) const ALL: [Self; 4] = [
-        Self::KillLeader,
-        Self::KillFollower,
-        Self::PauseLeader,
-        Self::PauseFollower,
-    ];
+    pub(super) const ALL: [Self; 4] =
+        [Self::KillLeader, Self::KillFollower, Self::PauseLeader, Self::PauseFollower];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -86,10 +82,7 @@ impl Cluster {
             |context: &str, error: std::io::Error| Failure::Failed(format!("{context}: {error}"));
         let directory = TempDir::with_prefix("hearth-check-");
         let directory = directory.map_err(|error| {
-            failed(
-                "cannot create a data directory for the local cluster",
-                error,
-            )
+            failed("cannot create a data directory for the local cluster", error)
         })?;
         let port = find_free_ports().ok_or_else(|| {
             Failure::Failed("cannot find free ports for the local cluster".to_owned())
@@ -98,13 +91,7 @@ impl Cluster {
         let log =
             log.map_err(|error| failed("cannot create a log file for the local cluster", error))?;
         let supervisor = Command::new(hearthd_path())
-            .args([
-                "dev",
-                "--nodes",
-                &NODE_COUNT.to_string(),
-                "--base-port",
-                &port.to_string(),
-            ])
+            .args(["dev", "--nodes", &NODE_COUNT.to_string(), "--base-port", &port.to_string()])
             .args([
                 "--peer-base-port",
                 &(port + NODE_COUNT).to_string(),
@@ -137,10 +124,8 @@ impl Cluster {
 
     /// Stops all nodes, so that none writes to the directory while it is being removed.
     pub(super) async fn stop(mut self) {
-        if let Some(supervisor) = self
-            .supervisor
-            .id()
-            .and_then(|id| Pid::from_raw(id.try_into().ok()?))
+        if let Some(supervisor) =
+            self.supervisor.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
         {
             // The supervisor may have exited already.
             let _ = kill_process(supervisor, Signal::TERM);
@@ -151,21 +136,14 @@ impl Cluster {
 
     /// Returns a client for this cluster, regardless of the configured endpoints.
     pub(super) fn client(&self) -> Result<Client, Error> {
-        let options = Options {
-            discovery_interval: None,
-            ..Options::default()
-        };
+        let options = Options { discovery_interval: None, ..Options::default() };
         Client::new(self.endpoints.clone(), options)
     }
 
     async fn wait_ready(&mut self) -> Result<(), Failure> {
         let (client, started) = (self.client()?, Instant::now());
         for endpoint in &self.endpoints {
-            while !client
-                .check_readiness(endpoint)
-                .await
-                .is_ok_and(|health| health.healthy)
-            {
+            while !client.check_readiness(endpoint).await.is_ok_and(|health| health.healthy) {
                 let has_exited = self.supervisor.try_wait()?.is_some();
                 if has_exited || started.elapsed() > READY_TIMEOUT {
                     // The supervisor prints the cause, if it has one, to stderr.
@@ -226,20 +204,14 @@ impl Cluster {
                 sleep(pause_duration).await;
                 signal(Signal::CONT)?;
             }
-            faults.push(Fault {
-                kind,
-                begin,
-                end: started.elapsed(),
-            });
+            faults.push(Fault { kind, begin, end: started.elapsed() });
         }
         Ok(faults)
     }
 
     async fn find_leader(&self, client: &Client) -> Option<usize> {
         for (node, endpoint) in self.endpoints.iter().enumerate() {
-            let response = client
-                .send_to(endpoint, &Call::get(RequestKind::Read, "/leader"))
-                .await;
+            let response = client.send_to(endpoint, &Call::get(RequestKind::Read, "/leader")).await;
             if response.is_ok_and(|response| response.status.is_success()) {
                 return Some(node);
             }
@@ -260,7 +232,5 @@ impl Cluster {
 fn find_free_ports() -> Option<u16> {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let candidates = std::iter::repeat_with(|| rand::rng().random_range(PORTS));
-    candidates
-        .take(PORT_ATTEMPTS_MAX)
-        .find(|first| (*first..first + 3 * NODE_COUNT).all(is_free))
+    candidates.take(PORT_ATTEMPTS_MAX).find(|first| (*first..first + 3 * NODE_COUNT).all(is_free))
 }

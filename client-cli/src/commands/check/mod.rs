@@ -60,12 +60,7 @@ pub struct Check {
     pub faults: bool,
     /// Endpoints of the cluster's etcd API. Half of the requests on registers use them.
     /// With --faults, both APIs are always used
-    #[arg(
-        long,
-        value_delimiter = ',',
-        value_name = "HOST:PORT,…",
-        conflicts_with = "faults"
-    )]
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…", conflicts_with = "faults")]
     pub etcd_endpoints: Vec<Endpoint>,
     /// Also send requests to the compute endpoints, /cpu and /local_program
     #[arg(long)]
@@ -99,18 +94,12 @@ impl Check {
         if let Some(path) = &self.html {
             write_page(path, "")?;
         }
-        let cluster = if self.faults {
-            Some(Cluster::start().await?)
-        } else {
-            None
-        };
+        let cluster = if self.faults { Some(Cluster::start().await?) } else { None };
         let client = match &cluster {
             Some(cluster) => cluster.client()?,
             None => connection.client(output)?,
         };
-        let result = self
-            .check_and_clean_up(&client, cluster.as_ref(), output)
-            .await;
+        let result = self.check_and_clean_up(&client, cluster.as_ref(), output).await;
         if let Some(cluster) = cluster {
             cluster.stop().await;
         }
@@ -132,9 +121,7 @@ impl Check {
         let endpoints = reachable_endpoints(client, output).await?;
         let seed = self.seed.unwrap_or_else(rand::random);
         let prefix = unique_prefix(&self.prefix);
-        let checked = self
-            .record_history(client, &endpoints, cluster, seed, &prefix)
-            .await;
+        let checked = self.record_history(client, &endpoints, cluster, seed, &prefix).await;
         let removed = scratch::delete_prefix(client, &prefix).await;
         let lists_removed = lists::remove(client, &prefix).await;
         // An error from the check is more useful than an error from the cleanup.
@@ -170,10 +157,9 @@ impl Check {
         let completed = Arc::new(AtomicU32::new(0));
         let injecting = async {
             match cluster {
-                Some(cluster) => cluster
-                    .inject_faults(client, started, options.duration, seed)
-                    .await
-                    .map(Some),
+                Some(cluster) => {
+                    cluster.inject_faults(client, started, options.duration, seed).await.map(Some)
+                }
                 None => Ok(None),
             }
         };
@@ -190,10 +176,7 @@ impl Check {
             () = show_progress(&completed, started, options.duration) => return Err(interrupted()),
             () = shutdown_signal() => return Err(interrupted()),
         };
-        Ok(CheckRun {
-            history,
-            faults: faults?,
-        })
+        Ok(CheckRun { history, faults: faults? })
     }
 }
 

@@ -14,10 +14,9 @@ use crate::commands::tests::hearth;
 #[tokio::test]
 async fn fails_without_cluster() {
     let endpoint = closed_endpoint().await;
-    for (flags, expected) in [
-        ("", "connection refused"),
-        (" --html /nowhere/page", "cannot write /nowhere/page"),
-    ] {
+    for (flags, expected) in
+        [("", "connection refused"), (" --html /nowhere/page", "cannot write /nowhere/page")]
+    {
         let (text, result) = hearth(&format!("check --endpoints {endpoint}{flags}")).await;
         let error = result.unwrap_err().to_string();
         assert!(text.is_empty() && error.contains(expected), "{error}");
@@ -38,10 +37,6 @@ fn missing_member_is_reported_unless_faults_were_injected() {
         verdict.ensure_success().unwrap_err().to_string()
     };
     assert!(error_text(None).contains("n2 did not respond"));
-    let killed = Fault {
-        kind: FaultKind::KillLeader,
-        begin: Duration::ZERO,
-        end: Duration::ZERO,
-    };
+    let killed = Fault { kind: FaultKind::KillLeader, begin: Duration::ZERO, end: Duration::ZERO };
     assert!(!error_text(Some(vec![killed])).contains("n2"));
 }

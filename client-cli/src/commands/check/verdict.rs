@@ -102,25 +102,13 @@ impl Verdict {
                 ms(&category.latency, 1.0),
             ]
         };
-        let header = [
-            "CATEGORY",
-            "COMPLETED",
-            "REJECTED",
-            "UNKNOWN",
-            "P50 MS",
-            "P99 MS",
-            "MAX MS",
-        ];
+        let header = ["CATEGORY", "COMPLETED", "REJECTED", "UNKNOWN", "P50 MS", "P99 MS", "MAX MS"];
         output.table(header, self.categories.iter().map(row).collect())?;
         if self.run.faults.is_some() {
             output.line("")?;
             let row = |kind: FaultKind| {
                 let (injected, effective) = self.run.fault_counts(kind);
-                [
-                    kind.name().to_owned(),
-                    injected.to_string(),
-                    effective.to_string(),
-                ]
+                [kind.name().to_owned(), injected.to_string(), effective.to_string()]
             };
             output.table(
                 ["FAULT", "INJECTED", "EFFECTIVE"],
@@ -148,14 +136,7 @@ impl Verdict {
             escape_html(&self.summary())
         );
         // Writing to a `String` cannot fail.
-        for CategoryStats {
-            name,
-            completed,
-            rejected,
-            unknown,
-            ..
-        } in &self.categories
-        {
+        for CategoryStats { name, completed, rejected, unknown, .. } in &self.categories {
             let _ = write!(
                 page,
                 "<tr><td>{name}<td>{completed} completed<td>{rejected} rejected<td>{unknown} \
@@ -165,11 +146,7 @@ impl Verdict {
         page.push_str("</table>");
         for violation in self.violations.iter().take(PRINTED_VIOLATIONS_MAX) {
             let timeline_html = timeline::render_html(&self.operations_of(violation));
-            let _ = write!(
-                page,
-                "<h2>{}</h2>{timeline_html}",
-                escape_html(&violation.description)
-            );
+            let _ = write!(page, "<h2>{}</h2>{timeline_html}", escape_html(&violation.description));
         }
         page + "</html>"
     }
@@ -182,9 +159,9 @@ impl Verdict {
                 "the check is inconclusive: {}",
                 self.inconclusive_reasons.join("; ")
             ))),
-            (count, _) => Err(Failure::Failed(format!(
-                "the check found {count} consistency violations"
-            ))),
+            (count, _) => {
+                Err(Failure::Failed(format!("the check found {count} consistency violations")))
+            }
         }
     }
 
@@ -197,21 +174,12 @@ impl Verdict {
         let changes = self.run.history.changes().len();
         let (linearizable, undecided) = self.search_counts;
         let nodes = self.run.history.streams.len();
-        let verdict = match (
-            self.violations.is_empty(),
-            self.inconclusive_reasons.is_empty(),
-        ) {
+        let verdict = match (self.violations.is_empty(), self.inconclusive_reasons.is_empty()) {
             (true, true) => format!(
                 "Linearizable: all {responses} responses are consistent with the {changes} \
                  changes reported by {nodes} nodes. Each write was applied once, no key expired \
                  early, and no event was missing. {} have identical age lists.",
-                self.run
-                    .history
-                    .lists
-                    .keys()
-                    .map(String::as_str)
-                    .collect::<Vec<_>>()
-                    .join(", ")
+                self.run.history.lists.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
             ),
             (true, false) => {
                 format!("Inconclusive: no violations were found in {responses} responses.")
@@ -257,9 +225,7 @@ impl Verdict {
             let (injected, effective) = self.run.fault_counts(kind);
             json!({"fault": kind.name(), "times": injected, "noticed": effective})
         };
-        let faults = FaultKind::ALL
-            .into_iter()
-            .filter(|_| self.run.faults.is_some());
+        let faults = FaultKind::ALL.into_iter().filter(|_| self.run.faults.is_some());
         let violations = self.violations.iter().take(PRINTED_VIOLATIONS_MAX);
         json!({
             "linearizable": self.violations.is_empty() && self.inconclusive_reasons.is_empty(),
@@ -274,23 +240,14 @@ impl Verdict {
     }
 
     fn operations_of(&self, violation: &Violation) -> Vec<&Operation> {
-        violation
-            .operations
-            .iter()
-            .map(|i| &self.run.history.operations[*i])
-            .collect()
+        violation.operations.iter().map(|i| &self.run.history.operations[*i]).collect()
     }
 }
 
 impl CheckRun {
     /// Returns how many faults of this kind were injected and how many of them took effect.
     fn fault_counts(&self, kind: FaultKind) -> (usize, usize) {
-        let matching = || {
-            self.faults
-                .iter()
-                .flatten()
-                .filter(|fault| fault.kind == kind)
-        };
+        let matching = || self.faults.iter().flatten().filter(|fault| fault.kind == kind);
         let is_effective = |fault: &&Fault| {
             self.history.operations.iter().any(|operation| {
                 let is_concurrent = operation.end >= fault.begin
@@ -315,9 +272,8 @@ fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
         latency: new_histogram(),
     });
     for operation in operations {
-        let Some(category) = categories
-            .iter_mut()
-            .find(|category| category.name == operation.category())
+        let Some(category) =
+            categories.iter_mut().find(|category| category.name == operation.category())
         else {
             continue;
         };
@@ -327,17 +283,11 @@ fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
             _ => {
                 category.completed += 1;
                 let elapsed = (operation.end - operation.begin).as_nanos();
-                category
-                    .latency
-                    .saturating_record(u64::try_from(elapsed).unwrap_or(u64::MAX));
+                category.latency.saturating_record(u64::try_from(elapsed).unwrap_or(u64::MAX));
             }
         }
     }
-    let was_used = |name| {
-        operations
-            .iter()
-            .any(|operation| operation.category() == name)
-    };
+    let was_used = |name| operations.iter().any(|operation| operation.category() == name);
     let applies = |category: &CategoryStats| match category.name {
         "keys (etcd API)" => was_used(category.name),
         "sums" | "local programs" => was_used("sums") || was_used("local programs"),
@@ -348,16 +298,9 @@ fn category_stats(operations: &[Operation]) -> Vec<CategoryStats> {
 
 /// Returns the reasons, if any, why the run is inconclusive.
 fn find_inconclusive_reasons(categories: &[CategoryStats], run: &CheckRun) -> Vec<String> {
-    let too_few = categories
-        .iter()
-        .filter(|category| category.completed < category.responses_min);
+    let too_few = categories.iter().filter(|category| category.completed < category.responses_min);
     let mut reasons: Vec<String> = too_few
-        .map(|category| {
-            format!(
-                "only {} responses for {}",
-                category.completed, category.name
-            )
-        })
+        .map(|category| format!("only {} responses for {}", category.completed, category.name))
         .collect();
     if !run.history.changes().iter().any(|change| change.is_expiry) {
         reasons.push("no key expired".to_owned());

@@ -12,13 +12,11 @@ use crate::support::output::{Format, Output};
 
 /// Reserves a member ID for a new node and prints the command that starts it.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "The new member first catches up with the cluster. It is then promoted \
+#[command(after_help = "The new member first catches up with the cluster. It is then promoted \
         automatically if doing so results in an odd number of voters. Otherwise it remains a \
         standby learner and is promoted together with the next new member.\n\
         With -o json: the response of POST /v1/cluster/members, plus the command for the new \
-        machine in \"start\" if the join addresses could be retrieved."
-)]
+        machine in \"start\" if the join addresses could be retrieved.")]
 pub struct Add {
     /// Name of the new member. Must be unique in the cluster
     pub name: String,
@@ -73,11 +71,7 @@ pub(super) async fn reserve_member(
         name: node.name.to_owned(),
         peer: Some(node.peer.authority()),
         http: node.http.map(Endpoint::authority),
-        role: if node.is_learner {
-            NewRole::Learner
-        } else {
-            NewRole::Voter
-        },
+        role: if node.is_learner { NewRole::Learner } else { NewRole::Voter },
         replaces: node.replaces.map(str::to_owned),
     });
     let Some(response) = apply_change(&change, confirm_args, client, output).await? else {
@@ -85,16 +79,12 @@ pub(super) async fn reserve_member(
     };
     if output.format == Format::Table {
         let pending = match node.replaces {
-            Some(old) => format!(
-                "{old} remains a member until {} has started and caught up",
-                node.name
-            ),
+            Some(old) => {
+                format!("{old} remains a member until {} has started and caught up", node.name)
+            }
             None => format!("{} becomes a member when it starts", node.name),
         };
-        output.line(&format!(
-            "\nreserved a member ID for {}; {pending}",
-            node.name
-        ))?;
+        output.line(&format!("\nreserved a member ID for {}; {pending}", node.name))?;
         output.flush()?;
     }
     // The member ID is already reserved, so a failure of this request must not be reported as a
@@ -115,10 +105,9 @@ pub(super) async fn reserve_member(
     }
     let start = cluster.map(|cluster| start_command(node, &cluster));
     match (output.format, start) {
-        (Format::Json, start) => output.json(&AddOutput {
-            changed: &response,
-            start: start.ok().as_deref(),
-        }),
+        (Format::Json, start) => {
+            output.json(&AddOutput { changed: &response, start: start.ok().as_deref() })
+        }
         (Format::Table, Ok(start)) if node.is_secured => output.line(&format!(
             "if the node has no credentials yet, issue them on the machine that holds the \
              CAs:\n\n  {}\n\n\

@@ -22,10 +22,6 @@ pub struct Bootstrap {
 impl Bootstrap {
     /// Replaces this process with `hearthd`. Returns only if that fails.
     pub fn run(self) -> Failure {
-        exec_hearthd([
-            "bootstrap".into(),
-            "--data-dir".into(),
-            self.data_dir.into(),
-        ])
+        exec_hearthd(["bootstrap".into(), "--data-dir".into(), self.data_dir.into()])
     }
 }

@@ -72,9 +72,7 @@ pub(super) async fn apply_and_report(
     let Some(response) = apply_change(change, confirm_args, client, output).await? else {
         return Ok(());
     };
-    let index = response
-        .log_index
-        .map(|index| format!(", log index {index}"));
+    let index = response.log_index.map(|index| format!(", log index {index}"));
     let text = format!("\ndone: {}{}", response.change, index.unwrap_or_default());
     output.json_or_line(&response, &text)
 }
@@ -82,10 +80,7 @@ pub(super) async fn apply_and_report(
 /// Turns a change description into a prompt such as `Remove n2?`.
 fn prompt_for(change: &str) -> String {
     let mut letters = change.chars();
-    let first = letters
-        .next()
-        .map(|letter| letter.to_uppercase().to_string())
-        .unwrap_or_default();
+    let first = letters.next().map(|letter| letter.to_uppercase().to_string()).unwrap_or_default();
     format!("{first}{}?", letters.as_str())
 }
 
@@ -97,10 +92,9 @@ pub(super) fn print_preview(
     stderr: impl Write,
 ) -> Result<(), Failure> {
     match output.format {
-        Format::Json => print_change(
-            planned,
-            &mut Output::to_writers(Format::Table, stderr, io::sink()),
-        )?,
+        Format::Json => {
+            print_change(planned, &mut Output::to_writers(Format::Table, stderr, io::sink()))?
+        }
         Format::Table => print_change(planned, output)?,
     }
     output.flush()
@@ -118,11 +112,7 @@ fn print_change(
     let mut rows: Vec<[String; 3]> = members
         .iter()
         .map(|member| {
-            [
-                member.name.clone(),
-                format_role(before, member.id),
-                format_role(after, member.id),
-            ]
+            [member.name.clone(), format_role(before, member.id), format_role(after, member.id)]
         })
         .collect();
     let comparison_row = |name: &str, value_of: fn(&Membership) -> String| {
@@ -155,9 +145,5 @@ fn format_role(membership: &Membership, id: u64) -> String {
         Role::Learner => "learner",
         Role::Unknown => "unknown",
     };
-    if member.reachable {
-        role.to_owned()
-    } else {
-        format!("{role}, unreachable")
-    }
+    if member.reachable { role.to_owned() } else { format!("{role}, unreachable") }
 }

@@ -24,12 +24,7 @@ pub struct Remove {
 impl Remove {
     /// Removes the member.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        apply_and_report(
-            &MembershipChange::Remove(self.member),
-            &self.confirm_args,
-            client,
-            output,
-        )
-        .await
+        apply_and_report(&MembershipChange::Remove(self.member), &self.confirm_args, client, output)
+            .await
     }
 }

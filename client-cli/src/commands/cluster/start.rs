@@ -28,9 +28,7 @@ pub(super) fn issue_credentials_command(node: &NewNode<'_>) -> String {
 /// Returns the command to run on the new machine. It lists every joinable member of `cluster` in
 /// `--join`.
 pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> String {
-    let join: Vec<&str> = joinable_members(cluster)
-        .map(|member| member.peer.as_str())
-        .collect();
+    let join: Vec<&str> = joinable_members(cluster).map(|member| member.peer.as_str()).collect();
     let mut args = vec!["hearthd".to_owned()];
     let mut flag = |name: &str, value: &str| args.extend([format!("--{name}"), value.to_owned()]);
     if node.is_secured {
@@ -48,12 +46,9 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     let port = node.peer.port();
     let peer = node.peer.authority();
     let host = peer.strip_suffix(&format!(":{port}")).unwrap_or(&peer);
-    let http_port = node
-        .http
-        .map_or_else(|| free_http_port(node.peer.host(), cluster), Endpoint::port);
-    let http = node
-        .http
-        .map_or_else(|| format!("{host}:{http_port}"), Endpoint::authority);
+    let http_port =
+        node.http.map_or_else(|| free_http_port(node.peer.host(), cluster), Endpoint::port);
+    let http = node.http.map_or_else(|| format!("{host}:{http_port}"), Endpoint::authority);
     if is_loopback(node.peer.host()) {
         // The node shares the machine with other members, so it needs its own data directory
         // outside theirs.
@@ -74,19 +69,13 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
 
 /// Returns the members that a new node can join through.
 fn joinable_members(cluster: &ClusterStatus) -> impl Iterator<Item = &Member> {
-    cluster
-        .members
-        .iter()
-        .filter(|member| !member.awaited && !member.peer.is_empty())
+    cluster.members.iter().filter(|member| !member.awaited && !member.peer.is_empty())
 }
 
 /// Returns whether the new node is remote while all members have only loopback addresses.
 pub(super) fn cannot_reach_members(node: &NewNode<'_>, cluster: &ClusterStatus) -> bool {
     let is_local = |member: &Member| {
-        member
-            .peer
-            .parse::<Endpoint>()
-            .is_ok_and(|peer| is_loopback(peer.host()))
+        member.peer.parse::<Endpoint>().is_ok_and(|peer| is_loopback(peer.host()))
     };
     !is_loopback(node.peer.host()) && joinable_members(cluster).all(is_local)
 }
@@ -94,16 +83,12 @@ pub(super) fn cannot_reach_members(node: &NewNode<'_>, cluster: &ClusterStatus) 
 /// Returns the first port, starting at [`DEFAULT_HTTP_PORT`], that no member on `host` uses for
 /// clients.
 fn free_http_port(host: &str, cluster: &ClusterStatus) -> u16 {
-    let http = cluster
-        .members
-        .iter()
-        .filter_map(|member| member.http.as_ref()?.parse::<Endpoint>().ok());
+    let http =
+        cluster.members.iter().filter_map(|member| member.http.as_ref()?.parse::<Endpoint>().ok());
     let same_host =
         http.filter(|http| http.host() == host || is_loopback(http.host()) && is_loopback(host));
     let taken: Vec<u16> = same_host.map(|http| http.port()).collect();
-    (DEFAULT_HTTP_PORT..=u16::MAX)
-        .find(|port| !taken.contains(port))
-        .unwrap_or(DEFAULT_HTTP_PORT)
+    (DEFAULT_HTTP_PORT..=u16::MAX).find(|port| !taken.contains(port)).unwrap_or(DEFAULT_HTTP_PORT)
 }
 
 #[cfg(test)]
@@ -129,9 +114,6 @@ mod tests {
              0.0.0.0:7080 --peer-advertise host4:7080 --http-listen 0.0.0.0:8080 \
              --http-advertise host4:8080"
         );
-        assert_eq!(
-            issue_credentials_command(&node),
-            "hearth security issue n4=host4"
-        );
+        assert_eq!(issue_credentials_command(&node), "hearth security issue n4=host4");
     }
 }

@@ -20,10 +20,7 @@ fn membership_json(members: &[&str]) -> serde_json::Value {
         json!({"id": id, "name": name, "role": role, "reachable": words.next().is_none()})
     };
     let voters = members.iter().filter(|text| text.contains("voter"));
-    let unreachable = voters
-        .clone()
-        .filter(|text| text.contains("unreachable"))
-        .count();
+    let unreachable = voters.clone().filter(|text| text.contains("unreachable")).count();
     let quorum = voters.clone().count() / 2 + 1;
     json!({
         "leader": members[0].split(' ').next(),
@@ -84,10 +81,7 @@ fn add_and_remove_cases() -> Cases {
     let risk = "n3 is unreachable, and this change removes a reachable voter";
     let forced = change_reply("remove n2", &THREE, &["n1 voter", "n3 voter unreachable"]);
     vec![
-        (
-            "add n4 --peer host4:7080 --yes",
-            add(status_reply(5, &LEVELS, "host")),
-        ),
+        ("add n4 --peer host4:7080 --yes", add(status_reply(5, &LEVELS, "host"))),
         (
             "add n4 --peer host4:7080 --http host4:80 --learner --yes -o json",
             add(status_reply(5, &LEVELS, "host")),
@@ -98,28 +92,16 @@ fn add_and_remove_cases() -> Cases {
             "replace n3 n4 --peer 127.0.0.4:7080 --yes",
             vec![replace, status_reply(5, &LEVELS, "127.0.0.")],
         ),
-        (
-            "remove n3 --yes",
-            remove(
-                &["n1 voter", "n2 voter", "n3 voter unreachable"],
-                &THREE[..2],
-            ),
-        ),
+        ("remove n3 --yes", remove(&["n1 voter", "n2 voter", "n3 voter unreachable"], &THREE[..2])),
         ("remove n3 --dry-run", remove(&THREE, &THREE[..2])),
-        (
-            "remove n3 --dry-run -o json",
-            remove(&THREE[..1], &THREE[..1]),
-        ),
+        ("remove n3 --dry-run -o json", remove(&THREE[..1], &THREE[..1])),
         ("remove n3", vec![]),
         (
             "remove n2 --yes",
             vec![rejection("risky_change", risk).with_header("Hearth-Risk: quorum")],
         ),
         ("remove n2 --force quorum --yes", vec![forced]),
-        (
-            "remove n9 --yes",
-            rejected("member_not_found", "member n9 not found"),
-        ),
+        ("remove n9 --yes", rejected("member_not_found", "member n9 not found")),
         ("remove n2 --yes", vec![Reply::Close]),
     ]
 }
@@ -132,71 +114,35 @@ fn role_and_upgrade_cases() -> Cases {
     };
     let to_n3 = transfer("n3", ["n3 voter", "n1 voter", "n2 voter"]);
     let upgraded = change_reply("upgrade", &THREE, &THREE);
-    let outdated = rejection(
-        "level_too_low",
-        "n2, n3: unreachable or running an older release",
-    );
-    let latest = rejection(
-        "pointless_change",
-        "the cluster is already at the latest feature level, 5",
-    );
+    let outdated = rejection("level_too_low", "n2, n3: unreachable or running an older release");
+    let latest =
+        rejection("pointless_change", "the cluster is already at the latest feature level, 5");
     vec![
-        (
-            "promote n3 --yes",
-            vec![change_reply("promote n3", &learner, &THREE)],
-        ),
+        ("promote n3 --yes", vec![change_reply("promote n3", &learner, &THREE)]),
         (
             "promote n4 --yes",
-            vec![change_reply(
-                "promote n4",
-                &four("n4 learner"),
-                &four("n4 voter"),
-            )],
+            vec![change_reply("promote n4", &four("n4 learner"), &four("n4 voter"))],
         ),
+        ("promote n3 --yes", rejected("not_caught_up", "n3 lags by 5000 log entries")),
         (
             "promote n3 --yes",
-            rejected("not_caught_up", "n3 lags by 5000 log entries"),
+            rejected("change_underway", "another membership change is in progress: add n4"),
         ),
-        (
-            "promote n3 --yes",
-            rejected(
-                "change_underway",
-                "another membership change is in progress: add n4",
-            ),
-        ),
-        (
-            "demote n3 --yes",
-            vec![change_reply("demote n3", &THREE, &learner)],
-        ),
-        (
-            "transfer n2 --yes",
-            vec![transfer("n2", ["n2 voter", "n1 voter", "n3 voter"])],
-        ),
+        ("demote n3 --yes", vec![change_reply("demote n3", &THREE, &learner)]),
+        ("transfer n2 --yes", vec![transfer("n2", ["n2 voter", "n1 voter", "n3 voter"])]),
         ("transfer --yes", vec![to_n3.clone()]),
         ("transfer --dry-run", vec![dev_status(), to_n3]),
         (
             "update-address n3 --peer host9:7080 --yes",
             vec![change_reply("update the address of n3", &THREE, &THREE)],
         ),
-        (
-            "upgrade",
-            vec![status_reply(4, &LEVELS, "host"), upgraded.clone()],
-        ),
-        (
-            "upgrade",
-            vec![status_reply(4, &[Some(5), Some(4), None], "host"), outdated],
-        ),
-        (
-            "upgrade -o json",
-            vec![status_reply(5, &[Some(5)], "host"), latest],
-        ),
+        ("upgrade", vec![status_reply(4, &LEVELS, "host"), upgraded.clone()]),
+        ("upgrade", vec![status_reply(4, &[Some(5), Some(4), None], "host"), outdated]),
+        ("upgrade -o json", vec![status_reply(5, &[Some(5)], "host"), latest]),
         ("upgrade --commit --yes", vec![upgraded]),
         (
             "upgrade --commit --yes",
-            rejected(
-                "pointless_change",
-                "the cluster is already at feature level 5",
-            ),
+            rejected("pointless_change", "the cluster is already at feature level 5"),
         ),
     ]
 }
@@ -204,10 +150,7 @@ fn role_and_upgrade_cases() -> Cases {
 #[tokio::test]
 async fn output_matches_transcript() {
     let mut transcript = Transcript::default();
-    for (line, replies) in add_and_remove_cases()
-        .into_iter()
-        .chain(role_and_upgrade_cases())
-    {
+    for (line, replies) in add_and_remove_cases().into_iter().chain(role_and_upgrade_cases()) {
         transcript.add(&format!("cluster {line}"), replies).await;
     }
     transcript.assert_matches_golden("cluster/transcript.txt");
@@ -222,14 +165,7 @@ fn preview_goes_to_stderr_with_json_output() {
         let mut output = Output::to_writers(format, &mut stdout, io::sink());
         print_preview(&planned, &mut output, &mut stderr).unwrap();
         drop(output);
-        let (preview, other) = if is_on_stdout {
-            (stdout, stderr)
-        } else {
-            (stderr, stdout)
-        };
-        assert!(
-            preview.starts_with(b"NODE ") && other.is_empty(),
-            "{format:?}"
-        );
+        let (preview, other) = if is_on_stdout { (stdout, stderr) } else { (stderr, stdout) };
+        assert!(preview.starts_with(b"NODE ") && other.is_empty(), "{format:?}");
     }
 }

@@ -55,17 +55,9 @@ impl Transfer {
 /// Returns the reachable voter with the longest log, excluding the leader. If there is none, the
 /// server's rejection explains why.
 fn choose_transfer_target(cluster: &ClusterStatus) -> Option<String> {
-    let voters = cluster
-        .members
-        .iter()
-        .filter(|member| member.role == Role::Voter);
+    let voters = cluster.members.iter().filter(|member| member.role == Role::Voter);
     let others = voters.filter(|member| {
         member.state != MemberState::Unreachable && cluster.leader.as_ref() != Some(&member.name)
     });
-    Some(
-        others
-            .min_by_key(|member| (Reverse(member.last_log_index), member.id))?
-            .name
-            .clone(),
-    )
+    Some(others.min_by_key(|member| (Reverse(member.last_log_index), member.id))?.name.clone())
 }

@@ -35,14 +35,8 @@ impl UpdateAddress {
     /// Updates the address.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let text = |endpoint: Option<Endpoint>| endpoint.map(|endpoint| endpoint.authority());
-        let address = NewAddress {
-            peer: text(self.peer),
-            http: text(self.http),
-        };
-        let change = MembershipChange::UpdateAddress {
-            member: self.member,
-            address,
-        };
+        let address = NewAddress { peer: text(self.peer), http: text(self.http) };
+        let change = MembershipChange::UpdateAddress { member: self.member, address };
         apply_and_report(&change, &self.confirm_args, client, output).await
     }
 }

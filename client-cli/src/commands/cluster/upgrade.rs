@@ -102,11 +102,7 @@ impl Upgrade {
 }
 
 fn member_level(member: &Member) -> MemberLevel<'_> {
-    MemberLevel {
-        name: &member.name,
-        version: member.version.as_deref(),
-        level: member.level_max,
-    }
+    MemberLevel { name: &member.name, version: member.version.as_deref(), level: member.level_max }
 }
 
 fn print_status(
@@ -115,31 +111,16 @@ fn print_status(
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
     let row = |member: &Member| {
-        let level = member
-            .level_max
-            .map_or_else(|| "-".to_owned(), |level| format!("level {level}"));
-        [
-            member.name.clone(),
-            member.version.clone().unwrap_or_else(|| "-".to_owned()),
-            level,
-        ]
+        let level =
+            member.level_max.map_or_else(|| "-".to_owned(), |level| format!("level {level}"));
+        [member.name.clone(), member.version.clone().unwrap_or_else(|| "-".to_owned()), level]
     };
-    output.table(
-        ["NODE", "VERSION", "SUPPORTS"],
-        cluster.members.iter().map(row).collect(),
-    )?;
+    output.table(["NODE", "VERSION", "SUPPORTS"], cluster.members.iter().map(row).collect())?;
     output.line("")?;
-    let highest_level = cluster
-        .members
-        .iter()
-        .filter_map(|member| member.level_max)
-        .max()
-        .unwrap_or(cluster.level);
+    let highest_level =
+        cluster.members.iter().filter_map(|member| member.level_max).max().unwrap_or(cluster.level);
     if highest_level > cluster.level {
-        output.line(&format!(
-            "the cluster is at feature level {}",
-            cluster.level
-        ))?;
+        output.line(&format!("the cluster is at feature level {}", cluster.level))?;
         output.line(&format!(
             "feature level {highest_level} is available: see the release notes for details"
         ))?;

@@ -11,13 +11,11 @@ use crate::support::output::{Colour, Format, Output};
 /// Prints the result for each member. A member that differs from the majority takes itself out of
 /// service.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Exits with code 1 if a member holds, or may hold, incorrect data. An \
+#[command(after_help = "Exits with code 1 if a member holds, or may hold, incorrect data. An \
         unreachable member is reported but does not count as a mismatch.\n\
         Hashing takes about one second per GiB of data. Increase --timeout for more than a few \
         GiB.\n\
-        With -o json: the response of POST /v1/cluster/verify."
-)]
+        With -o json: the response of POST /v1/cluster/verify.")]
 pub struct Verify {}
 
 impl Verify {
@@ -36,19 +34,14 @@ impl Verify {
             let (colour, summary) = match (verification.has_mismatch(), verification.complete) {
                 (true, _) => (Colour::Red, "NOT ALL MEMBERS HOLD THE SAME DATA"),
                 (false, true) => (Colour::Green, "all members hold the same data"),
-                (false, false) => (
-                    Colour::Green,
-                    "all members that could be compared hold the same data",
-                ),
+                (false, false) => {
+                    (Colour::Green, "all members that could be compared hold the same data")
+                }
             };
             let (summary, index) = (output.paint(colour, summary), verification.log_index);
             output.line(&format!("{summary} (at log index {index})"))?;
         }
-        if verification.has_mismatch() {
-            Err(Failure::Reported)
-        } else {
-            Ok(())
-        }
+        if verification.has_mismatch() { Err(Failure::Reported) } else { Ok(()) }
     }
 }
 

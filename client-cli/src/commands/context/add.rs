@@ -48,9 +48,7 @@ impl Add {
             return Err(Failure::Usage(message.to_owned()));
         }
         if connection.endpoints.is_empty() {
-            return Err(Failure::Usage(
-                "--endpoints is required to add a context".to_owned(),
-            ));
+            return Err(Failure::Usage("--endpoints is required to add a context".to_owned()));
         }
         let mut contexts = Contexts::read(&file)?;
         if contexts.all.contains_key(&name) {
@@ -81,12 +79,6 @@ impl Add {
         } else {
             format!("added {name}; select it with `hearth context use {name}`")
         };
-        output.json_or_line(
-            &AddOutput {
-                name: &name,
-                current: is_current,
-            },
-            &text,
-        )
+        output.json_or_line(&AddOutput { name: &name, current: is_current }, &text)
     }
 }

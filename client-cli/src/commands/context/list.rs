@@ -41,8 +41,7 @@ impl List {
             let endpoints: Vec<String> =
                 context.endpoints.iter().map(ToString::to_string).collect();
             let path = |path: &Option<PathBuf>| {
-                path.as_ref()
-                    .map_or_else(|| "-".to_owned(), |path| path.display().to_string())
+                path.as_ref().map_or_else(|| "-".to_owned(), |path| path.display().to_string())
             };
             [
                 if is_current(name) { "*" } else { "" }.to_owned(),
@@ -53,9 +52,6 @@ impl List {
                 path(&context.token_file),
             ]
         });
-        output.table(
-            ["CURRENT", "NAME", "ENDPOINTS", "CA", "CERT", "TOKEN FILE"],
-            rows.collect(),
-        )
+        output.table(["CURRENT", "NAME", "ENDPOINTS", "CA", "CERT", "TOKEN FILE"], rows.collect())
     }
 }

@@ -39,10 +39,7 @@ impl Context {
 /// Returns the path of the contexts file.
 fn contexts_path(connection: &ConnectionArgs) -> Result<PathBuf, Failure> {
     let missing = || "cannot locate the contexts file: set HOME or XDG_CONFIG_HOME".to_owned();
-    connection
-        .contexts
-        .clone()
-        .ok_or_else(|| Failure::Failed(missing()))
+    connection.contexts.clone().ok_or_else(|| Failure::Failed(missing()))
 }
 
 #[cfg(test)]

@@ -29,21 +29,12 @@ impl Remove {
         if contexts.all.remove(&name).is_none() {
             return Err(contexts.not_found(&name));
         }
-        let was_current = contexts
-            .current
-            .take_if(|current| *current == name)
-            .is_some();
+        let was_current = contexts.current.take_if(|current| *current == name).is_some();
         contexts.write(file)?;
         let mut text = format!("removed {name}");
         if was_current && !contexts.all.is_empty() {
             text += "; select a new current context with `hearth context use NAME`";
         }
-        output.json_or_line(
-            &RemoveOutput {
-                name: &name,
-                removed: true,
-            },
-            &text,
-        )
+        output.json_or_line(&RemoveOutput { name: &name, removed: true }, &text)
     }
 }

@@ -34,9 +34,6 @@ impl Use {
         }
         contexts.current = Some(name.clone());
         contexts.write(file)?;
-        output.json_or_line(
-            &UseOutput { current: &name },
-            &format!("switched to context {name}"),
-        )
+        output.json_or_line(&UseOutput { current: &name }, &format!("switched to context {name}"))
     }
 }

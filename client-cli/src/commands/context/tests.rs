@@ -12,17 +12,11 @@ use crate::support::context_file::Contexts;
 async fn output_matches_transcript() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("hearth/contexts.toml");
-    let transcript = Transcript {
-        contexts_path: Some(file.clone()),
-        ..Transcript::default()
-    };
+    let transcript = Transcript { contexts_path: Some(file.clone()), ..Transcript::default() };
     transcript.replay("context/transcript.txt").await;
 
     let text = fs::read_to_string(&file).unwrap();
-    assert_eq!(
-        text,
-        "current = \"last\"\n\n[context.last]\nendpoints = [\"host2:8080\"]\n"
-    );
+    assert_eq!(text, "current = \"last\"\n\n[context.last]\nendpoints = [\"host2:8080\"]\n");
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
 }
@@ -35,15 +29,8 @@ async fn stores_absolute_paths() {
     let mut cli = parse_line(line).unwrap();
     cli.connection.contexts = Some(file.clone());
     run_parsed(cli).await.2.unwrap();
-    let context = Contexts::read(&file)
-        .unwrap()
-        .into_context(None)
-        .unwrap()
-        .unwrap();
+    let context = Contexts::read(&file).unwrap().into_context(None).unwrap().unwrap();
     let cwd = std::env::current_dir().unwrap();
-    assert_eq!(
-        (context.ca, context.key),
-        (Some(cwd.join("ca.crt")), Some(cwd.join("k")))
-    );
+    assert_eq!((context.ca, context.key), (Some(cwd.join("ca.crt")), Some(cwd.join("k"))));
     assert_eq!(context.cert, Some("/c".into()));
 }

@@ -25,10 +25,7 @@ impl Compact {
         let response = client.compact(self.revision).await?;
         output.json_or_line(
             &response,
-            &format!(
-                "compacted: the oldest readable revision is {}",
-                response.oldest_revision
-            ),
+            &format!("compacted: the oldest readable revision is {}", response.oldest_revision),
         )
     }
 }

@@ -80,11 +80,7 @@ impl Delete {
             return Err(Failure::KeyNotFound(key.to_owned()));
         };
         output.json_or_line(
-            &DeleteOutput {
-                key,
-                deleted: true,
-                revision,
-            },
+            &DeleteOutput { key, deleted: true, revision },
             &format!("deleted, revision {revision}"),
         )
     }
@@ -101,20 +97,11 @@ impl Delete {
         if !self.yes {
             confirm(&delete_prompt(prefix, client).await?)?;
         }
-        let result = client
-            .kv_delete_prefix(prefix, Some(&self.idempotency.key_or_random()))
-            .await?;
+        let result =
+            client.kv_delete_prefix(prefix, Some(&self.idempotency.key_or_random())).await?;
         output.json_or_line(
-            &DeletePrefixOutput {
-                prefix,
-                deleted: result.deleted,
-                revision: result.revision,
-            },
-            &format!(
-                "deleted {}, revision {}",
-                format_key_count(result.deleted),
-                result.revision
-            ),
+            &DeletePrefixOutput { prefix, deleted: result.deleted, revision: result.revision },
+            &format!("deleted {}, revision {}", format_key_count(result.deleted), result.revision),
         )
     }
 }

@@ -13,16 +13,14 @@ use crate::support::output::Output;
 
 /// Prints keys and values as JSON lines, for `hearth kv import`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "The first line is {\"begin_export\":{\"revision\"}} and the last is \
+#[command(after_help = "The first line is {\"begin_export\":{\"revision\"}} and the last is \
         {\"end_export\":{\"keys\"}}. Each other line has \"key\", then \"text\" or, if the value \
         is not UTF-8, \"value_base64\", and if they apply \"content_type\", \"expires_at\" and \
         \"session\".\n\n\
         All keys are read at one revision, so the export is a consistent snapshot. It fails with \
         exit code 5 if that revision is compacted before the export ends. It also fails at a key \
         that is not UTF-8. To include such keys, age lists and tokens, use `hearth backup save`. \
-        A failed export lacks the last line, and `hearth kv import` rejects it."
-)]
+        A failed export lacks the last line, and `hearth kv import` rejects it.")]
 pub struct Export {
     #[command(flatten)]
     keys: KeyRangeArgs,
@@ -53,9 +51,7 @@ impl Export {
             let lines = lines.collect::<Result<Vec<_>, _>>()?;
             if revision.replace(page.revision).is_none() {
                 output.json(&Line {
-                    begin_export: Some(Begin {
-                        revision: page.revision,
-                    }),
+                    begin_export: Some(Begin { revision: page.revision }),
                     ..Line::default()
                 })?;
             }
@@ -65,10 +61,7 @@ impl Export {
                 output.json(&line)?;
             }
         }
-        output.json(&Line {
-            end_export: Some(End { keys }),
-            ..Line::default()
-        })?;
+        output.json(&Line { end_export: Some(End { keys }), ..Line::default() })?;
         output.flush()?;
         let revision = revision.unwrap_or_default();
         let keys = format_key_count(keys);
@@ -105,8 +98,5 @@ fn to_line(item: Item, now: SystemTime) -> Result<Line, Failure> {
         expires_at: item.expires_in.map(|ttl| now + ttl),
         has_session: item.session.is_some(),
     };
-    Ok(Line {
-        session: item.session,
-        ..Line::new(entry)
-    })
+    Ok(Line { session: item.session, ..Line::new(entry) })
 }

@@ -108,7 +108,5 @@ impl Line {
 
 /// Decodes the Base64 in the JSON field `field`.
 pub(super) fn decode_base64(field: &str, text: &str) -> Result<Vec<u8>, String> {
-    BASE64_STANDARD
-        .decode(text)
-        .map_err(|error| format!("`{field}` is not Base64: {error}"))
+    BASE64_STANDARD.decode(text).map_err(|error| format!("`{field}` is not Base64: {error}"))
 }

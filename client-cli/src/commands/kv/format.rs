@@ -25,10 +25,7 @@ impl<'a> ValueOutput<'a> {
     pub(super) fn new(bytes: Option<&'a [u8]>) -> Self {
         let value = bytes.and_then(|bytes| std::str::from_utf8(bytes).ok());
         let binary = bytes.filter(|_| value.is_none());
-        Self {
-            value,
-            value_base64: binary.map(|bytes| BASE64.encode(bytes)),
-        }
+        Self { value, value_base64: binary.map(|bytes| BASE64.encode(bytes)) }
     }
 }
 
@@ -64,10 +61,7 @@ mod tests {
         assert_eq!(preview_value(b"text"), "text");
         assert_eq!(preview_value("é\n".as_bytes()), "é\\n");
         assert_eq!(preview_value("é".repeat(60).as_bytes()), "é".repeat(60));
-        assert_eq!(
-            preview_value("é".repeat(61).as_bytes()),
-            format!("{}…", "é".repeat(60))
-        );
+        assert_eq!(preview_value("é".repeat(61).as_bytes()), format!("{}…", "é".repeat(60)));
         assert_eq!(preview_value(&[0xff; 2048]), "(2.0 KiB, binary)");
     }
 }

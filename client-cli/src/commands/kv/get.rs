@@ -15,14 +15,12 @@ use crate::support::output::{Format, Output};
 /// Prints the exact bytes of a value. On a terminal, adds a missing final newline and does not
 /// print binary values.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Exits with code 3 if the key does not exist, 5 if --revision has been \
+#[command(after_help = "Exits with code 3 if the key does not exist, 5 if --revision has been \
         compacted, and 6 if --revision does not exist yet.\n\
         With -o json: \
         {\"key\",\"revision\",\"version\",\"content_type\",\"size\",\"expires_in_ms\",\"value\"}. \
         expires_in_ms is omitted if the key has no TTL. A value that is not UTF-8 is returned as \
-        \"value_base64\" instead of \"value\". With --out-file, both are omitted."
-)]
+        \"value_base64\" instead of \"value\". With --out-file, both are omitted.")]
 pub struct Get {
     /// Key to read
     pub key: String,
@@ -59,10 +57,7 @@ impl Get {
             None => client.kv_get(&self.key, consistency).await?,
         };
         let value = value.ok_or_else(|| Failure::KeyNotFound(self.key.clone()))?;
-        let file = self
-            .out_file
-            .as_ref()
-            .filter(|path| path.as_os_str() != "-");
+        let file = self.out_file.as_ref().filter(|path| path.as_os_str() != "-");
         if let Some(path) = file {
             std::fs::write(path, &value.bytes)
                 .map_err(|error| Failure::file("write", path, error))?;

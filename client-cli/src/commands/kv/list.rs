@@ -127,14 +127,8 @@ impl List {
                     .to_owned(),
             ));
         }
-        let mut remaining = if self.all {
-            u64::MAX
-        } else {
-            self.limit.unwrap_or(LIMIT_DEFAULT)
-        };
-        let page_keys = u16::try_from(remaining)
-            .unwrap_or(PAGE_KEYS_MAX)
-            .min(PAGE_KEYS_MAX);
+        let mut remaining = if self.all { u64::MAX } else { self.limit.unwrap_or(LIMIT_DEFAULT) };
+        let page_keys = u16::try_from(remaining).unwrap_or(PAGE_KEYS_MAX).min(PAGE_KEYS_MAX);
         let options = list::ListOptions {
             prefix: self.keys.prefix,
             delimiter: self.delimiter,
@@ -273,10 +267,7 @@ fn write_page(
 pub(super) fn item_output(item: &Item) -> ItemOutput<'_> {
     ItemOutput {
         key: &item.key,
-        key_base64: item
-            .binary_key
-            .as_ref()
-            .map(|key| BASE64_STANDARD.encode(key)),
+        key_base64: item.binary_key.as_ref().map(|key| BASE64_STANDARD.encode(key)),
         revision: item.revision,
         created_revision: item.created_revision,
         version: item.version,

@@ -56,45 +56,26 @@ impl Put {
     pub async fn run(mut self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
         let bytes = self.read_value()?;
-        let content_type = self
-            .content_type
-            .take()
-            .unwrap_or_else(|| guess_content_type(&bytes).to_owned());
+        let content_type =
+            self.content_type.take().unwrap_or_else(|| guess_content_type(&bytes).to_owned());
         let options = kv::PutOptions {
             content_type: Some(content_type),
             ttl: self.ttl,
             keep_expiry: self.keep_expiry,
-            only_if: if self.if_absent {
-                Some(Condition::Absent)
-            } else {
-                self.if_match
-            },
+            only_if: if self.if_absent { Some(Condition::Absent) } else { self.if_match },
             idempotency_key: Some(self.idempotency.key_or_random()),
         };
         let written =
-            client
-                .kv_put(&self.key, bytes, &options)
-                .await
-                .map_err(|error| match error {
-                    Error::Api(problem)
-                        if self.if_absent && problem.has_code(Code::PreconditionFailed) =>
-                    {
-                        Failure::KeyExists {
-                            key: self.key.clone(),
-                            revision: problem.current_revision,
-                        }
-                    }
-                    other => other.into(),
-                })?;
-        let action = if written.created {
-            "created"
-        } else {
-            "updated"
-        };
-        output.json_or_line(
-            &written,
-            &format!("{action}, revision {}", written.revision),
-        )
+            client.kv_put(&self.key, bytes, &options).await.map_err(|error| match error {
+                Error::Api(problem)
+                    if self.if_absent && problem.has_code(Code::PreconditionFailed) =>
+                {
+                    Failure::KeyExists { key: self.key.clone(), revision: problem.current_revision }
+                }
+                other => other.into(),
+            })?;
+        let action = if written.created { "created" } else { "updated" };
+        output.json_or_line(&written, &format!("{action}, revision {}", written.revision))
     }
 
     /// Reads the value from the argument, a file or stdin.

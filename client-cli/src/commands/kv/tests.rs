@@ -78,10 +78,7 @@ async fn get_matches_transcript() {
         ("kv get k --revision 7", text()),
         // No hint repeats the detail.
         ("kv get k --revision 2", unavailable(410, "compacted")),
-        (
-            "kv get k --revision 12",
-            unavailable(400, "future_revision"),
-        ),
+        ("kv get k --revision 12", unavailable(400, "future_revision")),
         ("kv get k", rejection(404, "key_not_found")),
     ] {
         transcript.add(line, vec![reply]).await;
@@ -93,11 +90,7 @@ async fn get_matches_transcript() {
 #[tokio::test]
 async fn writes_match_transcript() {
     let (mut transcript, dir) = Transcript::with_directory();
-    fs::write(
-        dir.path().join("txn"),
-        r#"{"then":[{"op":"add","key":"n"}]}"#,
-    )
-    .unwrap();
+    fs::write(dir.path().join("txn"), r#"{"then":[{"op":"add","key":"n"}]}"#).unwrap();
     fs::write(dir.path().join("invalid"), r#"{"then":[{"op":"cas"}]}"#).unwrap();
     let applied = r#"{"succeeded":true,"revision":4,"results":[
         {"op":"put","key":"lock","created":true},{"op":"put","key":"p","created":false},
@@ -109,10 +102,7 @@ async fn writes_match_transcript() {
     for (line, reply) in [
         ("kv put k v", created()),
         ("kv put k v -o json", created()),
-        (
-            "kv put k v",
-            json(r#"{"key":"k","revision":8,"created":false}"#),
-        ),
+        ("kv put k v", json(r#"{"key":"k","revision":8,"created":false}"#)),
         ("kv delete k", deleted()),
         ("kv delete k -o json", deleted()),
         ("kv delete k", rejection(404, "key_not_found")),
@@ -124,10 +114,7 @@ async fn writes_match_transcript() {
         ("kv compact 7", json(r#"{"oldest_revision":8}"#)),
         ("kv txn DIR/txn", json(applied)),
         ("kv txn DIR/txn -o json", json(applied)),
-        (
-            "kv txn DIR/txn",
-            json(r#"{"succeeded":false,"revision":4,"results":[]}"#),
-        ),
+        ("kv txn DIR/txn", json(r#"{"succeeded":false,"revision":4,"results":[]}"#)),
         ("kv txn DIR/invalid", Reply::Close),
         ("kv txn /no/such/file", Reply::Close),
     ] {
@@ -145,27 +132,15 @@ async fn list_matches_transcript() {
     let two_pages = |last| vec![first_page(&["a", "b"]), last_page(last)];
     let cases = [
         ("kv list --limit 2", vec![first_page(&["a", "b"])]),
-        (
-            "kv list --limit 3 --keys-only",
-            vec![last_page(&["a", "b", "c"])],
-        ),
+        ("kv list --limit 3 --keys-only", vec![last_page(&["a", "b", "c"])]),
         ("kv list --limit 3 --keys-only", two_pages(&["c", "d"])),
         ("kv list --limit 3 --keys-only", two_pages(&["c"])),
         ("kv list --all --keys-only -o json", two_pages(&["c", "d"])),
         ("kv list --all --consistency local", vec![last_page(&[])]),
-        (
-            "kv list --start a --end b --revision 7 -o json",
-            vec![last_page(&[])],
-        ),
-        (
-            "kv list a/ --values --reverse --after a/z --max-staleness 1500ms",
-            vec![json(values)],
-        ),
+        ("kv list --start a --end b --revision 7 -o json", vec![last_page(&[])]),
+        ("kv list a/ --values --reverse --after a/z --max-staleness 1500ms", vec![json(values)]),
         ("kv list --values -o json", vec![json(values)]),
-        (
-            "kv export",
-            vec![page(&[], json!({"next": "a"})), last_page(&[])],
-        ),
+        ("kv export", vec![page(&[], json!({"next": "a"})), last_page(&[])]),
     ];
     Transcript::check("kv/transcripts/list.txt", cases).await;
 }
@@ -175,16 +150,10 @@ async fn count_and_delimiter_match_transcript() {
     let count = || vec![page(&[], json!({"count": 12}))];
     let prefixes = |prefix, count| json!([{"prefix": prefix, "count": count}]);
     let counted_pages = vec![
-        page(
-            &["b"],
-            json!({"prefixes": prefixes("a/", 3), "next": "b", "count": 5}),
-        ),
+        page(&["b"], json!({"prefixes": prefixes("a/", 3), "next": "b", "count": 5})),
         page(&[], json!({"prefixes": prefixes("c/", 1), "count": 5})),
     ];
-    let binary = page(
-        &[],
-        json!({"prefixes": [{"prefix": "\u{fffd}/", "prefix_base64": "/y8="}]}),
-    );
+    let binary = page(&[], json!({"prefixes": [{"prefix": "\u{fffd}/", "prefix_base64": "/y8="}]}));
     let cases = [
         ("kv list a --count", count()),
         ("kv list --end b --count -o json", count()),
@@ -215,39 +184,21 @@ async fn watch_matches_transcript() {
     let expiry = single("expire", json!({"key": "a longer key", "revision": 8}));
     let previous = json!({"revision": 3, "created_revision": 2, "version": 2,
         "content_type": null, "size": 3, "value": "b2xk"});
-    let previous = single(
-        "delete",
-        json!({"key": "a", "revision": 6, "previous": previous}),
-    );
+    let previous = single("delete", json!({"key": "a", "revision": 6, "previous": previous}));
     let later = || single("delete", json!({"key": "a", "revision": 8}));
     let exact = "watch a --exact --initial --limit 1 -o json";
     let cases = [
-        (
-            "kv watch --limit 3",
-            vec![stream(&events, StreamEnd::Close), expiry],
-        ),
+        ("kv watch --limit 3", vec![stream(&events, StreamEnd::Close), expiry]),
         (
             "watch a/ --after 5 --no-values --limit 2 -o json",
             vec![stream(&events, StreamEnd::Hang)],
         ),
-        (
-            "watch a --exact --previous --limit 1 -o json",
-            vec![previous.clone()],
-        ),
-        (
-            "watch --start a --end b --previous --limit 1",
-            vec![previous],
-        ),
-        (
-            "watch a --initial --limit 1",
-            vec![first_page(&["a"]), last_page(&["ab"]), later()],
-        ),
+        ("watch a --exact --previous --limit 1 -o json", vec![previous.clone()]),
+        ("watch --start a --end b --previous --limit 1", vec![previous]),
+        ("watch a --initial --limit 1", vec![first_page(&["a"]), last_page(&["ab"]), later()]),
         (exact, vec![first_page(&["a"]), later()]),
         (exact, vec![first_page(&["ab"]), later()]),
-        (
-            "watch --initial",
-            vec![first_page(&["a"]), rejection(410, "compacted")],
-        ),
+        ("watch --initial", vec![first_page(&["a"]), rejection(410, "compacted")]),
     ];
     Transcript::check("kv/transcripts/watch.txt", cases).await;
 }

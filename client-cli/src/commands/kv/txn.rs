@@ -47,9 +47,7 @@ impl Txn {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
         let txn = txn::Txn::from_json(&read_input(&self.file)?)?;
-        let response = client
-            .txn(&txn, Some(&self.idempotency.key_or_random()))
-            .await?;
+        let response = client.txn(&txn, Some(&self.idempotency.key_or_random())).await?;
         if output.format == Format::Json {
             return output.json(&response);
         }
@@ -57,10 +55,7 @@ impl Txn {
         if response.results.is_empty() {
             return Ok(());
         }
-        output.table(
-            ["OP", "KEY", "RESULT"],
-            response.results.iter().map(row).collect(),
-        )
+        output.table(["OP", "KEY", "RESULT"], response.results.iter().map(row).collect())
     }
 }
 
@@ -76,29 +71,14 @@ fn summary(response: &TxnResponse) -> String {
 fn row(op_result: &TxnOpResult) -> [String; 3] {
     let (op, key, result) = match op_result {
         TxnOpResult::Put { key, created: true } => ("put", key, "created".to_owned()),
-        TxnOpResult::Put {
-            key,
-            created: false,
-        } => ("put", key, "updated".to_owned()),
+        TxnOpResult::Put { key, created: false } => ("put", key, "updated".to_owned()),
         TxnOpResult::Delete { key, deleted: true } => ("delete", key, "deleted".to_owned()),
         TxnOpResult::Delete { key, .. } => ("delete", key, "no such key".to_owned()),
-        TxnOpResult::Get {
-            key, record: None, ..
-        } => ("get", key, "no such key".to_owned()),
+        TxnOpResult::Get { key, record: None, .. } => ("get", key, "no such key".to_owned()),
         TxnOpResult::Add { key, result } => ("add", key, result.to_string()),
-        TxnOpResult::Get {
-            key,
-            record: Some(stored),
-            ..
-        } => (
-            "get",
-            key,
-            format!(
-                "revision {}: {}",
-                stored.revision,
-                preview_value(&stored.value)
-            ),
-        ),
+        TxnOpResult::Get { key, record: Some(stored), .. } => {
+            ("get", key, format!("revision {}: {}", stored.revision, preview_value(&stored.value)))
+        }
     };
     [op.to_owned(), key.clone(), result]
 }

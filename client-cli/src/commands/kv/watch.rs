@@ -212,8 +212,7 @@ async fn write_listing(
             Err(error) => return Err(error.into()),
         };
         revision = page.revision;
-        page.items
-            .retain(|item| key.is_none_or(|key| item.key == *key));
+        page.items.retain(|item| key.is_none_or(|key| item.key == *key));
         match output.format {
             Format::Json => page
                 .items
@@ -230,10 +229,7 @@ async fn write_listing(
         Format::Json => output.json(&ListingOutput::Synced { id, revision })?,
         Format::Table => {
             let empty = String::new;
-            table.write(
-                vec![[id, "synced".to_owned(), empty(), empty(), empty()]],
-                output,
-            )?;
+            table.write(vec![[id, "synced".to_owned(), empty(), empty(), empty()]], output)?;
         }
     }
     output.flush()?;
@@ -276,10 +272,7 @@ fn event_output(event: &Event) -> EventOutput<'_> {
         event: event_name(&event.change),
         id: &event.id,
         key: &event.key,
-        key_base64: event
-            .binary_key
-            .as_ref()
-            .map(|key| BASE64_STANDARD.encode(key)),
+        key_base64: event.binary_key.as_ref().map(|key| BASE64_STANDARD.encode(key)),
         revision: event.revision,
         put,
         previous: event.previous.as_ref().map(|previous| PreviousOutput {
@@ -313,10 +306,7 @@ fn row(event: &Event) -> [String; 5] {
         Change::Delete | Change::Expire => String::new(),
     };
     let previous = event.previous.as_ref().map(|previous| {
-        value_cell(
-            previous.value.as_ref().map(|value| &*value.0),
-            previous.size as u64,
-        )
+        value_cell(previous.value.as_ref().map(|value| &*value.0), previous.size as u64)
     });
     [
         event.revision.to_string(),

@@ -72,10 +72,9 @@ pub(super) struct RequestError {
 
 impl From<RequestError> for Failure {
     fn from(error: RequestError) -> Self {
-        let is_denied = matches!(
-            error.status.code(),
-            Code::PermissionDenied | Code::Unauthenticated
-        ) || error.status.message().ends_with("user name is empty");
+        let is_denied =
+            matches!(error.status.code(), Code::PermissionDenied | Code::Unauthenticated)
+                || error.status.message().ends_with("user name is empty");
         let is_wrong_password = error.status.message().contains("authentication failed");
         let remedy = match (is_denied, error.side) {
             (_, "source") if is_wrong_password => ". Check --from-user and its password",
@@ -196,11 +195,7 @@ impl Connection {
     }
 
     pub(super) fn error(&self, action: &str, status: Status) -> RequestError {
-        RequestError {
-            action: action.to_owned(),
-            side: self.settings.side,
-            status,
-        }
+        RequestError { action: action.to_owned(), side: self.settings.side, status }
     }
 
     /// Returns the number of failovers and the current client. Connects if there is none.
@@ -260,11 +255,7 @@ impl Connection {
 
 /// Returns the header of a linearizable read.
 async fn read_header(client: &Client) -> Result<ResponseHeader, Status> {
-    let request = RangeRequest {
-        key: ZERO_KEY,
-        count_only: true,
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { key: ZERO_KEY, count_only: true, ..RangeRequest::default() };
     let header = client.range(request).await?.header;
     header.ok_or_else(|| Status::data_loss("the response has no header"))
 }

@@ -196,10 +196,7 @@ impl Migration<'_, '_, '_> {
 
     /// Raises the target's revision above `revision_min`, and returns the new revision.
     pub(super) async fn raise_revision(&self, revision_min: i64) -> Result<i64, Failure> {
-        let mut request = ImportRequest {
-            revision_min,
-            ..ImportRequest::default()
-        };
+        let mut request = ImportRequest { revision_min, ..ImportRequest::default() };
         Ok(self.import("raise the revision of", &mut request).await?)
     }
 
@@ -262,12 +259,7 @@ impl Migration<'_, '_, '_> {
                 target = std::mem::replace(&mut next_target, targets.next().await?);
             }
             if source != target {
-                visit(Difference {
-                    key,
-                    source,
-                    target,
-                })
-                .await?;
+                visit(Difference { key, source, target }).await?;
             }
         }
     }
@@ -320,9 +312,7 @@ fn unsupported_reason(entry: &KeyValue) -> Option<String> {
     } else if entry.key.starts_with(RESERVED_PREFIX) {
         Some(format!("the prefix {} is reserved", quote(RESERVED_PREFIX)))
     } else if value_bytes > VALUE_BYTES_MAX {
-        Some(format!(
-            "value of {value_bytes} bytes, maximum {VALUE_BYTES_MAX}"
-        ))
+        Some(format!("value of {value_bytes} bytes, maximum {VALUE_BYTES_MAX}"))
     } else {
         None
     }

@@ -49,12 +49,7 @@ With -o json: {\"keys\",\"bytes\",\"leases\",\"copied_revision\",\"source_revisi
 \"target_revision\"}. A source_revision above copied_revision means that etcd has later changes.")]
 pub struct Etcd {
     /// etcd's client endpoints, each host:port or https://host:port
-    #[arg(
-        long,
-        required = true,
-        value_delimiter = ',',
-        value_name = "HOST:PORT,…"
-    )]
+    #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT,…")]
     pub from: Vec<Endpoint>,
     /// After the copy, keep importing etcd's changes until Ctrl-C or SIGTERM
     #[arg(long)]
@@ -110,10 +105,7 @@ impl Etcd {
             warn_if_unencrypted(settings, output);
         }
         let endpoints: Vec<_> = target.endpoints.iter().map(Endpoint::to_string).collect();
-        let (source, target) = (
-            Connection::open(source).await?,
-            Connection::open(target).await?,
-        );
+        let (source, target) = (Connection::open(source).await?, Connection::open(target).await?);
         if source.is_same_cluster(&target) {
             return Err(Failure::Usage(
                 "the source and the target are the same cluster: pass etcd's endpoints to --from"
@@ -151,12 +143,7 @@ impl Etcd {
         migration: &Migration<'_, '_, '_>,
         cut_over: &Cell<bool>,
     ) -> Result<MigrateOutput, Failure> {
-        let Migration {
-            source,
-            leases,
-            progress,
-            ..
-        } = migration;
+        let Migration { source, leases, progress, .. } = migration;
         progress.start("creating leases", None);
         leases.synchronize_all().await?;
         let mut revision = source.revision().await?;
@@ -310,11 +297,7 @@ async fn discover(client: &Client) -> Result<Vec<Endpoint>, Failure> {
         .into_iter()
         .flat_map(|response| response.and_then(|response| response.json::<ClusterStatus>()));
     let mut endpoints = Vec::new();
-    for url in [first]
-        .into_iter()
-        .chain(others)
-        .filter_map(|node| node.etcd_url)
-    {
+    for url in [first].into_iter().chain(others).filter_map(|node| node.etcd_url) {
         let endpoint = url.parse().map_err(|error| {
             Failure::Failed(format!(
                 "a node advertises the invalid etcd URL {url:?}: {error}. Pass --to HOST:PORT"

@@ -48,10 +48,7 @@ pub(super) async fn follow(
     // Unread events would otherwise use up the flow-control window of other requests.
     let connection = source.separate();
     let mut watch = Watch::open(&connection, revision).await?;
-    let mut position = Position {
-        complete: revision,
-        newest: revision,
-    };
+    let mut position = Position { complete: revision, newest: revision };
     let mut poll = interval(POLL_INTERVAL);
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut synchronized, mut logged) = (Instant::now(), String::new());
@@ -138,9 +135,7 @@ async fn import_ready(
             };
             let is_put = event.kind == i32::from(EventType::Put);
             let key = entry.key.clone();
-            migration
-                .add(&mut batch, key, is_put.then_some(entry))
-                .await?;
+            migration.add(&mut batch, key, is_put.then_some(entry)).await?;
         }
     }
     migration.flush(&mut batch).await?;
@@ -179,14 +174,9 @@ impl Watch {
             let progress = stream::poll_fn(move |context| receiver.poll_recv(context))
                 .map(|()| WatchCommand::Progress(WatchProgressRequest {}));
             let commands = stream::iter([create]).chain(progress);
-            let commands = commands.map(|command| WatchRequest {
-                request: Some(command),
-            });
+            let commands = commands.map(|command| WatchRequest { request: Some(command) });
             let responses = client.watch(commands).await?;
-            let mut watch = Self {
-                requests,
-                responses,
-            };
+            let mut watch = Self { requests, responses };
             // The first response confirms the watch. Its header is not a progress notification.
             watch.next().await?;
             Ok(watch)
@@ -217,10 +207,7 @@ mod tests {
 
     #[test]
     fn revision_is_complete_only_after_its_last_fragment() {
-        let mut position = Position {
-            complete: 3,
-            newest: 3,
-        };
+        let mut position = Position { complete: 3, newest: 3 };
         for (event_revision, fragment, expected) in [
             (Some(4), false, (4, 4)),
             (Some(7), true, (6, 7)),
@@ -228,17 +215,11 @@ mod tests {
             (None, false, (20, 7)),
         ] {
             let event = event_revision.map(|mod_revision| Event {
-                kv: Some(KeyValue {
-                    mod_revision,
-                    ..KeyValue::default()
-                }),
+                kv: Some(KeyValue { mod_revision, ..KeyValue::default() }),
                 ..Event::default()
             });
             position.advance(&WatchResponse {
-                header: Some(ResponseHeader {
-                    revision: 20,
-                    ..ResponseHeader::default()
-                }),
+                header: Some(ResponseHeader { revision: 20, ..ResponseHeader::default() }),
                 events: event.into_iter().collect(),
                 fragment,
                 ..WatchResponse::default()

@@ -61,12 +61,7 @@ impl<'a> Leases<'a> {
             Ok(())
         })
         .await?;
-        Ok(Self {
-            source,
-            target,
-            leases,
-            keys_lost: Cell::new(false),
-        })
+        Ok(Self { source, target, leases, keys_lost: Cell::new(false) })
     }
 
     /// Fails if Hearth cannot store one of the source's leases.
@@ -189,10 +184,7 @@ impl<'a> Leases<'a> {
         let renewed = Cell::new(None);
         let request = async |client: &Client| {
             let sent = Instant::now();
-            match client
-                .lease_grant(LeaseGrantRequest { id, ttl: ttl_s })
-                .await
-            {
+            match client.lease_grant(LeaseGrantRequest { id, ttl: ttl_s }).await {
                 Ok(_) => renewed.set(Some(sent)),
                 // An earlier attempt took effect.
                 Err(status) if status.message().ends_with("lease already exists") => {}
@@ -203,9 +195,7 @@ impl<'a> Leases<'a> {
         let action = format!("create lease {id:x} in");
         self.target.call(&action, request).await?;
         let renewed = renewed.get();
-        self.leases
-            .borrow_mut()
-            .insert(id, Lease { ttl_s, renewed });
+        self.leases.borrow_mut().insert(id, Lease { ttl_s, renewed });
         Ok(())
     }
 
@@ -283,6 +273,5 @@ async fn for_each(
     action: impl AsyncFn(i64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let ids = stream::iter(ids).map(Ok);
-    ids.try_for_each_concurrent(CONCURRENCY_MAX, |id| action(id))
-        .await
+    ids.try_for_each_concurrent(CONCURRENCY_MAX, |id| action(id)).await
 }

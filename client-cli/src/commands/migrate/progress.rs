@@ -14,10 +14,7 @@ pub(super) struct Progress<'a, 'w> {
 
 impl<'a, 'w> Progress<'a, 'w> {
     pub(super) fn new(output: &'a mut Output<'w>) -> Self {
-        Self {
-            bar: ProgressBar::no_length(),
-            output: RefCell::new(output),
-        }
+        Self { bar: ProgressBar::no_length(), output: RefCell::new(output) }
     }
 
     /// Starts a step that reads about `keys` keys, or with `None` one that shows only its message.

@@ -56,10 +56,7 @@ impl Validity {
     /// Returns a validity period that ends `lifetime` from now.
     pub(super) fn from_now(lifetime: Duration) -> Self {
         let now = SystemTime::now();
-        Self {
-            not_before: now - CLOCK_SKEW_MAX,
-            not_after: now + lifetime,
-        }
+        Self { not_before: now - CLOCK_SKEW_MAX, not_after: now + lifetime }
     }
 }
 
@@ -83,13 +80,7 @@ impl CertificateAuthority {
             key: key.serialize_pem(),
             not_after: validity.not_after,
         };
-        Ok((
-            Self {
-                issuer: Issuer::new(params, key),
-                not_after: validity.not_after,
-            },
-            signed,
-        ))
+        Ok((Self { issuer: Issuer::new(params, key), not_after: validity.not_after }, signed))
     }
 
     /// Loads the CA whose key is `NAME.key` in `dir`. During a CA rotation, `NAME.crt` may also
@@ -133,18 +124,11 @@ impl CertificateAuthority {
         subject: Subject<'_>,
         validity: Validity,
     ) -> Result<IssuedCertificate, Failure> {
-        let validity = Validity {
-            not_after: validity.not_after.min(self.not_after),
-            ..validity
-        };
+        let validity = Validity { not_after: validity.not_after.min(self.not_after), ..validity };
         let mut params = base_params(subject.alt_names(), validity)?;
-        params
-            .distinguished_name
-            .push(DnType::CommonName, subject.name());
+        params.distinguished_name.push(DnType::CommonName, subject.name());
         if let Subject::Client { role, .. } = subject {
-            params
-                .distinguished_name
-                .push(DnType::OrganizationalUnitName, role.to_string());
+            params.distinguished_name.push(DnType::OrganizationalUnitName, role.to_string());
         }
         // By default, basic constraints are omitted. State explicitly that this is not a CA.
         params.is_ca = IsCa::ExplicitNoCa;
@@ -160,10 +144,7 @@ impl CertificateAuthority {
             Subject::Client { .. } => vec![ClientAuth],
         };
         let key = new_key()?;
-        let certificate = params
-            .signed_by(&key, &self.issuer)
-            .map_err(signing_error)?
-            .pem();
+        let certificate = params.signed_by(&key, &self.issuer).map_err(signing_error)?.pem();
         Ok(IssuedCertificate {
             certificate,
             key: key.serialize_pem(),

@@ -33,10 +33,7 @@ impl Certificate {
     /// Parses all certificates, possibly none, in PEM text. `file` is used only in error messages.
     pub(super) fn parse_all(text: &[u8], file: &Path) -> Result<Vec<Self>, Failure> {
         let invalid = |error: String| {
-            Failure::Failed(format!(
-                "{} contains an invalid certificate: {error}",
-                file.display()
-            ))
+            Failure::Failed(format!("{} contains an invalid certificate: {error}", file.display()))
         };
         let certificates = CertificateDer::pem_slice_iter(text).map(|der| {
             let der = der.map_err(|error| invalid(error.to_string()))?;
@@ -60,11 +57,7 @@ impl Certificate {
 
 /// Formats the expiry time of a certificate.
 pub(super) fn format_expiry(time: SystemTime) -> String {
-    format_timestamp(
-        time.duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs(),
-    )
+    format_timestamp(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }
 
 fn first_value<'a>(mut attributes: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>) -> String {
@@ -87,23 +80,18 @@ fn alt_names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else {
         return Vec::new();
     };
-    let formatted = names
-        .value
-        .general_names
-        .iter()
-        .filter_map(|name| match name {
-            GeneralName::DNSName(name) => Some((*name).to_owned()),
-            GeneralName::IPAddress(octets) => {
-                parse_ip_address(octets).map(|address| address.to_string())
-            }
-            _ => None,
-        });
+    let formatted = names.value.general_names.iter().filter_map(|name| match name {
+        GeneralName::DNSName(name) => Some((*name).to_owned()),
+        GeneralName::IPAddress(octets) => {
+            parse_ip_address(octets).map(|address| address.to_string())
+        }
+        _ => None,
+    });
     formatted.collect()
 }
 
 /// Parses a 4-byte IPv4 or 16-byte IPv6 address.
 fn parse_ip_address(octets: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from))
-        .ok()
+    v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()
 }

@@ -18,10 +18,8 @@ use crate::support::{duration, private_files};
 
 /// Issues or renews a client certificate. Revoke it with `hearth security revoke`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Writes NAME.crt and NAME.key, for use with --cert and --key.\n\
-        With -o json: {\"cert\",\"key\",\"ends_at\"}."
-)]
+#[command(after_help = "Writes NAME.crt and NAME.key, for use with --cert and --key.\n\
+        With -o json: {\"cert\",\"key\",\"ends_at\"}.")]
 pub struct Client {
     /// Name of the client: 1 to 64 letters, digits, dots, dashes or underscores
     #[arg(value_parser = client_name)]
@@ -69,10 +67,7 @@ impl Client {
                 "certificates named {name} are revoked. Choose another name"
             )));
         }
-        let subject = Subject::Client {
-            name: &name,
-            role: self.role,
-        };
+        let subject = Subject::Client { name: &name, role: self.role };
         let issued = CertificateAuthority::load(&dir, "ca")?
             .issue(subject, Validity::from_now(self.valid_for))?;
         issued.write(&dir, &name)?;

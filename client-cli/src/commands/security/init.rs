@@ -25,8 +25,7 @@ const ADMIN: &str = "admin";
 /// Generates the security files for a new multi-host cluster: CAs, certificates, a peer secret, an
 /// admin token, and a configuration directory for each node.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Example: hearth security init n1=10.0.0.1,node1.example n2=10.0.0.2 \
+#[command(after_help = "Example: hearth security init n1=10.0.0.1,node1.example n2=10.0.0.2 \
         n3=10.0.0.3\n\n  ca.crt ca.key             CA for the nodes' HTTPS certificates and for \
         client certificates\n  peer-ca.crt peer-ca.key   CA for peers; any holder of a peer \
         certificate can join the cluster\n  peer.secret               shared secret with which \
@@ -36,8 +35,7 @@ const ADMIN: &str = "admin";
         Keep both CA keys here: no node needs them. Nodes on the same host get consecutive \
         ports.\n\
         With -o json: \
-        {\"dir\",\"ca\",\"token_file\",\"endpoints\":[],\"nodes\":[{\"name\",\"dir\",\"config\"}]}."
-)]
+        {\"dir\",\"ca\",\"token_file\",\"endpoints\":[],\"nodes\":[{\"name\",\"dir\",\"config\"}]}.")]
 pub struct Init {
     /// Node name, followed by its host names and IP addresses. The first host is advertised
     #[arg(required = true, value_name = "NODE=HOST,…", value_parser = Node::parse)]
@@ -89,10 +87,7 @@ impl Init {
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let mut names = BTreeSet::new();
         if let Some(duplicate) = self.nodes.iter().find(|node| !names.insert(&node.name)) {
-            return Err(Failure::Usage(format!(
-                "duplicate node name {}",
-                duplicate.name
-            )));
+            return Err(Failure::Usage(format!("duplicate node name {}", duplicate.name)));
         }
         check_install_dir(self.install_dir.as_deref())?;
         let dir = private_files::absolute_path(&self.dir)?;
@@ -132,22 +127,13 @@ impl Init {
         peer_ca.write(dir, "peer-ca")?;
         authorities
             .http
-            .issue(
-                Subject::Client {
-                    name: ADMIN,
-                    role: Role::Admin,
-                },
-                validity,
-            )?
+            .issue(Subject::Client { name: ADMIN, role: Role::Admin }, validity)?
             .write(dir, ADMIN)?;
 
         let (token, token_file) = generate_token_file(ADMIN, Role::Admin)?;
         private_files::write(&dir.join("tokens.toml"), &token_file)?;
         private_files::write(&dir.join("admin.token"), &format!("{token}\n"))?;
-        private_files::write(
-            &dir.join("peer.secret"),
-            &format!("{}\n", generate_secret()?),
-        )?;
+        private_files::write(&dir.join("peer.secret"), &format!("{}\n", generate_secret()?))?;
 
         let mut members = Vec::new();
         for node in &self.nodes {
@@ -156,12 +142,7 @@ impl Init {
             members.push(node.assign_addresses(&members));
         }
         for member in &members {
-            write_config(
-                member,
-                Peers::Initial(&members),
-                dir,
-                &self.location(member, dir),
-            )?;
+            write_config(member, Peers::Initial(&members), dir, &self.location(member, dir))?;
         }
         Ok(members)
     }
@@ -186,10 +167,7 @@ impl Init {
             dir: dir.to_owned(),
             ca: dir.join("ca.crt"),
             token_file: dir.join("admin.token"),
-            endpoints: members
-                .iter()
-                .map(|member| format!("https://{}", member.http))
-                .collect(),
+            endpoints: members.iter().map(|member| format!("https://{}", member.http)).collect(),
             nodes: nodes.collect(),
         };
         if output.format == Format::Json {
@@ -216,9 +194,7 @@ impl Init {
             .iter()
             .map(|node| format!("  hearthd --config {}", quote_path(&node.config)))
             .collect();
-        commands
-            .iter()
-            .try_for_each(|command| output.line(command))?;
+        commands.iter().try_for_each(|command| output.line(command))?;
         if let Some(first) = members.iter().min_by_key(|member| &member.name) {
             let data_dir = quote_path(&self.location(first, dir).data_dir());
             output.line(&format!(
@@ -234,9 +210,7 @@ impl Init {
             quote_path(&result.ca),
             quote_path(&result.token_file),
         );
-        output.line(&format!(
-            "\nthen check the cluster:\n\n  hearth {options} status"
-        ))?;
+        output.line(&format!("\nthen check the cluster:\n\n  hearth {options} status"))?;
         output.line(&format!(
             "\n\
              or save these options as a context, so that `hearth status` is enough:\n\n  hearth \
@@ -248,10 +222,9 @@ impl Init {
 /// Checks that the install directory is absolute, because it refers to another machine.
 pub(super) fn check_install_dir(dir: Option<&Path>) -> Result<(), Failure> {
     match dir {
-        Some(dir) if !dir.is_absolute() => Err(Failure::Usage(format!(
-            "--install-dir {} must be an absolute path",
-            dir.display()
-        ))),
+        Some(dir) if !dir.is_absolute() => {
+            Err(Failure::Usage(format!("--install-dir {} must be an absolute path", dir.display())))
+        }
         _ => Ok(()),
     }
 }

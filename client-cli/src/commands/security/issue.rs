@@ -65,10 +65,7 @@ impl Issue {
         let (authorities, validity) =
             (Authorities::read(&dir)?, Validity::from_now(self.valid_for));
         let mut known_nodes = configured_nodes(&dir)?;
-        let install_dir = self
-            .install_dir
-            .clone()
-            .or_else(|| configured_install_dir(&dir));
+        let install_dir = self.install_dir.clone().or_else(|| configured_install_dir(&dir));
         for node in &self.nodes {
             if let Some(NodeAddresses { http, .. }) = known_nodes
                 .get(&node.name)
@@ -110,21 +107,12 @@ impl Issue {
                 dir: dir.join(&node.name),
                 config: location.config_path(),
             };
-            issued.push(IssueOutput {
-                node,
-                is_new,
-                ends_at: format_expiry(server.not_after),
-            });
+            issued.push(IssueOutput { node, is_new, ends_at: format_expiry(server.not_after) });
         }
         if output.format == Format::Json {
             return output.json(&issued);
         }
-        for IssueOutput {
-            node,
-            is_new,
-            ends_at,
-        } in &issued
-        {
+        for IssueOutput { node, is_new, ends_at } in &issued {
             let node_dir = node.dir.display();
             if *is_new {
                 let config = quote_path(&node.config);

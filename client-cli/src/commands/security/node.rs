@@ -31,11 +31,8 @@ const SECURITY_FILES: [(&str, &str); 5] = [
     ("peer_secret", "peer.secret"),
 ];
 /// The settings that can replace `peer_secret`.
-const PEER_TLS_FILES: [(&str, &str); 3] = [
-    ("peer_cert", "peer.crt"),
-    ("peer_key", "peer.key"),
-    ("peer_ca", "peer-ca.crt"),
-];
+const PEER_TLS_FILES: [(&str, &str); 3] =
+    [("peer_cert", "peer.crt"), ("peer_key", "peer.key"), ("peer_ca", "peer-ca.crt")];
 /// Comment written above the commented-out [`PEER_TLS_FILES`] settings.
 const PEER_TLS_COMMENT: &str = "\n# Alternative to peer_secret; all nodes must use the same \
     method. Certificates prevent one node from impersonating\n# another, but they expire, and a \
@@ -82,9 +79,8 @@ pub(super) struct Authorities {
 impl Node {
     /// Parses `NAME=HOST,…`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let (node_name, hosts) = text
-            .split_once('=')
-            .ok_or("expected NAME=HOST,… such as n1=10.0.0.1,node1.example")?;
+        let (node_name, hosts) =
+            text.split_once('=').ok_or("expected NAME=HOST,… such as n1=10.0.0.1,node1.example")?;
         let node_name = name(node_name).map_err(|limit| format!("the name {limit}"))?;
         if ServerName::try_from(node_name.as_str()).is_err() {
             return Err(format!(
@@ -101,24 +97,15 @@ impl Node {
                 )),
             }
         });
-        Ok(Self {
-            name: node_name,
-            hosts: hosts.collect::<Result<_, _>>()?,
-        })
+        Ok(Self { name: node_name, hosts: hosts.collect::<Result<_, _>>()? })
     }
 
     /// Returns whether a certificate for this node is valid for `address`, a `host:port`.
     pub(super) fn certificate_covers(&self, address: &str) -> bool {
-        let host = address
-            .rsplit_once(':')
-            .map_or(address, |(host, _)| host)
-            .trim_matches(['[', ']']);
+        let host =
+            address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         is_loopback(host)
-            || self
-                .hosts
-                .iter()
-                .chain([&self.name])
-                .any(|known| known.eq_ignore_ascii_case(host))
+            || self.hosts.iter().chain([&self.name]).any(|known| known.eq_ignore_ascii_case(host))
     }
 
     /// Assigns the default ports, or the next ones that no node in `others` uses on the same host.
@@ -130,21 +117,13 @@ impl Node {
             free.unwrap_or_else(|| format_address(host, first))
         };
         let http = free(HTTP_PORT, |other| &other.http);
-        NodeAddresses {
-            name: self.name.clone(),
-            http,
-            peer: free(PEER_PORT, |other| &other.peer),
-        }
+        NodeAddresses { name: self.name.clone(), http, peer: free(PEER_PORT, |other| &other.peer) }
     }
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 fn format_address(host: &str, port: u16) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 impl Authorities {
@@ -168,9 +147,7 @@ impl Authorities {
         private_files::create_dirs(&node_dir)?;
         let Node { name, hosts } = node;
         let peer = self.peer.issue(Subject::Peer { node: name }, validity)?;
-        let server = self
-            .http
-            .issue(Subject::Server { node: name, hosts }, validity)?;
+        let server = self.http.issue(Subject::Server { node: name, hosts }, validity)?;
         peer.write(&node_dir, "peer")?;
         server.write(&node_dir, "server")?;
         Ok(server)
@@ -187,19 +164,14 @@ pub(super) fn copy_shared_files(name: &str, dir: &Path) -> Result<(), Failure> {
             .into_iter()
             .max_by_key(|path| path.metadata().and_then(|file| file.modified()).ok());
         let from = newest.unwrap_or_else(|| dir.join(file));
-        private_files::write(
-            &dir.join(name).join(file),
-            &private_files::read_text(&from)?,
-        )?;
+        private_files::write(&dir.join(name).join(file), &private_files::read_text(&from)?)?;
     }
     Ok(())
 }
 
 /// Returns the existing copies of `file` in `dir` and in its node directories.
 pub(super) fn find_copies(file: &str, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let node_dirs = configured_nodes(dir)?
-        .into_keys()
-        .map(|name| dir.join(name));
+    let node_dirs = configured_nodes(dir)?.into_keys().map(|name| dir.join(name));
     Ok(std::iter::once(dir.to_owned())
         .chain(node_dirs)
         .map(|directory| directory.join(file))
@@ -267,11 +239,7 @@ impl NodeLocation {
 
     /// Returns the node's data directory.
     pub(super) fn data_dir(&self) -> PathBuf {
-        if self.is_installed {
-            PathBuf::from(INSTALLED_DATA_DIR)
-        } else {
-            self.dir.join("data")
-        }
+        if self.is_installed { PathBuf::from(INSTALLED_DATA_DIR) } else { self.dir.join("data") }
     }
 
     /// Returns the path of the node's configuration file.
@@ -310,10 +278,7 @@ pub(super) fn write_config(
             ("initial_cluster", quoted(&all.join(",")))
         }
         Peers::Existing(nodes) => {
-            let all: Vec<String> = nodes
-                .iter()
-                .map(|addresses| quoted(&addresses.peer))
-                .collect();
+            let all: Vec<String> = nodes.iter().map(|addresses| quoted(&addresses.peer)).collect();
             ("join", format!("[{}]", all.join(", ")))
         }
     };

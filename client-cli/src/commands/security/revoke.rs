@@ -41,10 +41,8 @@ impl Revoke {
     pub fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let (dir, name) = (private_files::absolute_path(&self.dir)?, self.name.as_str());
         let files = find_copies("tokens.toml", &dir)?;
-        let mut tables = files
-            .iter()
-            .map(|file| read_token_file(file))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut tables =
+            files.iter().map(|file| read_token_file(file)).collect::<Result<Vec<_>, _>>()?;
         let has_certificate = dir.join(format!("{name}.crt")).exists();
         let changed = tables
             .iter_mut()
@@ -67,9 +65,7 @@ impl Revoke {
         output.line(&format!(
             "revoked {name} in these files; copy each node's file to its machine to apply it:\n"
         ))?;
-        files
-            .iter()
-            .try_for_each(|file| output.line(&format!("  {}", file.display())))
+        files.iter().try_for_each(|file| output.line(&format!("  {}", file.display())))
     }
 }
 
@@ -82,10 +78,8 @@ fn read_token_file(file: &Path) -> Result<Table, Failure> {
 /// either exists.
 fn revoke(table: &mut Table, name: &str, has_certificate: bool) -> bool {
     let mut take = |key: &str| {
-        let entries = table
-            .remove(key)
-            .and_then(|entries| entries.as_array().cloned())
-            .unwrap_or_default();
+        let entries =
+            table.remove(key).and_then(|entries| entries.as_array().cloned()).unwrap_or_default();
         entries
             .into_iter()
             .partition::<Vec<_>, _>(|entry| entry.get("name").and_then(Value::as_str) == Some(name))
@@ -116,11 +110,7 @@ pub(super) fn is_revoked(dir: &Path, name: &str) -> Result<bool, Failure> {
         return Ok(false);
     }
     let table = read_token_file(&file)?;
-    let mut entries = table
-        .get("certificate")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten();
+    let mut entries = table.get("certificate").and_then(Value::as_array).into_iter().flatten();
     Ok(entries.any(|entry| {
         entry.get("name") == Some(&name.into()) && entry.get("revoked") == Some(&true.into())
     }))

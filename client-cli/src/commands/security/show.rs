@@ -65,11 +65,8 @@ impl Show {
         let mut certificates = Vec::new();
         for path in &self.paths {
             let before = certificates.len();
-            let files = if path.is_dir() {
-                find_certificate_files(path, 1)?
-            } else {
-                vec![path.clone()]
-            };
+            let files =
+                if path.is_dir() { find_certificate_files(path, 1)? } else { vec![path.clone()] };
             for file in files {
                 collect_certificates(file, now, &mut certificates)?;
             }
@@ -81,34 +78,20 @@ impl Show {
             }
         }
         match output.format {
-            Format::Json => output.json(
-                &certificates
-                    .iter()
-                    .map(CertificateStatus::to_output)
-                    .collect::<Vec<_>>(),
-            )?,
+            Format::Json => output
+                .json(&certificates.iter().map(CertificateStatus::to_output).collect::<Vec<_>>())?,
             Format::Table => {
                 let header = ["FILE", "SUBJECT", "ROLE", "NAMES", "EXPIRES", "DAYS LEFT"];
-                output.table(
-                    header,
-                    certificates.iter().map(CertificateStatus::row).collect(),
-                )?;
-                let renewals: BTreeSet<String> = certificates
-                    .iter()
-                    .filter_map(CertificateStatus::renewal_command)
-                    .collect();
+                output.table(header, certificates.iter().map(CertificateStatus::row).collect())?;
+                let renewals: BTreeSet<String> =
+                    certificates.iter().filter_map(CertificateStatus::renewal_command).collect();
                 if !renewals.is_empty() {
                     output.line("\nto renew them:\n")?;
                 }
-                renewals
-                    .iter()
-                    .try_for_each(|command| output.line(&format!("  {command}")))?;
+                renewals.iter().try_for_each(|command| output.line(&format!("  {command}")))?;
             }
         }
-        if certificates
-            .iter()
-            .any(|status| status.days_left.is_none() && !status.is_revoked)
-        {
+        if certificates.iter().any(|status| status.days_left.is_none() && !status.is_revoked) {
             Err(Failure::Reported)
         } else {
             Ok(())
@@ -120,9 +103,8 @@ impl Show {
 /// `depth` levels.
 fn find_certificate_files(dir: &Path, depth: usize) -> Result<Vec<PathBuf>, Failure> {
     let read_error = |error| Failure::file("read", dir, error);
-    let entries = fs::read_dir(dir)
-        .map_err(read_error)?
-        .map(|entry| Ok(entry.map_err(read_error)?.path()));
+    let entries =
+        fs::read_dir(dir).map_err(read_error)?.map(|entry| Ok(entry.map_err(read_error)?.path()));
     let mut entries = entries.collect::<Result<Vec<PathBuf>, Failure>>()?;
     // List files before subdirectories.
     entries.sort_by_key(|path| (path.is_dir(), path.clone()));
@@ -130,8 +112,7 @@ fn find_certificate_files(dir: &Path, depth: usize) -> Result<Vec<PathBuf>, Fail
     for path in entries {
         if !path.is_dir() {
             found.extend(Some(path).filter(|path| {
-                path.extension()
-                    .is_some_and(|extension| extension == "crt" || extension == "pem")
+                path.extension().is_some_and(|extension| extension == "crt" || extension == "pem")
             }));
         } else if depth > 0 {
             found.extend(find_certificate_files(&path, depth - 1)?);
@@ -156,12 +137,7 @@ fn collect_certificates(
             Some(dir) if is_client => is_revoked(dir, &certificate.common_name)?,
             _ => false,
         };
-        statuses.push(CertificateStatus {
-            file: file.clone(),
-            certificate,
-            days_left,
-            is_revoked,
-        });
+        statuses.push(CertificateStatus { file: file.clone(), certificate, days_left, is_revoked });
     }
     Ok(())
 }
@@ -186,11 +162,7 @@ impl CertificateStatus {
             self.file.display().to_string(),
             self.certificate.common_name.clone(),
             self.certificate.role.clone(),
-            if names.is_empty() {
-                "-".to_owned()
-            } else {
-                names.join(",")
-            },
+            if names.is_empty() { "-".to_owned() } else { names.join(",") },
             format_expiry(self.certificate.not_after),
             match self.days_left {
                 _ if self.is_revoked => "REVOKED".to_owned(),
@@ -204,19 +176,10 @@ impl CertificateStatus {
     /// Returns the renewal command if renewal is due, for certificates created by `security issue`
     /// or `security client`.
     fn renewal_command(&self) -> Option<String> {
-        if self.is_revoked
-            || self
-                .days_left
-                .is_some_and(|days| days >= RENEWAL_THRESHOLD_DAYS)
-        {
+        if self.is_revoked || self.days_left.is_some_and(|days| days >= RENEWAL_THRESHOLD_DAYS) {
             return None;
         }
-        let Certificate {
-            common_name: subject,
-            role,
-            alt_names: names,
-            ..
-        } = &self.certificate;
+        let Certificate { common_name: subject, role, alt_names: names, .. } = &self.certificate;
         let dir = |path: Option<&Path>| match path?.to_str()? {
             "" => Some(".".to_owned()),
             dir => Some(shell_quote(dir)),
@@ -229,20 +192,12 @@ impl CertificateStatus {
                     .iter()
                     .filter(|name| *name != subject && !LOOPBACK_NAMES.contains(&name.as_str()));
                 let hosts: Vec<&str> = hosts.map(String::as_str).collect();
-                let hosts = if hosts.is_empty() {
-                    "127.0.0.1".to_owned()
-                } else {
-                    hosts.join(",")
-                };
-                Some(format!(
-                    "hearth security issue {subject}={hosts} --dir {dir}"
-                ))
+                let hosts = if hosts.is_empty() { "127.0.0.1".to_owned() } else { hosts.join(",") };
+                Some(format!("hearth security issue {subject}={hosts} --dir {dir}"))
             }
             "read" | "write" | "admin" => {
                 let dir = dir(self.file.parent())?;
-                Some(format!(
-                    "hearth security client {subject} --role {role} --dir {dir}"
-                ))
+                Some(format!("hearth security client {subject} --role {role} --dir {dir}"))
             }
             _ => None,
         }

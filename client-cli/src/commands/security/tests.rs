@@ -28,9 +28,7 @@ use crate::support::failure::Failure;
 /// Runs `hearth security LINE --dir DIR`. Returns the output or the error message.
 async fn run_security(line: &str, dir: &Path) -> Result<String, String> {
     let (stdout, result) = hearth(&format!("security {line} --dir {}", dir.display())).await;
-    result
-        .map(|()| stdout)
-        .map_err(|failure| failure.to_string())
+    result.map(|()| stdout).map_err(|failure| failure.to_string())
 }
 
 /// Runs `security init` in a temporary directory. Returns the guard and the generated directory.
@@ -49,9 +47,7 @@ fn modes(dir: &Path) -> BTreeMap<String, u32> {
         let name = path.file_name().unwrap().to_str().unwrap().to_owned();
         if path.is_dir() {
             found.extend(
-                modes(&path)
-                    .into_iter()
-                    .map(|(inner, mode)| (format!("{name}/{inner}"), mode)),
+                modes(&path).into_iter().map(|(inner, mode)| (format!("{name}/{inner}"), mode)),
             );
         }
         found.insert(name, path.metadata().unwrap().permissions().mode() & 0o777);
@@ -92,19 +88,14 @@ fn is_valid_server_cert(dir: &Path, file: &str, ca: &str, name: &str) -> bool {
     let verifier = WebPkiServerVerifier::builder_with_provider(roots(dir, ca), provider());
     let name = ServerName::try_from(name).unwrap();
     let verifier = verifier.build().unwrap();
-    verifier
-        .verify_server_cert(&der(dir, file), &[], &name, &[], UnixTime::now())
-        .is_ok()
+    verifier.verify_server_cert(&der(dir, file), &[], &name, &[], UnixTime::now()).is_ok()
 }
 
 /// Returns whether a server that trusts `ca` accepts `file` as a client certificate.
 fn is_valid_client_cert(dir: &Path, file: &str, ca: &str) -> bool {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(dir, ca), provider())
-        .build()
-        .unwrap();
-    verifier
-        .verify_client_cert(&der(dir, file), &[], UnixTime::now())
-        .is_ok()
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(roots(dir, ca), provider()).build().unwrap();
+    verifier.verify_client_cert(&der(dir, file), &[], UnixTime::now()).is_ok()
 }
 
 #[tokio::test]
@@ -114,16 +105,11 @@ async fn init_creates_expected_files_with_owner_only_modes() {
         peer.secret tokens.toml";
     let node = "ca.crt hearthd.toml peer-ca.crt peer.crt peer.key peer.secret server.crt \
         server.key tokens.toml";
-    let mut expected: BTreeMap<_, _> = top_level
-        .split(' ')
-        .map(|file| (file.to_owned(), 0o600))
-        .collect();
+    let mut expected: BTreeMap<_, _> =
+        top_level.split(' ').map(|file| (file.to_owned(), 0o600)).collect();
     for name in ["n1", "n2"] {
         expected.insert(name.to_owned(), 0o700);
-        expected.extend(
-            node.split(' ')
-                .map(|file| (format!("{name}/{file}"), 0o600)),
-        );
+        expected.extend(node.split(' ').map(|file| (format!("{name}/{file}"), 0o600)));
     }
     assert_eq!(modes(&dir), expected);
     assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o700);
@@ -140,12 +126,7 @@ async fn init_creates_expected_files_with_owner_only_modes() {
 async fn certificates_are_valid_only_for_their_purpose() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1,node1.example n2=::2").await;
     for (file, ca, names, is_valid) in [
-        (
-            "n1/server.crt",
-            "ca.crt",
-            "10.0.0.1 node1.example n1 localhost 127.0.0.1 ::1",
-            true,
-        ),
+        ("n1/server.crt", "ca.crt", "10.0.0.1 node1.example n1 localhost 127.0.0.1 ::1", true),
         ("n2/server.crt", "ca.crt", "::2", true),
         ("n1/server.crt", "ca.crt", "n2", false),
         ("n1/server.crt", "peer-ca.crt", "n1", false),
@@ -153,11 +134,7 @@ async fn certificates_are_valid_only_for_their_purpose() {
         ("n1/peer.crt", "peer-ca.crt", "localhost", false),
     ] {
         for name in names.split(' ') {
-            assert_eq!(
-                is_valid_server_cert(&dir, file, ca, name),
-                is_valid,
-                "{file} {ca} {name}"
-            );
+            assert_eq!(is_valid_server_cert(&dir, file, ca, name), is_valid, "{file} {ca} {name}");
         }
     }
     for (file, ca, is_valid) in [
@@ -166,11 +143,7 @@ async fn certificates_are_valid_only_for_their_purpose() {
         ("admin.crt", "ca.crt", true),
         ("admin.crt", "peer-ca.crt", false),
     ] {
-        assert_eq!(
-            is_valid_client_cert(&dir, file, ca),
-            is_valid,
-            "{file} {ca}"
-        );
+        assert_eq!(is_valid_client_cert(&dir, file, ca), is_valid, "{file} {ca}");
     }
     for (file, role, days) in [
         ("ca.crt", "ca", 3650),
@@ -184,10 +157,7 @@ async fn certificates_are_valid_only_for_their_purpose() {
         assert_eq!(certificate.common_name == "admin", role == "admin");
         let remaining = certificate.not_after.duration_since(SystemTime::now());
         let remaining = remaining.unwrap().as_secs();
-        assert!(
-            (days * 86_400 - 600..=days * 86_400).contains(&remaining),
-            "{file}: {remaining}"
-        );
+        assert!((days * 86_400 - 600..=days * 86_400).contains(&remaining), "{file}: {remaining}");
     }
 }
 
@@ -210,10 +180,7 @@ async fn admin_token_matches_stored_hash() {
 #[test]
 fn hash_is_hmac_sha256() {
     let expected = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
-    assert_eq!(
-        hash_secret(b"Jefe", "what do ya want for nothing?"),
-        expected
-    );
+    assert_eq!(hash_secret(b"Jefe", "what do ya want for nothing?"), expected);
 }
 
 #[tokio::test]
@@ -254,17 +221,12 @@ async fn configurations_list_all_nodes_and_files() {
         let security = table["security"].as_table().unwrap();
         assert_eq!(security.len(), 5);
         assert!(
-            security
-                .values()
-                .all(|file| Path::new(file.as_str().unwrap()).is_file()),
+            security.values().all(|file| Path::new(file.as_str().unwrap()).is_file()),
             "{security}"
         );
     }
     assert_eq!(text(&second, "http_listen"), "127.0.0.1:8081");
-    assert_eq!(
-        text(&second, "data_dir"),
-        dir.join("n2/data").display().to_string()
-    );
+    assert_eq!(text(&second, "data_dir"), dir.join("n2/data").display().to_string());
     assert_eq!(
         (text(&third, "name"), text(&third, "http_listen")),
         ("n3".into(), "[::]:8080".into())
@@ -278,10 +240,7 @@ async fn configurations_list_all_nodes_and_files() {
 
     let (_root, dir) = init_temp_dir("init n1=host1 --install-dir /etc/hearth").await;
     let table = read_toml(&dir, "n1/hearthd.toml");
-    assert_eq!(
-        table["security"]["tls_key"],
-        "/etc/hearth/server.key".into()
-    );
+    assert_eq!(table["security"]["tls_key"], "/etc/hearth/server.key".into());
     assert_eq!(text(&table, "data_dir"), "/var/lib/hearth");
     assert_eq!(text(&table, "http_listen"), "0.0.0.0:8080");
 }
@@ -289,31 +248,13 @@ async fn configurations_list_all_nodes_and_files() {
 #[tokio::test]
 async fn issue_adds_new_node_and_renews_existing_node() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1 n2=10.0.0.2").await;
-    let text = run_security("issue n4=10.0.0.2,n4.example", &dir)
-        .await
-        .unwrap();
-    assert!(
-        text.starts_with(&format!("created {}/n4, valid until ", dir.display())),
-        "{text}"
-    );
+    let text = run_security("issue n4=10.0.0.2,n4.example", &dir).await.unwrap();
+    assert!(text.starts_with(&format!("created {}/n4, valid until ", dir.display())), "{text}");
     let table = read_toml(&dir, "n4/hearthd.toml");
-    assert_eq!(
-        table["join"].to_string(),
-        r#"["10.0.0.1:7080", "10.0.0.2:7080"]"#
-    );
+    assert_eq!(table["join"].to_string(), r#"["10.0.0.1:7080", "10.0.0.2:7080"]"#);
     assert_eq!(table["peer_advertise"].as_str(), Some("10.0.0.2:7081"));
-    assert!(is_valid_server_cert(
-        &dir,
-        "n4/server.crt",
-        "ca.crt",
-        "n4.example"
-    ));
-    assert!(is_valid_server_cert(
-        &dir,
-        "n4/peer.crt",
-        "peer-ca.crt",
-        "n4"
-    ));
+    assert!(is_valid_server_cert(&dir, "n4/server.crt", "ca.crt", "n4.example"));
+    assert!(is_valid_server_cert(&dir, "n4/peer.crt", "peer-ca.crt", "n4"));
 
     let before = read(&dir, "n1/server.crt");
     let moved = run_security("issue n1=10.0.0.9", &dir).await.unwrap_err();
@@ -323,13 +264,8 @@ async fn issue_adds_new_node_and_renews_existing_node() {
     );
     fs::write(dir.join("n1/tokens.toml"), "token = []").unwrap();
     fs::write(dir.join("n1/hearthd.toml"), "changed by hand").unwrap();
-    let text = run_security("issue n1=10.0.0.9 --valid-for 40d", &dir)
-        .await
-        .unwrap();
-    assert!(
-        text.starts_with(&format!("renewed {}/n1 until ", dir.display())),
-        "{text}"
-    );
+    let text = run_security("issue n1=10.0.0.9 --valid-for 40d", &dir).await.unwrap();
+    assert!(text.starts_with(&format!("renewed {}/n1 until ", dir.display())), "{text}");
     assert_eq!(read(&dir, "n1/hearthd.toml"), "changed by hand");
     assert_eq!(read(&dir, "n1/tokens.toml"), "token = []");
     assert!(
@@ -339,24 +275,15 @@ async fn issue_adds_new_node_and_renews_existing_node() {
 
     // During a CA rotation the file contains both CAs, and the key determines which one signs.
     let (_other, other) = init_temp_dir("init n1=10.0.0.1").await;
-    fs::write(
-        dir.join("ca.crt"),
-        read(&other, "ca.crt") + &read(&dir, "ca.crt"),
-    )
-    .unwrap();
-    run_security("client reader --role read", &dir)
-        .await
-        .unwrap();
+    fs::write(dir.join("ca.crt"), read(&other, "ca.crt") + &read(&dir, "ca.crt")).unwrap();
+    run_security("client reader --role read", &dir).await.unwrap();
     fs::copy(dir.join("n4/ca.crt"), dir.join("own.crt")).unwrap();
     assert!(is_valid_client_cert(&dir, "reader.crt", "own.crt"));
     fs::copy(other.join("ca.key"), dir.join("peer-ca.key")).unwrap();
     let result = run_security("issue n5=10.0.0.5", &dir).await;
     let (key, file) = (dir.join("peer-ca.key"), dir.join("peer-ca.crt"));
-    let expected = format!(
-        "{} does not match any certificate in {}",
-        key.display(),
-        file.display()
-    );
+    let expected =
+        format!("{} does not match any certificate in {}", key.display(), file.display());
     assert_eq!(result.unwrap_err(), expected);
 }
 
@@ -365,20 +292,13 @@ async fn revocation_applies_to_all_nodes() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1 n2=10.0.0.2").await;
     assert!(run_security("revoke nobody", &dir).await.is_err());
     run_security("revoke admin", &dir).await.unwrap();
-    run_security("issue n1=10.0.0.1 n3=10.0.0.3", &dir)
-        .await
-        .unwrap();
-    let expected: toml::Table = "token = []\n[[certificate]]\nname = 'admin'\nrevoked = true"
-        .parse()
-        .unwrap();
+    run_security("issue n1=10.0.0.1 n3=10.0.0.3", &dir).await.unwrap();
+    let expected: toml::Table =
+        "token = []\n[[certificate]]\nname = 'admin'\nrevoked = true".parse().unwrap();
     for node in ["n1", "n2", "n3"] {
         assert_eq!(read_toml(&dir.join(node), "tokens.toml"), expected);
     }
-    assert!(
-        run_security("client admin --role admin", &dir)
-            .await
-            .is_err()
-    );
+    assert!(run_security("client admin --role admin", &dir).await.is_err());
 }
 
 #[tokio::test]
@@ -386,24 +306,12 @@ async fn show_marks_expiring_certificates_and_fails_on_expired() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1,node1.example").await;
     let (text, result) = show(&dir, "table").await;
     result.unwrap();
-    let words = |line: &str| {
-        line.split("  ")
-            .map(str::trim)
-            .filter(|word| !word.is_empty())
-            .count()
-    };
-    assert!(
-        text.lines().count() == 8 && text.lines().all(|line| words(line) == 6),
-        "{text}"
-    );
-    assert!(
-        text.contains("10.0.0.1,node1.example,n1,localhost,127.0.0.1,::1"),
-        "{text}"
-    );
+    let words =
+        |line: &str| line.split("  ").map(str::trim).filter(|word| !word.is_empty()).count();
+    assert!(text.lines().count() == 8 && text.lines().all(|line| words(line) == 6), "{text}");
+    assert!(text.contains("10.0.0.1,node1.example,n1,localhost,127.0.0.1,::1"), "{text}");
 
-    run_security("issue n1=10.0.0.1,node1.example --valid-for 20d", &dir)
-        .await
-        .unwrap();
+    run_security("issue n1=10.0.0.1,node1.example --valid-for 20d", &dir).await.unwrap();
     let (text, result) = show(&dir, "table").await;
     result.unwrap();
     assert_eq!(text.matches("  19 !\n").count(), 2, "{text}");
@@ -414,14 +322,9 @@ async fn show_marks_expiring_certificates_and_fails_on_expired() {
     assert!(text.ends_with(&next), "{text}");
 
     let day = Duration::from_secs(86_400);
-    let validity = Validity {
-        not_before: SystemTime::now() - 3 * day,
-        not_after: SystemTime::now() - day,
-    };
-    let subject = Subject::Client {
-        name: "late",
-        role: Role::Write,
-    };
+    let validity =
+        Validity { not_before: SystemTime::now() - 3 * day, not_after: SystemTime::now() - day };
+    let subject = Subject::Client { name: "late", role: Role::Write };
     CertificateAuthority::load(&dir, "ca")
         .unwrap()
         .issue(subject, validity)
@@ -430,19 +333,12 @@ async fn show_marks_expiring_certificates_and_fails_on_expired() {
         .unwrap();
     let late = dir.join("late.crt");
     let (text, result) = show(&late, "table").await;
-    assert!(
-        matches!(result, Err(Failure::Reported)) && text.contains("  EXPIRED\n"),
-        "{text}"
-    );
+    assert!(matches!(result, Err(Failure::Reported)) && text.contains("  EXPIRED\n"), "{text}");
     let (text, result) = show(&late, "json").await;
     assert!(matches!(result, Err(Failure::Reported)));
     let output: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!(
-        (
-            &output[0]["whose"],
-            &output[0]["role"],
-            &output[0]["days_left"]
-        ),
+        (&output[0]["whose"], &output[0]["role"], &output[0]["days_left"]),
         (&"late".into(), &"write".into(), &0.into())
     );
 

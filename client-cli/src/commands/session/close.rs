@@ -21,10 +21,7 @@ impl Close {
             output.note(&format!("session {} closed", self.session));
             Ok(())
         } else {
-            Err(Failure::Failed(format!(
-                "session {} not found",
-                self.session
-            )))
+            Err(Failure::Failed(format!("session {} not found", self.session)))
         }
     }
 }

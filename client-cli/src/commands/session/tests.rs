@@ -24,21 +24,13 @@ async fn output_matches_transcript() {
         ("session list", vec![session_list()]),
         ("session list -o json", vec![session_list()]),
         ("session close 12", vec![response(204, "")]),
-        (
-            "session close 12",
-            vec![rejection(404, "session_not_found")],
-        ),
+        ("session close 12", vec![rejection(404, "session_not_found")]),
         ("session close 0", vec![]),
         ("lock -h", vec![]),
         ("lock", vec![json(&locks)]),
         ("lock nightly", vec![json(LOCK)]),
         ("lock nightly -o json", vec![json(LOCK)]),
-        (
-            "lock free",
-            vec![json(
-                r#"{"name":"free","permits":null,"holders":[],"waiting":[]}"#,
-            )],
-        ),
+        ("lock free", vec![json(r#"{"name":"free","permits":null,"holders":[],"waiting":[]}"#)]),
         ("lock nightly --wait 1m", vec![]),
         ("lock nightly --", vec![]),
         ("lock nightly -- ", vec![]),

@@ -44,20 +44,8 @@ struct CreateOutput<'a> {
 impl Create {
     /// Creates the token and prints it.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let Self {
-            name,
-            role,
-            prefixes,
-            expires: ttl,
-        } = self;
-        let created = client
-            .create_token(&NewToken {
-                name,
-                role,
-                prefixes,
-                ttl,
-            })
-            .await?;
+        let Self { name, role, prefixes, expires: ttl } = self;
+        let created = client.create_token(&NewToken { name, role, prefixes, ttl }).await?;
         let (info, token) = (TokenOutput::from(created.info), created.token.reveal());
         if output.format == Format::Json {
             return output.json(&CreateOutput { info: &info, token });
@@ -65,14 +53,7 @@ impl Create {
         output.line(token)?;
         // Flush the token first, so that it is not lost if stderr blocks.
         output.flush()?;
-        let TokenOutput {
-            name,
-            id,
-            role,
-            prefixes,
-            expires_in_ms,
-            ..
-        } = &info;
+        let TokenOutput { name, id, role, prefixes, expires_in_ms, .. } = &info;
         let scope = if prefixes.is_empty() {
             String::new()
         } else {

@@ -21,9 +21,7 @@ impl From<TokenInfo> for TokenOutput {
         Self {
             id: token.id,
             name: token.name,
-            role: token
-                .role
-                .map_or_else(|| "unknown".to_owned(), |role| role.to_string()),
+            role: token.role.map_or_else(|| "unknown".to_owned(), |role| role.to_string()),
             prefixes: token.prefixes,
             expires_in_ms: token.expires_in_ms,
             expired: token.expired,

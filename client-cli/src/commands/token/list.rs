@@ -13,13 +13,11 @@ use crate::support::text::format_ttl;
 
 /// Lists the cluster's tokens and those in the responding node's token file.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "SOURCE  cluster: accepted by every node; revoke it with `hearth token \
+#[command(after_help = "SOURCE  cluster: accepted by every node; revoke it with `hearth token \
         revoke`\n        configuration: in the node's token file; revoke it with `hearth security \
         revoke`\n        certificate: a client certificate listed in that file; `hearth security \
         show` lists all certificates\n\n\
-        With -o json: the response of GET /v1/tokens."
-)]
+        With -o json: the response of GET /v1/tokens.")]
 pub struct List {}
 
 #[derive(Serialize)]
@@ -49,17 +47,9 @@ impl List {
 fn row(token: TokenOutput) -> [String; 6] {
     [
         token.name,
-        if token.id.is_empty() {
-            "-".to_owned()
-        } else {
-            token.id
-        },
+        if token.id.is_empty() { "-".to_owned() } else { token.id },
         token.role,
-        if token.prefixes.is_empty() {
-            "all".to_owned()
-        } else {
-            token.prefixes.join(", ")
-        },
+        if token.prefixes.is_empty() { "all".to_owned() } else { token.prefixes.join(", ") },
         match token.expires_in_ms.map(Duration::from_millis) {
             _ if token.expired => "expired".to_owned(),
             None if token.source == TokenSource::Certificate => "-".to_owned(),

@@ -26,10 +26,7 @@ impl Revoke {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         client.revoke_token(&self.name).await?;
         output.json_or_line(
-            &RevokeOutput {
-                token: &self.name,
-                revoked: true,
-            },
+            &RevokeOutput { token: &self.name, revoked: true },
             &format!("revoked {}", self.name),
         )
     }

@@ -27,15 +27,9 @@ fn token_list() -> Reply {
 async fn output_matches_transcript() {
     let cases = [
         ("token create -h", vec![]),
-        (
-            "token create ci --role write --prefix app/ --expires 30d",
-            vec![created()],
-        ),
+        ("token create ci --role write --prefix app/ --expires 30d", vec![created()]),
         ("token create ci --role write -o json", vec![created()]),
-        (
-            "token create ci --role admin",
-            vec![rejection(409, "name_taken")],
-        ),
+        ("token create ci --role admin", vec![rejection(409, "name_taken")]),
         // If the response is lost, the token is unusable. The request is not retried.
         ("token create ci --role read", vec![Reply::Close, created()]),
         ("token list -h", vec![]),
@@ -46,10 +40,7 @@ async fn output_matches_transcript() {
         ("token revoke ci", vec![response(204, "")]),
         ("token revoke ci -o json", vec![response(204, "")]),
         ("token revoke no", vec![rejection(404, "token_not_found")]),
-        (
-            "token revoke admin",
-            vec![rejection(409, "token_configured")],
-        ),
+        ("token revoke admin", vec![rejection(409, "token_configured")]),
         ("token revoke ci", vec![rejection(403, "forbidden")]),
     ];
     Transcript::check("token/transcript.txt", cases).await;

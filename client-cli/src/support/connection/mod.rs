@@ -155,19 +155,10 @@ impl ConnectionArgs {
         if !self.token_from_flag {
             self.token = None;
         }
-        let Self {
-            ca,
-            cert,
-            key,
-            token_file,
-            ..
-        } = self;
-        for (file, id) in [
-            (ca, "ca"),
-            (cert, "cert"),
-            (key, "client_key"),
-            (token_file, "token_file"),
-        ] {
+        let Self { ca, cert, key, token_file, .. } = self;
+        for (file, id) in
+            [(ca, "ca"), (cert, "cert"), (key, "client_key"), (token_file, "token_file")]
+        {
             file.take_if(|_| !is_flag(id));
         }
     }
@@ -188,10 +179,7 @@ impl ConnectionArgs {
         {
             self.apply_context(context);
         }
-        let token = match (
-            self.token.take().filter(|token| !token.is_empty()),
-            &self.token_file,
-        ) {
+        let token = match (self.token.take().filter(|token| !token.is_empty()), &self.token_file) {
             (None, Some(file)) => Some(read_token(file, output)?),
             (token, _) => token,
         };
@@ -211,11 +199,8 @@ impl ConnectionArgs {
             self.endpoints = DEFAULT_PORTS.map(local).into();
         }
         let is_exposed = |endpoint: &&Endpoint| !endpoint.is_tls() && !is_loopback(endpoint.host());
-        if let Some(endpoint) = self
-            .endpoints
-            .iter()
-            .find(is_exposed)
-            .filter(|_| options.token.is_some())
+        if let Some(endpoint) =
+            self.endpoints.iter().find(is_exposed).filter(|_| options.token.is_some())
         {
             output.note(&format!(
                 "the token is sent to {endpoint} unencrypted: use https://{endpoint} instead"
@@ -240,13 +225,7 @@ impl ConnectionArgs {
         }
         self.no_discovery |= context.no_discovery;
         self.ca = self.ca.take().or(context.ca);
-        let Self {
-            cert,
-            key,
-            token,
-            token_file,
-            ..
-        } = self;
+        let Self { cert, key, token, token_file, .. } = self;
         // Any explicit credential replaces all of the context's credentials.
         if cert.is_none() && key.is_none() && token.is_none() && token_file.is_none() {
             (*cert, *key, *token_file) = (context.cert, context.key, context.token_file);
@@ -262,10 +241,7 @@ impl ConnectionArgs {
                 return Err(Failure::Usage("--key requires --cert FILE".to_owned()));
             }
         };
-        Ok(Tls {
-            ca: self.ca.clone(),
-            identity,
-        })
+        Ok(Tls { ca: self.ca.clone(), identity })
     }
 }
 
@@ -277,15 +253,11 @@ fn read_token(path: &Path, output: &mut Output<'_>) -> Result<Token, Failure> {
     let metadata = opened.metadata().map_err(read_error)?;
     // The mode of a pipe, such as one created by the shell's `<(…)`, is irrelevant.
     if metadata.is_file() && metadata.permissions().mode() & 0o077 != 0 {
-        output.note(&format!(
-            "token file {file} is accessible to other users: run chmod 600 {file}"
-        ));
+        output
+            .note(&format!("token file {file} is accessible to other users: run chmod 600 {file}"));
     }
     let mut text = String::new();
-    let read = opened
-        .take(TOKEN_BYTES_MAX + 1)
-        .read_to_string(&mut text)
-        .map_err(read_error)?;
+    let read = opened.take(TOKEN_BYTES_MAX + 1).read_to_string(&mut text).map_err(read_error)?;
     if read as u64 > TOKEN_BYTES_MAX {
         return Err(Failure::Usage(format!(
             "invalid token file {file}: larger than {TOKEN_BYTES_MAX} bytes"

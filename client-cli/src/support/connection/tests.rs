@@ -30,10 +30,7 @@ async fn flags_override_context_per_option() {
     let dir = tempfile::tempdir().unwrap();
     let (file, token) = (dir.path().join("contexts.toml"), dir.path().join("a.token"));
     let replies = || (0..5).map(|_| json("1")).collect();
-    let (a, b) = (
-        MockServer::start(replies()).await,
-        MockServer::start(replies()).await,
-    );
+    let (a, b) = (MockServer::start(replies()).await, MockServer::start(replies()).await);
     write(&token, "of-a\n", 0o600);
     let text = format!(
         "current = \"a\"\n\
@@ -47,11 +44,7 @@ async fn flags_override_context_per_option() {
     write(&file, &text, 0o600);
 
     // Endpoints outside the context do not receive its token.
-    for line in [
-        "cpu",
-        "--context b cpu",
-        &format!("cpu --endpoints {}", b.endpoint),
-    ] {
+    for line in ["cpu", "--context b cpu", &format!("cpu --endpoints {}", b.endpoint)] {
         let (notes, result) = hearth(&file, line).await;
         result.unwrap();
         assert_eq!(notes, "", "{line}");
@@ -61,22 +54,12 @@ async fn flags_override_context_per_option() {
     let expected = "hearth: --token is visible to other users on this machine: use HEARTH_TOKEN or \
         --token-file instead\n";
     assert_eq!(notes, expected);
-    assert_eq!(
-        a.header_values("authorization"),
-        ["Bearer of-a", "Bearer typed"]
-    );
+    assert_eq!(a.header_values("authorization"), ["Bearer of-a", "Bearer typed"]);
     assert_eq!(b.header_values("authorization"), ["", ""]);
 
     let (_, result) = hearth(&file, "--context c cpu").await;
-    assert_eq!(
-        result.unwrap_err().to_string(),
-        "context \"c\" not found (available: a, b)"
-    );
-    write(
-        &file,
-        "current = \"a\"\n[context.a]\nendpoint = \"x:1\"\n",
-        0o600,
-    );
+    assert_eq!(result.unwrap_err().to_string(), "context \"c\" not found (available: a, b)");
+    write(&file, "current = \"a\"\n[context.a]\nendpoint = \"x:1\"\n", 0o600);
     let (_, result) = hearth(&file, "cpu").await;
     let expected = format!("{}, line 3: unknown field `endpoint`", file.display());
     let error = result.unwrap_err().to_string();
@@ -95,11 +78,9 @@ async fn flag_or_context_disables_discovery() {
     ] {
         hearth(&file, line).await.1.unwrap();
     }
-    for (line, is_enabled) in [
-        ("watch", true),
-        ("watch --no-discovery", false),
-        ("watch --context balanced", false),
-    ] {
+    for (line, is_enabled) in
+        [("watch", true), ("watch --no-discovery", false), ("watch --context balanced", false)]
+    {
         let mut cli = parse_line(line).unwrap();
         cli.connection.contexts = Some(file.clone());
         let mut output = Output::to_writers(cli.output, io::sink(), io::sink());
@@ -116,40 +97,22 @@ async fn reports_invalid_or_insecure_token_file() {
     let path = token.display();
     let line = format!("cpu --endpoints 127.0.0.1:1 --token-file {path}");
     for (text, expected) in [
-        (
-            None,
-            format!("cannot read token file {path}: No such file or directory (os error 2)"),
-        ),
-        (
-            Some(" \n".to_owned()),
-            format!("token file {path} is empty"),
-        ),
-        (
-            Some("x".repeat(4097)),
-            format!("invalid token file {path}: larger than 4096 bytes"),
-        ),
-        (
-            Some("two\nlines".to_owned()),
-            "the token contains an invalid character".to_owned(),
-        ),
+        (None, format!("cannot read token file {path}: No such file or directory (os error 2)")),
+        (Some(" \n".to_owned()), format!("token file {path} is empty")),
+        (Some("x".repeat(4097)), format!("invalid token file {path}: larger than 4096 bytes")),
+        (Some("two\nlines".to_owned()), "the token contains an invalid character".to_owned()),
     ] {
         if let Some(text) = text {
             write(&token, &text, 0o600);
         }
         let (notes, result) = hearth(&file, &line).await;
-        assert_eq!(
-            (notes.as_str(), result.unwrap_err().to_string()),
-            ("", expected)
-        );
+        assert_eq!((notes.as_str(), result.unwrap_err().to_string()), ("", expected));
     }
 
     let server = MockServer::start(vec![json("1")]).await;
     write(&token, "good", 0o640);
-    let (notes, result) = hearth(
-        &file,
-        &format!("cpu --endpoints {} --token-file {path}", server.endpoint),
-    )
-    .await;
+    let (notes, result) =
+        hearth(&file, &format!("cpu --endpoints {} --token-file {path}", server.endpoint)).await;
     result.unwrap();
     assert_eq!(
         notes,

@@ -16,11 +16,7 @@ pub fn check(operations: &[Operation], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Vi
     by_list
         .iter()
         .flat_map(|(list, indexes)| {
-            check_list(
-                operations,
-                indexes,
-                lists.get(list).map_or(&[], Vec::as_slice),
-            )
+            check_list(operations, indexes, lists.get(list).map_or(&[], Vec::as_slice))
         })
         .collect()
 }
@@ -28,10 +24,7 @@ pub fn check(operations: &[Operation], lists: &BTreeMap<u32, Vec<u8>>) -> Vec<Vi
 fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut report = |description: String, operations: Vec<usize>| {
-        violations.push(Violation {
-            description,
-            operations,
-        })
+        violations.push(Violation { description, operations })
     };
     let position_in_list = |age: u8| ages.iter().position(|other| *other == age);
     // The revision of each age, if a response reported it.
@@ -61,10 +54,7 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
                 append.iter().copied().collect(),
             );
         } else if append.is_none() {
-            report(
-                format!("age {age} is present, but was never appended"),
-                Vec::new(),
-            );
+            report(format!("age {age} is present, but was never appended"), Vec::new());
         }
     }
     let known_revisions: Vec<_> = revisions
@@ -72,20 +62,12 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
         .zip(&appended)
         .filter_map(|(revision, append)| revision.zip(*append))
         .collect();
-    for pair in known_revisions
-        .windows(2)
-        .filter(|pair| pair[0].0 >= pair[1].0)
-    {
-        report(
-            "two ages are not in revision order".to_owned(),
-            vec![pair[0].1, pair[1].1],
-        );
+    for pair in known_revisions.windows(2).filter(|pair| pair[0].0 >= pair[1].0) {
+        report("two ages are not in revision order".to_owned(), vec![pair[0].1, pair[1].1]);
     }
     for i in indexes {
-        let Response::Listed {
-            revision: response_revision,
-            ages: observed,
-        } = &operations[*i].response
+        let Response::Listed { revision: response_revision, ages: observed } =
+            &operations[*i].response
         else {
             continue;
         };
@@ -97,24 +79,18 @@ fn check_list(operations: &[Operation], indexes: &[usize], ages: &[u8]) -> Vec<V
             continue;
         }
         // The read must contain exactly the ages appended up to its revision.
-        let mismatch = revisions
-            .iter()
-            .enumerate()
-            .find(|(position_in_list, revision)| {
-                revision.is_some_and(|revision| {
-                    (revision <= *response_revision) != (*position_in_list < observed.len())
-                })
-            });
+        let mismatch = revisions.iter().enumerate().find(|(position_in_list, revision)| {
+            revision.is_some_and(|revision| {
+                (revision <= *response_revision) != (*position_in_list < observed.len())
+            })
+        });
         if let Some((position_in_list, _)) = mismatch {
             let description = format!(
                 "a read at revision {response_revision} returned {} ages, which does not match \
                  the list at that revision",
                 observed.len()
             );
-            report(
-                description,
-                appended[position_in_list].into_iter().chain([*i]).collect(),
-            );
+            report(description, appended[position_in_list].into_iter().chain([*i]).collect());
         }
     }
     violations

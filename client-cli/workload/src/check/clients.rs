@@ -83,10 +83,7 @@ pub async fn run(
     started: Instant,
     completed: Arc<AtomicU32>,
 ) -> Vec<Operation> {
-    let shared = Arc::new(SharedCounters {
-        completed,
-        ..SharedCounters::default()
-    });
+    let shared = Arc::new(SharedCounters { completed, ..SharedCounters::default() });
     let mut tasks = JoinSet::new();
     let mut etcd_clients = options.etcd_clients.iter().cycle();
     for (number, endpoint) in (0..options.clients).zip(endpoints.iter().cycle()) {
@@ -190,30 +187,18 @@ impl Worker {
             60..70 => {
                 let from = self.random.random_range(0..COUNTERS);
                 let to = (from + self.random.random_range(1..COUNTERS)) % COUNTERS;
-                Request::Transfer {
-                    from,
-                    to,
-                    client: self.number,
-                    value: self.next_value(),
-                }
+                Request::Transfer { from, to, client: self.number, value: self.next_value() }
             }
             70..73 => Request::Get(Key::Counter(self.random.random_range(0..COUNTERS))),
             73..77 => {
                 let ttl = Duration::from_millis(self.random.random_range(TTL_MS));
                 let key = Key::Expiring(next(&self.shared.expiring_keys));
-                Request::Put {
-                    key,
-                    value: self.next_value(),
-                    only_if: None,
-                    ttl: Some(ttl),
-                }
+                Request::Put { key, value: self.next_value(), only_if: None, ttl: Some(ttl) }
             }
             77..85 => {
                 // Read one of the most recent keys, some of which have expired.
                 let newest = self.shared.expiring_keys.load(Ordering::Relaxed);
-                Request::Get(Key::Expiring(
-                    newest.saturating_sub(self.random.random_range(0..100)),
-                ))
+                Request::Get(Key::Expiring(newest.saturating_sub(self.random.random_range(0..100))))
             }
             85..95 => {
                 let appended = next(&self.shared.appended);
@@ -233,12 +218,7 @@ impl Worker {
             55..60 => Request::Delete(key),
             // The condition holds often enough, since the key has frequently not changed since the
             // last read.
-            _ => Request::Put {
-                key,
-                value: self.next_value(),
-                only_if: observed,
-                ttl: None,
-            },
+            _ => Request::Put { key, value: self.next_value(), only_if: observed, ttl: None },
         }
     }
 
@@ -252,10 +232,9 @@ impl Worker {
     async fn resend(&mut self, request: Request, idempotency_key: IdempotencyKey) {
         let mut endpoints = self.client.endpoints();
         let index = self.random.random_range(0..endpoints.len());
-        if let (Some(endpoint), Ok(call)) = (
-            endpoints.nth(index),
-            self.build_call(request, Some(idempotency_key)),
-        ) {
+        if let (Some(endpoint), Ok(call)) =
+            (endpoints.nth(index), self.build_call(request, Some(idempotency_key)))
+        {
             drop(self.client.send_to(endpoint, &call).await);
         }
     }
@@ -266,10 +245,8 @@ impl Worker {
         request: Request,
         idempotency_key: Option<&IdempotencyKey>,
     ) -> Response {
-        let (deadline, mut maybe_applied) = (
-            Instant::now() + self.client.options().request_timeout,
-            false,
-        );
+        let (deadline, mut maybe_applied) =
+            (Instant::now() + self.client.options().request_timeout, false);
         let mut endpoints = self.client.endpoints().cycle();
         let mut endpoint = &self.endpoint;
         loop {
@@ -277,9 +254,8 @@ impl Worker {
                 return Response::Unknown;
             };
             let result = self.client.send_to(endpoint, &call).await;
-            let response = result.map_or(Response::Unknown, |response| {
-                interpret_response(&request, &response)
-            });
+            let response = result
+                .map_or(Response::Unknown, |response| interpret_response(&request, &response));
             maybe_applied |= response == Response::Unknown;
             match response {
                 // A rejection of this attempt does not rule out that an earlier attempt was
@@ -317,19 +293,11 @@ impl Worker {
         let read_call = |path| {
             Call::get(
                 RequestKind::Read,
-                self.options
-                    .consistency
-                    .add_to_query(Query::new(path))
-                    .finish(),
+                self.options.consistency.add_to_query(Query::new(path)).finish(),
             )
         };
         Ok(match request {
-            Request::Put {
-                key,
-                value,
-                only_if,
-                ttl,
-            } => {
+            Request::Put { key, value, only_if, ttl } => {
                 let query = Query::new(path(key)?);
                 let query = match ttl {
                     Some(ttl) => query.with("ttl", format_ms(ttl)),
@@ -347,22 +315,14 @@ impl Worker {
             }
             Request::Delete(key) => write(Method::DELETE, path(key)?),
             Request::Get(key) => read_call(path(key)?),
-            Request::Transfer {
-                from,
-                to,
-                client,
-                value,
-            } => {
+            Request::Transfer { from, to, client, value } => {
                 let txn = Txn::new()
                     .then(Op::add(full_key(Key::Counter(from)), -1))
                     .then(Op::add(full_key(Key::Counter(to)), 1))
                     .then(Op::put(full_key(Key::Marker(client)), value.to_string()));
                 write(Method::POST, "/v1/txn".to_owned()).json(&txn)?
             }
-            Request::Append {
-                list: list_number,
-                age,
-            } => {
+            Request::Append { list: list_number, age } => {
                 let body = serde_json::json!({"name": list(list_number), "age": age});
                 write(Method::PUT, "/age".to_owned()).json(&body)?
             }
@@ -380,9 +340,7 @@ fn interpret_response(request: &Request, response: &HttpResponse) -> Response {
     if let (200, Request::ComputeSum | Request::RunLocalProgram) =
         (response.status.as_u16(), request)
     {
-        return response
-            .json()
-            .map_or(Response::Unknown, Response::Computed);
+        return response.json().map_or(Response::Unknown, Response::Computed);
     }
     // A response without a revision cannot be checked, so it counts as a failure.
     let Some(revision) = store_revision(&response.headers) else {
@@ -392,15 +350,10 @@ fn interpret_response(request: &Request, response: &HttpResponse) -> Response {
     match (response.status.as_u16(), request) {
         (200, Request::Get(_)) => {
             let found = etag().zip(parse_number(&response.body));
-            found.map_or(Response::Unknown, |value| Response::Found {
-                revision,
-                value: Some(value),
-            })
+            found
+                .map_or(Response::Unknown, |value| Response::Found { revision, value: Some(value) })
         }
-        (404, Request::Get(_)) => Response::Found {
-            revision,
-            value: None,
-        },
+        (404, Request::Get(_)) => Response::Found { revision, value: None },
         (200, Request::ListAges(_)) => {
             match serde_json::from_slice::<Vec<(String, u8)>>(&response.body) {
                 Ok(ages) => Response::Listed {
@@ -411,14 +364,8 @@ fn interpret_response(request: &Request, response: &HttpResponse) -> Response {
             }
         }
         (200 | 201 | 204, _) => Response::Applied { revision },
-        (404, Request::Delete(_)) => Response::ConditionFailed {
-            revision,
-            current: None,
-        },
-        (412, _) => Response::ConditionFailed {
-            revision,
-            current: etag(),
-        },
+        (404, Request::Delete(_)) => Response::ConditionFailed { revision, current: None },
+        (412, _) => Response::ConditionFailed { revision, current: etag() },
         _ => interpret_failure(response),
     }
 }

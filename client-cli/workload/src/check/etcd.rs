@@ -21,16 +21,10 @@ pub(super) async fn execute(
     consistency: Consistency,
 ) -> Option<Response> {
     let key = format!("{prefix}{}", request.key()?);
-    let range = RangeRequest {
-        key: key.into(),
-        ..RangeRequest::default()
-    };
+    let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
     match request {
         Request::Get(_) => {
-            let range = RangeRequest {
-                serializable: consistency == Consistency::Local,
-                ..range
-            };
+            let range = RangeRequest { serializable: consistency == Consistency::Local, ..range };
             let response = client.range(range).await.ok()?;
             let value = match response.kvs.first() {
                 Some(kv) => Some((kv.mod_revision.cast_unsigned(), parse_number(&kv.value)?)),
@@ -40,10 +34,7 @@ pub(super) async fn execute(
             Some(Response::Found { revision, value })
         }
         Request::Delete(_) => {
-            let delete = DeleteRangeRequest {
-                key: range.key,
-                ..DeleteRangeRequest::default()
-            };
+            let delete = DeleteRangeRequest { key: range.key, ..DeleteRangeRequest::default() };
             let response = client.delete_range(delete).await.ok()?;
             let (revision, current) = (revision_of(response.header)?, None);
             Some(match response.deleted {

@@ -36,18 +36,10 @@ pub(super) async fn sample(
             let found = client.kv_get_at(&name, revision, Consistency::Linearizable);
             let value = match found.await {
                 Err(error) if error.has_code(Code::Compacted) => continue,
-                found => found?.map(|value| {
-                    (
-                        value.revision,
-                        parse_number(&value.bytes).unwrap_or(i64::MIN),
-                    )
-                }),
+                found => found?
+                    .map(|value| (value.revision, parse_number(&value.bytes).unwrap_or(i64::MIN))),
             };
-            reads.push(HistoricalRead {
-                key,
-                revision,
-                value,
-            });
+            reads.push(HistoricalRead { key, revision, value });
         }
     }
     Ok(reads)
@@ -56,11 +48,7 @@ pub(super) async fn sample(
 /// Checks that each read returned the last change to its key at or before its revision. `changes`
 /// must be complete and in revision order.
 pub fn check(reads: &[HistoricalRead], changes: &[Change]) -> Vec<Violation> {
-    let violation = |&HistoricalRead {
-                         key,
-                         revision,
-                         value,
-                     }: &HistoricalRead| {
+    let violation = |&HistoricalRead { key, revision, value }: &HistoricalRead| {
         let earlier = &changes[..changes.partition_point(|change| change.revision <= revision)];
         let last = earlier.iter().rfind(|change| change.key == key);
         let stored = last.and_then(|change| Some((change.revision, change.value?)));

@@ -28,27 +28,20 @@ pub(super) async fn read_from_all_members(
     operations: &[Operation],
     prefix: &str,
 ) -> Result<(BTreeMap<String, Lists>, Vec<String>), Error> {
-    let used = operations
-        .iter()
-        .filter_map(|operation| match operation.request {
-            Request::Append { list, .. } | Request::ListAges(list) => Some(list),
-            _ => None,
-        });
+    let used = operations.iter().filter_map(|operation| match operation.request {
+        Request::Append { list, .. } | Request::ListAges(list) => Some(list),
+        _ => None,
+    });
     let members = client.cluster().await?.members;
-    let members: BTreeSet<String> = members
-        .into_iter()
-        .filter(|member| !member.awaited)
-        .map(|member| member.name)
-        .collect();
+    let members: BTreeSet<String> =
+        members.into_iter().filter(|member| !member.awaited).map(|member| member.name).collect();
     let mut reachable = members.clone();
     let mut by_node = BTreeMap::<String, Lists>::new();
     for list in used.collect::<BTreeSet<_>>() {
         let path = resource_path("/age", "name", &clients::list_name(prefix, list))?;
         let call = Call::get(
             RequestKind::Read,
-            Consistency::Linearizable
-                .add_to_query(Query::new(path))
-                .finish(),
+            Consistency::Linearizable.add_to_query(Query::new(path)).finish(),
         );
         let (mut missing, mut last_error) = (reachable.clone(), None);
         for endpoint in endpoints.iter().cycle().take(READS_MAX) {
@@ -83,18 +76,12 @@ async fn read_ages(
     if !response.status.is_success() {
         return Err(response.protocol_error(format!("status {}", response.status)));
     }
-    let node = response
-        .headers
-        .get("hearth-node")
-        .and_then(|node| node.to_str().ok());
+    let node = response.headers.get("hearth-node").and_then(|node| node.to_str().ok());
     let node = node.ok_or_else(|| {
         response.protocol_error("the response has no Hearth-Node header".to_owned())
     })?;
     let ages: Vec<(String, u8)> = response.json()?;
-    Ok((
-        node.to_owned(),
-        ages.into_iter().map(|(_, age)| age).collect(),
-    ))
+    Ok((node.to_owned(), ages.into_iter().map(|(_, age)| age).collect()))
 }
 
 /// Removes the lists created by a check, even a failed one. Lists are used in sequence, so the
@@ -102,16 +89,10 @@ async fn read_ages(
 pub async fn remove(client: &Client, prefix: &str) -> Result<(), Error> {
     for list in 0.. {
         let name = clients::list_name(prefix, list);
-        if client
-            .list_ages(&name, Consistency::Linearizable)
-            .await?
-            .is_empty()
-        {
+        if client.list_ages(&name, Consistency::Linearizable).await?.is_empty() {
             break;
         }
-        client
-            .delete_ages(&name, Some(&IdempotencyKey::random()))
-            .await?;
+        client.delete_ages(&name, Some(&IdempotencyKey::random())).await?;
     }
     Ok(())
 }

@@ -244,10 +244,7 @@ impl Operation {
 impl Request {
     /// Returns whether the request modifies the store when applied.
     pub fn is_write(&self) -> bool {
-        !matches!(
-            self,
-            Self::Get(_) | Self::ListAges(_) | Self::ComputeSum | Self::RunLocalProgram
-        )
+        !matches!(self, Self::Get(_) | Self::ListAges(_) | Self::ComputeSum | Self::RunLocalProgram)
     }
 
     /// Returns the unique value written by this request, if any.
@@ -269,11 +266,9 @@ impl Request {
     /// Returns the human-readable category of the request.
     fn category(&self) -> &'static str {
         match self {
-            Self::Put {
-                key: Key::Expiring(_),
-                ..
+            Self::Put { key: Key::Expiring(_), .. } | Self::Get(Key::Expiring(_)) => {
+                "times to live"
             }
-            | Self::Get(Key::Expiring(_)) => "times to live",
             Self::Put { .. } | Self::Delete(_) | Self::Get(_) => "keys",
             Self::Transfer { .. } => "transactions",
             Self::Append { .. } | Self::ListAges(_) => "ages",

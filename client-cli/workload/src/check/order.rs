@@ -13,19 +13,11 @@ use super::{Operation, Violation};
 /// least those revisions. If this holds for all operations, revision order is a valid
 /// linearization, with each observation placed directly after the write that has the same revision.
 pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Violation> {
-    let revision = |i: usize| {
-        operations[i]
-            .revision()
-            .or_else(|| applied.get(&i).copied())
-    };
-    let mut by_start: Vec<usize> = (0..operations.len())
-        .filter(|i| revision(*i).is_some())
-        .collect();
-    let mut by_end: Vec<usize> = by_start
-        .iter()
-        .copied()
-        .filter(|i| operations[*i].revision().is_some())
-        .collect();
+    let revision = |i: usize| operations[i].revision().or_else(|| applied.get(&i).copied());
+    let mut by_start: Vec<usize> =
+        (0..operations.len()).filter(|i| revision(*i).is_some()).collect();
+    let mut by_end: Vec<usize> =
+        by_start.iter().copied().filter(|i| operations[*i].revision().is_some()).collect();
     by_start.sort_unstable_by_key(|i| operations[*i].begin);
     by_end.sort_unstable_by_key(|i| operations[*i].end);
     let (mut by_end, mut violations) = (by_end.into_iter().peekable(), Vec::new());
@@ -53,10 +45,7 @@ pub fn check(operations: &[Operation], applied: &BTreeMap<usize, u64>) -> Vec<Vi
                      had already been returned"
                 )
             };
-            violations.push(Violation {
-                description,
-                operations: vec![before, i],
-            });
+            violations.push(Violation { description, operations: vec![before, i] });
         }
     }
     violations

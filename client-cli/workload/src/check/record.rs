@@ -64,13 +64,9 @@ impl History {
         let workload = clients::run(client, endpoints, options, started, completed);
         let (operations, output) = tokio::join!(workload, concurrent_task);
         sleep(EXPIRY_WAIT).await;
-        let sentinel = PutOptions {
-            idempotency_key: Some(IdempotencyKey::random()),
-            ..PutOptions::default()
-        };
-        client
-            .kv_put(&format!("{}{}", options.prefix, Key::End), "0", &sentinel)
-            .await?;
+        let sentinel =
+            PutOptions { idempotency_key: Some(IdempotencyKey::random()), ..PutOptions::default() };
+        client.kv_put(&format!("{}{}", options.prefix, Key::End), "0", &sentinel).await?;
         let streams = collect_streams(streams).await?;
         let (lists, missing) =
             lists::read_from_all_members(client, endpoints, &operations, &options.prefix).await?;
@@ -93,12 +89,8 @@ impl History {
     /// Returns all consistency violations in the history.
     pub fn violations(&self) -> Vec<Violation> {
         let mut violations = Vec::new();
-        let mut report = |description| {
-            violations.push(Violation {
-                description,
-                operations: Vec::new(),
-            })
-        };
+        let mut report =
+            |description| violations.push(Violation { description, operations: Vec::new() });
         if let [(first_name, first), others @ ..] = &self.streams[..] {
             for (other, changes) in others {
                 if let Some(difference) = describe_difference(first, changes) {
@@ -109,9 +101,8 @@ impl History {
             }
         }
         let (empty, mut lists) = (Lists::new(), self.lists.iter());
-        let (first_name, ages) = lists
-            .next()
-            .map_or(("", &empty), |(node, ages)| (node.as_str(), ages));
+        let (first_name, ages) =
+            lists.next().map_or(("", &empty), |(node, ages)| (node.as_str(), ages));
         for (other, _) in lists.filter(|(_, other_ages)| *other_ages != ages) {
             report(format!("{first_name} and {other} have different age lists"));
         }
@@ -130,15 +121,8 @@ impl History {
 /// Creates one client per endpoint. Each client prefers its own endpoint and fails over to the
 /// others.
 pub fn client_per_endpoint(client: &Client, endpoints: &[Endpoint]) -> Result<Vec<Client>, Error> {
-    let rotated = |first| {
-        endpoints
-            .iter()
-            .cycle()
-            .skip(first)
-            .take(endpoints.len())
-            .cloned()
-            .collect()
-    };
+    let rotated =
+        |first| endpoints.iter().cycle().skip(first).take(endpoints.len()).cloned().collect();
     (0..endpoints.len())
         .map(|first| Client::new(rotated(first), client.options().clone()))
         .collect()
@@ -156,9 +140,7 @@ async fn collect_streams(
         let changes = match timeout(STREAM_TIMEOUT, task).await {
             Ok(Ok(changes)) => changes,
             Ok(Err(panicked)) => Err(panicked.to_string()),
-            Err(_) => Err(format!(
-                "the last change did not arrive within {STREAM_TIMEOUT:?}"
-            )),
+            Err(_) => Err(format!("the last change did not arrive within {STREAM_TIMEOUT:?}")),
         };
         let failed = |reason| Error::Protocol {
             endpoint: endpoint.clone(),

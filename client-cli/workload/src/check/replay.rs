@@ -53,15 +53,9 @@ pub fn check(
 fn key_operations_by_revision(operations: &[Operation]) -> Vec<(u64, bool, usize)> {
     // Age list operations also have a revision, but do not touch keys.
     let on_keys = |operation: &Operation| {
-        !matches!(
-            operation.request,
-            Request::Append { .. } | Request::ListAges(_)
-        )
+        !matches!(operation.request, Request::Append { .. } | Request::ListAges(_))
     };
-    let all = operations
-        .iter()
-        .enumerate()
-        .filter(|(_, operation)| on_keys(operation));
+    let all = operations.iter().enumerate().filter(|(_, operation)| on_keys(operation));
     let mut lookups: Vec<_> = all
         .filter_map(|(i, operation)| Some((operation.revision()?, operation.is_observation(), i)))
         .collect();
@@ -86,10 +80,7 @@ struct Replay<'a> {
 
 impl<'a> Replay<'a> {
     fn new(operations: &'a [Operation]) -> Self {
-        let mut replay = Self {
-            operations,
-            ..Self::default()
-        };
+        let mut replay = Self { operations, ..Self::default() };
         let mut order: Vec<usize> = (0..operations.len()).collect();
         order.sort_unstable_by_key(|i| operations[*i].begin);
         for i in order {
@@ -97,21 +88,14 @@ impl<'a> Replay<'a> {
                 Request::Delete(key) if operations[i].response == Response::Unknown => {
                     replay.deletions.entry(key).or_default().push_back(i);
                 }
-                request => {
-                    _ = request
-                        .value()
-                        .map(|value| replay.by_value.insert(value, i))
-                }
+                request => _ = request.value().map(|value| replay.by_value.insert(value, i)),
             }
         }
         replay
     }
 
     fn report(&mut self, description: String, operations: Vec<usize>) {
-        self.violations.push(Violation {
-            description,
-            operations,
-        });
+        self.violations.push(Violation { description, operations });
     }
 
     /// Applies the changes of one revision. `known` is the operation whose response reported this
@@ -145,9 +129,7 @@ impl<'a> Replay<'a> {
     /// Finds the operation responsible for changes that no response accounts for.
     fn find_writer(&mut self, group: &[Change]) -> Option<usize> {
         // Counter values are not unique to an operation.
-        let mut unique = group
-            .iter()
-            .filter(|change| !matches!(change.key, Key::Counter(_)));
+        let mut unique = group.iter().filter(|change| !matches!(change.key, Key::Counter(_)));
         let by_value = unique.find_map(|change| self.by_value.get(&change.value?).copied());
         by_value.or_else(|| self.deletions.get_mut(&group[0].key)?.pop_front())
     }
@@ -159,17 +141,12 @@ impl<'a> Replay<'a> {
         let violation = match operation.response {
             Response::Unknown => self.applied.insert(i, revision).map(applied_twice),
             Response::Applied { revision: first } => (!is_known).then(|| applied_twice(first)),
-            _ => Some(format!(
-                "a rejected write was applied at revision {revision}"
-            )),
+            _ => Some(format!("a rejected write was applied at revision {revision}")),
         };
         if let Some(description) = violation {
             self.report(description, vec![i]);
         }
-        if let Request::Put {
-            key, ttl, only_if, ..
-        } = operation.request
-        {
+        if let Request::Put { key, ttl, only_if, .. } = operation.request {
             if only_if.is_some_and(|expected| expected != self.state.get(&key).copied()) {
                 self.report(
                     format!("applied at revision {revision} although its condition did not hold"),
@@ -182,10 +159,7 @@ impl<'a> Replay<'a> {
             }
         }
         let mut expected = self.effects(i);
-        let mut actual: Vec<_> = group
-            .iter()
-            .map(|change| (change.key, change.value))
-            .collect();
+        let mut actual: Vec<_> = group.iter().map(|change| (change.key, change.value)).collect();
         expected.sort_unstable();
         actual.sort_unstable();
         if expected != actual {
@@ -200,25 +174,13 @@ impl<'a> Replay<'a> {
     fn effects(&self, i: usize) -> Vec<Effect> {
         let sum = |counter: u32, by: i64| {
             let key = Key::Counter(counter);
-            (
-                key,
-                Some(self.state.get(&key).map_or(0, |(_, value)| *value) + by),
-            )
+            (key, Some(self.state.get(&key).map_or(0, |(_, value)| *value) + by))
         };
         match self.operations[i].request {
             Request::Put { key, value, .. } => vec![(key, Some(value))],
             Request::Delete(key) if self.state.contains_key(&key) => vec![(key, None)],
-            Request::Transfer {
-                from,
-                to,
-                client,
-                value,
-            } => {
-                vec![
-                    sum(from, -1),
-                    sum(to, 1),
-                    (Key::Marker(client), Some(value)),
-                ]
+            Request::Transfer { from, to, client, value } => {
+                vec![sum(from, -1), sum(to, 1), (Key::Marker(client), Some(value))]
             }
             _ => Vec::new(),
         }
@@ -235,10 +197,7 @@ impl<'a> Replay<'a> {
                 );
             }
             Some(_) => {}
-            None => self.report(
-                format!("{} expired although it had no TTL", change.key),
-                vec![],
-            ),
+            None => self.report(format!("{} expired although it had no TTL", change.key), vec![]),
         }
     }
 

@@ -108,13 +108,7 @@ pub fn check<'a>(operations: impl Iterator<Item = &'a Operation>) -> Outcome {
     let history: Vec<_> = steps
         .iter()
         .filter(|step| step.end.is_some() || steps.iter().any(|other| other.may_observe(step)))
-        .map(|step| {
-            operation(
-                nanos(step.begin),
-                step.end.map_or(i64::MAX, nanos),
-                step.action,
-            )
-        })
+        .map(|step| operation(nanos(step.begin), step.end.map_or(i64::MAX, nanos), step.action))
         .chain([operation(i64::MAX, i64::MAX, Action::End)])
         .collect();
     BUDGET.set(TRANSITIONS_MAX);
@@ -134,10 +128,8 @@ pub fn minimize(operations: &[Operation], mut indices: Vec<usize>) -> Vec<usize>
         for position in (0..indices.len()).rev() {
             let candidate = indices[position];
             let action_of = |i: usize| to_step(&operations[i]).map(|step| step.action);
-            if matches!(
-                action_of(candidate),
-                Some(Action::Write(_) | Action::WriteIf(..))
-            ) != writes
+            if matches!(action_of(candidate), Some(Action::Write(_) | Action::WriteIf(..)))
+                != writes
             {
                 continue;
             }
@@ -166,31 +158,18 @@ fn to_step(operation: &Operation) -> Option<Step> {
     let action = match (operation.request, &operation.response) {
         (_, Response::Rejected) | (Request::Get(_), Response::Unknown) => return None,
         (Request::Get(_), Response::Found { value, .. }) => Action::Read(value_of(*value)),
-        (
-            Request::Put {
-                only_if: Some(seen),
-                ..
-            },
-            Response::ConditionFailed { .. },
-        ) => Action::ReadNotEqual(value_of(seen)),
-        (
-            Request::Put {
-                only_if: Some(seen),
-                value,
-                ..
-            },
-            _,
-        ) => Action::WriteIf(value_of(seen), value),
+        (Request::Put { only_if: Some(seen), .. }, Response::ConditionFailed { .. }) => {
+            Action::ReadNotEqual(value_of(seen))
+        }
+        (Request::Put { only_if: Some(seen), value, .. }, _) => {
+            Action::WriteIf(value_of(seen), value)
+        }
         (Request::Put { value, .. }, _) => Action::Write(Some(value)),
         (Request::Delete(_), Response::ConditionFailed { .. }) => Action::Read(None),
         (Request::Delete(_), Response::Applied { .. } | Response::Unknown) => Action::Write(None),
         _ => return None,
     };
-    Some(Step {
-        begin: operation.begin,
-        end: is_known.then_some(operation.end),
-        action,
-    })
+    Some(Step { begin: operation.begin, end: is_known.then_some(operation.end), action })
 }
 
 impl Step {

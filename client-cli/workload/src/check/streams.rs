@@ -27,19 +27,11 @@ impl WatchStream {
     /// # Errors
     /// Fails if the stream cannot be opened.
     pub async fn open(client: &Client, prefix: &str, started: Instant) -> Result<Self, Error> {
-        let options = WatchOptions {
-            prefix: prefix.to_owned(),
-            ..WatchOptions::default()
-        };
+        let options = WatchOptions { prefix: prefix.to_owned(), ..WatchOptions::default() };
         let mut watch = client.watch(options);
         loop {
             if let WatchUpdate::Opened { endpoint, .. } = watch.next().await? {
-                return Ok(Self {
-                    endpoint,
-                    watch,
-                    prefix: prefix.to_owned(),
-                    started,
-                });
+                return Ok(Self { endpoint, watch, prefix: prefix.to_owned(), started });
             }
         }
     }
@@ -96,18 +88,10 @@ pub(super) fn parse_number(bytes: &[u8]) -> Option<i64> {
 /// reordered change. Returns `None` if they match.
 pub fn describe_difference(left: &[Change], right: &[Change]) -> Option<String> {
     let fields = |change: &Change| (change.revision, change.key, change.value, change.is_expiry);
-    let common = left
-        .iter()
-        .zip(right)
-        .take_while(|(left, right)| fields(left) == fields(right))
-        .count();
+    let common =
+        left.iter().zip(right).take_while(|(left, right)| fields(left) == fields(right)).count();
     let next = |stream: &[Change]| match stream.get(common) {
-        Some(Change {
-            revision,
-            key,
-            value: Some(value),
-            ..
-        }) => {
+        Some(Change { revision, key, value: Some(value), .. }) => {
             format!("{key} = {value} at revision {revision}")
         }
         Some(Change { revision, key, .. }) => format!("{key} removed at revision {revision}"),

@@ -10,32 +10,15 @@ const GET: Request = Request::Get(K);
 
 /// Builds an operation that runs from `begin` to `end`, in milliseconds.
 fn op(begin: u32, end: u32, request: Request, response: Response) -> Operation {
-    Operation {
-        client: 0,
-        api: Api::Http,
-        request,
-        response,
-        begin: begin * MS,
-        end: end * MS,
-    }
+    Operation { client: 0, api: Api::Http, request, response, begin: begin * MS, end: end * MS }
 }
 
 fn put(value: i64) -> Request {
-    Request::Put {
-        key: K,
-        value,
-        only_if: None,
-        ttl: None,
-    }
+    Request::Put { key: K, value, only_if: None, ttl: None }
 }
 
 fn put_if(value: i64, expected: ObservedValue) -> Request {
-    Request::Put {
-        key: K,
-        value,
-        only_if: Some(expected),
-        ttl: None,
-    }
+    Request::Put { key: K, value, only_if: Some(expected), ttl: None }
 }
 
 fn applied(revision: u64) -> Response {
@@ -47,13 +30,7 @@ fn failed(revision: u64, current: Option<u64>) -> Response {
 }
 
 fn change(revision: u64, key: Key, value: Option<i64>) -> Change {
-    Change {
-        revision,
-        key,
-        value,
-        is_expiry: false,
-        arrived_at: Duration::ZERO,
-    }
+    Change { revision, key, value, is_expiry: false, arrived_at: Duration::ZERO }
 }
 
 fn written(revision: u64, value: i64) -> Change {
@@ -66,10 +43,7 @@ fn found(revision: u64, value: ObservedValue) -> Response {
 
 /// Returns the results of the revision-based checker and of the search-based checker.
 fn run_checkers(operations: &[Operation], changes: &[Change]) -> (Vec<Violation>, search::Outcome) {
-    (
-        check_history(operations, changes, &BTreeMap::new()),
-        search::check(operations.iter()),
-    )
+    (check_history(operations, changes, &BTreeMap::new()), search::check(operations.iter()))
 }
 
 #[test]
@@ -88,18 +62,9 @@ fn both_checkers_accept_valid_history() {
         op(14, 15, put(5), Response::Rejected),
         op(16, 17, put_if(6, None), applied(17)),
     ];
-    let changes = [
-        (10, Some(1)),
-        (12, Some(2)),
-        (14, Some(4)),
-        (15, None),
-        (17, Some(6)),
-    ];
+    let changes = [(10, Some(1)), (12, Some(2)), (14, Some(4)), (15, None), (17, Some(6))];
     let changes = changes.map(|(revision, value)| change(revision, K, value));
-    assert_eq!(
-        run_checkers(&operations, &changes),
-        (vec![], search::Outcome::Linearizable)
-    );
+    assert_eq!(run_checkers(&operations, &changes), (vec![], search::Outcome::Linearizable));
 }
 
 #[test]
@@ -135,72 +100,33 @@ fn both_checkers_detect_stale_read() {
 fn reports_each_kind_of_violation() {
     let single_put = |response| vec![op(0, 1, put(1), response)];
     let changes_at = |revisions: &[u64]| {
-        revisions
-            .iter()
-            .map(|revision| written(*revision, 1))
-            .collect::<Vec<_>>()
+        revisions.iter().map(|revision| written(*revision, 1)).collect::<Vec<_>>()
     };
-    let transfer = Request::Transfer {
-        from: 1,
-        to: 2,
-        client: 3,
-        value: 7,
-    };
+    let transfer = Request::Transfer { from: 1, to: 2, client: 3, value: 7 };
     let if_absent = put_if(2, None);
-    let expiring = Request::Put {
-        key: K,
-        value: 1,
-        only_if: None,
-        ttl: Some(100 * MS),
-    };
-    let expiry = |arrived| Change {
-        is_expiry: true,
-        arrived_at: arrived * MS,
-        ..change(11, K, None)
-    };
+    let expiring = Request::Put { key: K, value: 1, only_if: None, ttl: Some(100 * MS) };
+    let expiry =
+        |arrived| Change { is_expiry: true, arrived_at: arrived * MS, ..change(11, K, None) };
     for (operations, changes, expected) in [
         (single_put(applied(10)), vec![], "lost"),
-        (
-            single_put(applied(10)),
-            changes_at(&[10, 12]),
-            "applied twice: at revisions 10 and 12",
-        ),
+        (single_put(applied(10)), changes_at(&[10, 12]), "applied twice: at revisions 10 and 12"),
         (
             single_put(Response::Unknown),
             changes_at(&[10, 12]),
             "applied twice: at revisions 10 and 12",
         ),
-        (
-            single_put(Response::Rejected),
-            changes_at(&[10]),
-            "a rejected write was applied",
-        ),
+        (single_put(Response::Rejected), changes_at(&[10]), "a rejected write was applied"),
         (vec![], changes_at(&[10]), "no client requested"),
-        (
-            single_put(applied(10)),
-            vec![written(10, 2)],
-            "should have changed",
-        ),
-        (
-            single_put(applied(10)),
-            vec![written(10, 1), change(11, K, None)],
-            "no client requested",
-        ),
-        (
-            single_put(applied(10)),
-            vec![written(10, 1), expiry(999)],
-            "had no TTL",
-        ),
+        (single_put(applied(10)), vec![written(10, 2)], "should have changed"),
+        (single_put(applied(10)), vec![written(10, 1), change(11, K, None)], "no client requested"),
+        (single_put(applied(10)), vec![written(10, 1), expiry(999)], "had no TTL"),
         (
             vec![op(5, 6, expiring, applied(10))],
             vec![written(10, 1), expiry(104)],
             "at least 1ms early",
         ),
         (
-            vec![
-                op(0, 1, put(1), applied(10)),
-                op(2, 3, if_absent, applied(11)),
-            ],
+            vec![op(0, 1, put(1), applied(10)), op(2, 3, if_absent, applied(11))],
             vec![written(10, 1), written(11, 2)],
             "its condition did not hold",
         ),
@@ -209,17 +135,10 @@ fn reports_each_kind_of_violation() {
             vec![],
             "rejected with current revision Some(9)",
         ),
-        (
-            vec![op(0, 1, GET, found(10, Some((9, 1))))],
-            vec![],
-            "a read returned",
-        ),
+        (vec![op(0, 1, GET, found(10, Some((9, 1))))], vec![], "a read returned"),
         (
             vec![op(0, 1, transfer, applied(10))],
-            vec![
-                change(10, Key::Counter(1), Some(-1)),
-                change(10, Key::Marker(3), Some(7)),
-            ],
+            vec![change(10, Key::Counter(1), Some(-1)), change(10, Key::Marker(3), Some(7))],
             "should have changed",
         ),
         (
@@ -251,20 +170,10 @@ fn unapplied_write_is_checked_like_a_read() {
             Some(written(11, 2)),
             "applied at revision 11 although its condition did not hold",
         ),
-        (
-            Request::Delete(K),
-            failed(10, None),
-            None,
-            "a delete found no key",
-        ),
+        (Request::Delete(K), failed(10, None), None, "a delete found no key"),
         (Request::Delete(K), failed(9, None), None, "stale"),
         // A write that changes data must not share a revision.
-        (
-            put(2),
-            applied(10),
-            None,
-            "a write got revision 10 after revision 10",
-        ),
+        (put(2), applied(10), None, "a write got revision 10 after revision 10"),
     ] {
         let operations = [op(0, 1, put(1), applied(10)), op(2, 3, request, response)];
         let changes: Vec<_> = [first].into_iter().chain(later_change).collect();
@@ -289,9 +198,7 @@ async fn historical_reads_skip_compacted_revisions_and_must_match_the_changes() 
     ])
     .await;
     let changes = [written(10, 1), change(12, K, None)];
-    let reads = historical_reads::sample(&[server.client()], &changes, "p/")
-        .await
-        .unwrap();
+    let reads = historical_reads::sample(&[server.client()], &changes, "p/").await.unwrap();
     let revisions: Vec<_> = reads.iter().map(|read| read.revision).collect();
     assert_eq!(revisions, [10, 11, 12]);
     let violations = historical_reads::check(&reads, &changes);
@@ -305,15 +212,7 @@ async fn historical_reads_skip_compacted_revisions_and_must_match_the_changes() 
 fn detects_age_list_violations() {
     let append = |age, response| op(0, 1, Request::Append { list: 0, age }, response);
     let listed = |revision, ages: &[u8]| {
-        op(
-            0,
-            1,
-            Request::ListAges(0),
-            Response::Listed {
-                revision,
-                ages: ages.into(),
-            },
-        )
+        op(0, 1, Request::ListAges(0), Response::Listed { revision, ages: ages.into() })
     };
     for (operations, ages, expected) in [
         (
@@ -326,48 +225,24 @@ fn detects_age_list_violations() {
             vec![1, 2],
             "",
         ),
-        (
-            vec![append(1, applied(5)), append(2, Response::Unknown)],
-            vec![1],
-            "",
-        ),
+        (vec![append(1, applied(5)), append(2, Response::Unknown)], vec![1], ""),
         (vec![append(1, applied(5))], vec![], "lost"),
         (vec![append(1, applied(5))], vec![1, 1], "applied twice"),
-        (
-            vec![append(1, Response::Rejected)],
-            vec![1],
-            "rejected age is present",
-        ),
+        (vec![append(1, Response::Rejected)], vec![1], "rejected age is present"),
         (vec![], vec![1], "never appended"),
+        (vec![append(1, applied(6)), append(2, applied(5))], vec![1, 2], "not in revision order"),
         (
-            vec![append(1, applied(6)), append(2, applied(5))],
-            vec![1, 2],
-            "not in revision order",
-        ),
-        (
-            vec![
-                append(1, applied(5)),
-                append(2, applied(6)),
-                listed(6, &[2]),
-            ],
+            vec![append(1, applied(5)), append(2, applied(6)), listed(6, &[2])],
             vec![1, 2],
             "not a prefix",
         ),
         (
-            vec![
-                append(1, applied(5)),
-                append(2, applied(6)),
-                listed(6, &[1]),
-            ],
+            vec![append(1, applied(5)), append(2, applied(6)), listed(6, &[1])],
             vec![1, 2],
             "does not match the list",
         ),
         (
-            vec![
-                append(1, applied(5)),
-                append(2, applied(7)),
-                listed(6, &[1, 2]),
-            ],
+            vec![append(1, applied(5)), append(2, applied(7)), listed(6, &[1, 2])],
             vec![1, 2],
             "does not match the list",
         ),
@@ -396,10 +271,7 @@ async fn reports_members_that_return_no_age_lists() {
         lists::read_from_all_members(&server.client(), &endpoints, &operations, "p/")
             .await
             .unwrap();
-    assert_eq!(
-        lists,
-        BTreeMap::from([("n1".to_owned(), BTreeMap::from([(0, vec![36])]))])
-    );
+    assert_eq!(lists, BTreeMap::from([("n1".to_owned(), BTreeMap::from([(0, vec![36])]))]));
     assert_eq!(missing, ["n2"]);
 }
 
@@ -407,10 +279,7 @@ async fn reports_members_that_return_no_age_lists() {
 fn detects_diverging_streams() {
     let changes = [1, 2, 3].map(|revision| written(revision, 4));
     assert_eq!(streams::describe_difference(&changes, &changes), None);
-    let late = [Change {
-        arrived_at: MS,
-        ..changes[0]
-    }];
+    let late = [Change { arrived_at: MS, ..changes[0] }];
     assert_eq!(streams::describe_difference(&changes[..1], &late), None);
     let expected = "after 1 changes, the first has register/00000001 = 4 at revision 2 and the \
         second has register/00000001 = 4 at revision 3";
@@ -427,19 +296,10 @@ fn detects_diverging_streams() {
 
 #[test]
 fn keys_round_trip_through_text() {
-    for key in [
-        K,
-        Key::Counter(2),
-        Key::Marker(3),
-        Key::Expiring(99_999_999),
-        Key::End,
-    ] {
+    for key in [K, Key::Counter(2), Key::Marker(3), Key::Expiring(99_999_999), Key::End] {
         assert_eq!(Key::parse(&key.to_string()), Some(key));
     }
-    assert_eq!(
-        (Key::parse("register/x"), Key::parse("other/1")),
-        (None, None)
-    );
+    assert_eq!((Key::parse("register/x"), Key::parse("other/1")), (None, None));
 }
 
 /// Every valid register history must be accepted, and a history with a stale read must be rejected.
@@ -454,10 +314,8 @@ fn search_classifies_random_histories() {
             // Operation `number` takes effect at 100 + 10 × `number` ms. Its start and end times
             // overlap up to three operations on either side.
             let effective_at = 100 + number * 10;
-            let (begin, end) = (
-                effective_at - rng.random_range(0..30),
-                effective_at + rng.random_range(1..30),
-            );
+            let (begin, end) =
+                (effective_at - rng.random_range(0..30), effective_at + rng.random_range(1..30));
             revision += 1;
             operations.push(match rng.random_range(0..4) {
                 0 => {
@@ -479,25 +337,12 @@ fn search_classifies_random_histories() {
                 _ => op(begin, end, GET, found(revision, value)),
             });
         }
-        assert_eq!(
-            search::check(operations.iter()),
-            search::Outcome::Linearizable,
-            "seed {seed}"
-        );
+        assert_eq!(search::check(operations.iter()), search::Outcome::Linearizable, "seed {seed}");
         let first = op(0, 1, put(-1), applied(1));
-        let (second, stale) = (
-            op(2, 3, put(-2), applied(2)),
-            op(900, 901, GET, found(1, Some((1, -1)))),
-        );
-        let invalid = [&first, &second]
-            .into_iter()
-            .chain(&operations)
-            .chain([&stale]);
-        assert_eq!(
-            search::check(invalid),
-            search::Outcome::NotLinearizable,
-            "seed {seed}"
-        );
+        let (second, stale) =
+            (op(2, 3, put(-2), applied(2)), op(900, 901, GET, found(1, Some((1, -1)))));
+        let invalid = [&first, &second].into_iter().chain(&operations).chain([&stale]);
+        assert_eq!(search::check(invalid), search::Outcome::NotLinearizable, "seed {seed}");
     }
 }
 
@@ -512,8 +357,5 @@ fn search_is_undecided_when_its_budget_runs_out() {
     assert_eq!(search::check(observed.iter()), search::Outcome::Undecided);
     // Unobserved writes with unknown outcomes do not enlarge the search.
     let unknown = history(Response::Unknown);
-    assert_eq!(
-        search::check(unknown.iter()),
-        search::Outcome::NotLinearizable
-    );
+    assert_eq!(search::check(unknown.iter()), search::Outcome::NotLinearizable);
 }

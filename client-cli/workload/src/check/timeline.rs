@@ -18,18 +18,11 @@ pub fn render_text(operations: &[&Operation]) -> String {
             clippy::cast_sign_loss,
             reason = "fractions of the width"
         )]
-        let (from, to) = (
-            (from * f64::from(WIDTH)) as usize,
-            (to * f64::from(WIDTH)) as usize,
-        );
+        let (from, to) = ((from * f64::from(WIDTH)) as usize, (to * f64::from(WIDTH)) as usize);
         let bar = format!("{}{}", " ".repeat(from), "=".repeat((to - from).max(1)));
         let width = usize::from(WIDTH) + 1;
         // Writing to a `String` cannot fail.
-        let _ = writeln!(
-            text,
-            "client {:<4} {bar:<width$} {operation}",
-            operation.client
-        );
+        let _ = writeln!(text, "client {:<4} {bar:<width$} {operation}", operation.client);
     }
     text
 }
@@ -40,11 +33,8 @@ pub fn render_html(operations: &[&Operation]) -> String {
     for (operation, (from, to)) in scaled_spans(operations) {
         let (from, width) = (from * 100.0, ((to - from) * 100.0).max(0.5));
         let bar = format!("<i style='margin-left:{from:.2}%;width:{width:.2}%'></i>");
-        let _ = write!(
-            html,
-            "<tr><td>client {}<td class=time>{bar}<td>{operation}",
-            operation.client
-        );
+        let _ =
+            write!(html, "<tr><td>client {}<td class=time>{bar}<td>{operation}", operation.client);
     }
     html + "</table>"
 }
@@ -54,14 +44,8 @@ pub fn render_html(operations: &[&Operation]) -> String {
 fn scaled_spans<'a>(operations: &[&'a Operation]) -> Vec<(&'a Operation, (f64, f64))> {
     let mut sorted = operations.to_vec();
     sorted.sort_unstable_by_key(|operation| operation.begin);
-    let first = sorted
-        .first()
-        .map_or(Duration::ZERO, |operation| operation.begin);
-    let last = sorted
-        .iter()
-        .map(|operation| operation.end)
-        .max()
-        .unwrap_or_default();
+    let first = sorted.first().map_or(Duration::ZERO, |operation| operation.begin);
+    let last = sorted.iter().map(|operation| operation.end).max().unwrap_or_default();
     let total = (last - first).as_secs_f64().max(1e-9);
     let scale = |time: Duration| (time - first).as_secs_f64() / total;
     sorted
@@ -78,23 +62,14 @@ impl Display for Operation {
             Api::Http => "",
             Api::Etcd => " (etcd API)",
         };
-        write!(
-            f,
-            "{begin:.3} to {end:.3} ms: {}{api}: {}",
-            self.request, self.response
-        )
+        write!(f, "{begin:.3} to {end:.3} ms: {}{api}: {}", self.request, self.response)
     }
 }
 
 impl Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Put {
-                key,
-                value,
-                only_if,
-                ttl,
-            } => {
+            Self::Put { key, value, only_if, ttl } => {
                 write!(f, "put {key} = {value}")?;
                 if let Some(expected) = only_if {
                     write!(f, " if it is {}", DisplayValue(*expected))?;
@@ -103,9 +78,7 @@ impl Display for Request {
             }
             Self::Delete(key) => write!(f, "delete {key}"),
             Self::Get(key) => write!(f, "get {key}"),
-            Self::Transfer {
-                from, to, value, ..
-            } => {
+            Self::Transfer { from, to, value, .. } => {
                 write!(
                     f,
                     "transfer 1 from {} to {} (transaction {value})",
@@ -125,20 +98,15 @@ impl Display for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Applied { revision: at } => write!(f, "applied at revision {at}"),
-            Self::ConditionFailed {
-                revision: at,
-                current,
-            } => match current {
-                Some(current) => write!(
-                    f,
-                    "not applied at revision {at}: the key has revision {current}"
-                ),
+            Self::ConditionFailed { revision: at, current } => match current {
+                Some(current) => {
+                    write!(f, "not applied at revision {at}: the key has revision {current}")
+                }
                 None => write!(f, "not applied at revision {at}: the key does not exist"),
             },
-            Self::Found {
-                revision: at,
-                value,
-            } => write!(f, "{}, at revision {at}", DisplayValue(*value)),
+            Self::Found { revision: at, value } => {
+                write!(f, "{}, at revision {at}", DisplayValue(*value))
+            }
             Self::Listed { revision: at, ages } => write!(f, "{ages:?}, at revision {at}"),
             Self::Computed(result) => write!(f, "{result}"),
             Self::Rejected => f.write_str("rejected"),

@@ -101,9 +101,7 @@ impl Connection {
                 Stream::Tls(stream) => stream.read_buf(&mut self.response).await?,
             };
             if bytes_read == 0 {
-                return Err(io::Error::other(
-                    "the connection closed before a response arrived",
-                ));
+                return Err(io::Error::other("the connection closed before a response arrived"));
             }
             if head.is_none() {
                 head = ResponseHead::parse(&self.response)?;
@@ -195,9 +193,7 @@ impl ResponseHead {
                 length = parse_number(value).filter(|length| *length <= RESPONSE_BYTES_MAX);
                 if length.is_none() {
                     let value = String::from_utf8_lossy(value);
-                    return Err(io::Error::other(format!(
-                        "invalid Content-Length {value:?}"
-                    )));
+                    return Err(io::Error::other(format!("invalid Content-Length {value:?}")));
                 }
             }
             closes |= header_value(line, b"connection:")
@@ -214,15 +210,11 @@ impl ResponseHead {
 fn parse_status(line: &[u8]) -> io::Result<u16> {
     let digits = line.strip_prefix(b"HTTP/1.1 ").and_then(|rest| {
         let is_terminated = matches!(rest.get(3), None | Some(b' '));
-        rest.get(..3)
-            .filter(|digits| is_terminated && digits.iter().all(u8::is_ascii_digit))
+        rest.get(..3).filter(|digits| is_terminated && digits.iter().all(u8::is_ascii_digit))
     });
     let status = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
     status.ok_or_else(|| {
-        io::Error::other(format!(
-            "not a status line: {:?}",
-            String::from_utf8_lossy(line)
-        ))
+        io::Error::other(format!("not a status line: {:?}", String::from_utf8_lossy(line)))
     })
 }
 
@@ -254,11 +246,7 @@ mod tests {
             closes_connection: false,
         };
         for length in 0..RESPONSE.len() {
-            assert_eq!(
-                ResponseHead::parse(&RESPONSE[..length]).unwrap(),
-                None,
-                "{length} bytes"
-            );
+            assert_eq!(ResponseHead::parse(&RESPONSE[..length]).unwrap(), None, "{length} bytes");
         }
         assert_eq!(ResponseHead::parse(RESPONSE).unwrap(), Some(expected));
         assert_eq!(
@@ -280,10 +268,7 @@ mod tests {
             let response = format!("HTTP/1.1 {response}\r\n\r\n");
             let head = ResponseHead::parse(response.as_bytes()).unwrap().unwrap();
             assert_eq!((head.header_bytes, head.body_bytes), (response.len(), 0));
-            assert_eq!(
-                (head.status, head.closes_connection, head.retry_after),
-                expected
-            );
+            assert_eq!((head.status, head.closes_connection, head.retry_after), expected);
         }
     }
 
@@ -299,10 +284,7 @@ mod tests {
             "HTTP/1.1 200 OK\r\ncontent-length: many\r\n",
             "HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n",
         ] {
-            assert!(
-                ResponseHead::parse(response.as_bytes()).is_err(),
-                "{response:?}"
-            );
+            assert!(ResponseHead::parse(response.as_bytes()).is_err(), "{response:?}");
         }
     }
 }

@@ -83,10 +83,7 @@ impl Plan {
             remaining = remaining.saturating_sub(*weight);
             found
         };
-        self.weights
-            .iter()
-            .position(is_selected)
-            .unwrap_or_default()
+        self.weights.iter().position(is_selected).unwrap_or_default()
     }
 }
 
@@ -98,10 +95,7 @@ pub async fn drive<R: Requester>(
     mut rng: StdRng,
     recorder: Arc<Recorder>,
 ) {
-    let mut timer = RequestTimer {
-        timeout: plan.timeout,
-        timer: Box::pin(sleep(plan.timeout)),
-    };
+    let mut timer = RequestTimer { timeout: plan.timeout, timer: Box::pin(sleep(plan.timeout)) };
     let mut now = Instant::now();
     while let Some(due) = pace.wait_until_due(now, plan.end).await
         && let Some(due) = requester.ready(due).await

@@ -36,21 +36,15 @@ impl Pace {
     ) -> Option<Self> {
         let interval = Duration::try_from_secs_f64(f64::from(connections) / per_second).ok()?;
         let first = interval.mul_f64(f64::from(number) / f64::from(connections));
-        (!interval.is_zero()).then_some(Self::Open {
-            next_due: begin.checked_add(first)?,
-            interval,
-        })
+        (!interval.is_zero())
+            .then_some(Self::Open { next_due: begin.checked_add(first)?, interval })
     }
 
     /// Waits until the next request is due and returns the time from which its latency is measured.
     /// Returns `None` if no request is due before `end`. `now` is the completion time of the
     /// previous request.
     pub async fn wait_until_due(&mut self, now: Instant, end: Instant) -> Option<Instant> {
-        let Self::Open {
-            next_due: next,
-            interval,
-        } = self
-        else {
+        let Self::Open { next_due: next, interval } = self else {
             return (now < end).then_some(now);
         };
         let due = *next;
@@ -77,13 +71,7 @@ mod tests {
         let begin = Instant::now();
         let pace = |number| Pace::open_loop(1000.0, number, 4, begin).unwrap();
         for (number, first) in (0..4).zip([0, 1, 2, 3]) {
-            assert_eq!(
-                pace(number),
-                Pace::Open {
-                    next_due: begin + first * MS,
-                    interval: 4 * MS
-                }
-            );
+            assert_eq!(pace(number), Pace::Open { next_due: begin + first * MS, interval: 4 * MS });
         }
         for invalid in [0.0, -1.0, f64::NAN, f64::INFINITY, 1e-300] {
             assert_eq!(Pace::open_loop(invalid, 0, 4, begin), None, "{invalid}");
@@ -94,16 +82,10 @@ mod tests {
     async fn latency_is_measured_from_due_time() {
         let begin = Instant::now();
         let end = begin + 1000 * MS;
-        let mut pace = Pace::Open {
-            next_due: begin,
-            interval: 10 * MS,
-        };
+        let mut pace = Pace::Open { next_due: begin, interval: 10 * MS };
         // The server stalled for 35 ms, so four requests are late.
         for due in [0, 10, 20, 30] {
-            assert_eq!(
-                pace.wait_until_due(begin + 35 * MS, end).await,
-                Some(begin + due * MS)
-            );
+            assert_eq!(pace.wait_until_due(begin + 35 * MS, end).await, Some(begin + due * MS));
         }
         let on_time = pace.wait_until_due(begin + 35 * MS, end).await.unwrap();
         assert!((begin + 40 * MS..=begin + 42 * MS).contains(&on_time));

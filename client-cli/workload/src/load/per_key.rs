@@ -55,7 +55,5 @@ async fn send_with_retry(requester: &mut impl Requester, key: u32) -> Result<(),
         }
         sleep(RETRY_DELAY).await;
     }
-    Err(format!(
-        "key {key} failed after {ATTEMPTS_MAX} attempts: {last_error}"
-    ))
+    Err(format!("key {key} failed after {ATTEMPTS_MAX} attempts: {last_error}"))
 }

@@ -48,28 +48,18 @@ impl Samples {
             .iter_mut()
             .zip(&other.late_responses)
             .for_each(|(sum, late)| *sum += late);
-        other
-            .errors
-            .iter()
-            .for_each(|(reason, count)| self.add_errors(reason, *count));
+        other.errors.iter().for_each(|(reason, count)| self.add_errors(reason, *count));
     }
 
     /// Returns the number of successful requests that completed before the run ended.
     pub fn successes(&self) -> u64 {
-        (0..self.latency.len())
-            .map(|operation| self.successes_of(operation))
-            .sum()
+        (0..self.latency.len()).map(|operation| self.successes_of(operation)).sum()
     }
 
     /// Returns the number of successful requests of one type that completed before the run ended.
     pub fn successes_of(&self, operation: usize) -> u64 {
         let total = self.latency.get(operation).map_or(0, Histogram::len);
-        total.saturating_sub(
-            self.late_responses
-                .get(operation)
-                .copied()
-                .unwrap_or_default(),
-        )
+        total.saturating_sub(self.late_responses.get(operation).copied().unwrap_or_default())
     }
 
     /// Returns the number of failed requests.
@@ -89,11 +79,7 @@ impl Samples {
             *known += count;
             return;
         }
-        let reason = if self.errors.len() < ERROR_REASONS_MAX {
-            reason
-        } else {
-            OTHER_ERRORS
-        };
+        let reason = if self.errors.len() < ERROR_REASONS_MAX { reason } else { OTHER_ERRORS };
         *self.errors.entry(reason.to_owned()).or_default() += count;
     }
 }
@@ -109,20 +95,16 @@ pub struct Recorder {
 impl Recorder {
     /// Creates a recorder for `operations` request types.
     pub fn new(operations: usize) -> Self {
-        Self {
-            operations,
-            samples: Mutex::new(Samples::new(operations)),
-        }
+        Self { operations, samples: Mutex::new(Samples::new(operations)) }
     }
 
     /// Records a successful request of type `operation`. `is_late` means that it completed after
     /// the run ended.
     pub fn record_success(&self, operation: usize, elapsed: Duration, is_late: bool) {
         self.with_samples(|samples| {
-            if let (Some(latency), Some(late)) = (
-                samples.latency.get_mut(operation),
-                samples.late_responses.get_mut(operation),
-            ) {
+            if let (Some(latency), Some(late)) =
+                (samples.latency.get_mut(operation), samples.late_responses.get_mut(operation))
+            {
                 latency.saturating_record(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
                 *late += u64::from(is_late);
             }
@@ -171,10 +153,7 @@ mod tests {
         recorder.record_failure("no");
         all.merge(&recorder.take());
         all.merge(&recorder.take());
-        assert_eq!(
-            (all.successes(), all.successes_of(1), all.failures()),
-            (2, 1, 2)
-        );
+        assert_eq!((all.successes(), all.successes_of(1), all.failures()), (2, 1, 2));
         assert_eq!(all.errors, BTreeMap::from([("no".to_owned(), 2)]));
         assert_eq!(all.latency[1].len(), 2);
         let longest = all.all_latencies().max();
@@ -187,11 +166,7 @@ mod tests {
         (0..100).for_each(|number| recorder.record_failure(&number.to_string()));
         let samples = recorder.take();
         assert_eq!(
-            (
-                samples.errors.len(),
-                samples.errors[OTHER_ERRORS],
-                samples.failures()
-            ),
+            (samples.errors.len(), samples.errors[OTHER_ERRORS], samples.failures()),
             (ERROR_REASONS_MAX + 1, 80, 100)
         );
     }

@@ -30,10 +30,7 @@ impl Template {
         let placeholders = bytes.windows(KEY_PLACEHOLDER.len()).enumerate();
         let placeholders = placeholders.filter(|(_, window)| *window == KEY_PLACEHOLDER.as_bytes());
         let digit_offsets = placeholders.map(|(offset, _)| offset + 1).collect();
-        Self {
-            bytes,
-            digit_offsets,
-        }
+        Self { bytes, digit_offsets }
     }
 
     /// Returns the request for key number `key`, which must be less than [`KEYS_MAX`].
@@ -73,10 +70,7 @@ impl Request {
     /// Additionally requires that the response body does not contain `text`.
     #[must_use]
     pub fn with_forbidden_text(self, text: Option<&'static str>) -> Self {
-        Self {
-            forbidden_text: text,
-            ..self
-        }
+        Self { forbidden_text: text, ..self }
     }
 
     /// Sends the request for `key` and waits for the complete response.
@@ -88,17 +82,9 @@ impl Request {
         let response = connection.send(self.template.for_key(key)).await;
         let head = response.map_err(|error| describe_io_error(&error))?;
         let is_success = matches!(head.status, 200 | 201 | 204)
-            && self
-                .expected_body_bytes
-                .is_none_or(|body_bytes| body_bytes == head.body_bytes)
-            && self
-                .forbidden_text
-                .is_none_or(|text| !contains(connection.body(), text.as_bytes()));
-        if is_success {
-            Ok(())
-        } else {
-            Err(describe_failure(&head, connection.body()))
-        }
+            && self.expected_body_bytes.is_none_or(|body_bytes| body_bytes == head.body_bytes)
+            && self.forbidden_text.is_none_or(|text| !contains(connection.body(), text.as_bytes()));
+        if is_success { Ok(()) } else { Err(describe_failure(&head, connection.body())) }
     }
 }
 

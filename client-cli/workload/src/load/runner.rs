@@ -51,9 +51,7 @@ impl LoadRunner {
             recorders.push(Arc::clone(&recorder));
             let (plan, mut stopped, utilization_tx) =
                 (Arc::clone(&plan), stopped.clone(), utilization_tx.clone());
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?;
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let workload = async move {
                 let mut tasks = JoinSet::new();
                 for (requester, pace, rng) in part {
@@ -77,30 +75,21 @@ impl LoadRunner {
                     _ = stopped.changed() => {}
                 }
             };
-            thread::Builder::new()
-                .name("load".to_owned())
-                .spawn(move || {
-                    let started = Instant::now();
-                    runtime.block_on(workload);
-                    // The receiver may have been dropped.
-                    let _ = utilization_tx
-                        .send(cpu_time().as_secs_f64() / started.elapsed().as_secs_f64());
-                })?;
+            thread::Builder::new().name("load".to_owned()).spawn(move || {
+                let started = Instant::now();
+                runtime.block_on(workload);
+                // The receiver may have been dropped.
+                let _ =
+                    utilization_tx.send(cpu_time().as_secs_f64() / started.elapsed().as_secs_f64());
+            })?;
         }
-        Ok(Self {
-            operations: plan.weights.len(),
-            recorders,
-            utilization_rx,
-            _stop: stop,
-        })
+        Ok(Self { operations: plan.weights.len(), recorders, utilization_rx, _stop: stop })
     }
 
     /// Returns the statistics recorded since the previous call.
     pub fn take_samples(&self) -> Samples {
         let mut stats = Samples::new(self.operations);
-        self.recorders
-            .iter()
-            .for_each(|recorder| stats.merge(&recorder.take()));
+        self.recorders.iter().for_each(|recorder| stats.merge(&recorder.take()));
         stats
     }
 
@@ -119,8 +108,5 @@ impl LoadRunner {
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     // Neither field is ever negative.
-    Duration::new(
-        time.tv_sec.unsigned_abs(),
-        u32::try_from(time.tv_nsec).unwrap_or_default(),
-    )
+    Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or_default())
 }

@@ -21,11 +21,7 @@ impl Requester for FaultyRequester {
             std::future::pending::<()>().await;
         }
         sleep(MS).await;
-        if operation == 1 {
-            Err("no".to_owned())
-        } else {
-            Ok(())
-        }
+        if operation == 1 { Err("no".to_owned()) } else { Ok(()) }
     }
 }
 
@@ -55,25 +51,16 @@ fn samples_operations_by_weight() {
     let plan = plan(vec![9, 0, 1], MS, MS);
     let mut counts = [0; 3];
     (0..10_000).for_each(|_| counts[plan.sample_operation(&mut rng)] += 1);
-    assert!(
-        (8900..9100).contains(&counts[0]) && counts[1] == 0,
-        "{counts:?}"
-    );
+    assert!((8900..9100).contains(&counts[0]) && counts[1] == 0, "{counts:?}");
 }
 
 #[tokio::test]
 async fn errors_and_timeouts_are_not_counted_as_responses() {
     with_enough_time(async |unit| {
-        let connections = (0..4)
-            .map(|_| (FaultyRequester::default(), Pace::Closed))
-            .collect();
-        let mut runner = LoadRunner::start(
-            plan(vec![1, 1], Duration::ZERO, 300 * unit),
-            connections,
-            2,
-            1,
-        )
-        .unwrap();
+        let connections = (0..4).map(|_| (FaultyRequester::default(), Pace::Closed)).collect();
+        let mut runner =
+            LoadRunner::start(plan(vec![1, 1], Duration::ZERO, 300 * unit), connections, 2, 1)
+                .unwrap();
         let utilization = runner.join().await;
         let stats = runner.take_samples();
         assert!((0.0..1.0).contains(&utilization), "{utilization}");
@@ -90,19 +77,13 @@ async fn errors_and_timeouts_are_not_counted_as_responses() {
 async fn warm_up_is_not_counted() {
     with_enough_time(async |unit| {
         let request_count = Arc::new(AtomicU64::new(10));
-        let connections = vec![(
-            FaultyRequester {
-                request_count: Arc::clone(&request_count),
-            },
-            Pace::Closed,
-        )];
+        let connections =
+            vec![(FaultyRequester { request_count: Arc::clone(&request_count) }, Pace::Closed)];
         let mut runner =
             LoadRunner::start(plan(vec![1], 100 * unit, 100 * unit), connections, 1, 1).unwrap();
         runner.join().await;
-        let (stats, request_count) = (
-            runner.take_samples(),
-            request_count.load(Ordering::Relaxed) - 10,
-        );
+        let (stats, request_count) =
+            (runner.take_samples(), request_count.load(Ordering::Relaxed) - 10);
         stats.successes() > 0 && stats.successes() < request_count
     })
     .await;
@@ -118,12 +99,7 @@ async fn open_loop_load_sends_at_target_rate() {
         let request_count = Arc::new(AtomicU64::new(10));
         let connections = (0..4)
             .map(|number| {
-                (
-                    FaultyRequester {
-                        request_count: Arc::clone(&request_count),
-                    },
-                    pace(number),
-                )
+                (FaultyRequester { request_count: Arc::clone(&request_count) }, pace(number))
             })
             .collect();
         let mut runner = LoadRunner::start(plan.clone(), connections, 1, 1).unwrap();
@@ -138,10 +114,8 @@ async fn open_loop_load_sends_at_target_rate() {
 #[tokio::test]
 async fn dropping_runner_stops_load_immediately() {
     let connections = vec![(FaultyRequester::default(), Pace::Closed)];
-    let plan = Plan {
-        timeout: Duration::from_secs(600),
-        ..plan(vec![1], MS, Duration::from_secs(600))
-    };
+    let plan =
+        Plan { timeout: Duration::from_secs(600), ..plan(vec![1], MS, Duration::from_secs(600)) };
     let runner = LoadRunner::start(plan, connections, 1, 1).unwrap();
     let recorder = Arc::downgrade(&runner.recorders[0]);
     drop(runner);

@@ -12,9 +12,8 @@ impl Cluster {
     /// # Errors
     /// Fails if no node does so within [`READY_TIMEOUT`].
     pub async fn leader(&mut self) -> Result<usize> {
-        let running: Vec<usize> = (0..self.nodes.len())
-            .filter(|i| self.nodes[*i].is_started())
-            .collect();
+        let running: Vec<usize> =
+            (0..self.nodes.len()).filter(|i| self.nodes[*i].is_started()).collect();
         self.leader_among(&running).await
     }
 
@@ -30,9 +29,7 @@ impl Cluster {
                     return Ok(*i);
                 }
             }
-            Err(format!(
-                "none of the nodes at indexes {candidates:?} is the leader"
-            ))
+            Err(format!("none of the nodes at indexes {candidates:?} is the leader"))
         });
         let found = found.await;
         self.with_log_tails(found)
@@ -60,25 +57,19 @@ impl Cluster {
             return Ok(());
         }
         let nodes = self.running_nodes();
-        let committed = wait::until(
-            READY_TIMEOUT,
-            "all member addresses are committed",
-            async || {
+        let committed =
+            wait::until(READY_TIMEOUT, "all member addresses are committed", async || {
                 let mut changes = String::new();
                 for node in &nodes {
                     let log =
                         std::fs::read_to_string(&node.log).map_err(|error| error.to_string())?;
                     changes.extend(log.lines().filter(|line| line.contains("addresses of")));
                 }
-                match nodes
-                    .iter()
-                    .find(|node| !changes.contains(&format!("{} (", node.name)))
-                {
+                match nodes.iter().find(|node| !changes.contains(&format!("{} (", node.name))) {
                     Some(node) => Err(format!("no change mentions {}", node.name)),
                     None => Ok(()),
                 }
-            },
-        );
+            });
         let committed = committed.await;
         self.with_log_tails(committed)
     }
@@ -92,10 +83,7 @@ impl Cluster {
         let ready = wait::until(READY_TIMEOUT, "all nodes ready", async || {
             for node in nodes.iter_mut().filter(|node| node.is_started()) {
                 if let Some(status) = node.exit_status() {
-                    return Ok(Err(anyhow!(
-                        "{} exited unexpectedly with {status}",
-                        node.name
-                    )));
+                    return Ok(Err(anyhow!("{} exited unexpectedly with {status}", node.name)));
                 }
                 let probed = node.probe(path).await;
                 if forbids_corruption
@@ -119,10 +107,8 @@ impl Cluster {
     /// Fails if the indexes still differ after [`READY_TIMEOUT`].
     pub async fn wait_converged(&mut self) -> Result<u64> {
         let nodes = &self.nodes;
-        let converged = wait::until(
-            READY_TIMEOUT,
-            "all nodes at the same applied index",
-            async || {
+        let converged =
+            wait::until(READY_TIMEOUT, "all nodes at the same applied index", async || {
                 let mut indexes = Vec::new();
                 for node in nodes.iter().filter(|node| node.is_started()) {
                     let index = node.client.metric("hearth_raft_applied_index").await;
@@ -132,8 +118,7 @@ impl Cluster {
                     [first, rest @ ..] if rest.iter().all(|index| index == first) => Ok(*first),
                     _ => Err(format!("applied {indexes:?}")),
                 }
-            },
-        );
+            });
         let converged = converged.await;
         self.with_log_tails(converged)
     }
@@ -145,10 +130,8 @@ impl Cluster {
     /// Fails if the state hashes differ, or if the indexes still differ after [`READY_TIMEOUT`].
     pub async fn wait_replicas_equal(&mut self) -> Result<(u64, String)> {
         let nodes = &self.nodes;
-        let equal = wait::until(
-            READY_TIMEOUT,
-            "all members at the same applied index",
-            async || {
+        let equal =
+            wait::until(READY_TIMEOUT, "all members at the same applied index", async || {
                 let mut states = Vec::new();
                 for node in nodes.iter().filter(|node| !node.is_retired) {
                     states.push(
@@ -162,8 +145,7 @@ impl Cluster {
                     [first, rest @ ..] if rest.iter().all(|state| state.0 == first.0) => Ok(states),
                     _ => Err(format!("{states:?}")),
                 }
-            },
-        );
+            });
         let equal = equal.await.and_then(|states| {
             ensure!(
                 states.iter().all(|state| *state == states[0]),
@@ -208,15 +190,9 @@ impl Cluster {
     pub(crate) fn with_log_tails<T>(&mut self, result: Result<T>) -> Result<T> {
         result.with_context(|| {
             self.directory.disable_cleanup(true);
-            let tails = self
-                .nodes
-                .iter()
-                .map(|node| format!("--- {}\n{}", node.name, log_tail(&node.log)));
-            format!(
-                "cluster in {}\n{}",
-                self.directory.path().display(),
-                tails.collect::<String>()
-            )
+            let tails =
+                self.nodes.iter().map(|node| format!("--- {}\n{}", node.name, log_tail(&node.log)));
+            format!("cluster in {}\n{}", self.directory.path().display(), tails.collect::<String>())
         })
     }
 }

@@ -22,8 +22,7 @@ impl Cluster {
     /// Fails if the cluster has no simulated network. See
     /// [`NetworkMode`](super::options::NetworkMode).
     pub fn partition(&self, nodes: &[usize]) -> Result<()> {
-        self.simulated_network()?
-            .partition(nodes.iter().map(|i| self.nodes[*i].name.clone()));
+        self.simulated_network()?.partition(nodes.iter().map(|i| self.nodes[*i].name.clone()));
         Ok(())
     }
 
@@ -45,8 +44,7 @@ impl Cluster {
     }
 
     fn simulated_network(&self) -> Result<&Network> {
-        self.network()
-            .context("the cluster has no simulated network")
+        self.network().context("the cluster has no simulated network")
     }
 
     /// Sends a signal to node `i`.
@@ -86,20 +84,14 @@ impl Cluster {
         for i in nodes {
             self.nodes[*i].simulated_disk()?.cut_power();
         }
-        for node in nodes
-            .iter()
-            .map(|i| &self.nodes[*i])
-            .filter(|node| node.is_started())
-        {
+        for node in nodes.iter().map(|i| &self.nodes[*i]).filter(|node| node.is_started()) {
             node.process()?.signal(Signal::KILL)?;
         }
         for i in nodes {
             let node = &mut self.nodes[*i];
             node.disk.iter().for_each(Disk::fail_blocked_requests);
             node.kill()?;
-            node.disk
-                .iter_mut()
-                .try_for_each(|disk| disk.restore_power(loss, rng))?;
+            node.disk.iter_mut().try_for_each(|disk| disk.restore_power(loss, rng))?;
         }
         Ok(())
     }

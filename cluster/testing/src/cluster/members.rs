@@ -31,17 +31,12 @@ impl Cluster {
         let mut members = Vec::with_capacity(options.nodes);
         for number in 1..=options.nodes {
             let (name, peer) = (format!("n{number}"), address::free_address()?);
-            let relay = network
-                .as_ref()
-                .map(|network| network.start_relay(&name, peer))
-                .transpose()?;
+            let relay =
+                network.as_ref().map(|network| network.start_relay(&name, peer)).transpose()?;
             members.push((name, address::free_address()?, peer, relay));
         }
         let member_entry = |(name, _, peer, relay): &(String, _, SocketAddr, Option<Relay>)| {
-            format!(
-                "{name}={}",
-                relay.as_ref().map_or(*peer, |relay| relay.address)
-            )
+            format!("{name}={}", relay.as_ref().map_or(*peer, |relay| relay.address))
         };
         let mut member_entries: Vec<String> = members.iter().map(member_entry).collect();
         let absent: Vec<String> = (options.nodes + 1..)
@@ -60,9 +55,7 @@ impl Cluster {
         if options.authentication {
             let path = cluster.directory().join("tokens.toml");
             credentials::write_token_file(&path)?;
-            cluster
-                .flags
-                .push(format!("--security-tokens={}", path.display()));
+            cluster.flags.push(format!("--security-tokens={}", path.display()));
             cluster.token = Some(credentials::ADMIN_TOKEN);
         }
         for (name, http, peer, relay) in members {
@@ -76,10 +69,7 @@ impl Cluster {
                 .power_loss
                 .map(|semantics| Disk::mount(&mount_point, semantics))
                 .transpose()?;
-            let mount_point = volume
-                .as_ref()
-                .map(Volume::path)
-                .or(disk.as_ref().map(Disk::path));
+            let mount_point = volume.as_ref().map(Volume::path).or(disk.as_ref().map(Disk::path));
             let data_dir = mount_point.unwrap_or(cluster.directory()).join(&name);
             let initial = [&member_entries[..], &absent].concat().join(",");
             let arguments = node_arguments(&name, &data_dir, http, peer, &initial);
@@ -136,27 +126,18 @@ impl Cluster {
     /// Fails if no free address is available.
     pub fn add_node(&mut self, name: &str, flags: &[&str]) -> Result<usize> {
         let (http, peer) = (address::free_address()?, address::free_address()?);
-        let relay = self
-            .network
-            .as_ref()
-            .map(|network| network.start_relay(name, peer))
-            .transpose()?;
+        let relay =
+            self.network.as_ref().map(|network| network.start_relay(name, peer)).transpose()?;
         let present = self.nodes.iter().filter(|node| node.is_started());
-        let join: Vec<String> = present
-            .map(|node| node.advertised_peer().to_string())
-            .collect();
-        let data_dir = self
-            .directory()
-            .join(format!("{name}-{}", self.nodes.len() + 1));
+        let join: Vec<String> = present.map(|node| node.advertised_peer().to_string()).collect();
+        let data_dir = self.directory().join(format!("{name}-{}", self.nodes.len() + 1));
         let mut arguments = base_arguments(name, &data_dir, http, peer);
         arguments.extend(["--join".to_owned(), join.join(",")]);
         arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let mut node = self.new_node(name.to_owned(), data_dir, http, peer, arguments)?;
         node.relay = relay;
         // The node that it replaces may have the same name.
-        node.log = self
-            .directory()
-            .join(format!("{name}-{}.log", self.nodes.len() + 1));
+        node.log = self.directory().join(format!("{name}-{}.log", self.nodes.len() + 1));
         node.set_flag("--peer-advertise", node.advertised_peer().to_string());
         self.nodes.push(node);
         Ok(self.nodes.len() - 1)
@@ -183,11 +164,8 @@ impl Cluster {
             node.set_flag("--peer-listen", peer.to_string());
             node.set_flag("--peer-advertise", node.advertised_peer().to_string());
         }
-        let is_bootstrap_node = |node: &&Node| {
-            node.arguments
-                .iter()
-                .any(|argument| argument == INITIAL_CLUSTER_FLAG)
-        };
+        let is_bootstrap_node =
+            |node: &&Node| node.arguments.iter().any(|argument| argument == INITIAL_CLUSTER_FLAG);
         let bootstrap_nodes = self.nodes.iter().filter(is_bootstrap_node);
         let list: Vec<String> = bootstrap_nodes
             .map(|node| format!("{}={}", node.name, node.advertised_peer()))

@@ -64,9 +64,7 @@ impl Cluster {
     /// Returns the indexes of the nodes that are not retired.
     #[must_use]
     pub fn active_indexes(&self) -> Vec<usize> {
-        (0..self.nodes.len())
-            .filter(|i| !self.nodes[*i].is_retired)
-            .collect()
+        (0..self.nodes.len()).filter(|i| !self.nodes[*i].is_retired).collect()
     }
 
     /// Returns the node at the zero-based index `i`.
@@ -193,11 +191,7 @@ impl Cluster {
     /// # Errors
     /// Fails if a node cannot be started or is not ready within [`READY_TIMEOUT`].
     pub async fn restart_all(&mut self) -> Result<()> {
-        for node in self
-            .nodes
-            .iter_mut()
-            .filter(|node| !node.is_started() && !node.is_retired)
-        {
+        for node in self.nodes.iter_mut().filter(|node| !node.is_started() && !node.is_retired) {
             node.start()?;
         }
         self.wait_ready().await
@@ -208,10 +202,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.directory.disable_cleanup(true);
-            eprintln!(
-                "data and logs of the cluster: {}",
-                self.directory.path().display()
-            );
+            eprintln!("data and logs of the cluster: {}", self.directory.path().display());
         }
     }
 }

@@ -57,9 +57,7 @@ impl Node {
     /// # Errors
     /// Fails if the node was killed or terminated and has not been restarted.
     pub fn process(&self) -> Result<&Process> {
-        self.process
-            .as_ref()
-            .with_context(|| format!("{} is not running", self.name))
+        self.process.as_ref().with_context(|| format!("{} is not running", self.name))
     }
 
     /// Returns the simulated disk.
@@ -117,18 +115,14 @@ impl Node {
 
     pub(super) fn kill(&mut self) -> Result<()> {
         match self.process.take() {
-            Some(mut process) => process
-                .kill()
-                .with_context(|| format!("kill {}", self.name)),
+            Some(mut process) => process.kill().with_context(|| format!("kill {}", self.name)),
             None => Ok(()),
         }
     }
 
     /// Returns the exit status if the process has exited on its own.
     pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.process
-            .as_mut()
-            .and_then(|process| process.exit_status().ok().flatten())
+        self.process.as_mut().and_then(|process| process.exit_status().ok().flatten())
     }
 
     /// Succeeds if `GET path` returns 200. Otherwise, the error describes the response.
@@ -169,8 +163,5 @@ pub(super) fn base_arguments(
         ("--http-listen", http.to_string()),
         ("--peer-listen", peer.to_string()),
     ];
-    pairs
-        .into_iter()
-        .flat_map(|(flag, value)| [flag.to_owned(), value])
-        .collect()
+    pairs.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }

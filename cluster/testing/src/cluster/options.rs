@@ -54,27 +54,20 @@ pub const STABLE_LEADER_FLAGS: [&str; 3] = [
 /// Returns the flag that gives the local program its lock file.
 #[must_use]
 pub fn local_program_lock_flag(path: &Path) -> String {
-    format!(
-        "--compute-local-program-env=VERY_IMPORTANT_LOCK={}",
-        path.display()
-    )
+    format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", path.display())
 }
 
 impl Options {
     /// Returns the options for `nodes` nodes with default settings.
     #[must_use]
     pub fn new(nodes: usize) -> Self {
-        Self {
-            nodes,
-            ..Self::default()
-        }
+        Self { nodes, ..Self::default() }
     }
 
     /// Adds flags for every node.
     #[must_use]
     pub fn flags(mut self, flags: impl IntoIterator<Item = impl ToString>) -> Self {
-        self.flags
-            .extend(flags.into_iter().map(|flag| flag.to_string()));
+        self.flags.extend(flags.into_iter().map(|flag| flag.to_string()));
         self
     }
 

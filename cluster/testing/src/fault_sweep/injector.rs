@@ -18,9 +18,8 @@ const PERSISTENT_DURATION: Duration = Duration::from_millis(1200);
 /// Number of identical polls in a stage that are failed.
 const POLLS_MAX: u32 = 4;
 /// The operations that can fail for lack of space.
-const ALLOCATING_OPERATIONS: [&str; 9] = [
-    "create", "mkdir", "write", "copy", "allocate", "truncate", "sync", "rename", "link",
-];
+const ALLOCATING_OPERATIONS: [&str; 9] =
+    ["create", "mkdir", "write", "copy", "allocate", "truncate", "sync", "rename", "link"];
 
 /// The properties by which a call is recognized in another run. Its position among all calls would
 /// not do, because threads interleave differently each time.
@@ -47,9 +46,7 @@ impl Call {
     /// Returns whether the call only repeats a poll of the free space or of the backup directory.
     /// The number of these calls depends on the duration of a run.
     pub(super) fn is_repeated_poll(&self) -> bool {
-        let Signature {
-            operation, file, ..
-        } = &self.signature;
+        let Signature { operation, file, .. } = &self.signature;
         let is_poll = match *operation {
             "statfs" => true,
             "open" | "list" | "stat" => file.ends_with("/ballast") || file.ends_with("/backups"),
@@ -94,11 +91,7 @@ impl fmt::Display for Fault {
             f,
             "{} {} at {} {} by {}, call {number}",
             if self.is_disk_full { "ENOSPC" } else { "EIO" },
-            if self.is_persistent {
-                "persistently"
-            } else {
-                "once"
-            },
+            if self.is_persistent { "persistently" } else { "once" },
             signature.operation,
             signature.file,
             signature.thread
@@ -159,10 +152,7 @@ impl Injector {
     pub(super) fn calls(&self) -> Vec<Call> {
         let state = self.state();
         let calls = state.counts.iter().flat_map(|(signature, count)| {
-            (1..=*count).map(|number| Call {
-                signature: signature.clone(),
-                number,
-            })
+            (1..=*count).map(|number| Call { signature: signature.clone(), number })
         });
         calls.collect()
     }
@@ -176,9 +166,7 @@ impl State {
     fn is_failing(&self) -> bool {
         self.is_active
             && self.fault.as_ref().is_some_and(|fault| fault.is_persistent)
-            && self
-                .injected_at
-                .is_some_and(|time| time.elapsed() < PERSISTENT_DURATION)
+            && self.injected_at.is_some_and(|time| time.elapsed() < PERSISTENT_DURATION)
     }
 
     fn decide(&mut self, request: &Request) -> Option<Errno> {
@@ -197,10 +185,7 @@ impl State {
         };
         let count = self.counts.entry(signature.clone()).or_default();
         *count += 1;
-        let call = Call {
-            signature,
-            number: *count,
-        };
+        let call = Call { signature, number: *count };
         let fault = self.fault.as_ref()?;
         if call == fault.call {
             self.injected_at = Some(Instant::now());

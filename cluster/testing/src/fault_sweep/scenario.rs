@@ -89,10 +89,7 @@ impl SavedState {
         // A node allocates the ballast again, which is faster than copying it.
         fs::remove_file(run.data_dir().join("ballast")).context("remove the ballast")?;
         copy_directory(run.data_dir(), &path)?;
-        Ok(Self {
-            data_dir: path,
-            values: run.values.clone(),
-        })
+        Ok(Self { data_dir: path, values: run.values.clone() })
     }
 }
 
@@ -349,14 +346,12 @@ async fn write_base(run: &mut Run) -> Result<()> {
         ensure!(remaining.is_none(), "{remaining:?} still exists");
         Ok(())
     };
-    run.retry(LEADER, "a base replaces the journals", step)
-        .await
+    run.retry(LEADER, "a base replaces the journals", step).await
 }
 
 async fn put_filler(run: &mut Run) -> Result<()> {
     let value = "f".repeat(FILLER_BYTES);
-    run.send(LEADER, Method::PUT, "v1/kv/filler", &value)
-        .await?;
+    run.send(LEADER, Method::PUT, "v1/kv/filler", &value).await?;
     Ok(())
 }
 

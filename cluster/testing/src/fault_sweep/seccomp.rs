@@ -179,10 +179,7 @@ pub(super) fn intercept(
 }
 
 /// Returns a BPF program that selects [`SYSTEM_CALLS`].
-#[allow(
-    clippy::cast_possible_truncation,
-    reason = "opcodes and system call numbers are small"
-)]
+#[allow(clippy::cast_possible_truncation, reason = "opcodes and system call numbers are small")]
 fn filter() -> Vec<libc::sock_filter> {
     let instruction = |code: u32, k: u32, skip_if_false: u8| libc::sock_filter {
         code: code as u16,
@@ -198,10 +195,7 @@ fn filter() -> Vec<libc::sock_filter> {
         ]
     });
     let allow = instruction(libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0);
-    std::iter::once(load_number)
-        .chain(tests)
-        .chain([allow])
-        .collect()
+    std::iter::once(load_number).chain(tests).chain([allow]).collect()
 }
 
 /// Installs `filter` in the calling process, and sends its listener to `parent`.

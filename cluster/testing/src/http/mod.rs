@@ -61,13 +61,8 @@ impl Reply {
     /// # Errors
     /// The body is not valid JSON. The message includes the status and the body.
     pub fn json(&self) -> Result<Value> {
-        serde_json::from_slice(&self.body).with_context(|| {
-            format!(
-                "response is not valid JSON: {} {}",
-                self.status,
-                self.text()
-            )
-        })
+        serde_json::from_slice(&self.body)
+            .with_context(|| format!("response is not valid JSON: {} {}", self.status, self.text()))
     }
 
     /// Returns the body as text, replacing invalid UTF-8.
@@ -85,10 +80,7 @@ impl Reply {
     /// Returns the value of a header, or `""` if it is missing.
     #[must_use]
     pub fn header(&self, name: &str) -> &str {
-        self.headers
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or_default()
+        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 }
 
@@ -127,25 +119,15 @@ impl Client {
         // The pool retries a request only if an idle connection closed before any bytes were
         // written.
         let pool = legacy::Client::builder(TokioExecutor::new()).build(connector);
-        let authority = address
-            .to_string()
-            .parse()
-            .with_context(|| format!("use {address} in a URL"))?;
-        Ok(Self {
-            pool,
-            authority,
-            timeout,
-            token: None,
-        })
+        let authority =
+            address.to_string().parse().with_context(|| format!("use {address} in a URL"))?;
+        Ok(Self { pool, authority, timeout, token: None })
     }
 
     /// Returns a client of the same node that sends `token` as its bearer token.
     #[must_use]
     pub fn with_token(&self, token: Option<&str>) -> Self {
-        Self {
-            token: token.map(str::to_owned),
-            ..self.clone()
-        }
+        Self { token: token.map(str::to_owned), ..self.clone() }
     }
 
     /// Returns the bearer token that this client sends.
@@ -185,31 +167,19 @@ impl Client {
     ) -> Result<Reply> {
         let body = body.into();
         let exchange = async {
-            let (parts, body) = self
-                .send_streaming(method.clone(), path, headers, body)
-                .await?
-                .into_parts();
+            let (parts, body) =
+                self.send_streaming(method.clone(), path, headers, body).await?.into_parts();
             let body = body.collect().await?.to_bytes().into();
-            Ok(Reply {
-                status: parts.status.as_u16(),
-                headers: parts.headers,
-                body,
-            })
+            Ok(Reply { status: parts.status.as_u16(), headers: parts.headers, body })
         };
         let reply = timeout(self.timeout, exchange)
             .await
             .with_context(|| format!("no response within {:?}", self.timeout));
-        reply
-            .flatten()
-            .with_context(|| format!("{method} {path} on {}", self.authority))
+        reply.flatten().with_context(|| format!("{method} {path} on {}", self.authority))
     }
 
     fn request_builder(&self, method: Method, path: &str) -> http::request::Builder {
-        let url = format!(
-            "http://{}/{}",
-            self.authority,
-            path.strip_prefix('/').unwrap_or(path)
-        );
+        let url = format!("http://{}/{}", self.authority, path.strip_prefix('/').unwrap_or(path));
         let mut request = Request::builder().method(method).uri(url);
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
@@ -229,9 +199,8 @@ impl Client {
         body: Bytes,
     ) -> Result<Response<Incoming>> {
         let request = self.request_builder(method, path);
-        let request = headers.iter().fold(request, |request, (name, value)| {
-            request.header(*name, *value)
-        });
+        let request =
+            headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         Ok(self.pool.request(request.body(Full::new(body))?).await?)
     }
 
@@ -281,10 +250,7 @@ impl Client {
     /// # Errors
     /// The node is unreachable, or the status is not 200.
     pub async fn watch(&self, prefix: &str, last_id: &str) -> Result<EventStream> {
-        let path = format!(
-            "v1/watch?prefix={}",
-            utf8_percent_encode(prefix, NON_ALPHANUMERIC)
-        );
+        let path = format!("v1/watch?prefix={}", utf8_percent_encode(prefix, NON_ALPHANUMERIC));
         let resume = (!last_id.is_empty()).then_some(("last-event-id", last_id));
         self.open_event_stream(&path, resume.as_slice()).await
     }
@@ -298,10 +264,8 @@ impl Client {
         path: &str,
         headers: &[(&str, &str)],
     ) -> Result<EventStream> {
-        let response = timeout(
-            STREAM_TIMEOUT,
-            self.send_streaming(Method::GET, path, headers, Bytes::new()),
-        );
+        let response =
+            timeout(STREAM_TIMEOUT, self.send_streaming(Method::GET, path, headers, Bytes::new()));
         EventStream::new(response.await?.with_context(|| format!("GET {path}"))?)
     }
 
@@ -316,13 +280,8 @@ impl Client {
     pub async fn put_age_idempotent(&self, name: &str, age: u8, idempotency_key: &str) -> Outcome {
         let body = json!({ "name": name, "age": age }).to_string();
         classify_write(
-            self.request(
-                Method::PUT,
-                "age",
-                &[JSON, (IDEMPOTENCY_KEY, idempotency_key)],
-                body,
-            )
-            .await,
+            self.request(Method::PUT, "age", &[JSON, (IDEMPOTENCY_KEY, idempotency_key)], body)
+                .await,
         )
     }
 
@@ -345,27 +304,19 @@ impl Client {
     /// Sets the value of a key. Slashes in the key are not percent-encoded.
     pub async fn put_key(&self, key: &str, value: &str) -> Outcome {
         classify_write(
-            self.request(Method::PUT, &self.key_url(key), &[TEXT], value.to_owned())
-                .await,
+            self.request(Method::PUT, &self.key_url(key), &[TEXT], value.to_owned()).await,
         )
     }
 
     /// Sets the value of a key, and panics unless the write is acknowledged.
     pub async fn assert_put(&self, key: &str, value: &str) {
-        assert_eq!(
-            self.put_key(key, value).await,
-            Outcome::Acknowledged,
-            "{key}"
-        );
+        assert_eq!(self.put_key(key, value).await, Outcome::Acknowledged, "{key}");
     }
 
     /// Panics unless a linearizable read of `key` returns `value`.
     pub async fn assert_value(&self, key: &str, value: &str) {
         let found = self.get_key(key).await;
-        assert!(
-            matches!(&found, Ok(Some(found)) if found == value),
-            "{key}: {found:?}"
-        );
+        assert!(matches!(&found, Ok(Some(found)) if found == value), "{key}: {found:?}");
     }
 
     /// Sets the value of a key. Retries with the same idempotency key are applied only once.
@@ -377,8 +328,7 @@ impl Client {
     ) -> Outcome {
         let headers = [TEXT, (IDEMPOTENCY_KEY, idempotency_key)];
         classify_write(
-            self.request(Method::PUT, &self.key_url(key), &headers, value.to_owned())
-                .await,
+            self.request(Method::PUT, &self.key_url(key), &headers, value.to_owned()).await,
         )
     }
 
@@ -392,8 +342,7 @@ impl Client {
     /// # Errors
     /// No complete response was received.
     pub async fn put_key_reply(&self, key: &str, value: &str) -> Result<Reply> {
-        self.request(Method::PUT, &self.key_url(key), &[], value.to_owned())
-            .await
+        self.request(Method::PUT, &self.key_url(key), &[], value.to_owned()).await
     }
 
     /// Deletes a key and returns the response status.
@@ -418,8 +367,7 @@ impl Client {
     /// # Errors
     /// The status is neither 200 nor 404.
     pub async fn get_key_local(&self, key: &str) -> Result<Option<String>> {
-        self.get_value(self.key_url(key) + "?consistency=local")
-            .await
+        self.get_value(self.key_url(key) + "?consistency=local").await
     }
 
     async fn get_value(&self, url: String) -> Result<Option<String>> {
@@ -447,9 +395,7 @@ impl Client {
     pub async fn compact(&self) -> Result<u64> {
         let revision = self.revision().await?;
         let body = json!({ "revision": revision }).to_string();
-        let reply = self
-            .request(Method::POST, "v1/compact", &[JSON], body)
-            .await?;
+        let reply = self.request(Method::POST, "v1/compact", &[JSON], body).await?;
         ensure!(reply.status == 200, "POST /v1/compact: {reply}");
         Ok(revision)
     }
@@ -466,16 +412,8 @@ impl Client {
             .iter()
             .find(|member| member["name"] == name)
             .context("the node is not in the member list")?;
-        let index = local_member["applied_index"]
-            .as_u64()
-            .context("applied_index")?;
-        Ok((
-            index,
-            local_member["state_hash"]
-                .as_str()
-                .context("state_hash")?
-                .to_owned(),
-        ))
+        let index = local_member["applied_index"].as_u64().context("applied_index")?;
+        Ok((index, local_member["state_hash"].as_str().context("state_hash")?.to_owned()))
     }
 
     /// Returns the value of an integer metric, summed over its label sets.
@@ -554,10 +492,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let close = async { listener.accept().await.unwrap().0.readable().await.unwrap() };
         let closed = Client::new(address).unwrap();
-        assert_eq!(
-            tokio::join!(closed.put_key("k", "v"), close).0,
-            Outcome::Unknown
-        );
+        assert_eq!(tokio::join!(closed.put_key("k", "v"), close).0, Outcome::Unknown);
 
         let silent = Client::with_timeout(address, Duration::from_millis(20)).unwrap();
         assert_eq!(silent.put_key("k", "v").await, Outcome::Unknown);

@@ -50,10 +50,7 @@ pub fn send(address: SocketAddr, request: impl AsRef<[u8]>) -> Result<TcpStream>
     let mut stream = connect(address)?;
     match stream.write_all(request.as_ref()) {
         Err(error)
-            if !matches!(
-                error.kind(),
-                ErrorKind::BrokenPipe | ErrorKind::ConnectionReset
-            ) =>
+            if !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) =>
         {
             Err(error).with_context(|| format!("send a request to {address}"))
         }
@@ -82,9 +79,8 @@ pub fn read_to_end(stream: &mut impl Read) -> Result<String> {
 /// # Errors
 /// A read fails, or the connection closes before the marker.
 pub fn read_until(stream: &mut impl Read, marker: &str) -> Result<String> {
-    let received = read_while(stream, |received| {
-        !String::from_utf8_lossy(received).contains(marker)
-    })?;
+    let received =
+        read_while(stream, |received| !String::from_utf8_lossy(received).contains(marker))?;
     ensure!(
         received.contains(marker),
         "the connection closed before {marker:?}; received {received:?}"
@@ -112,10 +108,8 @@ pub fn read_while(
                 break;
             }
             Err(error) => {
-                return Err(error).context(format!(
-                    "read after {:?}",
-                    String::from_utf8_lossy(&received)
-                ));
+                return Err(error)
+                    .context(format!("read after {:?}", String::from_utf8_lossy(&received)));
             }
         }
     }
@@ -127,9 +121,7 @@ pub fn read_while(
 /// # Errors
 /// The text does not start with a status line.
 pub fn parse_status(response: &str) -> Result<u16> {
-    let code = response
-        .strip_prefix("HTTP/1.")
-        .and_then(|rest| rest.get(2..5)?.parse().ok());
+    let code = response.strip_prefix("HTTP/1.").and_then(|rest| rest.get(2..5)?.parse().ok());
     code.with_context(|| format!("no status line in {response:?}"))
 }
 

@@ -69,9 +69,8 @@ impl BalancedLoad {
             successes: AtomicU64::default(),
             closed_connections: AtomicU64::default(),
         });
-        let probes = (0..shared.nodes.len())
-            .map(|i| probe_readiness(Arc::clone(&shared), i))
-            .collect();
+        let probes =
+            (0..shared.nodes.len()).map(|i| probe_readiness(Arc::clone(&shared), i)).collect();
         let clients = (0..clients).map(|id| BalancedClient {
             id,
             sent: 0,
@@ -79,11 +78,7 @@ impl BalancedLoad {
             shared: Arc::clone(&shared),
             last_result: Ok(()),
         });
-        Self {
-            clients: Load::start_without_timeout(clients.collect()),
-            shared,
-            _probes: probes,
-        }
+        Self { clients: Load::start_without_timeout(clients.collect()), shared, _probes: probes }
     }
 
     /// Returns the number of successful requests.
@@ -118,11 +113,7 @@ impl BalancedLoad {
     /// # Errors
     /// Returns the error of the first failed request.
     pub async fn stop(mut self) -> Result<u64> {
-        self.clients
-            .stop()
-            .await?
-            .into_iter()
-            .try_for_each(|client| client.last_result)?;
+        self.clients.stop().await?.into_iter().try_for_each(|client| client.last_result)?;
         Ok(self.successes())
     }
 }
@@ -133,12 +124,7 @@ async fn probe_readiness(shared: Arc<SharedState>, i: usize) {
     loop {
         // Measure from the time of the request, because the response may be delayed.
         let until_ms = shared.elapsed_ms_at(Instant::now() + READINESS_TTL);
-        let probe = async {
-            Connection::open(node.http)
-                .await?
-                .send(&http1::get("/readyz"))
-                .await
-        };
+        let probe = async { Connection::open(node.http).await?.send(&http1::get("/readyz")).await };
         if probe.await.is_ok_and(|response| response.status == 200) {
             node.ready_until_ms.store(until_ms, Ordering::Relaxed);
         } else {
@@ -168,10 +154,7 @@ impl Requester for BalancedClient {
     async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
         self.last_result = self.send().await;
         self.sent += 1;
-        self.last_result
-            .as_ref()
-            .copied()
-            .map_err(ToString::to_string)
+        self.last_result.as_ref().copied().map_err(ToString::to_string)
     }
 }
 
@@ -188,10 +171,7 @@ impl BalancedClient {
             {
                 break ready;
             }
-            ensure!(
-                started.elapsed() < READY_TIMEOUT,
-                "no node was ready for {READY_TIMEOUT:?}"
-            );
+            ensure!(started.elapsed() < READY_TIMEOUT, "no node was ready for {READY_TIMEOUT:?}");
             tokio::time::sleep(PROBE_INTERVAL / 10).await;
         };
         let path = format!("/v1/kv/balanced/{client}");
@@ -202,9 +182,7 @@ impl BalancedClient {
         };
         let outages = nodes[i].outages.load(Ordering::Relaxed);
         // Like a load balancer, discard the connection if the server has been down.
-        let reusable = connections[i]
-            .take()
-            .filter(|(before, _)| *before == outages);
+        let reusable = connections[i].take().filter(|(before, _)| *before == outages);
         let is_reused = reusable.is_some();
         let exchange = async {
             let mut connection = match reusable {

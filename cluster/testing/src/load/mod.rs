@@ -44,41 +44,25 @@ impl<R: Requester + Send + 'static> Load<R> {
 
     fn spawn(clients: Vec<R>, keys: u32, timeout: Duration) -> Self {
         let (begin, keys) = (Instant::now(), KeyDistribution::Uniform(keys));
-        let plan = Arc::new(Plan {
-            weights: vec![1],
-            keys,
-            timeout,
-            begin,
-            end: begin + UNLIMITED,
-        });
+        let plan =
+            Arc::new(Plan { weights: vec![1], keys, timeout, begin, end: begin + UNLIMITED });
         let (stop, recorder) = (Arc::default(), Arc::new(Recorder::new(1)));
         let tasks = clients.into_iter().zip(0..).map(|(mut client, number)| {
             let (plan, stop, recorder) =
                 (Arc::clone(&plan), Arc::clone(&stop), Arc::clone(&recorder));
             async move {
-                let stoppable = StoppableClient {
-                    client: &mut client,
-                    stop,
-                };
+                let stoppable = StoppableClient { client: &mut client, stop };
                 drive(stoppable, plan, Pace::Closed, seed::rng(number), recorder).await;
                 client
             }
         });
-        Self {
-            clients: tasks.collect(),
-            stop,
-            recorder,
-            window_start: begin,
-        }
+        Self { clients: tasks.collect(), stop, recorder, window_start: begin }
     }
 
     /// Returns the results since the previous window, or since the start, and begins a new window.
     pub fn take_window(&mut self) -> Window {
         let start = std::mem::replace(&mut self.window_start, Instant::now());
-        Window {
-            elapsed: self.window_start - start,
-            results: self.recorder.take(),
-        }
+        Window { elapsed: self.window_start - start, results: self.recorder.take() }
     }
 
     /// Lets the load run for `duration`, then calls [`Load::take_window`].
@@ -133,11 +117,7 @@ impl<R: Requester + Send> Requester for StoppableClient<'_, R> {
     const FAILURE_PAUSE: Duration = R::FAILURE_PAUSE;
 
     async fn ready(&mut self, due: Instant) -> Option<Instant> {
-        if self.stop.load(Ordering::Relaxed) {
-            None
-        } else {
-            self.client.ready(due).await
-        }
+        if self.stop.load(Ordering::Relaxed) { None } else { self.client.ready(due).await }
     }
 
     fn send_request(
@@ -160,10 +140,7 @@ pub struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        Self {
-            elapsed: Duration::ZERO,
-            results: Samples::new(1),
-        }
+        Self { elapsed: Duration::ZERO, results: Samples::new(1) }
     }
 }
 
@@ -203,11 +180,7 @@ impl Window {
     /// # Errors
     /// Lists the failures by reason.
     pub fn ensure_no_errors(self) -> Result<Self> {
-        ensure!(
-            self.results.errors.is_empty(),
-            "requests failed: {:?}",
-            self.results.errors
-        );
+        ensure!(self.results.errors.is_empty(), "requests failed: {:?}", self.results.errors);
         Ok(self)
     }
 }
@@ -223,10 +196,7 @@ mod tests {
         assert!(window.quantile_ms(0.5).is_nan());
         for latencies_ms in [51..=100, 1..=50] {
             latencies_ms.for_each(|latency_ms| recorder.record_success(0, ms(latency_ms), false));
-            window.add(&Window {
-                elapsed: ms(500),
-                results: recorder.take(),
-            });
+            window.add(&Window { elapsed: ms(500), results: recorder.take() });
         }
         assert_eq!(window.rate(), 100.0);
         assert_eq!(

@@ -76,13 +76,7 @@ impl Actor {
         random: StdRng,
         shared: Arc<SharedState>,
     ) -> Self {
-        Self {
-            name,
-            nodes,
-            random,
-            episodes: 0,
-            shared,
-        }
+        Self { name, nodes, random, episodes: 0, shared }
     }
 
     /// Returns a unique name for the next episode, or `None` if the client should stop.
@@ -120,9 +114,7 @@ impl Actor {
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let request = self
-                .node(attempt)
-                .request(method.clone(), path, &[], body.to_owned());
+            let request = self.node(attempt).request(method.clone(), path, &[], body.to_owned());
             // The timeout starts short to skip a faulty node, and grows to tolerate a slow machine.
             if let Ok(Ok(reply)) = timeout(Duration::from_secs(attempt as u64), request).await
                 && !matches!(reply.status, 408 | 429 | 503 | 504)

@@ -38,14 +38,10 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
     while let Some(name) = actor.next_episode() {
         let path = format!("v1/locks/{name}");
         let holder_path = format!("{path}?session={holder}");
-        let waiter_path = format!(
-            "{path}?session={waiter}&wait={}ms",
-            actor.random_delay().as_millis()
-        );
+        let waiter_path =
+            format!("{path}?session={waiter}&wait={}ms", actor.random_delay().as_millis());
         let (misbehave_after, held_for) = (actor.random_delay() / 2, actor.random_delay());
-        actor
-            .request_with_retries(Method::PUT, &holder_path, "", &[200])
-            .await?;
+        actor.request_with_retries(Method::PUT, &holder_path, "", &[200]).await?;
 
         let first = actor.home_node().send(Method::PUT, waiter_path.clone());
         let waits = async {
@@ -70,31 +66,21 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
         };
         let release = async {
             sleep(held_for).await;
-            actor
-                .request_with_retries(Method::DELETE, &holder_path, "", &[204, 412])
-                .await?;
+            actor.request_with_retries(Method::DELETE, &holder_path, "", &[204, 412]).await?;
             observe(&actor, &path, waiter).await
         };
         let (replies, observed) = tokio::join!(waits, release);
 
         let mut granted = Vec::from_iter(observed?.held);
         for reply in replies.iter().flatten().filter(|reply| reply.status == 200) {
-            granted.push(
-                reply.json()?["token"]
-                    .as_u64()
-                    .context("no fencing token in the response")?,
-            );
+            granted
+                .push(reply.json()?["token"].as_u64().context("no fencing token in the response")?);
         }
         let reports_cancellation =
             |reply: &Reply| reply.has_code("lock_taken") || reply.has_code("lock_lost");
-        let is_cancelled = replies
-            .iter()
-            .all(|reply| reply.as_ref().is_ok_and(reports_cancellation));
-        let episode = Episode {
-            path,
-            granted,
-            is_cancelled,
-        };
+        let is_cancelled =
+            replies.iter().all(|reply| reply.as_ref().is_ok_and(reports_cancellation));
+        let episode = Episode { path, granted, is_cancelled };
         verify(&actor, &episode, waiter).await?;
         episodes.push(episode);
     }
@@ -116,12 +102,8 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
 }
 
 async fn open_session(actor: &Actor) -> Result<u64> {
-    let reply = actor
-        .request_with_retries(Method::POST, "v1/sessions?ttl=24h", "", &[201])
-        .await?;
-    reply.json()?["session"]
-        .as_u64()
-        .context("no session ID in the response")
+    let reply = actor.request_with_retries(Method::POST, "v1/sessions?ttl=24h", "", &[201]).await?;
+    reply.json()?["session"].as_u64().context("no session ID in the response")
 }
 
 /// The fencing token with which a session holds a lock, or is queued for it.
@@ -132,31 +114,18 @@ struct Observation {
 }
 
 async fn observe(actor: &Actor, path: &str, session: u64) -> Result<Observation> {
-    let lock = actor
-        .request_with_retries(Method::GET, path, "", &[200])
-        .await?
-        .json()?;
+    let lock = actor.request_with_retries(Method::GET, path, "", &[200]).await?.json()?;
     let token = |list: &str| {
-        lock[list]
-            .as_array()?
-            .iter()
-            .find(|entry| entry["session"] == session)?["token"]
-            .as_u64()
+        lock[list].as_array()?.iter().find(|entry| entry["session"] == session)?["token"].as_u64()
     };
-    Ok(Observation {
-        held: token("holders"),
-        queued: token("waiting"),
-    })
+    Ok(Observation { held: token("holders"), queued: token("waiting") })
 }
 
 async fn verify(actor: &Actor, episode: &Episode, waiter: u64) -> Result<()> {
     let observation = observe(actor, &episode.path, waiter).await?;
     let evidence = || format!("session {waiter}: {episode:?}, then {observation:?}");
     if !episode.granted.is_empty() {
-        let holds = episode
-            .granted
-            .iter()
-            .all(|token| observation.held == Some(*token));
+        let holds = episode.granted.iter().all(|token| observation.held == Some(*token));
         actor.record_check(Invariant::LockStaysHeld, holds, evidence());
     }
     if episode.is_cancelled {

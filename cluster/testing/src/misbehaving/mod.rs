@@ -54,12 +54,8 @@ impl MisbehavingClients {
                     Arc::clone(&shared),
                 )
             };
-            for behavior in [
-                Behavior::Wait,
-                Behavior::Wait,
-                Behavior::Abandon,
-                Behavior::Duplicate,
-            ] {
+            for behavior in [Behavior::Wait, Behavior::Wait, Behavior::Abandon, Behavior::Duplicate]
+            {
                 tasks.spawn(locks::run(actor(), behavior));
             }
             tasks.spawn(tokens::run(actor()));
@@ -80,9 +76,7 @@ impl MisbehavingClients {
             let missing = Invariant::ALL
                 .iter()
                 .find(|invariant| report.checks.get(invariant) == before.get(invariant));
-            missing.map_or(Ok(()), |invariant| {
-                Err(format!("{invariant:?} was not checked"))
-            })
+            missing.map_or(Ok(()), |invariant| Err(format!("{invariant:?} was not checked")))
         })
         .await
     }
@@ -100,11 +94,7 @@ impl MisbehavingClients {
             result??;
         }
         let report = self.shared.report();
-        ensure!(
-            report.violations.is_empty(),
-            "invariants violated: {:#?}",
-            report.violations
-        );
+        ensure!(report.violations.is_empty(), "invariants violated: {:#?}", report.violations);
         Ok(report.checks.clone())
     }
 }

@@ -29,20 +29,14 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
             continue;
         };
         sleep(actor.random_delay()).await;
-        actor
-            .request_with_retries(Method::PUT, &format!("v1/kv/{key}"), "", &[200, 201])
-            .await?;
+        actor.request_with_retries(Method::PUT, &format!("v1/kv/{key}"), "", &[200, 201]).await?;
         let acknowledged_after = requested_at.elapsed();
         let next = stream.next_event().await;
         let staleness =
             (HEARTBEAT_INTERVAL * stream.heartbeats()).saturating_sub(acknowledged_after);
         let evidence =
             format!("{key}: heartbeats continued for {staleness:?} after the write, then {next:?}");
-        actor.record_check(
-            Invariant::StreamIsCurrentOrEnds,
-            staleness <= STALENESS_MAX,
-            evidence,
-        );
+        actor.record_check(Invariant::StreamIsCurrentOrEnds, staleness <= STALENESS_MAX, evidence);
     }
     Ok(())
 }

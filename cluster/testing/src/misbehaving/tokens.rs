@@ -16,34 +16,23 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
             format!("v1/kv/{name}/forbidden"),
         );
         let body = json!({ "name": name, "role": "write" }).to_string();
-        let created = actor
-            .request_with_retries(Method::POST, "v1/tokens", &body, &[201, 409])
-            .await?;
+        let created =
+            actor.request_with_retries(Method::POST, "v1/tokens", &body, &[201, 409]).await?;
         if created.status == 409 {
             // An earlier attempt created the token, and its response was lost.
-            actor
-                .request_with_retries(Method::DELETE, &token, "", &[204, 404])
-                .await?;
+            actor.request_with_retries(Method::DELETE, &token, "", &[204, 404]).await?;
             continue;
         }
         let client = actor.home_node().with_token(Some(
-            created.json()?["token"]
-                .as_str()
-                .context("no token in the response")?,
+            created.json()?["token"].as_str().context("no token in the response")?,
         ));
         let stream = client.watch(&format!("{name}/"), "").await;
         sleep(actor.random_delay()).await;
-        actor
-            .request_with_retries(Method::DELETE, &token, "", &[204, 404])
-            .await?;
-        actor
-            .request_with_retries(Method::PUT, &secret, "", &[200, 201])
-            .await?;
+        actor.request_with_retries(Method::DELETE, &token, "", &[204, 404]).await?;
+        actor.request_with_retries(Method::PUT, &secret, "", &[200, 201]).await?;
 
-        let (write, read) = tokio::join!(
-            client.send(Method::PUT, forbidden.clone()),
-            client.get(&secret)
-        );
+        let (write, read) =
+            tokio::join!(client.send(Method::PUT, forbidden.clone()), client.get(&secret));
         for (request, reply) in [("write", write), ("read", read)] {
             let Ok(reply) = reply else { continue };
             let evidence = format!("token {name}: a {request} returned {}", reply.status);
@@ -66,9 +55,7 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
     }
     // Writes with an unknown outcome must not have been applied either.
     for key in forbidden_keys {
-        let reply = actor
-            .request_with_retries(Method::GET, &key, "", &[200, 404])
-            .await?;
+        let reply = actor.request_with_retries(Method::GET, &key, "", &[200, 404]).await?;
         actor.record_check(
             Invariant::NoEffectAfterRevocation,
             reply.status == 404,

@@ -64,12 +64,7 @@ impl FlippedBit {
         contents[offset] ^= 1 << random.random_range(0..8);
         file.write_all_at(&contents[offset..=offset], offset as u64)?;
         file.sync_all()?;
-        Ok(Some(Self {
-            file_type,
-            path,
-            offset,
-            contents,
-        }))
+        Ok(Some(Self { file_type, path, offset, contents }))
     }
 
     /// Returns whether the damage may have cost the node its log or its vote.

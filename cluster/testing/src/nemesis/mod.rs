@@ -130,13 +130,7 @@ pub struct RoundReport {
 
 impl fmt::Display for RoundReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            acquisitions,
-            checks,
-            operations,
-            succeeded,
-            state,
-        } = self;
+        let Self { acquisitions, checks, operations, succeeded, state } = self;
         write!(
             f,
             "{succeeded} of {operations} operations succeeded, with no violations; {acquisitions} \
@@ -164,11 +158,7 @@ impl Nemesis {
         let token = cluster.node(0).client.token().map(Token::new);
         let client = Client::new(
             cluster.endpoints(),
-            ClientOptions {
-                token,
-                discovery_interval: None,
-                ..ClientOptions::default()
-            },
+            ClientOptions { token, discovery_interval: None, ..ClientOptions::default() },
         )?;
         let mut etcd_clients = Vec::new();
         for node in cluster.nodes() {
@@ -221,15 +211,9 @@ impl Nemesis {
             injection_result = self.inject_faults(started + duration).await;
             done.store(true, Ordering::Relaxed);
         };
-        let recorded = History::record(
-            &client,
-            &endpoints,
-            &options,
-            started,
-            Arc::default(),
-            injection,
-        )
-        .await;
+        let recorded =
+            History::record(&client, &endpoints, &options, started, Arc::default(), injection)
+                .await;
         // Check this first, because it explains any missing responses.
         self.cluster.with_log_tails(injection_result)?;
         let checks = self.cluster.with_log_tails(misbehaving.finish().await)?;
@@ -237,16 +221,11 @@ impl Nemesis {
             .await
             .context("a contender is still waiting for a lock")??;
         let acquisitions = self.cluster.with_log_tails(acquisitions)?;
-        let (history, ()) = self
-            .cluster
-            .with_log_tails(recorded.context("record the history"))?;
+        let (history, ()) = self.cluster.with_log_tails(recorded.context("record the history"))?;
         let violations = history.violations();
         if let Some(first) = violations.first() {
-            let offending: Vec<_> = first
-                .operations
-                .iter()
-                .map(|i| &history.operations[*i])
-                .collect();
+            let offending: Vec<_> =
+                first.operations.iter().map(|i| &history.operations[*i]).collect();
             bail!(
                 "{} consistency violations; the first: {}\n{}",
                 violations.len(),
@@ -255,10 +234,8 @@ impl Nemesis {
             );
         }
         let state = self.cluster.wait_replicas_equal().await?;
-        let succeeded = history
-            .operations
-            .iter()
-            .filter(|operation| operation.revision().is_some());
+        let succeeded =
+            history.operations.iter().filter(|operation| operation.revision().is_some());
         for api in [Api::Http, Api::Etcd] {
             ensure!(
                 succeeded.clone().any(|operation| operation.api == api),
@@ -312,14 +289,9 @@ impl Nemesis {
     #[must_use]
     pub fn ineffective_kinds(&self) -> Vec<FaultKind> {
         let took_effect = |kind: &FaultKind| {
-            self.fault_counts
-                .get(kind)
-                .is_some_and(|counts| counts.effective > 0)
+            self.fault_counts.get(kind).is_some_and(|counts| counts.effective > 0)
         };
-        FaultKind::ALL
-            .into_iter()
-            .filter(|kind| !took_effect(kind))
-            .collect()
+        FaultKind::ALL.into_iter().filter(|kind| !took_effect(kind)).collect()
     }
 
     /// Preserves the data and logs, and returns their directory.
@@ -345,8 +317,7 @@ impl Nemesis {
             }
         }
         // Also end faults that started late because another fault was slow to end.
-        self.end_due_faults(Instant::now() + misbehaving::LONG_PARTITION)
-            .await?;
+        self.end_due_faults(Instant::now() + misbehaving::LONG_PARTITION).await?;
         self.cluster.restart_all().await
     }
 
@@ -380,15 +351,8 @@ impl Nemesis {
             return Ok(());
         }
         let effects_at_start = self.effect_count(kind, node);
-        let fault = Fault {
-            kind,
-            node,
-            ends_at: until,
-            effects_at_start,
-        };
-        self.apply_fault(&fault)
-            .await
-            .with_context(|| format!("{kind}, node {}", node + 1))?;
+        let fault = Fault { kind, node, ends_at: until, effects_at_start };
+        self.apply_fault(&fault).await.with_context(|| format!("{kind}, node {}", node + 1))?;
         self.active_faults.push(fault);
         self.sync_network_faults();
         Ok(())
@@ -404,11 +368,8 @@ impl Nemesis {
                 let losses = [Loss::All, Loss::Pages, Loss::Sectors, Loss::Dirents];
                 let loss = losses[self.random.random_range(0..losses.len())];
                 let all: Vec<usize> = (0..self.cluster.nodes().len()).collect();
-                let nodes = if fault.kind == FaultKind::PowerLoss {
-                    &all[node..=node]
-                } else {
-                    &all[..]
-                };
+                let nodes =
+                    if fault.kind == FaultKind::PowerLoss { &all[node..=node] } else { &all[..] };
                 self.cluster.lose_power(nodes, loss, &mut self.random)?;
             }
             FaultKind::SlowSync => {
@@ -421,14 +382,12 @@ impl Nemesis {
                 let log = self.cluster.node(node).data_dir.join("log");
                 let newest = data_files::list_files(&log)?.into_keys().max();
                 let name = newest.and_then(|path| path.file_name()?.to_str().map(str::to_owned));
-                self.disk(node)?
-                    .fail_next_sync(&name.context("no log segment found")?);
+                self.disk(node)?.fail_next_sync(&name.context("no log segment found")?);
             }
             FaultKind::ClockSkew => {
                 self.cluster.kill(node)?;
-                let seconds = self
-                    .random
-                    .random_range(-CLOCK_SKEW_SECONDS_MAX..CLOCK_SKEW_SECONDS_MAX);
+                let seconds =
+                    self.random.random_range(-CLOCK_SKEW_SECONDS_MAX..CLOCK_SKEW_SECONDS_MAX);
                 self.cluster.set_wall_clock_ahead(node, seconds)?;
                 self.cluster.spawn(node)?;
             }
@@ -462,11 +421,7 @@ impl Nemesis {
 
     /// Ends all faults that are due to end by `until`.
     async fn end_due_faults(&mut self, until: Instant) -> Result<()> {
-        while let Some(due) = self
-            .active_faults
-            .iter()
-            .position(|fault| fault.ends_at <= until)
-        {
+        while let Some(due) = self.active_faults.iter().position(|fault| fault.ends_at <= until) {
             let fault = self.active_faults.remove(due);
             self.end_and_record(fault).await?;
         }
@@ -535,12 +490,8 @@ impl Nemesis {
             Box::pin(self.end_and_record(fault)).await?;
         }
         self.sync_network_faults();
-        let mut needs_rejoin = self
-            .cluster
-            .node(node)
-            .arguments
-            .iter()
-            .any(|flag| flag == REJOIN_FLAG);
+        let mut needs_rejoin =
+            self.cluster.node(node).arguments.iter().any(|flag| flag == REJOIN_FLAG);
         let started = Instant::now();
         while started.elapsed() < READY_TIMEOUT {
             let readiness = self.cluster.node(node).client.get("readyz").await;
@@ -562,12 +513,8 @@ impl Nemesis {
             if is_repaired && readiness.is_ok_and(|reply| reply.status == 200) {
                 self.cluster.remove_flag(node, REJOIN_FLAG);
                 // Until the node is a voter again, quorum depends on the other nodes.
-                let names: Vec<&str> = self
-                    .cluster
-                    .nodes()
-                    .iter()
-                    .map(|node| node.name.as_str())
-                    .collect();
+                let names: Vec<&str> =
+                    self.cluster.nodes().iter().map(|node| node.name.as_str()).collect();
                 return wait_for_members(&self.cluster, &names, &[]).await;
             }
             sleep(Duration::from_millis(50)).await;
@@ -581,9 +528,7 @@ impl Nemesis {
     async fn wait_exited(&mut self, node: usize) -> Result<()> {
         let cluster = &mut self.cluster;
         let exit = wait::until(READY_TIMEOUT, "the node exits", async || {
-            cluster
-                .exit_status(node)
-                .ok_or_else(|| "still running".to_owned())
+            cluster.exit_status(node).ok_or_else(|| "still running".to_owned())
         });
         exit.await?;
         self.cluster.kill(node)
@@ -592,10 +537,7 @@ impl Nemesis {
     /// Configures the network to match the active faults.
     fn sync_network_faults(&self) {
         let nodes_with = |kind| {
-            let matching = self
-                .active_faults
-                .iter()
-                .filter(move |fault| fault.kind == kind);
+            let matching = self.active_faults.iter().filter(move |fault| fault.kind == kind);
             matching.map(|fault| self.cluster.node(fault.node).name.clone())
         };
         let Some(network) = self.cluster.network() else {
@@ -618,10 +560,7 @@ impl Nemesis {
             FaultKind::SlowSync | FaultKind::HungDisk => {
                 self.disk(node).map_or(0, Disk::delayed_requests)
             }
-            _ => self
-                .cluster
-                .network()
-                .map_or(0, crate::network::Network::disruptions),
+            _ => self.cluster.network().map_or(0, crate::network::Network::disruptions),
         }
     }
 

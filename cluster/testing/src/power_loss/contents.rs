@@ -24,8 +24,7 @@ struct PagedBytes {
 impl PagedBytes {
     /// Truncates to `len`, or extends with zeros.
     fn resize(&mut self, len: u64) {
-        self.pages
-            .resize(page_of(len.next_multiple_of(PAGE_BYTES as u64)), None);
+        self.pages.resize(page_of(len.next_multiple_of(PAGE_BYTES as u64)), None);
         let tail = offset_in_page(len);
         if len < self.len
             && tail > 0
@@ -226,12 +225,7 @@ fn offset_in_page(offset: u64) -> usize {
 /// the page boundary, whichever comes first.
 fn page_span(position: u64, end: u64) -> (usize, usize) {
     let begin = offset_in_page(position);
-    (
-        begin,
-        usize::try_from(end - position)
-            .unwrap_or(usize::MAX)
-            .min(PAGE_BYTES - begin),
-    )
+    (begin, usize::try_from(end - position).unwrap_or(usize::MAX).min(PAGE_BYTES - begin))
 }
 
 #[cfg(test)]
@@ -294,21 +288,13 @@ mod tests {
             file.sync();
             file.write(0, &[2; 64 * PAGE_BYTES]);
             file.lose_power(
-                DataSurvival::Blocks {
-                    bytes,
-                    probability: 0.5,
-                },
+                DataSurvival::Blocks { bytes, probability: 0.5 },
                 &mut StdRng::seed_from_u64(seed),
             );
             let data = read_all(&file);
-            assert!(
-                data.chunks(bytes)
-                    .all(|part| part.iter().all(|byte| *byte == part[0]))
-            );
+            assert!(data.chunks(bytes).all(|part| part.iter().all(|byte| *byte == part[0])));
             assert!(data.contains(&1) && data.contains(&2));
-            let mixed = data
-                .chunks(PAGE_BYTES)
-                .any(|page| page.contains(&1) && page.contains(&2));
+            let mixed = data.chunks(PAGE_BYTES).any(|page| page.contains(&1) && page.contains(&2));
             assert_eq!(mixed, bytes == SECTOR_BYTES);
         }
     }
@@ -321,10 +307,7 @@ mod tests {
         file.write(PAGE_BYTES as u64, b"b");
         file.sync_range(PAGE_BYTES as u64, 1);
         file.lose_power(DataSurvival::Nothing, &mut StdRng::seed_from_u64(1));
-        assert_eq!(
-            (file.read(0, 1), file.read(PAGE_BYTES as u64, 1)),
-            (vec![1], b"b".to_vec())
-        );
+        assert_eq!((file.read(0, 1), file.read(PAGE_BYTES as u64, 1)), (vec![1], b"b".to_vec()));
     }
 
     #[test]
@@ -334,11 +317,7 @@ mod tests {
         file.write(0, b"new");
         file.fail_sync();
         file.sync();
-        assert_eq!(
-            read_all(&file),
-            b"new",
-            "readers must still see the unsynced data"
-        );
+        assert_eq!(read_all(&file), b"new", "readers must still see the unsynced data");
         file.lose_power(DataSurvival::Everything, &mut StdRng::seed_from_u64(1));
         assert_eq!(read_all(&file), b"old");
     }

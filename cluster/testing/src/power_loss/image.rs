@@ -34,10 +34,7 @@ pub(super) enum FsError {
 #[derive(Clone, Debug)]
 pub(super) enum InodeKind {
     File(Contents),
-    Directory {
-        current: BTreeMap<OsString, InodeNumber>,
-        durable: BTreeMap<OsString, InodeNumber>,
-    },
+    Directory { current: BTreeMap<OsString, InodeNumber>, durable: BTreeMap<OsString, InodeNumber> },
 }
 
 #[derive(Clone, Debug)]
@@ -145,10 +142,7 @@ impl Image {
         directory: InodeNumber,
         name: &OsStr,
     ) -> Result<InodeNumber, FsError> {
-        self.entries(directory)?
-            .get(name)
-            .copied()
-            .ok_or(FsError::NotFound)
+        self.entries(directory)?.get(name).copied().ok_or(FsError::NotFound)
     }
 
     pub(super) fn create_file(
@@ -353,11 +347,8 @@ impl Image {
             if let Some(inode) = number.and_then(|number| self.inodes.get_mut(&number)) {
                 inode.change_transaction = self.running_transaction;
             }
-            if let Some(Inode {
-                kind: InodeKind::Directory { current, .. },
-                modified,
-                ..
-            }) = self.inodes.get_mut(directory)
+            if let Some(Inode { kind: InodeKind::Directory { current, .. }, modified, .. }) =
+                self.inodes.get_mut(directory)
             {
                 let previous = set_entry(current, name, *number);
                 self.needs_gc |= previous.is_some();
@@ -378,10 +369,8 @@ impl Image {
     /// Makes `changes` durable, in order.
     fn persist(&mut self, changes: VecDeque<DirectoryChange>) {
         for (directory, name, number) in changes.into_iter().flatten() {
-            if let Some(Inode {
-                kind: InodeKind::Directory { durable, .. },
-                ..
-            }) = self.inodes.get_mut(&directory)
+            if let Some(Inode { kind: InodeKind::Directory { durable, .. }, .. }) =
+                self.inodes.get_mut(&directory)
             {
                 set_entry(durable, &name, number);
             }
@@ -394,12 +383,7 @@ impl Image {
     /// Drops inodes that are neither open nor linked in either image.
     fn drop_unused_inodes(&mut self) {
         let mut used = BTreeSet::from([ROOT]);
-        used.extend(
-            self.unsynced
-                .iter()
-                .flatten()
-                .filter_map(|(.., number)| *number),
-        );
+        used.extend(self.unsynced.iter().flatten().filter_map(|(.., number)| *number));
         for inode in self.inodes.values() {
             if let InodeKind::Directory { current, durable } = &inode.kind {
                 used.extend(current.values().chain(durable.values()));
@@ -427,10 +411,7 @@ impl Image {
 }
 
 fn empty_directory() -> InodeKind {
-    InodeKind::Directory {
-        current: BTreeMap::new(),
-        durable: BTreeMap::new(),
-    }
+    InodeKind::Directory { current: BTreeMap::new(), durable: BTreeMap::new() }
 }
 
 fn set_entry(

@@ -58,12 +58,7 @@ impl Disk {
     pub fn mount(path: &Path, semantics: DirectorySemantics) -> Result<Self> {
         std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
         let shared = SharedDisk::new(Image::new(semantics));
-        let mut disk = Self {
-            path: path.to_owned(),
-            shared,
-            session: None,
-            crash_image: None,
-        };
+        let mut disk = Self { path: path.to_owned(), shared, session: None, crash_image: None };
         disk.attach()?;
         Ok(disk)
     }
@@ -148,9 +143,7 @@ impl Disk {
     /// # Errors
     /// Writing to `directory` fails.
     pub fn save_crash_image(&self, directory: &Path) -> io::Result<()> {
-        self.crash_image
-            .as_ref()
-            .map_or(Ok(()), |image| image.copy_to(ROOT, directory))
+        self.crash_image.as_ref().map_or(Ok(()), |image| image.copy_to(ROOT, directory))
     }
 
     fn attach(&mut self) -> Result<()> {
@@ -169,10 +162,7 @@ impl Disk {
     }
 
     fn detach(&mut self) -> Result<()> {
-        let result = self
-            .session
-            .take()
-            .map_or(Ok(()), BackgroundSession::umount_and_join);
+        let result = self.session.take().map_or(Ok(()), BackgroundSession::umount_and_join);
         result.with_context(|| format!("unmount {}", self.path.display()))
     }
 }

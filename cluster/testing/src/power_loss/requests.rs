@@ -131,16 +131,9 @@ impl SharedDisk {
     fn lock_powered(&self) -> Result<MutexGuard<'_, State>, Errno> {
         let mut state = self.lock();
         state.delayed_requests += u64::from(state.power == Power::Failing);
-        let state = self
-            .0
-            .1
-            .wait_while(state, |state| state.power == Power::Failing);
+        let state = self.0.1.wait_while(state, |state| state.power == Power::Failing);
         let state = state.unwrap_or_else(PoisonError::into_inner);
-        if state.power == Power::On {
-            Ok(state)
-        } else {
-            Err(Errno::EIO)
-        }
+        if state.power == Power::On { Ok(state) } else { Err(Errno::EIO) }
     }
 
     fn with_image<T>(
@@ -175,18 +168,12 @@ impl From<FsError> for Errno {
 
 fn attributes(number: InodeNumber, inode: &Inode) -> FileAttr {
     let (kind, size, allocated, nlink) = match &inode.kind {
-        InodeKind::File(contents) => (
-            FileType::RegularFile,
-            contents.len(),
-            contents.allocated_bytes(),
-            1,
-        ),
-        InodeKind::Directory { .. } => (
-            FileType::Directory,
-            BLOCK_BYTES.into(),
-            BLOCK_BYTES.into(),
-            2,
-        ),
+        InodeKind::File(contents) => {
+            (FileType::RegularFile, contents.len(), contents.allocated_bytes(), 1)
+        }
+        InodeKind::Directory { .. } => {
+            (FileType::Directory, BLOCK_BYTES.into(), BLOCK_BYTES.into(), 2)
+        }
     };
     FileAttr {
         ino: INodeNo(number),
@@ -227,10 +214,7 @@ fn reply_entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
 
 impl Filesystem for SharedDisk {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        reply_entry(
-            self.entry_attributes(|image| image.lookup(parent.0, name)),
-            reply,
-        );
+        reply_entry(self.entry_attributes(|image| image.lookup(parent.0, name)), reply);
     }
 
     fn getattr(&self, _: &Request, number: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
@@ -493,27 +477,13 @@ impl Filesystem for SharedDisk {
         // All other requests also wait during the delay, as if the device queue were full.
         std::thread::sleep(delay);
         let synced = self.lock_powered().and_then(|mut state| {
-            let State {
-                image,
-                failing_sync_file: failing,
-                ..
-            } = &mut *state;
-            if failing
-                .as_deref()
-                .is_some_and(|name| image.name(number.0) == name)
-            {
+            let State { image, failing_sync_file: failing, .. } = &mut *state;
+            if failing.as_deref().is_some_and(|name| image.name(number.0) == name) {
                 *failing = None;
                 image.fail_sync(number.0)?;
                 return Err(Errno::EIO);
             }
-            Ok(image.sync_file(
-                number.0,
-                if data_only {
-                    SyncMode::Data
-                } else {
-                    SyncMode::All
-                },
-            )?)
+            Ok(image.sync_file(number.0, if data_only { SyncMode::Data } else { SyncMode::All })?)
         });
         reply_empty(synced, reply);
     }
@@ -557,24 +527,12 @@ impl Filesystem for SharedDisk {
         reply: ReplyEmpty,
     ) {
         self.begin_step(request, "fsync", |image| image.name(number.0).to_owned());
-        reply_empty(
-            self.with_image(|image| image.sync_directory(number.0)),
-            reply,
-        );
+        reply_empty(self.with_image(|image| image.sync_directory(number.0)), reply);
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         let blocks = DISK_BYTES / u64::from(BLOCK_BYTES);
         let files = 1 << 20;
-        reply.statfs(
-            blocks,
-            blocks,
-            blocks,
-            files,
-            files,
-            BLOCK_BYTES,
-            255,
-            BLOCK_BYTES,
-        );
+        reply.statfs(blocks, blocks, blocks, files, files, BLOCK_BYTES, 255, BLOCK_BYTES);
     }
 }

@@ -34,11 +34,7 @@ mod tests {
 
     #[test]
     fn counts_steps_of_one_thread_from_first_file() {
-        let mut trigger = Trigger {
-            thread: "checkpoint",
-            first_file: "values-",
-            steps: 2,
-        };
+        let mut trigger = Trigger { thread: "checkpoint", first_file: "values-", steps: 2 };
         for (thread, file, is_due) in [
             ("checkpoint", "manifest", false),
             ("other", "values-1", false),

@@ -25,20 +25,13 @@ pub(crate) fn loopback() -> Ipv4Addr {
 }
 
 /// Spawns a child that is killed when the calling *thread* exits, for whatever reason.
-#[allow(
-    unsafe_code,
-    reason = "the parent-death signal can only be set between fork and exec"
-)]
+#[allow(unsafe_code, reason = "the parent-death signal can only be set between fork and exec")]
 pub(crate) fn spawn_supervised(command: &mut Command) -> io::Result<Child> {
     let parent = getpid();
     let prepare = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
         // The kernel sends no signal if the parent exited before the call above.
-        if getppid() == Some(parent) {
-            Ok(())
-        } else {
-            Err(io::ErrorKind::NotFound.into())
-        }
+        if getppid() == Some(parent) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
     };
     // SAFETY: `prepare` is async-signal-safe: it makes two system calls and neither allocates nor
     // locks.
@@ -50,13 +43,8 @@ pub(crate) fn spawn_supervised(command: &mut Command) -> io::Result<Child> {
 /// # Errors
 /// Fails if the process has exited.
 pub fn limit_file_size(pid: Pid, bytes: u64) -> Result<()> {
-    let limit = Rlimit {
-        current: Some(bytes),
-        maximum: Some(bytes),
-    };
-    prlimit(Some(pid), Resource::Fsize, limit)
-        .map(drop)
-        .context("set RLIMIT_FSIZE")
+    let limit = Rlimit { current: Some(bytes), maximum: Some(bytes) };
+    prlimit(Some(pid), Resource::Fsize, limit).map(drop).context("set RLIMIT_FSIZE")
 }
 
 /// Restricts the calling thread to CPU time that no other thread needs.
@@ -68,18 +56,9 @@ pub fn set_idle_priority() -> Result<()> {
     #[allow(unsafe_code, reason = "musl's wrapper always fails with ENOSYS")]
     // SAFETY: the kernel only reads its `sched_param`, which consists of one `int`.
     let result = unsafe {
-        libc::syscall(
-            libc::SYS_sched_setscheduler,
-            0,
-            libc::SCHED_IDLE,
-            &raw const priority,
-        )
+        libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &raw const priority)
     };
-    ensure!(
-        result == 0,
-        "cannot set SCHED_IDLE: {}",
-        io::Error::last_os_error()
-    );
+    ensure!(result == 0, "cannot set SCHED_IDLE: {}", io::Error::last_os_error());
     Ok(())
 }
 
@@ -121,9 +100,7 @@ pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
 /// `/proc/stat` cannot be read or parsed.
 pub fn machine_cpu_time() -> Result<Duration> {
     let total = KernelStats::current()?.total;
-    Ok(from_ticks(
-        total.user + total.nice + total.system + total.steal.unwrap_or(0),
-    ))
+    Ok(from_ticks(total.user + total.nice + total.system + total.steal.unwrap_or(0)))
 }
 
 fn from_ticks(ticks: u64) -> Duration {
@@ -183,11 +160,7 @@ mod tests {
             ("/tmp/x", "tmpfs (tmpfs)"),
             ("/tmpfile/x", "xfs (/dev/vdb)"),
         ] {
-            assert_eq!(
-                file_system(mounts, Path::new(path)).as_deref(),
-                Some(expected),
-                "{path}"
-            );
+            assert_eq!(file_system(mounts, Path::new(path)).as_deref(), Some(expected), "{path}");
         }
     }
 }

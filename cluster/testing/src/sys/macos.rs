@@ -25,19 +25,12 @@ pub(crate) fn spawn_supervised(command: &mut Command) -> io::Result<Child> {
         format!("while kill -0 {id}; do kill -0 {parent} || kill -9 {id}; /bin/sleep 1; done &");
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", &script]).process_group(0);
-    match shell
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status()
-    {
+    match shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status() {
         Ok(status) if status.success() => Ok(child),
         failure => {
             child.kill()?;
             child.wait()?;
-            Err(io::Error::other(format!(
-                "cannot start a watchdog: {failure:?}"
-            )))
+            Err(io::Error::other(format!("cannot start a watchdog: {failure:?}")))
         }
     }
 }
@@ -59,11 +52,7 @@ pub fn set_idle_priority() -> Result<()> {
     // SAFETY: the call takes no pointers.
     let errno =
         unsafe { libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_BACKGROUND, 0) };
-    ensure!(
-        errno == 0,
-        "cannot set the background class: {}",
-        io::Error::from_raw_os_error(errno)
-    );
+    ensure!(errno == 0, "cannot set the background class: {}", io::Error::from_raw_os_error(errno));
     Ok(())
 }
 
@@ -111,9 +100,8 @@ pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
         id => Pid::from_raw(id.parse()?).with_context(|| format!("invalid process ID {id}"))?,
     };
     let time = ps(pid, "time=")?;
-    let (minutes, seconds) = time
-        .split_once(':')
-        .with_context(|| format!("invalid CPU time {time:?}"))?;
+    let (minutes, seconds) =
+        time.split_once(':').with_context(|| format!("invalid CPU time {time:?}"))?;
     Ok(Duration::from_mins(minutes.parse()?) + Duration::try_from_secs_f64(seconds.parse()?)?)
 }
 
@@ -121,26 +109,17 @@ pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
 pub(crate) fn describe_file_system(path: &Path) -> Result<String> {
     let text = |name: &[libc::c_char]| {
         String::from_utf8(
-            name.iter()
-                .map(|c| c.cast_unsigned())
-                .take_while(|byte| *byte != 0)
-                .collect(),
+            name.iter().map(|c| c.cast_unsigned()).take_while(|byte| *byte != 0).collect(),
         )
     };
     let mount = rustix::fs::statfs(path).with_context(|| format!("statfs {}", path.display()))?;
-    Ok(format!(
-        "{} ({})",
-        text(&mount.f_fstypename)?,
-        text(&mount.f_mntfromname)?
-    ))
+    Ok(format!("{} ({})", text(&mount.f_fstypename)?, text(&mount.f_mntfromname)?))
 }
 
 fn ps(pid: Pid, column: &str) -> Result<String> {
     let pid = pid.as_raw_pid().to_string();
-    let output = Command::new("/bin/ps")
-        .args(["-o", column, "-p", &pid])
-        .output()
-        .context("run ps")?;
+    let output =
+        Command::new("/bin/ps").args(["-o", column, "-p", &pid]).output().context("run ps")?;
     ensure!(output.status.success(), "ps did not find process {pid}");
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
@@ -150,11 +129,7 @@ fn resource_usage(pid: Pid) -> Result<libc::rusage_info_v4> {
     let mut usage = MaybeUninit::<libc::rusage_info_v4>::zeroed();
     // SAFETY: the buffer has the layout of the requested version and outlives the call.
     let result = unsafe {
-        libc::proc_pid_rusage(
-            pid.as_raw_pid(),
-            libc::RUSAGE_INFO_V4,
-            usage.as_mut_ptr().cast(),
-        )
+        libc::proc_pid_rusage(pid.as_raw_pid(), libc::RUSAGE_INFO_V4, usage.as_mut_ptr().cast())
     };
     ensure!(
         result == 0,

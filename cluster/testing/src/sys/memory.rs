@@ -18,16 +18,10 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// process.
 pub(crate) fn flip_memory(pid: i32, pattern: &[u8]) -> Result<usize> {
     let maps = Process::new(pid)?.maps()?;
-    let writable = maps.iter().filter(|map| {
-        map.perms
-            .contains(MMPermissions::READ | MMPermissions::WRITE)
-    });
+    let writable =
+        maps.iter().filter(|map| map.perms.contains(MMPermissions::READ | MMPermissions::WRITE));
     let path = format!("/proc/{pid}/mem");
-    let memory = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .open(&path)
-        .context(path)?;
+    let memory = OpenOptions::new().read(true).write(true).open(&path).context(path)?;
     let mut flipped = 0;
     for (start, end) in writable.map(|map| map.address) {
         for from in (start..end).step_by(CHUNK_BYTES) {
@@ -39,10 +33,7 @@ pub(crate) fn flip_memory(pid: i32, pattern: &[u8]) -> Result<usize> {
             }
         }
     }
-    ensure!(
-        flipped > 0,
-        "pattern not found in the memory of process {pid}"
-    );
+    ensure!(flipped > 0, "pattern not found in the memory of process {pid}");
     Ok(flipped)
 }
 
@@ -57,8 +48,5 @@ fn find(memory: &File, from: u64, end: u64, pattern: &[u8]) -> Vec<u64> {
         return Vec::new();
     }
     let windows = chunk.windows(pattern.len()).enumerate();
-    windows
-        .filter(|(_, window)| *window == pattern)
-        .map(|(at, _)| from + at as u64)
-        .collect()
+    windows.filter(|(_, window)| *window == pattern).map(|(at, _)| from + at as u64).collect()
 }

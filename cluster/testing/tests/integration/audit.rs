@@ -8,25 +8,15 @@ use crate::fixture::{read_log, start_single_node, wait_for};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn administration_and_denials_are_logged_without_secrets_or_values() {
     let (cluster, admin) = start_single_node(&["--log-format=json", "--log-level=error"]).await;
-    let app = admin
-        .create_token(json!({ "name": "app", "role": "write" }))
-        .await;
+    let app = admin.create_token(json!({ "name": "app", "role": "write" })).await;
     let secret = app.client.token().unwrap();
     app.send_ok("PUT /v1/kv/a/1", "confidential").await;
     app.send_ok("DELETE /v1/kv?prefix=a/", "").await;
     assert_eq!(app.status("GET /v1/backup").await, 403);
     assert_eq!(admin.status("GET /v1/backup").await, 200);
-    assert_eq!(
-        admin.status(&format!("DELETE /v1/tokens/{secret}")).await,
-        404
-    );
+    assert_eq!(admin.status(&format!("DELETE /v1/tokens/{secret}")).await, 404);
     admin.send_ok("DELETE /v1/tokens/app", "").await;
-    assert_eq!(
-        app.send("PUT /v1/kv/confidential", &[], "confidential")
-            .await
-            .status,
-        401
-    );
+    assert_eq!(app.send("PUT /v1/kv/confidential", &[], "confidential").await.status, 401);
 
     let expected = [
         "admin POST /v1/tokens: token app, role write: success",
@@ -42,15 +32,11 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
     ];
     let log = wait_for("the audit lines", async || {
         let log = read_log(cluster.node(0));
-        let lines = log
-            .lines()
-            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let found: Vec<String> = lines
             .filter(|line| {
                 line["target"] == "audit"
-                    && line["address"]
-                        .as_str()
-                        .is_some_and(|ip| ip.starts_with("127."))
+                    && line["address"].as_str().is_some_and(|ip| ip.starts_with("127."))
             })
             .map(|line| {
                 let field = |name| line[name].as_str().unwrap_or_default();
@@ -67,8 +53,5 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
         Ok(log)
     })
     .await;
-    assert!(
-        !log.contains(&secret[24..]) && !log.contains("confidential"),
-        "{log}"
-    );
+    assert!(!log.contains(&secret[24..]) && !log.contains("confidential"), "{log}");
 }

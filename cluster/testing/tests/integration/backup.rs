@@ -34,56 +34,35 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     before.wait_acknowledged(&[0, 1, 2], 40).await.unwrap();
     let before = before.stop().await.unwrap();
     assert_eq!(
-        clients[0]
-            .put_key_idempotent("once", "first", "a-key")
-            .await,
+        clients[0].put_key_idempotent("once", "first", "a-key").await,
         Outcome::Acknowledged
     );
 
     let workload_during = Workload::start_with_mix(WriteMix::Varied, &clients, 2, "during");
-    workload_during
-        .wait_acknowledged(&[0, 1, 2], 10)
-        .await
-        .unwrap();
+    workload_during.wait_acknowledged(&[0, 1, 2], 10).await.unwrap();
 
     let header = save_backup(&cluster);
 
-    workload_during
-        .wait_acknowledged(&[0, 1, 2], 10)
-        .await
-        .unwrap();
+    workload_during.wait_acknowledged(&[0, 1, 2], 10).await.unwrap();
     workload_during.stop().await.unwrap();
     let revision = header["revision"].as_u64().unwrap();
     let last_revision = clients[0].revision().await.unwrap();
-    assert!(
-        last_revision > revision,
-        "no writes were applied after the backup"
-    );
+    assert!(last_revision > revision, "no writes were applied after the backup");
 
     let mut restored = prepare_single_node();
     restore(&cluster, &restored).expect_code(0);
     restored.restart_all().await.unwrap();
     let client = &restored.node(0).client;
     let (_, hash) = client.applied_index_and_hash().await.unwrap();
-    assert_eq!(
-        hash, header["state_hash"],
-        "the restored state differs from the backup"
-    );
+    assert_eq!(hash, header["state_hash"], "the restored state differs from the backup");
     assert!(
         client.revision().await.unwrap() > last_revision,
         "the restored cluster reuses revisions of the old cluster"
     );
     before.verify(client).await.unwrap();
     // The retry returns the old cluster's cached response instead of writing again.
-    assert_eq!(
-        client.put_key_idempotent("once", "first", "a-key").await,
-        Outcome::Acknowledged
-    );
-    assert_eq!(
-        client.applied_index_and_hash().await.unwrap().1,
-        hash,
-        "applied twice"
-    );
+    assert_eq!(client.put_key_idempotent("once", "first", "a-key").await, Outcome::Acknowledged);
+    assert_eq!(client.applied_index_and_hash().await.unwrap().1, hash, "applied twice");
     client.assert_put("after", "value").await;
 
     // The restored node is durable and restarts normally.
@@ -91,10 +70,7 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     restored.restart(0).await.unwrap();
     restored.node(0).client.assert_value("after", "value").await;
     let (id, old_id) = (cluster_id(&restored).await, cluster_id(&cluster).await);
-    assert!(
-        id != old_id && header["cluster_id"] == old_id,
-        "{id}, {old_id}"
-    );
+    assert!(id != old_id && header["cluster_id"] == old_id, "{id}, {old_id}");
 
     // The new cluster can be larger than the old one.
     drop(restored);
@@ -116,11 +92,7 @@ async fn restore_overwrites_nothing_and_leaves_no_partial_node_when_killed() {
     let cluster = start_cluster(Options::new(1)).await;
     let value = "v".repeat(500_000);
     for number in 0..40 {
-        cluster
-            .node(0)
-            .client
-            .assert_put(&format!("k{number}"), &value)
-            .await;
+        cluster.node(0).client.assert_put(&format!("k{number}"), &value).await;
     }
     save_backup(&cluster);
     let file = cluster.directory().join("b");
@@ -139,17 +111,10 @@ async fn restore_overwrites_nothing_and_leaves_no_partial_node_when_killed() {
     // Retry, because the restore may finish before it is killed.
     let killed = wait::retry(10, async |_| {
         let mut restoring = Command::new(binary::hearthd().unwrap());
-        let mut restoring = restoring
-            .arg("restore")
-            .arg(&file)
-            .arg("--data-dir")
-            .arg(&data_dir)
-            .spawn()
-            .unwrap();
+        let mut restoring =
+            restoring.arg("restore").arg(&file).arg("--data-dir").arg(&data_dir).spawn().unwrap();
         let has_files = async || {
-            ["new.part/state", "identity.json"]
-                .iter()
-                .any(|name| data_dir.join(name).exists())
+            ["new.part/state", "identity.json"].iter().any(|name| data_dir.join(name).exists())
         };
         wait_until("the restore starts writing", has_files).await;
         restoring.kill().unwrap();
@@ -176,9 +141,7 @@ async fn restore_overwrites_nothing_and_leaves_no_partial_node_when_killed() {
 /// Returns the file names in a directory.
 fn file_names(dir: &Path) -> BTreeSet<String> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .map(|entry| entry.file_name().into_string().unwrap())
-        .collect()
+    entries.map(|entry| entry.file_name().into_string().unwrap()).collect()
 }
 
 /// Returns the names of the backups in `dir` that belong to the cluster under test.
@@ -205,17 +168,12 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
     cluster.node(0).client.assert_put("k", "v").await;
     // A backup from another cluster, and an unrelated file.
     let foreign = ["hearth-00000000-20200101T000000Z-n1.backup", "notes"];
-    foreign
-        .iter()
-        .for_each(|name| std::fs::write(shared.path().join(name), "x").unwrap());
+    foreign.iter().for_each(|name| std::fs::write(shared.path().join(name), "x").unwrap());
 
     let mut seen = BTreeSet::new();
     wait_for_new_backups(shared.path(), &mut seen, 5).await;
     let current_files = file_names(shared.path());
-    assert!(
-        foreign.iter().all(|name| current_files.contains(*name)),
-        "{current_files:?}"
-    );
+    assert!(foreign.iter().all(|name| current_files.contains(*name)), "{current_files:?}");
     // Poll, because another node takes over while the first follower is unresponsive, and the file
     // may be rotated out before it is read.
     let writer = wait_for("a complete backup from the first follower", async || {
@@ -225,9 +183,8 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
         if !newest.ends_with(&format!("-n{}.backup", writer + 1)) {
             bail!("the newest backup is {newest:?}, and the leader has index {leader}");
         }
-        let inspected = hearth_command(&cluster, "backup inspect")
-            .arg(shared.path().join(newest))
-            .output()?;
+        let inspected =
+            hearth_command(&cluster, "backup inspect").arg(shared.path().join(newest)).output()?;
         ensure!(inspected.status.success(), "{inspected:?}");
         Ok(writer)
     })
@@ -256,18 +213,13 @@ async fn scheduled_backups_skip_quarantined_follower() {
 
     let damaged = cluster.node(writer);
     corrupt_memory(damaged, VALUE);
-    let response = ApiClient::admin(damaged)
-        .send("POST /v1/cluster/verify", &[], "")
-        .await;
+    let response = ApiClient::admin(damaged).send("POST /v1/cluster/verify", &[], "").await;
     assert_contains(&response.text(), ["\"differs\""]);
     // One backup may already have been in progress.
     let mut seen = backup_names(shared.path());
     wait_for_new_backups(shared.path(), &mut seen, 3).await;
     let newest = seen.last().unwrap();
-    assert!(
-        !newest.ends_with(&format!("-{}.backup", damaged.name)),
-        "{newest}"
-    );
+    assert!(!newest.ends_with(&format!("-{}.backup", damaged.name)), "{newest}");
 }
 
 /// Waits for `count` backups that are not in `seen`, and until `dir` holds at most the retained
@@ -297,10 +249,7 @@ async fn requests_of_failed_s3_backup(respond: impl Fn(&str) -> (u16, &str)) -> 
 
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", server.local_addr().unwrap());
-    let flags = [
-        "--backup-interval=1s",
-        "--backup-directory=s3://backups/prod",
-    ];
+    let flags = ["--backup-interval=1s", "--backup-directory=s3://backups/prod"];
     let mut cluster = Cluster::prepare(Options::new(1).flags(flags)).unwrap();
     let environment = [
         ("AWS_ENDPOINT_URL", endpoint.as_str()),
@@ -308,9 +257,7 @@ async fn requests_of_failed_s3_backup(respond: impl Fn(&str) -> (u16, &str)) -> 
         ("AWS_ACCESS_KEY_ID", "test"),
         ("AWS_SECRET_ACCESS_KEY", "test"),
     ];
-    cluster
-        .spawn_with(0, |command| _ = command.envs(environment))
-        .unwrap();
+    cluster.spawn_with(0, |command| _ = command.envs(environment)).unwrap();
     let mut requests = Vec::new();
     let serve = async {
         loop {
@@ -328,19 +275,14 @@ async fn requests_of_failed_s3_backup(respond: impl Fn(&str) -> (u16, &str)) -> 
                  content-range: bytes 0-4/5\r\ncontent-length: {}\r\n\r\n{body}",
                 body.len()
             );
-            let length = head
-                .lines()
-                .find_map(|it| it.strip_prefix("content-length: "));
+            let length = head.lines().find_map(|it| it.strip_prefix("content-length: "));
             let mut request_body = vec![0; length.map_or(0, |it| it.parse().unwrap())];
             stream.read_exact(&mut request_body).await.unwrap();
             stream.write_all(response.as_bytes()).await.unwrap();
         }
     };
     let failing = wait_until("the failure metric", async || {
-        matches!(
-            cluster.node(0).client.metric("hearth_backup_failing").await,
-            Ok(1)
-        )
+        matches!(cluster.node(0).client.metric("hearth_backup_failing").await, Ok(1))
     });
     tokio::select! {
         () = serve => {}

@@ -89,12 +89,7 @@ impl<'a> Corruptor<'a> {
                 }
             }
         }
-        Self {
-            values,
-            fingerprints,
-            damaged: HashMap::new(),
-            files: Vec::new(),
-        }
+        Self { values, fingerprints, damaged: HashMap::new(), files: Vec::new() }
     }
 
     /// Returns the values of which `file` has an intact copy that includes the byte at `offset`.

@@ -25,9 +25,7 @@ async fn make_leader(cluster: &Cluster, node: usize) {
         let body = json!({ "to": node.name }).to_string();
         let client = &node.client;
         let reply = client.request(Method::POST, "v1/cluster/leader", &[JSON], body);
-        reply
-            .await
-            .is_ok_and(|reply| reply.status == 200 || reply.has_code("pointless_change"))
+        reply.await.is_ok_and(|reply| reply.status == 200 || reply.has_code("pointless_change"))
     })
     .await;
 }

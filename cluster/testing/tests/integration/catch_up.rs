@@ -111,13 +111,7 @@ impl SnapshotReceiver {
 /// from the follower beforehand, or a new leader was elected and started its own snapshot.
 async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObservation>> {
     let receiver = SnapshotReceiver::pause_in_transfer(cluster).await?;
-    let SnapshotReceiver {
-        leader,
-        follower: node,
-        other_follower: other,
-        term,
-        ..
-    } = receiver;
+    let SnapshotReceiver { leader, follower: node, other_follower: other, term, .. } = receiver;
     let clients = cluster.clients();
     let (leader_client, other_client) = (&clients[leader], &clients[other]);
     let paused_at = Instant::now();
@@ -146,9 +140,7 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
     cluster.resume(node)?;
     cluster.wait_ready().await?;
     cluster.wait_converged().await?;
-    let installs = clients[node]
-        .metric("hearth_raft_snapshot_installs_total")
-        .await?;
+    let installs = clients[node].metric("hearth_raft_snapshot_installs_total").await?;
     let is_same_term = leader_client.metric("hearth_raft_term").await? == term;
     Ok((is_conclusive && is_same_term).then_some(PauseObservation {
         last_index: last,
@@ -161,12 +153,8 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
 async fn last_contact(leader: &Client, name: &str) -> Result<Duration> {
     let status = leader.get_json("v1/cluster").await?;
     let mut members = status["members"].as_array().context("members")?.iter();
-    let member = members
-        .find(|member| member["name"] == name)
-        .context("not a member")?;
-    Ok(member["last_contact_ms"]
-        .as_u64()
-        .map_or(Duration::MAX, Duration::from_millis))
+    let member = members.find(|member| member["name"] == name).context("not a member")?;
+    Ok(member["last_contact_ms"].as_u64().map_or(Duration::MAX, Duration::from_millis))
 }
 
 async fn pause_receiver(cluster: &mut Cluster) -> Result<PauseObservation> {
@@ -182,11 +170,8 @@ async fn pause_receiver(cluster: &mut Cluster) -> Result<PauseObservation> {
 async fn retains_log_for_snapshot_receiver() {
     let _serial = SERIAL.lock().await;
     let mut cluster = start("1GiB").await;
-    let PauseObservation {
-        last_index,
-        purged_index,
-        installs,
-    } = pause_receiver(&mut cluster).await.unwrap();
+    let PauseObservation { last_index, purged_index, installs } =
+        pause_receiver(&mut cluster).await.unwrap();
     assert!(
         purged_index <= last_index,
         "purged up to {purged_index}, but the snapshot in flight ends before {last_index}"
@@ -194,20 +179,15 @@ async fn retains_log_for_snapshot_receiver() {
     assert_eq!(installs, 1, "the follower needed a second snapshot");
     // The log is purged once every node has the entries.
     let leader = cluster.leader().await.unwrap();
-    wait_purged(&cluster.node(leader).client, last_index)
-        .await
-        .unwrap();
+    wait_purged(&cluster.node(leader).client, last_index).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retained_log_respects_catch_up_limit() {
     let _serial = SERIAL.lock().await;
     let mut cluster = start("64KiB").await;
-    let PauseObservation {
-        last_index,
-        purged_index,
-        ..
-    } = pause_receiver(&mut cluster).await.unwrap();
+    let PauseObservation { last_index, purged_index, .. } =
+        pause_receiver(&mut cluster).await.unwrap();
     assert!(
         purged_index > last_index,
         "purged only up to {purged_index}: the log exceeds the limit for a node that needs the \
@@ -247,9 +227,7 @@ async fn snapshot_transfer_survives_stalled_receiver() {
     const STALL_DURATION: Duration = Duration::from_secs(7);
     let _serial = SERIAL.lock().await;
     let mut cluster = start("64MiB").await;
-    let receiver = SnapshotReceiver::pause_in_transfer(&mut cluster)
-        .await
-        .unwrap();
+    let receiver = SnapshotReceiver::pause_in_transfer(&mut cluster).await.unwrap();
     let log = cluster.node(receiver.leader).log.clone();
     let logged_bytes = std::fs::read(&log).unwrap().len();
     assert!(receiver.is_receiving());
@@ -257,8 +235,5 @@ async fn snapshot_transfer_survives_stalled_receiver() {
     cluster.resume(receiver.follower).unwrap();
     cluster.wait_ready().await.unwrap();
     let log = std::fs::read_to_string(&log).unwrap();
-    assert!(
-        !log[logged_bytes..].contains("failed to send a snapshot"),
-        "{log}"
-    );
+    assert!(!log[logged_bytes..].contains("failed to send a snapshot"), "{log}");
 }

@@ -23,11 +23,7 @@ fn cluster_stays_linearizable_under_kills_and_pauses() {
         0,
     );
 
-    assert_eq!(
-        verdict["faults"].as_array().unwrap().len(),
-        4,
-        "{verdict:#}"
-    );
+    assert_eq!(verdict["faults"].as_array().unwrap().len(), 4, "{verdict:#}");
     for category in ["keys", "keys (etcd API)"] {
         let mut subjects = verdict["subjects"].as_array().unwrap().iter();
         let subject = subjects.find(|subject| subject["about"] == category);
@@ -39,11 +35,7 @@ fn cluster_stays_linearizable_under_kills_and_pauses() {
 /// The run is too short for any fault to be injected.
 #[test]
 fn fault_check_fails_if_no_fault_was_injected() {
-    check(
-        &["127.0.0.1:1".parse().unwrap()],
-        "check --faults --duration 2s",
-        1,
-    );
+    check(&["127.0.0.1:1".parse().unwrap()], "check --faults --duration 2s", 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -63,10 +55,7 @@ async fn detects_stale_reads_and_cleans_up_keys() {
             ensure!(bench.code == Some(0), "{bench:?}");
             let report = bench.expect_json(0);
             let requests = report["requests"].as_array().context("requests")?;
-            let successes: u64 = requests
-                .iter()
-                .filter_map(|it| it["answers"].as_u64())
-                .sum();
+            let successes: u64 = requests.iter().filter_map(|it| it["answers"].as_u64()).sum();
             ensure!(successes >= 50, "{report:#}");
             Ok(())
         })

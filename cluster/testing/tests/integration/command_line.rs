@@ -29,29 +29,19 @@ struct CapturedOutput {
 impl CliRunner {
     fn new(endpoints: &[Endpoint]) -> Self {
         let endpoints: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
-        Self {
-            endpoints: endpoints.join(","),
-        }
+        Self { endpoints: endpoints.join(",") }
     }
 
     /// Runs `hearth ARGS`, splitting `ARGS` at spaces.
     async fn run(&self, args: &str) -> (CapturedOutput, Result<(), Failure>) {
-        let args = ["hearth", "--endpoints", &self.endpoints]
-            .into_iter()
-            .chain(args.split(' '));
+        let args = ["hearth", "--endpoints", &self.endpoints].into_iter().chain(args.split(' '));
         let cli = Cli::try_parse_from(args).unwrap();
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         let mut output = Output::to_writers(cli.output, &mut stdout, &mut stderr);
         let result = commands::run(cli, &mut output).await;
         drop(output);
         let text = |bytes| String::from_utf8(bytes).unwrap();
-        (
-            CapturedOutput {
-                stdout: text(stdout),
-                stderr: text(stderr),
-            },
-            result,
-        )
+        (CapturedOutput { stdout: text(stdout), stderr: text(stderr) }, result)
     }
 
     /// Runs a command that must succeed, and returns its stdout.
@@ -59,11 +49,7 @@ impl CliRunner {
         let (output, result) = self.run(args).await;
         result.expect(args);
         let is_revision = |line: &str| line.starts_with("hearth: revision ");
-        assert!(
-            output.stderr.lines().all(is_revision),
-            "hearth {args}: {}",
-            output.stderr
-        );
+        assert!(output.stderr.lines().all(is_revision), "hearth {args}: {}", output.stderr);
         output.stdout
     }
 
@@ -102,72 +88,38 @@ async fn check_preconditions_and_idempotency_keys([a, b, c]: [CliRunner; 3]) {
     let already_exists = b.expect_failure("kv put k two --if-absent").await;
     assert_eq!(
         already_exists,
-        format!(
-            "key \"k\" already exists (revision {})",
-            created["revision"]
-        )
+        format!("key \"k\" already exists (revision {})", created["revision"])
     );
     let mismatch = c.expect_failure("kv put k two --if-match 999999").await;
     assert_contains(&mismatch, ["precondition_failed"]);
     let matching_put = format!("kv put k two --if-match {}", created["revision"]);
-    assert!(
-        c.expect_success(&matching_put)
-            .await
-            .starts_with("updated, revision ")
-    );
-    assert!(
-        a.expect_failure("kv delete none --if-match *")
-            .await
-            .contains("precondition_failed")
-    );
+    assert!(c.expect_success(&matching_put).await.starts_with("updated, revision "));
+    assert!(a.expect_failure("kv delete none --if-match *").await.contains("precondition_failed"));
 
     a.expect_success("kv put t old --ttl 1h").await;
-    a.expect_success("kv put t x --keep-expiry --content-type x/y")
-        .await;
+    a.expect_success("kv put t x --keep-expiry --content-type x/y").await;
     let found = b.run_json("kv get t").await;
-    assert_eq!(
-        (&found["content_type"], &found["value"]),
-        (&"x/y".into(), &"x".into())
-    );
+    assert_eq!((&found["content_type"], &found["value"]), (&"x/y".into(), &"x".into()));
     let remaining_ms = found["expires_in_ms"].as_u64().unwrap();
     // Allow one extra millisecond: clocks are truncated to milliseconds, and a key must never
     // expire early because of that.
     assert!((3_500_000..=3_600_001).contains(&remaining_ms), "{found}");
-    for freshness in [
-        "--consistency local",
-        "--max-staleness 10s",
-        "--consistency linearizable",
-    ] {
-        assert_eq!(
-            a.expect_success(&format!("kv get t {freshness}")).await,
-            "x"
-        );
+    for freshness in ["--consistency local", "--max-staleness 10s", "--consistency linearizable"] {
+        assert_eq!(a.expect_success(&format!("kv get t {freshness}")).await, "x");
     }
 
     // A retry with the same idempotency key returns the same result through any node.
-    let first = a
-        .expect_success("kv put once v --idempotency-key p-1")
-        .await;
+    let first = a.expect_success("kv put once v --idempotency-key p-1").await;
     for hearth in [&a, &b, &c] {
-        assert_eq!(
-            hearth
-                .expect_success("kv put once v --idempotency-key p-1")
-                .await,
-            first
-        );
+        assert_eq!(hearth.expect_success("kv put once v --idempotency-key p-1").await, first);
     }
-    let reused = b
-        .expect_failure("kv put once w --idempotency-key p-1")
-        .await;
+    let reused = b.expect_failure("kv put once w --idempotency-key p-1").await;
     assert_contains(&reused, ["idempotency_key_reused"]);
 
     let last_put = a.run_json("kv put k last").await;
     assert_eq!(
         a.expect_success("kv delete k").await,
-        format!(
-            "deleted, revision {}\n",
-            last_put["revision"].as_u64().unwrap() + 1
-        )
+        format!("deleted, revision {}\n", last_put["revision"].as_u64().unwrap() + 1)
     );
     assert_eq!(b.expect_failure("kv delete k").await, "key \"k\" not found");
     assert_eq!(c.expect_failure("kv get k").await, "key \"k\" not found");
@@ -175,24 +127,17 @@ async fn check_preconditions_and_idempotency_keys([a, b, c]: [CliRunner; 3]) {
 
 async fn check_lists(hearth: &CliRunner) {
     for n in 0..5 {
-        hearth
-            .expect_success(&format!("kv put list/{n} v{n}"))
-            .await;
+        hearth.expect_success(&format!("kv put list/{n} v{n}")).await;
     }
     let keys = |text: &str| -> Vec<String> {
-        let key = |line| {
-            serde_json::from_str::<Value>(line).unwrap()["key"]
-                .as_str()
-                .unwrap()
-                .to_owned()
-        };
+        let key =
+            |line| serde_json::from_str::<Value>(line).unwrap()["key"].as_str().unwrap().to_owned();
         text.lines().map(key).collect()
     };
     let listed = keys(&hearth.expect_success("kv list list/ --all -o json").await);
     assert_eq!(listed, ["list/0", "list/1", "list/2", "list/3", "list/4"]);
-    let backwards = hearth
-        .expect_success("kv list list/ --reverse --after list/3 --values -o json")
-        .await;
+    let backwards =
+        hearth.expect_success("kv list list/ --reverse --after list/3 --values -o json").await;
     assert_eq!(keys(&backwards), ["list/2", "list/1", "list/0"]);
     assert_contains(&backwards, [r#""value":"v2""#]);
     let (page, result) = hearth.run("kv list list/ --limit 2").await;
@@ -212,9 +157,7 @@ async fn check_lists(hearth: &CliRunner) {
         json!({"prefix": "list/", "count": 5})
     );
     assert_eq!(
-        hearth
-            .expect_success("kv delete --prefix list/ --yes")
-            .await,
+        hearth.expect_success("kv delete --prefix list/ --yes").await,
         format!("deleted 5 keys, revision {}\n", revision + 1)
     );
     assert_eq!(hearth.expect_success("kv list list/ -o json").await, "");
@@ -229,62 +172,34 @@ async fn check_transactions(hearth: &CliRunner) {
     std::fs::write(&file, txn).unwrap();
     let command = format!("kv txn {}", file.display());
     let taken = hearth.run_json(&command).await;
-    assert_eq!(
-        (&taken["succeeded"], &taken["results"][1]["result"]),
-        (&true.into(), &1.into())
-    );
+    assert_eq!((&taken["succeeded"], &taken["results"][1]["result"]), (&true.into(), &1.into()));
     let text = hearth.expect_success(&command).await;
-    assert!(
-        text.starts_with("conditions not met: applied `else`, revision "),
-        "{text}"
-    );
+    assert!(text.starts_with("conditions not met: applied `else`, revision "), "{text}");
     assert_contains(&text, ["get  lock  revision "]);
     std::fs::write(&file, r#"{"then":[{"op":"add","key":"lock"}]}"#).unwrap();
     let error = hearth.expect_failure(&command).await;
-    assert_contains(
-        &error,
-        ["then[0]: add: the value is not a decimal 64-bit integer"],
-    );
+    assert_contains(&error, ["then[0]: add: the value is not a decimal 64-bit integer"]);
 }
 
 async fn check_ages_compute_and_status(hearth: &CliRunner) {
     for _ in 0..2 {
-        let added = hearth
-            .run_json("age put Ann 41 --idempotency-key a-1")
-            .await;
+        let added = hearth.run_json("age put Ann 41 --idempotency-key a-1").await;
         assert_eq!(added["age"], 41);
     }
     hearth.expect_success("age put Ann 42").await;
-    assert_eq!(
-        hearth.expect_success("age get Ann").await,
-        "NAME  AGE\nAnn   41\nAnn   42\n"
-    );
+    assert_eq!(hearth.expect_success("age get Ann").await, "NAME  AGE\nAnn   41\nAnn   42\n");
     assert_eq!(hearth.expect_success("age delete Ann").await, "deleted\n");
     assert_eq!(hearth.expect_success("age get Ann -o json").await, "[]\n");
 
     let sums = hearth.expect_success("cpu --count 3").await;
     let is_plausible_sum =
         |line: &str| (4_900_000..5_100_000).contains(&line.parse::<u32>().unwrap());
-    assert!(
-        sums.lines().count() == 3 && sums.lines().all(is_plausible_sum),
-        "{sums}"
-    );
+    assert!(sums.lines().count() == 3 && sums.lines().all(is_plausible_sum), "{sums}");
     assert!(is_plausible_sum(hearth.expect_success("cpu").await.trim()));
-    let status: u8 = hearth
-        .expect_success("local-program")
-        .await
-        .trim()
-        .parse()
-        .unwrap();
+    let status: u8 = hearth.expect_success("local-program").await.trim().parse().unwrap();
     assert!(status <= 99);
     assert_eq!(hearth.expect_success("health").await.lines().count(), 3);
-    assert_eq!(
-        hearth.run_json("status").await["members"]
-            .as_array()
-            .unwrap()
-            .len(),
-        3
-    );
+    assert_eq!(hearth.run_json("status").await["members"].as_array().unwrap().len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -298,27 +213,12 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     let started = Instant::now();
     hearth.expect_failure("kv put k w --timeout 3s").await;
     // Without the flag it would take 10 s.
-    assert!(
-        started.elapsed() < Duration::from_secs(9),
-        "{:?}",
-        started.elapsed()
-    );
-    assert_eq!(
-        hearth.expect_success("kv get k --consistency local").await,
-        "v"
-    );
+    assert!(started.elapsed() < Duration::from_secs(9), "{:?}", started.elapsed());
+    assert_eq!(hearth.expect_success("kv get k --consistency local").await, "v");
     let (status, result) = hearth.run("status").await;
-    assert!(
-        result.is_err() && status.stdout.contains("QUORUM LOST"),
-        "{}",
-        status.stdout
-    );
+    assert!(result.is_err() && status.stdout.contains("QUORUM LOST"), "{}", status.stdout);
     let (health, result) = hearth.run("health").await;
-    assert!(
-        matches!(result, Err(Failure::Reported)),
-        "{}",
-        health.stdout
-    );
+    assert!(matches!(result, Err(Failure::Reported)), "{}", health.stdout);
     hearth.expect_success("cpu").await;
 
     cluster.restart_all().await.unwrap();
@@ -333,10 +233,7 @@ async fn check_initial_watch_under_concurrent_writes(hearth: &CliRunner) {
     let (mut expected, file) = (BTreeMap::new(), tempfile::NamedTempFile::new().unwrap());
     for batch in 0..21 {
         let keys: Vec<String> = (0..50).map(|n| format!("w/{batch}/{n}")).collect();
-        let ops: Value = keys
-            .iter()
-            .map(|key| json!({"op": "add", "key": key}))
-            .collect();
+        let ops: Value = keys.iter().map(|key| json!({"op": "add", "key": key})).collect();
         std::fs::write(&file, json!({"then": ops}).to_string()).unwrap();
         let args = format!("kv txn {} --timeout 30s", file.path().display());
         let written = hearth.run_json(&args).await;
@@ -364,13 +261,8 @@ async fn check_initial_watch_under_concurrent_writes(hearth: &CliRunner) {
     let (printed, result) = watched.unwrap();
     result.unwrap();
     let lines = printed.stdout.lines();
-    let lines: Vec<Value> = lines
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
-    let marker = lines
-        .iter()
-        .position(|line| line["event"] == "synced")
-        .unwrap();
+    let lines: Vec<Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
+    let marker = lines.iter().position(|line| line["event"] == "synced").unwrap();
     let synced = lines[marker]["revision"].as_u64().unwrap();
     let versions = |lines: &[Value]| -> Vec<(String, u64)> {
         let version = |line: &Value| {

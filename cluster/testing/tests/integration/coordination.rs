@@ -31,10 +31,7 @@ fn client(cluster: &Cluster) -> Client {
 }
 
 async fn open_renewed_session(client: &Client, name: &str) -> Session {
-    let new_session = NewSession {
-        ttl: TTL,
-        name: name.to_owned(),
-    };
+    let new_session = NewSession { ttl: TTL, name: name.to_owned() };
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match client.open_session_with_keepalive(&new_session).await {
@@ -78,14 +75,10 @@ async fn lock_and_semaphore_are_exclusive_and_fair_under_leader_faults() {
         done.store(true, Ordering::Relaxed);
     };
     let all = async { tokio::join!(contend("jobs", 1), contend("slots", 3), faults) };
-    let (lock, semaphore, ()) = timeout(WAIT_TIMEOUT * 4, all)
-        .await
-        .expect("a contender is starved");
+    let (lock, semaphore, ()) =
+        timeout(WAIT_TIMEOUT * 4, all).await.expect("a contender is starved");
     for (holds, permits) in [(lock.unwrap(), 1), (semaphore.unwrap(), 3)] {
-        assert!(
-            holds.iter().all(|held| !held.is_empty()),
-            "a contender never acquired the lock"
-        );
+        assert!(holds.iter().all(|held| !held.is_empty()), "a contender never acquired the lock");
         let (_, holders_max) = check_holds(&holds, permits).unwrap();
         assert_eq!(holders_max > 1, permits > 1, "concurrent holders");
     }
@@ -125,13 +118,7 @@ async fn live_sessions_survive_leader_disk_stall() {
     let client = client(&cluster);
     let sessions = open_renewed_sessions(&client).await;
     let leader = cluster.leader().await.unwrap();
-    let frozen = cluster
-        .node(leader)
-        .volume
-        .as_ref()
-        .unwrap()
-        .freeze(WAIT_TIMEOUT)
-        .unwrap();
+    let frozen = cluster.node(leader).volume.as_ref().unwrap().freeze(WAIT_TIMEOUT).unwrap();
     // Stall for longer than the session TTL.
     sleep(TTL + Duration::from_secs(1)).await;
     drop(frozen);
@@ -149,20 +136,13 @@ async fn rejects_fenced_write_after_lock_is_lost() {
         open_renewed_session(&client, "second").await,
     );
     let lock_request = LockRequest::default();
-    let lock = async |session: &Session| {
-        session
-            .lock("jobs", &lock_request, None)
-            .await
-            .unwrap()
-            .unwrap()
-    };
+    let lock =
+        async |session: &Session| session.lock("jobs", &lock_request, None).await.unwrap().unwrap();
     let old_lock = lock(&first).await;
     let put = async |path: &str, fence: &AcquiredLock| {
         let fence = fence.if_fence_value();
         let headers = [("if-fence", fence.as_str())];
-        node.request(Method::PUT, path, &headers, "v".to_owned())
-            .await
-            .unwrap()
+        node.request(Method::PUT, path, &headers, "v".to_owned()).await.unwrap()
     };
     assert_eq!(put("v1/kv/k", &old_lock).await.status, 201);
     // Simulate a hung holder by no longer renewing its session.
@@ -173,12 +153,7 @@ async fn rejects_fenced_write_after_lock_is_lost() {
     let rejected = put("v1/kv/k", &old_lock).await;
     assert_error(&rejected, 412, "lock_lost");
     assert_eq!(put("v1/kv/k", &new_lock).await.status, 200);
-    assert!(
-        !client
-            .renew_session(id, Instant::now() + TTL)
-            .await
-            .unwrap()
-    );
+    assert!(!client.renew_session(id, Instant::now() + TTL).await.unwrap());
 
     // Closing a session deletes its keys in one revision.
     for key in ["services/a", "services/b"] {
@@ -205,20 +180,12 @@ async fn next_waiter_acquires_lock_when_holder_expires() {
         let next = open_renewed_session(&client, "next").await;
         let holder_died_at = Instant::now();
         // This session is never renewed.
-        let holder = client
-            .open_session(&NewSession {
-                ttl: TTL,
-                name: "dies".to_owned(),
-            })
-            .await?;
-        let held = client
-            .acquire_lock(&lock, holder, &LockRequest::default(), Duration::ZERO)
-            .await?;
+        let holder = client.open_session(&NewSession { ttl: TTL, name: "dies".to_owned() }).await?;
+        let held =
+            client.acquire_lock(&lock, holder, &LockRequest::default(), Duration::ZERO).await?;
         ensure!(held.is_some(), "a new lock is already held");
         ensure!(
-            next.lock(&lock, &LockRequest::default(), None)
-                .await?
-                .is_some(),
+            next.lock(&lock, &LockRequest::default(), None).await?.is_some(),
             "the waiter did not acquire the lock"
         );
         let elapsed = holder_died_at.elapsed();
@@ -241,18 +208,9 @@ async fn lock_waiters_survive_leader_crash() {
     let client = client(&cluster);
     for round in 0..3 {
         let lock = format!("jobs{round}");
-        let lock_request = LockRequest {
-            value: Some("here".to_owned()),
-            ..LockRequest::default()
-        };
+        let lock_request = LockRequest { value: Some("here".to_owned()), ..LockRequest::default() };
         let holder = open_renewed_session(&client, "holder").await;
-        assert!(
-            holder
-                .lock(&lock, &lock_request, None)
-                .await
-                .unwrap()
-                .is_some()
-        );
+        assert!(holder.lock(&lock, &lock_request, None).await.unwrap().is_some());
         let mut waiters = JoinSet::new();
         for number in 0..WAITERS {
             let mut endpoints = cluster.endpoints();
@@ -288,36 +246,22 @@ async fn command_runs_only_while_lock_is_held() {
     // The script gets the path of `hearth` as `$0`.
     let lock_and_run = |cluster: &Cluster, lock: &str, script: &str| {
         let mut command = Command::from(hearth_command(cluster, &format!("lock {lock} -- sh -c")));
-        command
-            .arg(script)
-            .arg(binary::hearth().unwrap())
-            .kill_on_drop(true);
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
+        command.arg(script).arg(binary::hearth().unwrap()).kill_on_drop(true);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.spawn().unwrap()
     };
-    let printed = expect_exit(
-        lock_and_run(&cluster, "a/b", "echo $HEARTH_FENCE; exit 7"),
-        7,
-    )
-    .await;
+    let printed = expect_exit(lock_and_run(&cluster, "a/b", "echo $HEARTH_FENCE; exit 7"), 7).await;
     assert!(printed.stdout.starts_with("a%2Fb/"), "{printed:?}");
     printed.expect_error(["acquired lock 'a/b'"]);
     let nested = lock_and_run(&cluster, "x", "\"$0\" lock x --wait 1ms -- true");
-    expect_exit(nested, 75)
-        .await
-        .expect_error(["lock 'x' is held by another session"]);
+    expect_exit(nested, 75).await.expect_error(["lock 'x' is held by another session"]);
 
     // The scripts print a line once they are running. Wait for that line, because the cluster lists
     // a holder before `hearth` learns that it has acquired the lock.
     let mut child = lock_and_run(&cluster, "jobs --ttl 3s", "echo; exec sleep 600");
     child.stdout.as_mut().unwrap().read_u8().await.unwrap();
     cluster.kill_all().unwrap();
-    expect_exit(child, 75)
-        .await
-        .expect_error(["lost lock 'jobs' and terminated the command"]);
+    expect_exit(child, 75).await.expect_error(["lost lock 'jobs' and terminated the command"]);
     cluster.restart_all().await.unwrap();
 
     // The command's exit status is returned even if the cluster is down and the lock cannot be
@@ -326,9 +270,7 @@ async fn command_runs_only_while_lock_is_held() {
     child.stdout.as_mut().unwrap().read_u8().await.unwrap();
     cluster.kill_all().unwrap();
     drop(child.stdin.take());
-    expect_exit(child, 7)
-        .await
-        .expect_error(["'last', which expires within 30s"]);
+    expect_exit(child, 7).await.expect_error(["'last', which expires within 30s"]);
 }
 
 async fn open_renewed_sessions(client: &Client) -> Vec<Session> {
@@ -341,11 +283,7 @@ async fn open_renewed_sessions(client: &Client) -> Vec<Session> {
 
 /// Waits for `child` to exit with `code`.
 async fn expect_exit(child: Child, code: i32) -> Printed {
-    let printed = Printed::new(
-        timeout(WAIT_TIMEOUT, child.wait_with_output())
-            .await
-            .unwrap(),
-    );
+    let printed = Printed::new(timeout(WAIT_TIMEOUT, child.wait_with_output()).await.unwrap());
     printed.expect_code(code);
     printed
 }

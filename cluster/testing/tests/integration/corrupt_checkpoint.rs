@@ -40,9 +40,7 @@ async fn write_checkpoint(cluster: &mut Cluster, key: &str) {
 async fn assert_intact(cluster: &mut Cluster) {
     cluster.wait_replicas_equal().await.unwrap();
     for node in cluster.running_nodes() {
-        node.client
-            .assert_value("first", &"first".repeat(1000))
-            .await;
+        node.client.assert_value("first", &"first".repeat(1000)).await;
     }
 }
 
@@ -71,10 +69,7 @@ fn count_in_log(cluster: &Cluster, i: usize, text: &str) -> usize {
 }
 
 async fn repairs(cluster: &Cluster, i: usize) -> u64 {
-    let metric = cluster
-        .node(i)
-        .client
-        .metric("hearth_storage_repairs_total");
+    let metric = cluster.node(i).client.metric("hearth_storage_repairs_total");
     metric.await.unwrap()
 }
 
@@ -146,9 +141,7 @@ async fn starting_node_fetches_a_checkpoint_and_keeps_its_identity() {
         }
         // The last file may be one that the manifest does not list yet.
         let files = list_files(&cluster.node(2).data_dir).unwrap().into_keys();
-        files
-            .filter(|path| path.to_str().unwrap().contains(part))
-            .for_each(|path| damage(&path));
+        files.filter(|path| path.to_str().unwrap().contains(part)).for_each(|path| damage(&path));
         cluster.restart(2).await.unwrap();
         assert_intact(&mut cluster).await;
         assert_eq!(count_in_log(&cluster, 2, STARTUP_DAMAGE), round + 1);

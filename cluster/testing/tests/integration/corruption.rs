@@ -22,16 +22,10 @@ async fn node_with_corrupt_log_returns_as_a_new_member() {
     };
     let old_id = member_id();
     cluster.restart(victim).await.unwrap();
-    assert_ne!(
-        member_id(),
-        old_id,
-        "the node may vote with a log that it lost"
-    );
+    assert_ne!(member_id(), old_id, "the node may vote with a log that it lost");
     wait_for_three_voters(&cluster).await;
     cluster.wait_replicas_equal().await.unwrap();
-    let kept = data_dir
-        .join("aside-corrupt-log/log")
-        .join(file.file_name().unwrap());
+    let kept = data_dir.join("aside-corrupt-log/log").join(file.file_name().unwrap());
     assert_eq!(std::fs::read(kept).unwrap(), bytes);
     clients[(victim + 1) % 3].assert_put("after", "value").await;
 }

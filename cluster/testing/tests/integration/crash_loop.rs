@@ -31,23 +31,13 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
     use Fault::{KillAll, KillFollower, KillLeader, PauseLeader};
 
     // Use small limits, so that checkpoints, purges and snapshots happen within a round.
-    let flags = [
-        "--storage-checkpoint-commands=200",
-        "--raft-log-keep-bytes=16KiB",
-    ];
+    let flags = ["--storage-checkpoint-commands=200", "--raft-log-keep-bytes=16KiB"];
     let mut cluster = start_cluster(Options::default().flags(flags)).await;
     let clients = cluster.clients();
     let mut random = seed::rng(0);
     let mut write_histories = Vec::new();
     let mut fastest_failover = Duration::MAX;
-    let faults = [
-        KillLeader,
-        KillAll,
-        KillFollower,
-        KillLeader,
-        KillAll,
-        PauseLeader,
-    ];
+    let faults = [KillLeader, KillAll, KillFollower, KillLeader, KillAll, PauseLeader];
     for (round, fault) in (1..=ROUNDS).zip(faults.into_iter().cycle()) {
         println!("round {round}: {fault:?}");
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
@@ -78,10 +68,7 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
         let write_history = writes.stop().await.unwrap();
         cluster.restart_all().await.unwrap();
         cluster.wait_replicas_equal().await.unwrap();
-        write_history
-            .verify(&clients[random.random_range(0..3)])
-            .await
-            .unwrap();
+        write_history.verify(&clients[random.random_range(0..3)]).await.unwrap();
         write_histories.push(write_history);
     }
     for write_history in &write_histories {

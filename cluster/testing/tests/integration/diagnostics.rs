@@ -13,10 +13,7 @@ use crate::fixture::{WAIT_TIMEOUT, retry, start_cluster, wait_for};
 /// Starts a cluster that logs every request.
 async fn start() -> Cluster {
     // Suppress slow request warnings, which a busy machine could trigger.
-    let flags = [
-        "--log-level=info,hearth_node::http=debug",
-        "--log-slow-request=1h",
-    ];
+    let flags = ["--log-level=info,hearth_node::http=debug", "--log-slow-request=1h"];
 
     start_cluster(Options::default().flags(flags)).await
 }
@@ -24,22 +21,14 @@ async fn start() -> Cluster {
 /// Makes node `i` log a line with the given request ID.
 async fn send_logged_request(cluster: &Cluster, i: usize, request_id: &str) -> Result<()> {
     let headers = [("x-request-id", request_id)];
-    let reply = cluster
-        .node(i)
-        .client
-        .request(Method::GET, "livez", &headers, "")
-        .await?;
+    let reply = cluster.node(i).client.request(Method::GET, "livez", &headers, "").await?;
     ensure!(reply.status == 200, "{}", reply.status);
     Ok(())
 }
 
 /// Fetches log lines through node `i`.
 async fn fetch_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Value>> {
-    let reply = cluster
-        .node(i)
-        .client
-        .get(&format!("v1/logs?{query}"))
-        .await?;
+    let reply = cluster.node(i).client.get(&format!("v1/logs?{query}")).await?;
     ensure!(reply.status == 200, "{reply}");
     reply
         .text()
@@ -53,10 +42,7 @@ async fn fetch_logs(cluster: &Cluster, i: usize, query: &str) -> Result<Vec<Valu
 async fn fetch_complete_logs(cluster: &Cluster, i: usize, query: &str) -> Vec<Value> {
     wait_for("log lines from all members", async || {
         let found = fetch_logs(cluster, i, query).await?;
-        ensure!(
-            found.iter().all(|line| line["unreachable"].is_null()),
-            "{found:?}"
-        );
+        ensure!(found.iter().all(|line| line["unreachable"].is_null()), "{found:?}");
         Ok(found)
     })
     .await
@@ -64,10 +50,7 @@ async fn fetch_complete_logs(cluster: &Cluster, i: usize, query: &str) -> Vec<Va
 
 /// Returns the values of the field `name` in `lines`.
 fn field_values<'a>(lines: &'a [Value], name: &str) -> Vec<&'a str> {
-    lines
-        .iter()
-        .filter_map(|line| line[name].as_str())
-        .collect()
+    lines.iter().filter_map(|line| line[name].as_str()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -80,51 +63,30 @@ async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
     for i in 0..3 {
         let found = fetch_complete_logs(&cluster, i, "request_id=r-1").await;
         let nodes: Vec<&str> = field_values(&found, "node");
-        assert_eq!(
-            nodes,
-            order.map(|i| ["n1", "n2", "n3"][i]),
-            "through node {i}: {found:?}"
-        );
+        assert_eq!(nodes, order.map(|i| ["n1", "n2", "n3"][i]), "through node {i}: {found:?}");
         let times = field_values(&found, "timestamp");
         assert!(times.is_sorted(), "{times:?}");
         let single_node = fetch_complete_logs(&cluster, i, "request_id=r-1&node=n2").await;
         assert_eq!(field_values(&single_node, "node"), ["n2", "n2"]);
-        assert_eq!(
-            fetch_complete_logs(&cluster, i, "request_id=r-1&limit=4").await,
-            found[2..]
-        );
-        assert!(
-            fetch_complete_logs(&cluster, i, "request_id=r-1&level=info")
-                .await
-                .is_empty()
-        );
+        assert_eq!(fetch_complete_logs(&cluster, i, "request_id=r-1&limit=4").await, found[2..]);
+        assert!(fetch_complete_logs(&cluster, i, "request_id=r-1&level=info").await.is_empty());
     }
     assert_eq!(
-        field_values(
-            &fetch_logs(&cluster, 1, "scope=node&request_id=r-1")
-                .await
-                .unwrap(),
-            "node"
-        ),
+        field_values(&fetch_logs(&cluster, 1, "scope=node&request_id=r-1").await.unwrap(), "node"),
         ["n2", "n2"]
     );
 
     cluster.kill(2).unwrap();
     // Poll, because the first request may use a stale connection, and n2 may stall.
-    wait_for(
-        "the newest line, with only n3 reported as unreachable",
-        async || {
-            let found = fetch_logs(&cluster, 0, "request_id=r-1&limit=1").await?;
-            let reason = found
-                .last()
-                .and_then(|notice| notice["unreachable"].as_str())
-                .unwrap_or_default();
-            let is_expected =
-                field_values(&found, "node") == ["n1", "n3"] && reason.contains("refused");
-            ensure!(is_expected, "{found:?}");
-            Ok(())
-        },
-    )
+    wait_for("the newest line, with only n3 reported as unreachable", async || {
+        let found = fetch_logs(&cluster, 0, "request_id=r-1&limit=1").await?;
+        let reason =
+            found.last().and_then(|notice| notice["unreachable"].as_str()).unwrap_or_default();
+        let is_expected =
+            field_values(&found, "node") == ["n1", "n3"] && reason.contains("refused");
+        ensure!(is_expected, "{found:?}");
+        Ok(())
+    })
     .await;
 }
 
@@ -182,17 +144,11 @@ async fn log_stream_resumes_on_another_node_without_gaps_or_duplicates() {
         }
         ensure!(disconnects > 0, "the stream did not break");
         assert_eq!(
-            lines
-                .iter()
-                .map(|line| text(line, "node"))
-                .collect::<Vec<_>>(),
+            lines.iter().map(|line| text(line, "node")).collect::<Vec<_>>(),
             ["n2", "n2", "n3", "n3", "n2"]
         );
         let times: Vec<String> = lines.iter().map(|line| text(line, "timestamp")).collect();
-        assert!(
-            times.is_sorted_by(|previous, next| previous < next),
-            "{times:?}"
-        );
+        assert!(times.is_sorted_by(|previous, next| previous < next), "{times:?}");
 
         // After the node restarts, its lines appear in the stream again.
         cluster.restart(0).await?;
@@ -215,16 +171,8 @@ async fn any_node_diagnoses_every_member() {
         // Poll, because the node may be slow to respond and the leader may change.
         let diagnosis = wait_for("a diagnosis with a leader", async || {
             let diagnosis = client.diagnose(node).await?;
-            let ready = diagnosis
-                .files
-                .get("ready.txt")
-                .cloned()
-                .unwrap_or_default();
-            ensure!(
-                ready.contains("[+]leader ok\n"),
-                "{:?} {ready}",
-                diagnosis.error
-            );
+            let ready = diagnosis.files.get("ready.txt").cloned().unwrap_or_default();
+            ensure!(ready.contains("[+]leader ok\n"), "{:?} {ready}", diagnosis.error);
             Ok(diagnosis)
         })
         .await;
@@ -234,30 +182,16 @@ async fn any_node_diagnoses_every_member() {
         assert_eq!(node_info["name"], node);
         let cluster_status: Value = serde_json::from_str(file("cluster.json")).unwrap();
         assert_eq!(
-            (
-                &cluster_status["node"],
-                cluster_status["members"].as_array().unwrap().len()
-            ),
+            (&cluster_status["node"], cluster_status["members"].as_array().unwrap().len()),
             (&node.into(), 3)
         );
         assert!(file("config.toml").contains(&format!("\nname = \"{node}\"\n")));
         assert!(file("metrics.txt").contains("\nhearth_raft_term{"));
-        assert!(
-            file("logs.ndjson")
-                .lines()
-                .all(|line| line.starts_with("{\"timestamp\":\""))
-        );
-        let system = if cfg!(target_os = "linux") {
-            "== /proc/version\nLinux"
-        } else {
-            "ProductVersion"
-        };
+        assert!(file("logs.ndjson").lines().all(|line| line.starts_with("{\"timestamp\":\"")));
+        let system =
+            if cfg!(target_os = "linux") { "== /proc/version\nLinux" } else { "ProductVersion" };
         assert!(file("machine.txt").contains(system));
-        assert!(
-            file("disk.txt").contains("/identity.json\n"),
-            "{}",
-            file("disk.txt")
-        );
+        assert!(file("disk.txt").contains("/identity.json\n"), "{}", file("disk.txt"));
     }
     cluster.kill(2).unwrap();
     let failed = wait_for("n3 is reported as unreachable", async || {

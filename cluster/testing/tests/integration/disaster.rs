@@ -79,10 +79,7 @@ async fn cluster_from_leftover_bootstrap_backup_stops_when_members_return() {
 }
 
 fn backup_flag(cluster: &Cluster) -> String {
-    format!(
-        "--bootstrap-backup={}",
-        cluster.directory().join("b").display()
-    )
+    format!("--bootstrap-backup={}", cluster.directory().join("b").display())
 }
 
 /// Restarts n1 with an empty disk while the other nodes are down, then starts them and asserts that
@@ -103,10 +100,7 @@ async fn assert_superseded(mut cluster: Cluster) {
     assert_contains(&log, ["bootstrapped a cluster of its own"]);
     cluster.spawn(0).unwrap();
     let log = wait_for_failure(&mut cluster, 0).await;
-    assert_contains(
-        log.lines().last().unwrap(),
-        ["bootstrapped a cluster of its own"],
-    );
+    assert_contains(log.lines().last().unwrap(), ["bootstrapped a cluster of its own"]);
     cluster.remove_flag(0, &backup_flag(&cluster));
     rejoin_first_node(&mut cluster).await;
 }
@@ -141,10 +135,7 @@ async fn rejoin_never_evicts_a_running_member() {
     let impostor = cluster.add_node("n1", &["--rejoin"]).unwrap();
     cluster.spawn(impostor).unwrap();
     let log = wait_for_failure(&mut cluster, impostor).await;
-    assert!(
-        log.contains("member n1 is running at") && !log.contains("cluster recover"),
-        "{log}"
-    );
+    assert!(log.contains("member n1 is running at") && !log.contains("cluster recover"), "{log}");
     cluster.retire(impostor).unwrap();
     put(&cluster, "k").await;
     assert_key_on_three_voters(&mut cluster, "k").await;
@@ -155,11 +146,7 @@ async fn rejoin_never_evicts_a_paused_member() {
     let mut cluster = start_cluster(Options::default()).await;
 
     // The impostor asks the first node first.
-    let paused = if cluster.leader().await.unwrap() == 2 {
-        1
-    } else {
-        2
-    };
+    let paused = if cluster.leader().await.unwrap() == 2 { 1 } else { 2 };
     let name = cluster.node(paused).name.clone();
     let impostor = cluster.add_node(&name, &["--rejoin"]).unwrap();
     cluster.pause(paused).unwrap();
@@ -185,10 +172,7 @@ async fn rejoin_works_while_replace_is_still_configured() {
 
     let standby = cluster.add_node("n5", &[]).unwrap();
     cluster.restart(standby).await.unwrap();
-    let replace = format!(
-        "cluster replace n2 n5 --peer {} --yes",
-        cluster.node(standby).peer
-    );
+    let replace = format!("cluster replace n2 n5 --peer {} --yes", cluster.node(standby).peer);
     let advice = hearth(&cluster, &replace).expect_code(1);
     assert_contains(&advice, ["hearth cluster promote n5", "remove n2"]);
 }
@@ -250,31 +234,18 @@ async fn bootstraps_from_newest_backup_only_once() {
     assert_key_on_three_voters(&mut cluster, "new").await;
     lose_disk(&mut cluster, 0);
     cluster.spawn(0).unwrap();
-    assert!(
-        wait_for_failure(&mut cluster, 0)
-            .await
-            .contains("lost its disk")
-    );
+    assert!(wait_for_failure(&mut cluster, 0).await.contains("lost its disk"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
     let (mut cluster, admin) = start_single_node(&[]).await;
-    let app = admin
-        .create_token(json!({ "name": "app", "role": "write" }))
-        .await;
+    let app = admin.create_token(json!({ "name": "app", "role": "write" })).await;
     let session = admin.open_session().await;
-    let (acquire, idempotency_header) = (
-        format!("PUT /v1/locks/job?session={session}"),
-        [("idempotency-key", "first")],
-    );
-    assert_eq!(
-        admin.send(&acquire, &idempotency_header, "").await.status,
-        200
-    );
-    admin
-        .send_ok(&format!("PUT /v1/kv/owner?session={session}"), "x")
-        .await;
+    let (acquire, idempotency_header) =
+        (format!("PUT /v1/locks/job?session={session}"), [("idempotency-key", "first")]);
+    assert_eq!(admin.send(&acquire, &idempotency_header, "").await.status, 200);
+    admin.send_ok(&format!("PUT /v1/kv/owner?session={session}"), "x").await;
     admin.send_ok("PUT /v1/kv/kept", "x").await;
     hearth(&cluster, "backup save b").expect_code(0);
     admin.send_ok("DELETE /v1/tokens/app", "").await;
@@ -285,30 +256,17 @@ async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
         let flag = if keeps_tokens { " --keep-tokens" } else { "" };
         let report = hearth_on_data_dir(&cluster, 0, &format!("backup restore b --name n1{flag}"))
             .expect_code(0);
-        assert_contains(
-            &report,
-            ["Kept: keys 1,", "sessions 1, locks 1, session keys 1"],
-        );
-        assert_eq!(
-            report.contains("warning: tokens that were revoked"),
-            keeps_tokens,
-            "{report}"
-        );
+        assert_contains(&report, ["Kept: keys 1,", "sessions 1, locks 1, session keys 1"]);
+        assert_eq!(report.contains("warning: tokens that were revoked"), keeps_tokens, "{report}");
         cluster.restart(0).await.unwrap();
-        assert_eq!(
-            app.status("GET /v1/kv/kept").await,
-            if keeps_tokens { 200 } else { 401 }
-        );
+        assert_eq!(app.status("GET /v1/kv/kept").await, if keeps_tokens { 200 } else { 401 });
         assert_error(
             &admin.send(&acquire, &idempotency_header, "").await,
             404,
             "session_not_found",
         );
         let lock = admin
-            .send_ok(
-                &format!("PUT /v1/locks/job?session={}", admin.open_session().await),
-                "",
-            )
+            .send_ok(&format!("PUT /v1/locks/job?session={}", admin.open_session().await), "")
             .await;
         let token = lock["token"].as_u64().unwrap();
         assert!(token > latest_revision, "{token} after {latest_revision}");
@@ -318,16 +276,10 @@ async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_from_a_node_that_missed_a_revocation_drops_the_token() {
-    let mut cluster = start_cluster(Options {
-        authentication: true,
-        ..Options::stable_leader()
-    })
-    .await;
+    let mut cluster =
+        start_cluster(Options { authentication: true, ..Options::stable_leader() }).await;
     let created = hearth(&cluster, "token create app --role write");
-    let app = cluster
-        .node(2)
-        .client
-        .with_token(Some(created.stdout.trim()));
+    let app = cluster.node(2).client.with_token(Some(created.stdout.trim()));
     put_eventually(&app, "k", "v").await;
     cluster.wait_converged().await.unwrap();
     cluster.terminate(2).await.unwrap();
@@ -358,9 +310,8 @@ async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
     cluster.wipe_data_dir(1).unwrap();
     fs::create_dir_all(&cluster.node(1).data_dir).unwrap();
     fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755)).unwrap();
-    for (i, command) in ["cluster recover --yes", "backup restore b --name n2"]
-        .into_iter()
-        .enumerate()
+    for (i, command) in
+        ["cluster recover --yes", "backup restore b --name n2"].into_iter().enumerate()
     {
         let data_dir = &cluster.node(i).data_dir;
         for path in all_files(data_dir) {
@@ -369,12 +320,7 @@ async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
         hearth_on_data_dir(&cluster, i, command).expect_code(0);
         for path in all_files(data_dir) {
             let file = path.metadata().unwrap();
-            assert_eq!(
-                (file.uid(), file.gid()),
-                (NOBODY, NOBODY),
-                "{}",
-                path.display()
-            );
+            assert_eq!((file.uid(), file.gid()), (NOBODY, NOBODY), "{}", path.display());
         }
     }
 }

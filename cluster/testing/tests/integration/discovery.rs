@@ -20,11 +20,7 @@ async fn wait_for_endpoints(client: &Client, expected: &[Endpoint]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_survives_replacement_of_every_configured_node() {
-    let mut cluster = start_cluster(Options {
-        authentication: true,
-        ..Options::new(1)
-    })
-    .await;
+    let mut cluster = start_cluster(Options { authentication: true, ..Options::new(1) }).await;
     let options = ClientOptions {
         request_timeout: WAIT_TIMEOUT,
         discovery_interval: Some(Duration::from_millis(100)),
@@ -52,9 +48,7 @@ async fn watch_survives_replacement_of_every_configured_node() {
 
     for (node, name) in [(3, "n4"), (0, "n1")] {
         let nodes = cluster.running_nodes();
-        remove_member(&nodes, name, Some("even-voters"))
-            .await
-            .unwrap();
+        remove_member(&nodes, name, Some("even-voters")).await.unwrap();
         cluster.retire(node).unwrap();
     }
     // The configured endpoint stays, because its address may be given to a new member.

@@ -46,16 +46,12 @@ fn clients(cluster: &Cluster) -> Result<Vec<Client>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_append_is_applied_once_while_leaders_are_killed() {
     // Use small limits, so that cached responses are also restored from checkpoints and snapshots.
-    let flags = [
-        "--storage-checkpoint-commands=200",
-        "--raft-log-keep-bytes=0",
-    ];
+    let flags = ["--storage-checkpoint-commands=200", "--raft-log-keep-bytes=0"];
     let mut cluster = start_cluster(Options::default().flags(flags)).await;
     let clients = clients(&cluster).unwrap();
     let appended = Arc::new(AtomicUsize::new(0));
-    let writers: JoinSet<_> = (0..WRITERS)
-        .map(|writer| append(clients.clone(), writer, Arc::clone(&appended)))
-        .collect();
+    let writers: JoinSet<_> =
+        (0..WRITERS).map(|writer| append(clients.clone(), writer, Arc::clone(&appended))).collect();
     for part in 1..=4 {
         let target = WRITERS * usize::from(AGES) * part / 5;
         wait_for_count("appended ages", target, || appended.load(Ordering::Relaxed)).await;
@@ -66,10 +62,8 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
     writers.join_all().await;
     cluster.wait_converged().await.unwrap();
     for (writer, client) in (0..WRITERS).zip(clients.iter().cycle()) {
-        let found = client
-            .list_ages(&format!("w{writer}"), Consistency::Linearizable)
-            .await
-            .unwrap();
+        let found =
+            client.list_ages(&format!("w{writer}"), Consistency::Linearizable).await.unwrap();
         assert!(found.iter().map(|(_, age)| *age).eq(0..AGES), "{found:?}");
     }
 }
@@ -97,19 +91,14 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
         ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
 
         cluster.pause(paused).unwrap();
-        open_connection
-            .write_all(put_age_request(&name, 2).as_bytes())
-            .unwrap();
+        open_connection.write_all(put_age_request(&name, 2).as_bytes()).unwrap();
         let mut queued_connection =
             raw::send(cluster.node(paused).http, put_age_request(&name, 3)).unwrap();
         let client = cluster.client(other);
         let mut outcomes = Vec::new();
         for age in [2, 3] {
-            outcomes.push(
-                client
-                    .put_age_idempotent(&name, age, &idempotency_key(&name, age))
-                    .await,
-            );
+            outcomes
+                .push(client.put_age_idempotent(&name, age, &idempotency_key(&name, age)).await);
         }
         // Let the window pass on the cluster clock, which keeps advancing.
         tokio::time::sleep(WINDOW + Duration::from_secs(2)).await;
@@ -136,10 +125,7 @@ fn idempotency_key(name: &str, age: u8) -> String {
 }
 
 fn put_age_request(name: &str, age: u8) -> String {
-    let (key, body) = (
-        idempotency_key(name, age),
-        format!(r#"{{"name":"{name}","age":{age}}}"#),
-    );
+    let (key, body) = (idempotency_key(name, age), format!(r#"{{"name":"{name}","age":{age}}}"#));
     let length = body.len();
     format!(
         "PUT /age HTTP/1.1\r\n\

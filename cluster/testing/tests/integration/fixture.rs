@@ -33,11 +33,7 @@ pub async fn start_single_node(flags: &[&str]) -> (Cluster, ApiClient) {
 
 /// Starts a cluster that requires tokens, on a simulated network.
 pub async fn start_authenticated(options: Options) -> Cluster {
-    start_cluster(Options {
-        authentication: true,
-        ..options.simulated_network()
-    })
-    .await
+    start_cluster(Options { authentication: true, ..options.simulated_network() }).await
 }
 
 /// Three voters, with admin clients of the leader and of one follower.
@@ -50,20 +46,13 @@ pub struct ThreeNodes {
 
 impl ThreeNodes {
     pub async fn start(flags: &[&str]) -> Self {
-        let options = Options::default()
-            .flags(flags)
-            .flags(["--request-timeout=15s"]);
+        let options = Options::default().flags(flags).flags(["--request-timeout=15s"]);
         let mut cluster = start_authenticated(options).await;
         wait_for_three_voters(&cluster).await;
         let [leader, follower_index, _] = leader_and_followers(&mut cluster).await;
         let [leader, follower] =
             [leader, follower_index].map(|i| ApiClient::admin(cluster.node(i)));
-        Self {
-            cluster,
-            leader,
-            follower,
-            follower_index,
-        }
+        Self { cluster, leader, follower, follower_index }
     }
 }
 
@@ -77,22 +66,15 @@ pub struct ApiClient {
 
 impl ApiClient {
     pub fn admin(node: &Node) -> Self {
-        let client = Client::with_timeout(node.http, WAIT_TIMEOUT)
-            .unwrap()
-            .with_token(node.client.token());
-        Self {
-            client,
-            address: node.http,
-        }
+        let client =
+            Client::with_timeout(node.http, WAIT_TIMEOUT).unwrap().with_token(node.client.token());
+        Self { client, address: node.http }
     }
 
     /// Creates a token, and returns a client that uses it.
     pub async fn create_token(&self, token: Value) -> Self {
         let created = self.send_ok("POST /v1/tokens", token).await;
-        Self {
-            client: self.client.with_token(created["token"].as_str()),
-            address: self.address,
-        }
+        Self { client: self.client.with_token(created["token"].as_str()), address: self.address }
     }
 
     /// Creates a token with write access to the prefix `name/`, and returns a client that uses it.
@@ -105,21 +87,14 @@ impl ApiClient {
 
     pub async fn send(&self, line: &str, headers: &[(&str, &str)], body: impl ToString) -> Reply {
         let (method, path) = line.split_once(' ').unwrap();
-        self.client
-            .request(method.parse().unwrap(), path, headers, body.to_string())
-            .await
-            .unwrap()
+        self.client.request(method.parse().unwrap(), path, headers, body.to_string()).await.unwrap()
     }
 
     /// Sends a request that must succeed, and returns its JSON body or null.
     pub async fn send_ok(&self, line: &str, body: impl ToString) -> Value {
         let reply = self.send(line, &[], body).await;
         assert!(reply.status < 300, "{line}: {reply}");
-        if reply.body.is_empty() {
-            Value::Null
-        } else {
-            reply.json().unwrap()
-        }
+        if reply.body.is_empty() { Value::Null } else { reply.json().unwrap() }
     }
 
     /// Sends a request in the background.
@@ -130,21 +105,14 @@ impl ApiClient {
 
     /// Sends a request and leaves the response unread.
     pub fn send_unread(&self, line: &str) -> TcpStream {
-        raw::send(
-            self.address,
-            raw::format_request(line, &[&self.authorization()], ""),
-        )
-        .unwrap()
+        raw::send(self.address, raw::format_request(line, &[&self.authorization()], "")).unwrap()
     }
 
     /// Sends the headers and waits until the handler requests the body. The returned function sends
     /// the body.
     pub fn withhold_body(&self, line: &str, body: String) -> impl FnOnce() -> TcpStream + use<> {
-        let request = raw::format_request(
-            line,
-            &[&self.authorization(), "expect: 100-continue"],
-            &body,
-        );
+        let request =
+            raw::format_request(line, &[&self.authorization(), "expect: 100-continue"], &body);
         let mut stream = raw::send(self.address, request.strip_suffix(&body).unwrap()).unwrap();
         let response = raw::read_until(&mut stream, "\r\n\r\n").unwrap();
         assert_eq!(raw::parse_status(&response).unwrap(), 100, "{response}");
@@ -161,8 +129,7 @@ impl ApiClient {
     /// Writes `count` values of one million bytes each.
     pub async fn put_megabytes(&self, prefix: &str, count: usize) {
         for i in 0..count {
-            self.send_ok(&format!("PUT /v1/kv/{prefix}{i}"), "x".repeat(1_000_000))
-                .await;
+            self.send_ok(&format!("PUT /v1/kv/{prefix}{i}"), "x".repeat(1_000_000)).await;
         }
     }
 
@@ -173,16 +140,13 @@ impl ApiClient {
 
     /// Opens a session that outlives the test.
     pub async fn open_session(&self) -> u64 {
-        self.send_ok("POST /v1/sessions?ttl=1h", "").await["session"]
-            .as_u64()
-            .unwrap()
+        self.send_ok("POST /v1/sessions?ttl=1h", "").await["session"].as_u64().unwrap()
     }
 
     /// Acquires `lock` with a new session, and returns that session.
     pub async fn acquire_lock(&self, lock: &str) -> u64 {
         let session = self.open_session().await;
-        self.send_ok(&format!("PUT /v1/locks/{lock}?session={session}"), "")
-            .await;
+        self.send_ok(&format!("PUT /v1/locks/{lock}?session={session}"), "").await;
         session
     }
 
@@ -190,13 +154,8 @@ impl ApiClient {
     /// task once the session is queued or the request has finished.
     pub async fn spawn_lock_wait(&self, lock: &str, wait: Duration) -> (u64, JoinHandle<Reply>) {
         let session = self.open_session().await;
-        let request = self.spawn(
-            &format!(
-                "PUT /v1/locks/{lock}?session={session}&wait={}s",
-                wait.as_secs()
-            ),
-            "",
-        );
+        let request = self
+            .spawn(&format!("PUT /v1/locks/{lock}?session={session}&wait={}s", wait.as_secs()), "");
         wait_until("the session is queued", async || {
             let lock = self.send_ok(&format!("GET /v1/locks/{lock}"), "").await;
             request.is_finished()
@@ -232,8 +191,7 @@ impl ApiClient {
     }
 
     pub async fn release_lock(&self, lock: &str, session: u64) {
-        self.send_ok(&format!("DELETE /v1/locks/{lock}?session={session}"), "")
-            .await;
+        self.send_ok(&format!("DELETE /v1/locks/{lock}?session={session}"), "").await;
     }
 
     pub async fn metric(&self, name: &str) -> u64 {
@@ -245,10 +203,7 @@ impl ApiClient {
 pub const LONG_LOCK_WAIT: Duration = Duration::from_secs(3600);
 
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    wait_for(description, async || {
-        condition().await.then_some(()).ok_or("still false")
-    })
-    .await;
+    wait_for(description, async || condition().await.then_some(()).ok_or("still false")).await;
 }
 
 pub async fn next_event(events: &mut EventStream) -> Event {
@@ -300,9 +255,7 @@ pub fn assert_error(reply: &Reply, status: u16, code: &str) {
 /// Flips a bit in the middle of the log records in `data_dir`, and returns the file's path and new
 /// contents.
 pub fn corrupt_log(data_dir: &Path) -> (PathBuf, Vec<u8>) {
-    let files = std::fs::read_dir(data_dir.join("log"))
-        .unwrap()
-        .map(|file| file.unwrap().path());
+    let files = std::fs::read_dir(data_dir.join("log")).unwrap().map(|file| file.unwrap().path());
     let file = files
         .filter(|path| path.extension().is_some_and(|extension| extension == "wal"))
         .min()
@@ -345,10 +298,7 @@ pub async fn wait_for_text(path: &Path, text: &str) -> String {
 pub async fn wait_unready(client: &Client, reason: &str) -> Result<()> {
     wait::until(WAIT_TIMEOUT, reason, async || {
         let reply = client.get("readyz").await?;
-        ensure!(
-            reply.status == 503 && reply.text().contains(reason),
-            "{reply}"
-        );
+        ensure!(reply.status == 503 && reply.text().contains(reason), "{reply}");
         Ok(())
     })
     .await
@@ -392,9 +342,7 @@ pub fn read_log(node: &Node) -> String {
 
 /// Puts a key, retrying until the write is acknowledged.
 pub async fn put_eventually(client: &Client, key: &str, value: &str) {
-    put_until_acknowledged(client, key, value, WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    put_until_acknowledged(client, key, value, WAIT_TIMEOUT).await.unwrap();
 }
 
 #[track_caller]
@@ -417,11 +365,7 @@ pub async fn stop_and_verify(writes: Workload, cluster: &mut Cluster) {
 /// Returns the index of the leader and its term.
 pub async fn leader_and_term(cluster: &mut Cluster) -> Result<(usize, u64)> {
     let leader = cluster.leader().await?;
-    let term = cluster
-        .node(leader)
-        .client
-        .metric("hearth_raft_term")
-        .await?;
+    let term = cluster.node(leader).client.metric("hearth_raft_term").await?;
     Ok((leader, term))
 }
 
@@ -500,9 +444,7 @@ impl Printed {
 pub fn hearth_command(cluster: &Cluster, line: &str) -> Command {
     let mut command = cli::command(&cluster.endpoints(), &[]).unwrap();
     let token = cluster.node(0).client.token();
-    command
-        .args(line.split(' '))
-        .current_dir(cluster.directory());
+    command.args(line.split(' ')).current_dir(cluster.directory());
     command.envs(token.map(|token| ("HEARTH_TOKEN", token)));
     command
 }
@@ -515,10 +457,5 @@ pub fn hearth(cluster: &Cluster, line: &str) -> Printed {
 /// Runs `hearth LINE --data-dir DIR` for node `i`.
 pub fn hearth_on_data_dir(cluster: &Cluster, i: usize, line: &str) -> Printed {
     let mut command = hearth_command(cluster, line);
-    Printed::new(
-        command
-            .arg("--data-dir")
-            .arg(&cluster.node(i).data_dir)
-            .output(),
-    )
+    Printed::new(command.arg("--data-dir").arg(&cluster.node(i).data_dir).output())
 }

@@ -27,10 +27,7 @@ fn prepare_node() -> Cluster {
     // The history in the fixtures is older than the default retention.
     let flags = ["--history-retention=30000d", "--request-timeout=50s"];
     let flags = flags.into_iter().chain(STABLE_LEADER_FLAGS);
-    let options = Options {
-        authentication: true,
-        ..Options::new(1).flags(flags)
-    };
+    let options = Options { authentication: true, ..Options::new(1).flags(flags) };
     Cluster::prepare(options).unwrap()
 }
 
@@ -42,10 +39,7 @@ fn run(command: &mut Command) {
 fn unpack(release: &Path, data_dir: &Path) {
     fs::create_dir_all(data_dir).unwrap();
     let archive = release.join("data.tar.gz");
-    run(Command::new("tar")
-        .arg("-xzof")
-        .arg(archive)
-        .current_dir(data_dir));
+    run(Command::new("tar").arg("-xzof").arg(archive).current_dir(data_dir));
 }
 
 /// Returns whether `actual` has the contents of `recorded`. An object may have gained fields.
@@ -129,13 +123,7 @@ async fn restores_the_backup_of_every_release() {
     for release in releases() {
         let mut cluster = prepare_node();
         run(Command::new(binary::hearthd().unwrap())
-            .args([
-                "restore",
-                "--keep-tokens",
-                "--trust-clock",
-                "--name=n1",
-                "--data-dir",
-            ])
+            .args(["restore", "--keep-tokens", "--trust-clock", "--name=n1", "--data-dir"])
             .args([&cluster.node(0).data_dir, &release.join("backup")]));
         cluster.restart(0).await.unwrap();
         assert_recorded_responses(cluster.node(0), &release.join("backup.jsonl")).await;
@@ -167,8 +155,5 @@ async fn current_version_and_formats_have_fixtures() {
         unpack(release, &data_dir);
         format_numbers(&fs::read(release.join("backup")).unwrap(), &data_dir) == current
     });
-    assert!(
-        is_covered,
-        "no fixture has the formats {current:?}. Run .ci/write-fixtures next"
-    );
+    assert!(is_covered, "no fixture has the formats {current:?}. Run .ci/write-fixtures next");
 }

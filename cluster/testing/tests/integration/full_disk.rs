@@ -23,21 +23,14 @@ const MIB: u64 = 1 << 20;
 
 /// Waits until `GET /{path}` returns `status`.
 async fn wait_status(client: &Client, path: &str, status: u16) -> Result<()> {
-    wait::until(
-        WAIT_TIMEOUT,
-        &format!("{path} returns {status}"),
-        async || {
-            let reply = client
-                .get(path)
-                .await
-                .map_err(|error| format!("{error:#}"))?;
-            if reply.status == status {
-                Ok(())
-            } else {
-                Err(format!("{} {}", reply.status, reply.text()))
-            }
-        },
-    )
+    wait::until(WAIT_TIMEOUT, &format!("{path} returns {status}"), async || {
+        let reply = client.get(path).await.map_err(|error| format!("{error:#}"))?;
+        if reply.status == status {
+            Ok(())
+        } else {
+            Err(format!("{} {}", reply.status, reply.text()))
+        }
+    })
     .await
 }
 
@@ -48,41 +41,26 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
     let mut cluster = start_on_volumes(3, 96, &flags).await;
     let clients = cluster.clients();
     for key in ["a", "b"] {
-        assert_eq!(
-            clients[0].put_key(key, "value").await,
-            Outcome::Acknowledged
-        );
+        assert_eq!(clients[0].put_key(key, "value").await, Outcome::Acknowledged);
     }
 
     for node in cluster.nodes() {
         // Leave more than half of the required free space, so that overwrites are still allowed.
-        node.volume
-            .as_ref()
-            .unwrap()
-            .fill_leaving(18 * MIB)
-            .unwrap();
+        node.volume.as_ref().unwrap().fill_leaving(18 * MIB).unwrap();
     }
     // Use a new key each time, because overwriting a key would not grow the data.
     let mut tries = 0;
     for client in &clients[1..] {
-        let rejected = wait::until(
-            WAIT_TIMEOUT,
-            "writes that add data are rejected",
-            async || {
-                tries += 1;
-                match client.put_key_reply(&format!("try{tries}"), "value").await {
-                    Ok(reply) if reply.status == 507 => Ok(reply),
-                    other => Err(format!("{:?}", other.map(|reply| reply.text()))),
-                }
-            },
-        );
+        let rejected = wait::until(WAIT_TIMEOUT, "writes that add data are rejected", async || {
+            tries += 1;
+            match client.put_key_reply(&format!("try{tries}"), "value").await {
+                Ok(reply) if reply.status == 507 => Ok(reply),
+                other => Err(format!("{:?}", other.map(|reply| reply.text()))),
+            }
+        });
         let rejected = rejected.await.unwrap();
         assert_eq!(rejected.json().unwrap()["code"], "storage_full");
-        assert!(
-            rejected.text().contains("storage.disk_free_min"),
-            "{}",
-            rejected.text()
-        );
+        assert!(rejected.text().contains("storage.disk_free_min"), "{}", rejected.text());
     }
 
     // All other operations keep working on every node.
@@ -91,9 +69,7 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
         assert_eq!(client.get("cpu").await.unwrap().status, 200);
         // Each node checks its own disk a few times per second.
         wait_status(client, "readyz", 503).await.unwrap();
-        wait_status(client, "readyz?exclude=disk", 200)
-            .await
-            .unwrap();
+        wait_status(client, "readyz?exclude=disk", 200).await.unwrap();
     }
     assert_eq!(
         clients[1].put_key("a", "less").await,
@@ -106,34 +82,21 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
     let leader = cluster.leader().await.unwrap();
     let follower = (leader + 1) % 3;
     cluster.kill(follower).unwrap();
-    cluster
-        .node(follower)
-        .volume
-        .as_ref()
-        .unwrap()
-        .fill_leaving(0)
-        .unwrap();
+    cluster.node(follower).volume.as_ref().unwrap().fill_leaving(0).unwrap();
     cluster.spawn(follower).unwrap();
-    wait_status(&clients[follower], "readyz?exclude=disk", 200)
-        .await
-        .unwrap();
-    assert_eq!(
-        clients[follower].get_key("a").await.unwrap().as_deref(),
-        Some("less")
-    );
+    wait_status(&clients[follower], "readyz?exclude=disk", 200).await.unwrap();
+    assert_eq!(clients[follower].get_key("a").await.unwrap().as_deref(), Some("less"));
 
     // Once space is freed, writes that add data are accepted again without operator action.
     for node in cluster.nodes() {
         node.volume.as_ref().unwrap().remove_filler().unwrap();
     }
-    wait::until(
-        WAIT_TIMEOUT,
-        "writes that add data are accepted",
-        async || match clients[1].put_key("c", "value").await {
+    wait::until(WAIT_TIMEOUT, "writes that add data are accepted", async || {
+        match clients[1].put_key("c", "value").await {
             Outcome::Acknowledged => Ok(()),
             other => Err(format!("{other:?}")),
-        },
-    )
+        }
+    })
     .await
     .unwrap();
     cluster.wait_ready().await.unwrap();
@@ -148,10 +111,7 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
 #[ignore = "needs root: mounts a tmpfs"]
 async fn deletes_succeed_when_another_process_fills_disk() {
     const KEYS: usize = 1500;
-    let flags = [
-        "--storage-disk-free-min=8MiB",
-        "--storage-checkpoint-interval=1h",
-    ];
+    let flags = ["--storage-disk-free-min=8MiB", "--storage-checkpoint-interval=1h"];
     let cluster = start_on_volumes(1, 96, &flags).await;
     let client = &cluster.node(0).client;
     // The keys add up to more than the log's preallocated space.
@@ -166,20 +126,11 @@ async fn deletes_succeed_when_another_process_fills_disk() {
     for_each_key(&|number| {
         let client = client.clone();
         tokio::spawn(async move {
-            assert_eq!(
-                client.put_key(&key(number), "value").await,
-                Outcome::Acknowledged
-            );
+            assert_eq!(client.put_key(&key(number), "value").await, Outcome::Acknowledged);
         })
     })
     .await;
-    cluster
-        .node(0)
-        .volume
-        .as_ref()
-        .unwrap()
-        .fill_leaving(0)
-        .unwrap();
+    cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
     for_each_key(&|number| {
         let client = client.clone();
         tokio::spawn(async move {
@@ -192,10 +143,7 @@ async fn deletes_succeed_when_another_process_fills_disk() {
     })
     .await;
     let log = read_log(cluster.node(0));
-    assert!(
-        log.contains("released the ballast file"),
-        "the log never ran out of space: {log}"
-    );
+    assert!(log.contains("released the ballast file"), "the log never ran out of space: {log}");
 }
 
 /// Deleting large values frees their space without operator action, even on a completely full disk.
@@ -226,10 +174,7 @@ async fn deleting_large_values_frees_full_disk() {
 
     for number in 0..KEYS {
         let key = format!("k{number}");
-        assert!(
-            client.get_key(&key).await.unwrap() == Some(value(number)),
-            "{key}"
-        );
+        assert!(client.get_key(&key).await.unwrap() == Some(value(number)), "{key}");
         if number > 0 {
             assert_eq!(client.delete_key_status(&key).await.unwrap(), 204);
         }
@@ -241,18 +186,13 @@ async fn deleting_large_values_frees_full_disk() {
         let is_freed = value_file_bytes(node) < bytes_before - 4 * MIB;
         if !is_freed {
             let mut options = File::options();
-            let filler = options
-                .create(true)
-                .append(true)
-                .open(volume.path().join("excess"));
+            let filler = options.create(true).append(true).open(volume.path().join("excess"));
             io::copy(&mut io::repeat(0).take(excess_bytes), &mut filler.unwrap()).unwrap();
         }
         is_freed
     })
     .await;
-    put_until_acknowledged(&client, "new", &value(1), WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    put_until_acknowledged(&client, "new", &value(1), WAIT_TIMEOUT).await.unwrap();
     assert!(client.get_key("k0").await.unwrap() == Some(value(0)));
 }
 
@@ -261,10 +201,7 @@ async fn deleting_large_values_frees_full_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
 async fn log_appends_block_on_full_disk_and_resume() {
-    let flags = [
-        "--storage-disk-free-min=0",
-        "--storage-checkpoint-interval=1h",
-    ];
+    let flags = ["--storage-disk-free-min=0", "--storage-checkpoint-interval=1h"];
     let mut cluster = start_on_volumes(3, 96, &flags).await;
     let clients = cluster.clients();
     let leader = cluster.leader().await.unwrap();
@@ -274,31 +211,23 @@ async fn log_appends_block_on_full_disk_and_resume() {
     let value = "v".repeat(32 * 1024);
     let mut acknowledged = Vec::new();
     let mut number = 0;
-    wait::until(
-        WAIT_TIMEOUT * 3,
-        "the log waits for disk space",
-        async || {
-            // Also consume the space freed by releasing the ballast.
-            cluster
-                .node(leader)
-                .volume
-                .as_ref()
-                .unwrap()
-                .fill_leaving(0)
-                .map_err(|error| format!("{error:#}"))?;
-            let key = format!("k{number}");
-            number += 1;
-            if clients[others[0]].put_key(&key, &value).await == Outcome::Acknowledged {
-                acknowledged.push(key);
-            }
-            let log = std::fs::read_to_string(&leader_log).map_err(|error| error.to_string())?;
-            if log.contains("log writes are blocked") {
-                Ok(())
-            } else {
-                Err(log)
-            }
-        },
-    )
+    wait::until(WAIT_TIMEOUT * 3, "the log waits for disk space", async || {
+        // Also consume the space freed by releasing the ballast.
+        cluster
+            .node(leader)
+            .volume
+            .as_ref()
+            .unwrap()
+            .fill_leaving(0)
+            .map_err(|error| format!("{error:#}"))?;
+        let key = format!("k{number}");
+        number += 1;
+        if clients[others[0]].put_key(&key, &value).await == Outcome::Acknowledged {
+            acknowledged.push(key);
+        }
+        let log = std::fs::read_to_string(&leader_log).map_err(|error| error.to_string())?;
+        if log.contains("log writes are blocked") { Ok(()) } else { Err(log) }
+    })
     .await
     .unwrap();
     cluster.leader_among(&others).await.unwrap();
@@ -317,28 +246,13 @@ async fn log_appends_block_on_full_disk_and_resume() {
     assert!(acknowledged.len() > 10, "{acknowledged:?}");
     // The node still serves local requests.
     assert_eq!(clients[leader].get("cpu").await.unwrap().status, 200);
-    assert!(
-        clients[leader]
-            .get_key_local(&acknowledged[0])
-            .await
-            .unwrap()
-            .is_some()
-    );
+    assert!(clients[leader].get_key_local(&acknowledged[0]).await.unwrap().is_some());
 
-    cluster
-        .node(leader)
-        .volume
-        .as_ref()
-        .unwrap()
-        .remove_filler()
-        .unwrap();
+    cluster.node(leader).volume.as_ref().unwrap().remove_filler().unwrap();
     cluster.wait_ready().await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
     for key in &acknowledged {
-        assert!(
-            clients[leader].get_key_local(key).await.unwrap().is_some(),
-            "{key} is lost"
-        );
+        assert!(clients[leader].get_key_local(key).await.unwrap().is_some(), "{key} is lost");
     }
 }
 
@@ -355,13 +269,7 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     for key in ["deleted", "large", "small"] {
         assert_eq!(client.put_key(key, &value).await, Outcome::Acknowledged);
     }
-    cluster
-        .node(0)
-        .volume
-        .as_ref()
-        .unwrap()
-        .fill_leaving(0)
-        .unwrap();
+    cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
     let log = cluster.node(0).log.clone();
     let log_contains =
         |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
@@ -369,13 +277,7 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     wait::until(WAIT_TIMEOUT, "a checkpoint runs out of space", async || {
         // The node frees space when it releases its ballast or removes old files, and one page is
         // enough for a journal.
-        cluster
-            .node(0)
-            .volume
-            .as_ref()
-            .unwrap()
-            .fill_leaving(0)
-            .unwrap();
+        cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
         // This fits in the log's preallocated space. Only the first iteration deletes the key.
         assert!([204, 404].contains(&client.delete_key_status("small").await.unwrap()));
         if log_contains("not enough disk space for a checkpoint") {
@@ -386,18 +288,13 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     })
     .await
     .unwrap();
-    assert_eq!(
-        client.get_key("large").await.unwrap().as_deref(),
-        Some(&*value)
-    );
-    wait::until(
-        WAIT_TIMEOUT,
-        "the node detects the full disk",
-        async || match client.metric("hearth_store_disk_free_bytes").await {
+    assert_eq!(client.get_key("large").await.unwrap().as_deref(), Some(&*value));
+    wait::until(WAIT_TIMEOUT, "the node detects the full disk", async || {
+        match client.metric("hearth_store_disk_free_bytes").await {
             Ok(free) if free < 64 * MIB => Ok(()),
             other => Err(format!("{other:?}")),
-        },
-    )
+        }
+    })
     .await
     .unwrap();
     let rejected = client.put_key_reply("large", "v").await.unwrap();
@@ -409,13 +306,7 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     );
     let snapshot_index_before = client.metric("hearth_raft_snapshot_index").await.unwrap();
 
-    cluster
-        .node(0)
-        .volume
-        .as_ref()
-        .unwrap()
-        .remove_filler()
-        .unwrap();
+    cluster.node(0).volume.as_ref().unwrap().remove_filler().unwrap();
     wait::until(WAIT_TIMEOUT, "the checkpoint", async || {
         match client.metric("hearth_raft_snapshot_index").await {
             Ok(index) if index > snapshot_index_before => Ok(()),
@@ -428,18 +319,13 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     cluster.restart(0).await.unwrap();
     assert_eq!(client.get_key("deleted").await.unwrap(), None);
     assert_eq!(client.get_key("small").await.unwrap(), None);
-    assert_eq!(
-        client.get_key("large").await.unwrap().as_deref(),
-        Some(&*value)
-    );
+    assert_eq!(client.get_key("large").await.unwrap().as_deref(), Some(&*value));
 }
 
 /// Starts `nodes` nodes that each have a disk of `mebibytes`.
 async fn start_on_volumes(nodes: usize, mebibytes: u64, flags: &[&str]) -> Cluster {
-    let options = Options {
-        volume_bytes: Some(mebibytes * MIB),
-        ..Options::new(nodes).flags(flags)
-    };
+    let options =
+        Options { volume_bytes: Some(mebibytes * MIB), ..Options::new(nodes).flags(flags) };
     Cluster::start(options).await.unwrap()
 }
 
@@ -456,10 +342,7 @@ async fn put_megabytes(client: &Client, keys: std::ops::Range<usize>, fill: &str
 
 async fn delete_prefix(client: &Client, prefix: &str) {
     let path = format!("v1/kv?prefix={prefix}");
-    let reply = client
-        .request(Method::DELETE, &path, &[], "")
-        .await
-        .unwrap();
+    let reply = client.request(Method::DELETE, &path, &[], "").await.unwrap();
     assert_eq!(reply.status, 200, "{}", reply.text());
 }
 
@@ -480,11 +363,7 @@ async fn deleting_small_values_frees_full_disk() {
         assert_eq!(reply.await.unwrap().status, 200);
     }
     fill_leaving(&cluster, 0, 0);
-    wait_for_text(
-        &cluster.node(0).log,
-        "not enough disk space for a checkpoint",
-    )
-    .await;
+    wait_for_text(&cluster.node(0).log, "not enough disk space for a checkpoint").await;
     delete_prefix(&client, "s").await;
     wait_until("puts are accepted", async || {
         client.put_key("after", "v").await == Outcome::Acknowledged
@@ -551,9 +430,7 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
     let last_index = clients[leader].metric("hearth_raft_last_log_index").await;
     put_megabytes(&clients[leader], 0..30, "b").await;
     clients[leader].compact().await.unwrap();
-    let purged = cluster
-        .wait_purged_past(&[leader][..], last_index.unwrap())
-        .await;
+    let purged = cluster.wait_purged_past(&[leader][..], last_index.unwrap()).await;
     purged.unwrap();
     wait_reclaimed(cluster.node(leader), 32 * MIB).await;
     wait_reclaimed(cluster.node(other), 32 * MIB).await;
@@ -563,10 +440,7 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
     damage(cluster.node(other), "<only>");
 
     // At this rate, the transfer would take minutes.
-    let delay = (
-        cluster.node(follower).name.clone(),
-        Duration::from_millis(200),
-    );
+    let delay = (cluster.node(follower).name.clone(), Duration::from_millis(200));
     cluster.network().unwrap().set_delays([delay]);
     cluster.spawn(follower).unwrap();
     let marker = (cluster.node(follower).data_dir).join("state/manifest-discarded");
@@ -583,9 +457,7 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
     // The remaining node needs the follower's vote, and then sends a snapshot of its own.
     cluster.kill(leader).unwrap();
     cluster.network().unwrap().set_delays([]);
-    put_until_acknowledged(&clients[other], "after", "v", 3 * WAIT_TIMEOUT)
-        .await
-        .unwrap();
+    put_until_acknowledged(&clients[other], "after", "v", 3 * WAIT_TIMEOUT).await.unwrap();
     cluster.restart(leader).await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
     for number in 0..30 {

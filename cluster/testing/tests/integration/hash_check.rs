@@ -19,12 +19,7 @@ const INTERVAL_FLAG: &str = "--cluster-verify-interval=1s";
 const VALUE: &str = "a value of which a single bit will change in the memory of one node";
 
 async fn start(nodes: usize) -> Cluster {
-    start_cluster(
-        Options::new(nodes)
-            .flags(STABLE_LEADER_FLAGS)
-            .flags([INTERVAL_FLAG]),
-    )
-    .await
+    start_cluster(Options::new(nodes).flags(STABLE_LEADER_FLAGS).flags([INTERVAL_FLAG])).await
 }
 
 /// Runs hash checks through node `i` until every running member has been compared, since a member
@@ -32,37 +27,25 @@ async fn start(nodes: usize) -> Cluster {
 /// order, and the full response.
 async fn verify(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
     let stopped = cluster.nodes().len() - cluster.running_nodes().len();
-    wait::until(
-        READY_TIMEOUT,
-        "all running members are compared",
-        async || {
-            let (findings, response) = verify_once(cluster, i).await?;
-            let count = |expected: &str| {
-                findings
-                    .iter()
-                    .filter(|finding| *finding == expected)
-                    .count()
-            };
-            let is_conclusive =
-                count("not_compared") <= stopped || count("differs") + count("disputed") > 0;
-            ensure!(is_conclusive, response.to_string());
-            Ok((findings, response))
-        },
-    )
+    wait::until(READY_TIMEOUT, "all running members are compared", async || {
+        let (findings, response) = verify_once(cluster, i).await?;
+        let count = |expected: &str| findings.iter().filter(|finding| *finding == expected).count();
+        let is_conclusive =
+            count("not_compared") <= stopped || count("differs") + count("disputed") > 0;
+        ensure!(is_conclusive, response.to_string());
+        Ok((findings, response))
+    })
     .await
 }
 
 async fn verify_once(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
     let client = &cluster.node(i).client;
-    let reply = client
-        .request(hyper::Method::POST, "v1/cluster/verify", &[], "")
-        .await?;
+    let reply = client.request(hyper::Method::POST, "v1/cluster/verify", &[], "").await?;
     ensure!(reply.status == 200, "{reply}");
     let response = reply.json()?;
     let members = response["members"].as_array().context("no members")?;
-    let findings = members
-        .iter()
-        .map(|member| member["finding"].as_str().unwrap_or_default().to_owned());
+    let findings =
+        members.iter().map(|member| member["finding"].as_str().unwrap_or_default().to_owned());
     Ok((findings.collect(), response))
 }
 
@@ -104,23 +87,14 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
     let equal_checks_before = count_verifications(&cluster, "equal").await?;
     wait_quarantined(&cluster, corrupt).await?;
     let missed = count_verifications(&cluster, "equal").await? - equal_checks_before;
-    ensure!(
-        missed <= 1,
-        "{missed} hash checks found all members equal after the corruption"
-    );
+    ensure!(missed <= 1, "{missed} hash checks found all members equal after the corruption");
 
     // The quarantined node serves no reads of any kind and does not lead.
-    for path in [
-        "v1/kv/damaged",
-        "v1/kv/damaged?consistency=local",
-        "v1/kv?prefix=d",
-        "v1/watch?after=0",
-    ] {
+    for path in
+        ["v1/kv/damaged", "v1/kv/damaged?consistency=local", "v1/kv?prefix=d", "v1/watch?after=0"]
+    {
         let reply = cluster.node(corrupt).client.get(path).await?;
-        ensure!(
-            reply.status == 503 && reply.json()?["code"] == "state_damaged",
-            "{path}: {reply}"
-        );
+        ensure!(reply.status == 503 && reply.json()?["code"] == "state_damaged", "{path}: {reply}");
     }
     let leader = cluster.leader_among(&healthy).await?;
     for i in &healthy {
@@ -134,10 +108,7 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
 
     // Its log is still trusted, so it counts towards quorum and the cluster survives the loss of
     // another node.
-    let other = healthy
-        .into_iter()
-        .find(|i| *i != leader)
-        .context("three nodes")?;
+    let other = healthy.into_iter().find(|i| *i != leader).context("three nodes")?;
     cluster.kill(other)?;
     put_eventually(&cluster.node(leader).client, "after", "v").await;
 
@@ -148,13 +119,7 @@ async fn check_memory_corruption_is_detected(corrupt_leader: bool) -> Result<()>
     cluster.spawn(corrupt)?;
     wait_quarantined(&cluster, corrupt).await?;
     ensure!(
-        cluster
-            .node(corrupt)
-            .client
-            .get("v1/kv/damaged?consistency=local")
-            .await?
-            .status
-            == 503
+        cluster.node(corrupt).client.get("v1/kv/damaged?consistency=local").await?.status == 503
     );
     cluster.leader_among(&[leader]).await?;
 
@@ -190,12 +155,8 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
     // More entries than a leader pipelines to an unresponsive member.
     const WRITES: u64 = 500;
 
-    let mut cluster = start_cluster(
-        Options::default()
-            .flags([INTERVAL_FLAG])
-            .simulated_network(),
-    )
-    .await;
+    let mut cluster =
+        start_cluster(Options::default().flags([INTERVAL_FLAG]).simulated_network()).await;
     let [leader, corrupt, healthy] = leader_and_followers(&mut cluster).await;
     put_eventually(&cluster.node(leader).client, "damaged", VALUE).await;
     cluster.wait_converged().await.unwrap();
@@ -211,10 +172,7 @@ async fn entries_only_on_quarantined_member_survive_leader_crash() {
 
     cluster.leader_among(&[healthy]).await.unwrap();
     put_eventually(&cluster.node(healthy).client, "after", "v").await;
-    write_history
-        .verify(&cluster.node(healthy).client)
-        .await
-        .unwrap();
+    write_history.verify(&cluster.node(healthy).client).await.unwrap();
 }
 
 #[tokio::test]
@@ -248,14 +206,7 @@ async fn healthy_members_never_differ() {
         cluster.kill(i).unwrap();
         let (findings, response) = verify(&cluster, (i + 1) % 3).await.unwrap();
         assert_eq!(findings[i], "not_compared", "{response}");
-        assert_eq!(
-            findings
-                .iter()
-                .filter(|finding| **finding == "equal")
-                .count(),
-            2,
-            "{response}"
-        );
+        assert_eq!(findings.iter().filter(|finding| **finding == "equal").count(), 2, "{response}");
         cluster.restart(i).await.unwrap();
     }
     let write_history = workload.stop().await.unwrap();

@@ -43,17 +43,9 @@ async fn history_survives_rolling_restart_and_crash() {
     for client in &clients {
         assert_eq!(overwrites.verify(client).await.unwrap(), (revision, 0));
         for (path, status, code) in [
-            (
-                format!("v1/kv/k?revision={}", revision - 1),
-                410,
-                "compacted",
-            ),
+            (format!("v1/kv/k?revision={}", revision - 1), 410, "compacted"),
             (format!("v1/watch?after={}", revision - 1), 410, "compacted"),
-            (
-                format!("v1/kv/k?revision={}", revision + 1),
-                400,
-                "future_revision",
-            ),
+            (format!("v1/kv/k?revision={}", revision + 1), 400, "future_revision"),
         ] {
             let reply = client.get(&path).await.unwrap();
             assert_error(&reply, status, code);

@@ -23,20 +23,12 @@ fn modules_have_no_import_cycles() {
     ] {
         let mut sources = Sources::new();
         read_sources(
-            &Path::new(env!("CARGO_MANIFEST_DIR"))
-                .join("../..")
-                .join(crate_dir)
-                .join("src"),
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(crate_dir).join("src"),
             "crate",
             &mut sources,
         );
         let cycle = find_cycle(parse_imports(&sources));
-        assert!(
-            cycle.is_empty(),
-            "{crate_dir}/src: {} → {}",
-            cycle.join(" → "),
-            cycle[0]
-        );
+        assert!(cycle.is_empty(), "{crate_dir}/src: {} → {}", cycle.join(" → "), cycle[0]);
     }
 }
 
@@ -61,16 +53,11 @@ fn node_modules_import_only_lower_layers() {
 
 fn assert_layers(crate_dir: &str, layers: &str) {
     let rank = |name: &str| {
-        layers
-            .split_whitespace()
-            .position(|layer| layer.split('|').any(|module| module == name))
+        layers.split_whitespace().position(|layer| layer.split('|').any(|module| module == name))
     };
     for (module, code) in production_code(crate_dir) {
         let layer = module.split("::").nth(1).unwrap();
-        assert!(
-            rank(layer).is_some(),
-            "add {layer} to the layers of {crate_dir}"
-        );
+        assert!(rank(layer).is_some(), "add {layer} to the layers of {crate_dir}");
         for path in code.split("crate::").skip(1) {
             // `crate::{a, b::c}` names several modules.
             let paths = match path.strip_prefix('{') {
@@ -78,11 +65,8 @@ fn assert_layers(crate_dir: &str, layers: &str) {
                 None => vec![path],
             };
             for path in paths {
-                let target = path
-                    .trim()
-                    .split(|c: char| !c.is_alphanumeric() && c != '_')
-                    .next()
-                    .unwrap();
+                let target =
+                    path.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
                 assert!(
                     target == layer || rank(target) < rank(layer),
                     "{crate_dir}: {module} imports {target}, which is not a lower layer"
@@ -123,18 +107,12 @@ fn detects_import_cycle() {
     let texts = [
         ("crate", "\nuse std::fmt;"),
         ("crate::a", "\nuse crate::b;"),
-        (
-            "crate::b",
-            "\nuse crate::{\n    C as D,\n    b::c::{self},\n};",
-        ),
+        ("crate::b", "\nuse crate::{\n    C as D,\n    b::c::{self},\n};"),
         ("crate::b::c", "\npub use super::d;\nuse super::{Of, d};"),
         ("crate::b::d", "\nuse std::fmt;"),
     ];
     let texts = texts.map(|(module, text)| (module.to_owned(), text.to_owned()));
-    assert_eq!(
-        find_cycle(parse_imports(&texts.into())),
-        ["crate::b", "crate::b::c"]
-    );
+    assert_eq!(find_cycle(parse_imports(&texts.into())), ["crate::b", "crate::b::c"]);
 }
 
 /// Reads every source file under `directory`, which contains `module`.
@@ -157,15 +135,11 @@ fn read_sources(directory: &Path, module: &str, sources: &mut Sources) {
 
 fn parse_imports(sources: &Sources) -> Imports {
     let imports_of = |(module, text): (&String, &String)| {
-        let uses = text
-            .split("\nuse ")
-            .skip(1)
-            .filter_map(|rest| rest.split(';').next());
+        let uses = text.split("\nuse ").skip(1).filter_map(|rest| rest.split(';').next());
         let paths = uses.flat_map(|tree| {
             let (head, names) = tree.split_once('{').unwrap_or(("", tree));
-            let names = names
-                .split([',', '{', '}'])
-                .filter_map(|name| name.split_whitespace().next());
+            let names =
+                names.split([',', '{', '}']).filter_map(|name| name.split_whitespace().next());
             names.map(move |name| format!("{head}{name}"))
         });
         let targets = paths
@@ -183,11 +157,8 @@ fn resolve_module(module: &str, path: &str, sources: &Sources) -> String {
     while let Some(rest) = path.strip_prefix("super::") {
         (base, path) = (base.rsplit_once("::").unwrap().0, rest);
     }
-    let mut resolved = if path.starts_with("crate::") {
-        path.to_owned()
-    } else {
-        format!("{base}::{path}")
-    };
+    let mut resolved =
+        if path.starts_with("crate::") { path.to_owned() } else { format!("{base}::{path}") };
     while !sources.contains_key(&resolved) {
         resolved.truncate(resolved.rfind("::").unwrap());
     }
@@ -213,9 +184,6 @@ fn find_cycle(mut imports: Imports) -> Vec<String> {
             return path.split_off(start);
         }
         path.push(module.clone());
-        module = imports[module]
-            .iter()
-            .find(|next| imports.contains_key(*next))
-            .unwrap();
+        module = imports[module].iter().find(|next| imports.contains_key(*next)).unwrap();
     }
 }

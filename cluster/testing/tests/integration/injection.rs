@@ -73,10 +73,7 @@ fn samples() -> Vec<(&'static str, Value)> {
                 {"op": "get", "key": "k"},
             ]}),
         ),
-        (
-            "post /v1/txn",
-            json!({"if": conditions, "then": operations, "else": operations}),
-        ),
+        ("post /v1/txn", json!({"if": conditions, "then": operations, "else": operations})),
         ("post /v1/compact", json!({"revision": 1})),
         ("post /v1/cluster/leader", json!({"to": "n1"})),
         (
@@ -141,10 +138,9 @@ impl Field<'_> {
         match self {
             Self::Parameter(parameter) => parameter["name"].as_str().unwrap_or_default(),
             // An array element is named after its array.
-            Self::Property(pointer) => pointer
-                .rsplit('/')
-                .find(|part| part.parse::<usize>().is_err())
-                .unwrap_or_default(),
+            Self::Property(pointer) => {
+                pointer.rsplit('/').find(|part| part.parse::<usize>().is_err()).unwrap_or_default()
+            }
         }
     }
 }
@@ -152,17 +148,12 @@ impl Field<'_> {
 impl Operation<'_> {
     fn fields(&self) -> Vec<Field<'_>> {
         // Every request accepts this header, so `check_identifiers` tests it separately.
-        let parameters = self
-            .parameters
-            .iter()
-            .filter(|parameter| parameter["name"] != "X-Request-Id");
-        let mut fields: Vec<Field<'_>> = parameters
-            .map(|parameter| Field::Parameter(parameter))
-            .collect();
+        let parameters =
+            self.parameters.iter().filter(|parameter| parameter["name"] != "X-Request-Id");
+        let mut fields: Vec<Field<'_>> =
+            parameters.map(|parameter| Field::Parameter(parameter)).collect();
         let mut pointers = Vec::new();
-        self.sample
-            .iter()
-            .for_each(|sample| collect_leaves(sample, "", &mut pointers));
+        self.sample.iter().for_each(|sample| collect_leaves(sample, "", &mut pointers));
         fields.extend(pointers.into_iter().map(Field::Property));
         fields
     }
@@ -196,18 +187,11 @@ impl Operation<'_> {
         }
         let mut body = self.sample.clone();
         if let (Field::Property(pointer), Some(body)) = (field, &mut body) {
-            *body
-                .pointer_mut(pointer)
-                .context("resolve the pointer in the sample")? = text.into();
+            *body.pointer_mut(pointer).context("resolve the pointer in the sample")? = text.into();
         }
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         client
-            .request(
-                self.method.clone(),
-                &format!("{path}?{}", query.join("&")),
-                &headers,
-                body,
-            )
+            .request(self.method.clone(), &format!("{path}?{}", query.join("&")), &headers, body)
             .await
             .map(Some)
     }
@@ -270,29 +254,17 @@ fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
             let mut expected = BTreeSet::new();
             collect_properties(document, schema, &mut expected);
             let sample_text = sample.as_ref().map(ToString::to_string).unwrap_or_default();
-            let missing = expected
-                .iter()
-                .find(|property| !sample_text.contains(&format!("\"{property}\":")));
-            ensure!(
-                missing.is_none(),
-                "{name}: the sample is missing {missing:?}"
-            );
+            let missing =
+                expected.iter().find(|property| !sample_text.contains(&format!("\"{property}\":")));
+            ensure!(missing.is_none(), "{name}: the sample is missing {missing:?}");
             // A stream never ends, so use HEAD, which returns the same headers.
             let is_stream =
                 operation["responses"]["200"]["content"]["text/event-stream"].is_object();
-            let method = if is_stream {
-                "HEAD".to_owned()
-            } else {
-                method.to_uppercase()
-            };
+            let method = if is_stream { "HEAD".to_owned() } else { method.to_uppercase() };
             operations.push(Operation {
                 method: method.parse()?,
                 path,
-                parameters: operation["parameters"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .collect(),
+                parameters: operation["parameters"].as_array().into_iter().flatten().collect(),
                 sample,
             });
         }
@@ -303,10 +275,7 @@ fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
 /// Checks that the payload was either accepted unchanged or rejected with an error that names the
 /// field, and that it injected no header.
 fn check_reply(reply: &Reply, field: &str, text: &str) -> Result<()> {
-    ensure!(
-        reply.status < 500 && !reply.headers.contains_key("set-cookie"),
-        "{reply:?}"
-    );
+    ensure!(reply.status < 500 && !reply.headers.contains_key("set-cookie"), "{reply:?}");
     // A response to HEAD has no body.
     if reply.body.is_empty() {
         return Ok(());
@@ -318,10 +287,8 @@ fn check_reply(reply: &Reply, field: &str, text: &str) -> Result<()> {
         return Ok(());
     }
     let problem = reply.json()?;
-    let (code, detail) = (
-        problem["code"].as_str().context("code")?,
-        problem["detail"].as_str().context("detail")?,
-    );
+    let (code, detail) =
+        (problem["code"].as_str().context("code")?, problem["detail"].as_str().context("detail")?);
     // JSON type errors report a position instead of a name. Errors other than `invalid_*` concern
     // stored data.
     let is_named =
@@ -336,54 +303,29 @@ fn check_reply(reply: &Reply, field: &str, text: &str) -> Result<()> {
 /// Checks that `text` round-trips as a key and as a value through every read API.
 async fn check_round_trip(client: &Client, text: &str) -> Result<()> {
     let path = client.url(&["v1", "kv", text]);
-    let media_type = if HeaderValue::from_str(text).is_ok() {
-        text
-    } else {
-        "text/plain"
-    };
+    let media_type = if HeaderValue::from_str(text).is_ok() { text } else { "text/plain" };
     let put = client
-        .request(
-            Method::PUT,
-            &path,
-            &[("content-type", media_type)],
-            text.to_owned(),
-        )
+        .request(Method::PUT, &path, &[("content-type", media_type)], text.to_owned())
         .await?;
     ensure!(put.status < 300, "{}", put.text());
     let read = client.get(&path).await?;
-    ensure!(
-        read.body == text.as_bytes() && read.header("content-type") == media_type,
-        "{read:?}"
-    );
+    ensure!(read.body == text.as_bytes() && read.header("content-type") == media_type, "{read:?}");
 
     let encoded = BASE64_STANDARD.encode(text);
     let prefix = utf8_percent_encode(text, NON_ALPHANUMERIC);
-    let page = client
-        .get_json(&format!("v1/kv?values=true&prefix={prefix}"))
-        .await?;
-    ensure!(
-        page["items"][0]["key"] == text && page["items"][0]["value"] == *encoded,
-        "{page}"
-    );
+    let page = client.get_json(&format!("v1/kv?values=true&prefix={prefix}")).await?;
+    ensure!(page["items"][0]["key"] == text && page["items"][0]["value"] == *encoded, "{page}");
 
     let transaction = json!({
         "if": [{"key": text, "text": text}],
         "then": [{"op": "put", "key": text, "text": text}, {"op": "get", "key": text}],
     });
     let json_type = [("content-type", "application/json")];
-    let reply = client
-        .request(Method::POST, "v1/txn", &json_type, transaction.to_string())
-        .await?;
+    let reply = client.request(Method::POST, "v1/txn", &json_type, transaction.to_string()).await?;
     let found = &reply.json()?["results"][1];
-    ensure!(
-        found["key"] == text && found["value"] == *encoded,
-        "{reply}"
-    );
+    ensure!(found["key"] == text && found["value"] == *encoded, "{reply}");
 
-    ensure!(
-        client.put_age(text, 36).await == Outcome::Acknowledged,
-        "the age was not accepted"
-    );
+    ensure!(client.put_age(text, 36).await == Outcome::Acknowledged, "the age was not accepted");
     ensure!(client.get_ages(text).await? == [36], "the age was lost");
     Ok(())
 }
@@ -395,26 +337,12 @@ async fn check_identifiers(client: &Client, text: &str) -> Result<()> {
         return Ok(());
     }
     let is_valid_id = text.bytes().all(|byte| byte.is_ascii_graphic());
-    let reply = client
-        .request(Method::GET, "livez", &[("x-request-id", text)], "")
-        .await?;
-    ensure!(
-        (reply.header("hearth-request-id") == text) == is_valid_id,
-        "{reply:?}"
-    );
+    let reply = client.request(Method::GET, "livez", &[("x-request-id", text)], "").await?;
+    ensure!((reply.header("hearth-request-id") == text) == is_valid_id, "{reply:?}");
     for replayed in ["", "true"].into_iter().filter(|_| is_valid_id) {
-        let reply = client
-            .request(
-                Method::PUT,
-                "v1/kv/once",
-                &[("idempotency-key", text)],
-                "once",
-            )
-            .await?;
-        ensure!(
-            reply.header("hearth-idempotent-replay") == replayed,
-            "{reply:?}"
-        );
+        let reply =
+            client.request(Method::PUT, "v1/kv/once", &[("idempotency-key", text)], "once").await?;
+        ensure!(reply.header("hearth-idempotent-replay") == replayed, "{reply:?}");
     }
     Ok(())
 }
@@ -443,12 +371,8 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
     let client = &node.client;
     let payloads = corpus(&marker);
     for text in &payloads {
-        check_identifiers(client, text)
-            .await
-            .with_context(|| format!("{text:?}"))?;
-        check_round_trip(client, text)
-            .await
-            .with_context(|| format!("{text:?}"))?;
+        check_identifiers(client, text).await.with_context(|| format!("{text:?}"))?;
+        check_round_trip(client, text).await.with_context(|| format!("{text:?}"))?;
     }
     check_watch_events(client, &payloads).await?;
     let document = client.get_json("openapi.json").await?;
@@ -456,17 +380,10 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
         for field in operation.fields() {
             for text in &payloads {
                 let describe_request = || {
-                    format!(
-                        "{} {}, {}: {text:?}",
-                        operation.method,
-                        operation.path,
-                        field.name()
-                    )
+                    format!("{} {}, {}: {text:?}", operation.method, operation.path, field.name())
                 };
-                let Some(reply) = operation
-                    .send(client, &field, text)
-                    .await
-                    .with_context(describe_request)?
+                let Some(reply) =
+                    operation.send(client, &field, text).await.with_context(describe_request)?
                 else {
                     continue;
                 };

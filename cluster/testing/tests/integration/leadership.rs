@@ -20,9 +20,7 @@ const LONG_TIMEOUT_FLAGS: [&str; 3] = [
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn long_timeout_options() -> Options {
-    Options::default()
-        .flags(LONG_TIMEOUT_FLAGS)
-        .simulated_network()
+    Options::default().flags(LONG_TIMEOUT_FLAGS).simulated_network()
 }
 
 /// The death of the leader's process is detected without waiting for the election timeout.
@@ -34,9 +32,7 @@ async fn crashed_leader_is_replaced_before_election_timeout() {
         cluster.kill(leader).unwrap();
         let client = cluster.client((leader + 1) % 3);
         let key = format!("k{round}");
-        put_until_acknowledged(&client, &key, "v", WAIT_TIMEOUT)
-            .await
-            .unwrap();
+        put_until_acknowledged(&client, &key, "v", WAIT_TIMEOUT).await.unwrap();
         cluster.restart(leader).await.unwrap();
     }
 }
@@ -46,11 +42,7 @@ async fn crashed_leader_is_replaced_before_election_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_voter_helps_replace_crashed_leader() {
     for (network, restarted_position) in [(NetworkMode::Direct, 0), (NetworkMode::Simulated, 1)] {
-        let mut cluster = start_cluster(Options {
-            network,
-            ..long_timeout_options()
-        })
-        .await;
+        let mut cluster = start_cluster(Options { network, ..long_timeout_options() }).await;
         let leader = cluster.leader().await.unwrap();
         // Among voters with equal logs, the first one campaigns.
         let mut followers = other_nodes(leader);
@@ -61,9 +53,7 @@ async fn restarted_voter_helps_replace_crashed_leader() {
         cluster.kill(leader).unwrap();
         cluster.spawn(restarted).unwrap();
         let client = cluster.client(survivor);
-        put_until_acknowledged(&client, "k", "v", WAIT_TIMEOUT)
-            .await
-            .unwrap();
+        put_until_acknowledged(&client, "k", "v", WAIT_TIMEOUT).await.unwrap();
     }
 }
 
@@ -86,10 +76,7 @@ async fn connection_resets_do_not_depose_leader() {
         }
         let resets = network.disruptions() - before;
         let current = leader_and_term(&mut cluster).await?;
-        ensure!(
-            current == (leader, term),
-            "leader and term changed to {current:?}"
-        );
+        ensure!(current == (leader, term), "leader and term changed to {current:?}");
         ensure!(resets > 50, "too few connections were reset: {resets}");
         Ok(())
     })
@@ -115,13 +102,7 @@ async fn quickly_restarted_leader_starts_new_term() {
         })
         .await;
         let term_after = client.metric("hearth_raft_term").await.unwrap();
-        assert!(
-            term_after > term_before,
-            "the restarted leader continued in term {term_before}"
-        );
+        assert!(term_after > term_before, "the restarted leader continued in term {term_before}");
     }
-    assert_eq!(
-        cluster.node(0).client.get_ages("n").await.unwrap(),
-        [0, 1, 2]
-    );
+    assert_eq!(cluster.node(0).client.get_ages("n").await.unwrap(), [0, 1, 2]);
 }

@@ -48,9 +48,7 @@ impl Observations {
 
 fn parse_etag(reply: &Reply) -> Result<u64> {
     let etag = reply.header("etag");
-    etag.trim_matches('"')
-        .parse()
-        .with_context(|| format!("ETag {etag:?}"))
+    etag.trim_matches('"').parse().with_context(|| format!("ETag {etag:?}"))
 }
 
 /// Writes once. An unacknowledged write may still be applied later, with a higher ETag.
@@ -68,11 +66,7 @@ async fn read(client: &Client, node: usize, observations: &Observations) -> Resu
     if let Ok(reply) = client.get("v1/kv/k").await
         && (reply.status == 200 || reply.status == 404)
     {
-        let found = if reply.status == 200 {
-            parse_etag(&reply)?
-        } else {
-            0
-        };
+        let found = if reply.status == 200 { parse_etag(&reply)? } else { 0 };
         ensure!(
             found >= etag_min,
             "stale read: node {node} returned {found}, but {etag_min} was returned earlier"
@@ -113,9 +107,7 @@ async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
             cluster.kill(leader).unwrap();
             cluster.spawn(leader).unwrap();
         } else {
-            pause_with_queued_reads(&cluster, leader, &observations)
-                .await
-                .unwrap();
+            pause_with_queued_reads(&cluster, leader, &observations).await.unwrap();
         }
         cluster.wait_ready().await.unwrap();
     }
@@ -134,14 +126,12 @@ async fn pause_with_queued_reads(
 ) -> Result<()> {
     cluster.pause(leader)?;
     let before = observations.highest_etag();
-    wait::until(
-        WAIT_TIMEOUT,
-        "writes through the next leader",
-        async || match observations.highest_etag() {
+    wait::until(WAIT_TIMEOUT, "writes through the next leader", async || {
+        match observations.highest_etag() {
             etag if etag > before + 20 => Ok(()),
             etag => Err(format!("ETag {etag}, was {before} at the pause")),
-        },
-    )
+        }
+    })
     .await?;
     let mut queued_reads = JoinSet::new();
     for _ in 0..QUEUED_READS {
@@ -149,14 +139,12 @@ async fn pause_with_queued_reads(
         queued_reads.spawn(async move { read(&client, leader, &observations).await });
     }
     let address = cluster.node(leader).http;
-    wait::until(
-        WAIT_TIMEOUT,
-        "reads queued at the paused leader",
-        async || match count_unread_connections(address) {
+    wait::until(WAIT_TIMEOUT, "reads queued at the paused leader", async || {
+        match count_unread_connections(address) {
             Ok(QUEUED_READS..) => Ok(()),
             other => Err(format!("{other:?} of {QUEUED_READS}")),
-        },
-    )
+        }
+    })
     .await?;
     cluster.resume(leader)?;
     while let Some(result) = queued_reads.join_next().await {
@@ -169,10 +157,7 @@ async fn wait_for_all_nodes(observations: &Observations) -> Result<()> {
     let before = observations.responses();
     wait::until(WAIT_TIMEOUT, "responses from all nodes", async || {
         let current = observations.responses();
-        ensure!(
-            (0..3).all(|node| current[node] >= before[node] + 20),
-            "{current:?}"
-        );
+        ensure!((0..3).all(|node| current[node] >= before[node] + 20), "{current:?}");
         Ok(())
     })
     .await

@@ -23,12 +23,7 @@ async fn cancelled_wait_neither_gains_nor_releases_a_lock() {
 }
 
 async fn cancel_during_partition(nodes: ThreeNodes) {
-    let ThreeNodes {
-        cluster,
-        leader,
-        follower,
-        follower_index,
-    } = nodes;
+    let ThreeNodes { cluster, leader, follower, follower_index } = nodes;
     let first_holder = leader.acquire_lock("job").await;
     let (waiter, wait) = follower.spawn_lock_wait("job", LOCK_WAIT).await;
     cluster.partition(&[follower_index]).unwrap();
@@ -47,27 +42,16 @@ async fn cancel_during_partition(nodes: ThreeNodes) {
 }
 
 async fn cancel_duplicate_after_grant(nodes: &ThreeNodes, lock: &str, wait: Duration) {
-    let ThreeNodes {
-        cluster,
-        leader,
-        follower,
-        follower_index,
-    } = nodes;
+    let ThreeNodes { cluster, leader, follower, follower_index } = nodes;
     let first_holder = leader.acquire_lock(lock).await;
     let (waiter, original) = leader.spawn_lock_wait(lock, LONG_LOCK_WAIT).await;
     let before = leader.revision().await;
     let client = follower.client.clone();
     let path = format!("v1/locks/{lock}?session={waiter}&wait={}s", wait.as_secs());
     let duplicate = tokio::spawn(async move {
-        client
-            .send_and_disconnect(Method::PUT, &path, pending())
-            .await
-            .unwrap()
+        client.send_and_disconnect(Method::PUT, &path, pending()).await.unwrap()
     });
-    wait_until("the duplicate is applied", async || {
-        follower.revision().await > before
-    })
-    .await;
+    wait_until("the duplicate is applied", async || follower.revision().await > before).await;
     cluster.block_replication(&[*follower_index]).unwrap();
     leader.release_lock(lock, first_holder).await;
 
@@ -80,8 +64,5 @@ async fn cancel_duplicate_after_grant(nodes: &ThreeNodes, lock: &str, wait: Dura
     duplicate.abort();
     sleep(MARGIN).await;
     cluster.block_replication(&[]).unwrap();
-    assert_eq!(
-        follower.lock_holder(lock).await,
-        (reply.status == 200).then_some(waiter)
-    );
+    assert_eq!(follower.lock_holder(lock).await, (reply.status == 200).then_some(waiter));
 }

@@ -57,17 +57,11 @@ async fn survives_disk_loss_during_bootstrap() {
         for i in 0..3 {
             cluster.spawn(i).unwrap();
         }
-        let (victim, after_ms) = (
-            random.random_range(0..3),
-            random.random_range(0..BOOTSTRAP_MS),
-        );
+        let (victim, after_ms) = (random.random_range(0..3), random.random_range(0..BOOTSTRAP_MS));
         tokio::time::sleep(Duration::from_millis(after_ms)).await;
         lose_disk(&mut cluster, victim);
         let error = startup_error(&mut cluster, victim).await;
-        println!(
-            "round {round}: n{} after {after_ms} ms: {error:?}",
-            victim + 1
-        );
+        println!("round {round}: n{} after {after_ms} ms: {error:?}", victim + 1);
         if let Some(error) = &error {
             assert_contains(&error, ["lost its disk"]);
             // Nodes that have not joined yet cannot join without the bootstrap node.
@@ -92,25 +86,15 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
         let victim = random.random_range(0..3);
         let [restarted, survivor] = other_nodes(victim);
         let writes = Workload::start(&clients, 2, &format!("r{round}"));
-        writes
-            .wait_acknowledged(&[0, 1, 2], random.random_range(1..200))
-            .await
-            .unwrap();
+        writes.wait_acknowledged(&[0, 1, 2], random.random_range(1..200)).await.unwrap();
         // Every entry that the victim acknowledged is on at least one of the other two nodes.
         cluster.kill(restarted).unwrap();
         lose_disk(&mut cluster, victim);
         cluster.spawn(restarted).unwrap();
         let error = startup_error(&mut cluster, victim).await;
-        println!(
-            "round {round}: n{}, while n{} restarts: {error:?}",
-            victim + 1,
-            restarted + 1
-        );
+        println!("round {round}: n{}, while n{} restarts: {error:?}", victim + 1, restarted + 1);
         assert!(error.unwrap().contains("lost its disk"));
-        writes
-            .wait_acknowledged(&[restarted, survivor], 20)
-            .await
-            .unwrap();
+        writes.wait_acknowledged(&[restarted, survivor], 20).await.unwrap();
         let write_history = writes.stop().await.unwrap();
         for node in [restarted, survivor] {
             write_history.verify(&clients[node]).await.unwrap();
@@ -126,10 +110,7 @@ async fn rolled_back_data_directory_prevents_start() {
     let mut cluster = start_cluster(Options::stable_leader()).await;
     let leader = cluster.leader().await.unwrap();
     let (victim, client) = ((leader + 1) % 3, cluster.client(leader));
-    let (data_dir, old) = (
-        cluster.node(victim).data_dir.clone(),
-        cluster.directory().join("old"),
-    );
+    let (data_dir, old) = (cluster.node(victim).data_dir.clone(), cluster.directory().join("old"));
     assert_eq!(cluster.terminate(victim).await.unwrap().code(), Some(0));
     copy_directory(&data_dir, &old).unwrap();
     cluster.restart(victim).await.unwrap();
@@ -142,10 +123,9 @@ async fn rolled_back_data_directory_prevents_start() {
     cluster.wipe_data_dir(victim).unwrap();
     copy_directory(&old, &data_dir).unwrap();
     cluster.spawn(victim).unwrap();
-    let exit = wait_for("the node exits", async || {
-        cluster.exit_status(victim).ok_or("still running")
-    })
-    .await;
+    let exit =
+        wait_for("the node exits", async || cluster.exit_status(victim).ok_or("still running"))
+            .await;
     assert_eq!(exit.code(), Some(1));
     cluster.kill(victim).unwrap();
     // The next start fails immediately.
@@ -154,11 +134,7 @@ async fn rolled_back_data_directory_prevents_start() {
     assert_contains(&error, ["is missing entries", "--rejoin"]);
 
     let log = read_log(cluster.node(leader));
-    assert_eq!(
-        log.matches("a member is missing log entries").count(),
-        1,
-        "{log}"
-    );
+    assert_eq!(log.matches("a member is missing log entries").count(), 1, "{log}");
     assert!(!log.contains("panicked"), "{log}");
     client.assert_put("d", "v").await;
     cluster.add_flag(victim, "--rejoin");
@@ -171,9 +147,7 @@ async fn removed_node_rejoins_as_new_member() {
     let mut cluster = start_cluster(Options::default()).await;
     let [_, removed, _] = leader_and_followers(&mut cluster).await;
     let name = cluster.node(removed).name.clone();
-    remove_member(&cluster.running_nodes(), &name, Some("even-voters"))
-        .await
-        .unwrap();
+    remove_member(&cluster.running_nodes(), &name, Some("even-voters")).await.unwrap();
     wait_removed(cluster.node(removed)).await.unwrap();
     cluster.kill(removed).unwrap();
     cluster.add_flag(removed, "--rejoin");

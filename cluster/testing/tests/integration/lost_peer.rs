@@ -60,10 +60,7 @@ async fn check_outage_logging(cluster: &mut Cluster, outage: Outage, round: usiz
     ensure!(lost.len() == 1, "{outage:?}:\n{}", lost.join("\n"));
     let lines = log.lines()?;
     ensure!(lines.len() == 2, "{outage:?}:\n{}", lines.join("\n"));
-    ensure!(
-        cluster.leader().await? == leader,
-        "{outage:?}: the leader changed"
-    );
+    ensure!(cluster.leader().await? == leader, "{outage:?}: the leader changed");
     Ok(())
 }
 
@@ -78,32 +75,20 @@ impl PeerLog {
     fn starting_now(cluster: &Cluster, node: usize, peer: usize) -> Result<Self> {
         let path = cluster.node(node).log.clone();
         let skipped = std::fs::read_to_string(&path)?.lines().count();
-        Ok(Self {
-            path,
-            skipped_lines: skipped,
-            peer: cluster.node(peer).peer.to_string(),
-        })
+        Ok(Self { path, skipped_lines: skipped, peer: cluster.node(peer).peer.to_string() })
     }
 
     /// Returns all warnings, and all lines that mention the peer.
     fn lines(&self) -> Result<Vec<String>> {
         let text = std::fs::read_to_string(&self.path)?;
         let is_relevant = |line: &&str| line.contains(" WARN ") || line.contains(&self.peer);
-        Ok(text
-            .lines()
-            .skip(self.skipped_lines)
-            .filter(is_relevant)
-            .map(str::to_owned)
-            .collect())
+        Ok(text.lines().skip(self.skipped_lines).filter(is_relevant).map(str::to_owned).collect())
     }
 
     async fn wait_for(&self, text: &str) -> Result<()> {
         wait::until(WAIT_TIMEOUT, text, async || {
             let lines = self.lines()?;
-            ensure!(
-                lines.iter().any(|line| line.contains(text)),
-                lines.join("\n")
-            );
+            ensure!(lines.iter().any(|line| line.contains(text)), lines.join("\n"));
             Ok(())
         })
         .await

@@ -35,13 +35,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(600);
 /// Returns a change that reserves a member for a node that never starts.
 fn reserve_member(name: &str, peer: &str) -> MembershipChange {
     let (name, peer) = (name.to_owned(), peer.to_owned());
-    Add(NewMember {
-        name,
-        peer: Some(peer),
-        http: None,
-        role: NewRole::Voter,
-        replaces: None,
-    })
+    Add(NewMember { name, peer: Some(peer), http: None, role: NewRole::Voter, replaces: None })
 }
 
 /// Returns the error code of a request that must have been rejected.
@@ -102,24 +96,15 @@ async fn status_reports_consistent_membership_during_change() {
             .buffered(200)
     );
     while let Some(status) = statuses.next().await {
-        assert!(
-            started.elapsed() < WAIT_TIMEOUT,
-            "n4 did not replace {old}: {status:?}"
-        );
-        let replaces = status
-            .members
-            .iter()
-            .find(|member| member.name == "n4")
-            .map(|new| &new.replaces);
+        assert!(started.elapsed() < WAIT_TIMEOUT, "n4 did not replace {old}: {status:?}");
+        let replaces =
+            status.members.iter().find(|member| member.name == "n4").map(|new| &new.replaces);
         let has_old = status.members.iter().any(|member| member.name == old);
         if !has_old && !status.changing {
             break;
         }
         let is_change_pending = status.changing || replaces != Some(&None);
-        assert!(
-            is_change_pending,
-            "both nodes are members, but no change is pending: {status:?}"
-        );
+        assert!(is_change_pending, "both nodes are members, but no change is pending: {status:?}");
     }
 }
 
@@ -132,9 +117,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     // The leader transfers leadership before it is removed.
     let leader = cluster.leader().await.unwrap();
     let name = cluster.node(leader).name.clone();
-    let changed = remove_member(&cluster.running_nodes(), &name, None)
-        .await
-        .unwrap();
+    let changed = remove_member(&cluster.running_nodes(), &name, None).await.unwrap();
     let new_leader = changed.and_then(|changed| changed.after.leader);
     assert_ne!(new_leader.as_ref(), Some(&name));
     wait_removed(cluster.node(leader)).await.unwrap();
@@ -143,9 +126,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
     let offline = (leader + 1) % 5;
     let name = cluster.node(offline).name.clone();
     cluster.kill(offline).unwrap();
-    remove_member(&cluster.running_nodes(), &name, None)
-        .await
-        .unwrap();
+    remove_member(&cluster.running_nodes(), &name, None).await.unwrap();
     cluster.spawn(offline).unwrap();
     wait_removed(cluster.node(offline)).await.unwrap();
 
@@ -157,10 +138,7 @@ async fn removed_nodes_report_removal_and_do_not_disrupt_cluster() {
         tokio::time::sleep(5 * ELECTION_TIMEOUT).await;
         let after = status_from_leader(&cluster).await?;
         let (before, after) = ((before.term, before.leader), (after.term, after.leader));
-        ensure!(
-            before == after,
-            "term and leader changed from {before:?} to {after:?}"
-        );
+        ensure!(before == after, "term and leader changed from {before:?} to {after:?}");
         Ok(())
     });
     stable.await.unwrap();
@@ -178,9 +156,7 @@ async fn learner_removed_while_paused_reports_removal() {
     let mut cluster = start_cluster(Options::default()).await;
     join_learner(&mut cluster).await;
     cluster.pause(3).unwrap();
-    remove_member(&cluster.running_nodes()[..3], "n4", None)
-        .await
-        .unwrap();
+    remove_member(&cluster.running_nodes()[..3], "n4", None).await.unwrap();
     cluster.resume(3).unwrap();
     wait_removed(cluster.node(3)).await.unwrap();
 }
@@ -198,26 +174,16 @@ async fn learner_serves_full_api() {
     client.assert_put("k1", "v").await;
     client.assert_value("k1", "v").await;
     let event = events.next_event().await.unwrap().unwrap();
-    assert_eq!(
-        (event.kind.as_str(), &event.data["key"]),
-        ("put", &json!("k1"))
-    );
+    assert_eq!((event.kind.as_str(), &event.data["key"]), ("put", &json!("k1")));
 
     let transaction = json!({
         "if": [{"key": "k1", "text": "v"}],
         "then": [{"op": "put", "key": "k2", "text": "w"}],
     });
-    let response = ApiClient::admin(learner)
-        .send_ok("POST /v1/txn", transaction)
-        .await;
+    let response = ApiClient::admin(learner).send_ok("POST /v1/txn", transaction).await;
     assert_eq!(response["succeeded"], true);
     let list = client.get_json("v1/kv?prefix=k").await.unwrap();
-    let keys: Vec<_> = list["items"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|item| &item["key"])
-        .collect();
+    let keys: Vec<_> = list["items"].as_array().unwrap().iter().map(|item| &item["key"]).collect();
     assert_eq!(keys, ["k1", "k2"]);
     assert_eq!(client.put_age("n", 36).await, Outcome::Acknowledged);
     assert_eq!(client.get_ages("n").await.unwrap(), [36]);
@@ -266,11 +232,8 @@ async fn concurrent_changes_are_serialized() {
     };
     let members = async || {
         let status = status_from_leader(&cluster).await.unwrap();
-        let mut members: Vec<_> = status
-            .members
-            .iter()
-            .map(|entry| format!("{}={}", entry.name, entry.peer))
-            .collect();
+        let mut members: Vec<_> =
+            status.members.iter().map(|entry| format!("{}={}", entry.name, entry.peer)).collect();
         members.sort_unstable();
         // Skip the three initial members.
         members.split_off(3)
@@ -281,11 +244,8 @@ async fn concurrent_changes_are_serialized() {
         submit(leader, reserve_member("n4", "127.0.0.1:1")),
         submit(leader, reserve_member("n4", "127.0.0.1:2"))
     );
-    let (accepted, rejected) = if first.is_ok() {
-        ("127.0.0.1:1", second)
-    } else {
-        ("127.0.0.1:2", first)
-    };
+    let (accepted, rejected) =
+        if first.is_ok() { ("127.0.0.1:1", second) } else { ("127.0.0.1:2", first) };
     assert_eq!(rejection_code(rejected), "name_taken");
     assert_eq!(members().await, [format!("n4={accepted}")]);
 
@@ -301,13 +261,8 @@ async fn concurrent_changes_are_serialized() {
     // The first change stalls because its entry is not replicated. The second is sent through
     // another node.
     cluster.block_replication(&followers).unwrap();
-    let last_log_index = async || {
-        cluster
-            .node(leader)
-            .client
-            .metric("hearth_raft_last_log_index")
-            .await
-    };
+    let last_log_index =
+        async || cluster.node(leader).client.metric("hearth_raft_last_log_index").await;
     let before = last_log_index().await.unwrap();
     let second = async {
         wait_until("the first change is in progress", async || {
@@ -328,9 +283,7 @@ async fn concurrent_changes_are_serialized() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_invalid_and_unsafe_changes() {
     let mut cluster = start_cluster(
-        Options::stable_leader()
-            .flags(["--cluster-promote-lag", "10"])
-            .simulated_network(),
+        Options::stable_leader().flags(["--cluster-promote-lag", "10"]).simulated_network(),
     )
     .await;
     join_learner(&mut cluster).await;
@@ -345,10 +298,7 @@ async fn rejects_invalid_and_unsafe_changes() {
     let rejection = async |cluster: &Cluster, change, accepted_risk| {
         rejection_code(change_membership(&cluster.running_nodes(), &change, accepted_risk).await)
     };
-    assert_eq!(
-        rejection(&cluster, Promote("n4".into()), None).await,
-        "not_caught_up"
-    );
+    assert_eq!(rejection(&cluster, Promote("n4".into()), None).await, "not_caught_up");
     cluster.block_replication(&[]).unwrap();
 
     for (requested, expected) in [
@@ -356,17 +306,10 @@ async fn rejects_invalid_and_unsafe_changes() {
         (Promote("n1".into()), "pointless_change"),
         (Demote("n4".into()), "pointless_change"),
         (TransferLeadership(Some("n4".into())), "impossible_change"),
-        (
-            TransferLeadership(Some(cluster.node(leader).name.clone())),
-            "pointless_change",
-        ),
+        (TransferLeadership(Some(cluster.node(leader).name.clone())), "pointless_change"),
         (Upgrade, "pointless_change"),
     ] {
-        assert_eq!(
-            rejection(&cluster, requested.clone(), None).await,
-            expected,
-            "{requested:?}"
-        );
+        assert_eq!(rejection(&cluster, requested.clone(), None).await, expected, "{requested:?}");
     }
 
     // As soon as one voter is down, no other voter can be demoted, because quorum would need both
@@ -375,14 +318,9 @@ async fn rejects_invalid_and_unsafe_changes() {
     let other = cluster.node((leader + 2) % 3).name.clone();
     cluster.kill(follower).unwrap();
     let requested = Demote(other);
-    assert_eq!(
-        rejection(&cluster, requested, Some("even-voters")).await,
-        "no_quorum"
-    );
+    assert_eq!(rejection(&cluster, requested, Some("even-voters")).await, "no_quorum");
     cluster.node(leader).client.assert_put("k", "w").await;
-    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"])
-        .await
-        .unwrap();
+    wait_for_members(&cluster, &["n1", "n2", "n3"], &["n4"]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -391,16 +329,8 @@ async fn node_with_data_from_another_cluster_cannot_join() {
     let mut other = start_cluster(Options::new(1)).await;
     other.node(0).client.assert_put("k", "other").await;
     other.terminate(0).await.unwrap();
-    let join: Vec<String> = cluster
-        .nodes()
-        .iter()
-        .map(|node| node.peer.to_string())
-        .collect();
-    let arguments = [
-        &other.node(0).arguments[..],
-        &["--join".to_owned(), join.join(",")],
-    ]
-    .concat();
+    let join: Vec<String> = cluster.nodes().iter().map(|node| node.peer.to_string()).collect();
+    let arguments = [&other.node(0).arguments[..], &["--join".to_owned(), join.join(",")]].concat();
     let output = run_to_exit(&arguments, WAIT_TIMEOUT).await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
@@ -420,11 +350,8 @@ async fn survives_change_of_all_addresses() {
     }
     cluster.change_addresses(&[0, 1, 2]).unwrap();
     cluster.restart_all().await.unwrap();
-    let expected: Vec<(String, String)> = cluster
-        .nodes()
-        .iter()
-        .map(|node| (node.peer.to_string(), node.http.to_string()))
-        .collect();
+    let expected: Vec<(String, String)> =
+        cluster.nodes().iter().map(|node| (node.peer.to_string(), node.http.to_string())).collect();
     wait_for("the new addresses in the membership", async || {
         let status = status_from_leader(&cluster).await?;
         let found: Vec<_> = status
@@ -482,10 +409,8 @@ async fn writes_resume_while_transfer_target_is_paused() {
             cluster.pause(target).unwrap();
             client.metric("hearth_raft_term").await
         };
-        let (result, term_at_pause) = tokio::join!(
-            change_membership(&via_leader, &transfer, None),
-            pause_target
-        );
+        let (result, term_at_pause) =
+            tokio::join!(change_membership(&via_leader, &transfer, None), pause_target);
         let outcome = result
             .as_ref()
             .map_or_else(ToString::to_string, |_| "the transfer succeeded".to_owned());
@@ -498,25 +423,16 @@ async fn writes_resume_while_transfer_target_is_paused() {
             && result.is_err_and(is_failed_transfer)
             && term_at_pause.is_ok_and(|term_at_pause| term_at_pause == term);
         if is_conclusive {
-            wait_until(
-                "a write in a new term, without the paused node",
-                async || {
-                    client.put_key("k", "w").await == Outcome::Acknowledged
-                        && client
-                            .metric("hearth_raft_term")
-                            .await
-                            .is_ok_and(|current| current > term)
-                },
-            )
+            wait_until("a write in a new term, without the paused node", async || {
+                client.put_key("k", "w").await == Outcome::Acknowledged
+                    && client.metric("hearth_raft_term").await.is_ok_and(|current| current > term)
+            })
             .await;
         }
         cluster.resume(target).unwrap();
         cluster.block_replication(&[]).unwrap();
         cluster.wait_ready().await.unwrap();
-        ensure!(
-            is_conclusive,
-            "paused after {pause_after:?}, in term {term}: {outcome}"
-        );
+        ensure!(is_conclusive, "paused after {pause_after:?}, in term {term}: {outcome}");
         Ok(())
     });
     round.await.unwrap();
@@ -536,7 +452,5 @@ async fn membership_changes_survive_kills_pauses_and_partitions() {
 /// Adds n4 as a learner to a cluster of three voters.
 async fn join_learner(cluster: &mut Cluster) {
     join_nodes(cluster, &["n4"], &["--cluster-role", "learner"]).await;
-    wait_for_members(cluster, &["n1", "n2", "n3"], &["n4"])
-        .await
-        .unwrap();
+    wait_for_members(cluster, &["n1", "n2", "n3"], &["n4"]).await.unwrap();
 }

@@ -27,11 +27,7 @@ async fn fill(api: &ApiClient, prefix: &str, rounds: usize, extra: &Value) -> us
     let rejected: Vec<_> = replies.iter().filter(|it| it.status != 200).collect();
     for reply in &rejected {
         assert_error(reply, 507, "storage_full");
-        assert!(
-            reply
-                .text()
-                .contains("storage.memory_bytes_max (1048576 bytes)")
-        );
+        assert!(reply.text().contains("storage.memory_bytes_max (1048576 bytes)"));
     }
     rounds - rejected.len()
 }
@@ -43,31 +39,23 @@ async fn full_store_rejects_only_growth() {
     assert!(fill(api, "a", 80, &Value::Null).await < 60);
     // Use up the rest.
     let mut count = 0;
-    while api
-        .send(&format!("PUT /v1/kv/b/{count}"), &[], "v")
-        .await
-        .status
-        != 507
-    {
+    while api.send(&format!("PUT /v1/kv/b/{count}"), &[], "v").await.status != 507 {
         count += 1;
         assert!(count < 6000, "the quota is not enforced");
     }
     let used = nodes.leader.metric(MEMORY_METRIC).await;
     // Each of the leader's threads may admit one transaction at the same moment.
     assert!((1_040_000..1_100_000).contains(&used), "{used}");
-    for (line, body) in [
-        ("PUT /age", r#"{"name": "n", "age": 1}"#),
-        ("POST /v1/sessions?ttl=1h", ""),
-    ] {
+    for (line, body) in
+        [("PUT /age", r#"{"name": "n", "age": 1}"#), ("POST /v1/sessions?ttl=1h", "")]
+    {
         let reply = api.send(line, &[], body).await;
         assert_error(&reply, 507, "storage_full");
     }
     let page = api.send_ok("GET /v1/kv?prefix=a/&limit=1", "").await;
     let key = page["items"][0]["key"].as_str().unwrap();
     api.send_ok(&format!("PUT /v1/kv/{key}"), "w").await;
-    let larger = api
-        .send(&format!("PUT /v1/kv/{key}"), &[], "w".repeat(500))
-        .await;
+    let larger = api.send(&format!("PUT /v1/kv/{key}"), &[], "w".repeat(500)).await;
     assert_error(&larger, 507, "storage_full");
 
     // A restart arrives at the same usage, from the checkpoint.
@@ -113,8 +101,7 @@ async fn memory_quota_matches_allocated_memory() {
     for (prefix, extra) in [("a", Value::Null), (&long, json!({ "ttl": "1h" }))] {
         let before = usage().await;
         for round in 0..300 {
-            api.send_ok("POST /v1/txn", puts(prefix, round, &extra))
-                .await;
+            api.send_ok("POST /v1/txn", puts(prefix, round, &extra)).await;
         }
         let counted = usage().await.0 - before.0;
         // Buffers are freed in the background.

@@ -48,27 +48,20 @@ async fn soak_composed_faults_break_no_guarantee() {
 }
 
 async fn run_for_at_least(duration: Duration) {
-    let (mut nemesis, started) = (
-        Nemesis::start(3, CONTENDERS, seed::rng(9)).await.unwrap(),
-        Instant::now(),
-    );
+    let (mut nemesis, started) =
+        (Nemesis::start(3, CONTENDERS, seed::rng(9)).await.unwrap(), Instant::now());
     let is_enough = |nemesis: &Nemesis| {
         nemesis.operations() > 0 && nemesis.ineffective_kinds().len() <= INEFFECTIVE_KINDS_MAX
     };
     while started.elapsed() < duration || !is_enough(&nemesis) && started.elapsed() < DURATION_MAX {
         match nemesis.run_round(ROUND_DURATION).await {
             Ok(report) => println!("{report}"),
-            Err(error) => panic!(
-                "{error:#}\ndata and logs: {}",
-                nemesis.preserve_data_dir().display()
-            ),
+            Err(error) => {
+                panic!("{error:#}\ndata and logs: {}", nemesis.preserve_data_dir().display())
+            }
         }
     }
-    println!(
-        "{} operations; {:?}",
-        nemesis.operations(),
-        nemesis.fault_counts()
-    );
+    println!("{} operations; {:?}", nemesis.operations(), nemesis.fault_counts());
     assert!(nemesis.operations() > 0, "no operations were checked");
     let missed = nemesis.ineffective_kinds();
     assert!(

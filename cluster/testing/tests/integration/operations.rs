@@ -85,10 +85,7 @@ fn parse_sections(document: &str) -> Vec<Section> {
     let mut lines = joined.lines();
     while let Some(line) = lines.next() {
         if line.starts_with('#') {
-            sections.push(Section {
-                title: line.to_owned(),
-                commands: Vec::new(),
-            });
+            sections.push(Section { title: line.to_owned(), commands: Vec::new() });
         } else if line == "```sh" {
             let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
             for group in block.chunk_by(|_, next| !next.starts_with("# on ")) {
@@ -104,10 +101,8 @@ fn parse_sections(document: &str) -> Vec<Section> {
                 };
                 for machine in machines {
                     let group_commands = group.iter().filter(|line| !line.starts_with('#'));
-                    let group_commands = group_commands.map(|line| GuideCommand {
-                        machine,
-                        line: (*line).to_owned(),
-                    });
+                    let group_commands = group_commands
+                        .map(|line| GuideCommand { machine, line: (*line).to_owned() });
                     sections.last_mut().unwrap().commands.extend(group_commands);
                 }
             }
@@ -134,33 +129,17 @@ struct Machines {
 impl Machines {
     fn new() -> Result<Self> {
         // A short path, because it will hold a socket.
-        let directory = tempfile::Builder::new()
-            .prefix("hearth-operations-")
-            .tempdir_in("/tmp")?;
+        let directory = tempfile::Builder::new().prefix("hearth-operations-").tempdir_in("/tmp")?;
         let machine = |number: usize| {
             let directory = directory.path().join(format!("machine{number}"));
             std::fs::create_dir(&directory)?;
-            Ok(Machine {
-                directory,
-                environment: BTreeMap::new(),
-                node: None,
-            })
+            Ok(Machine { directory, environment: BTreeMap::new(), node: None })
         };
         let machines = (1..=MACHINES).map(machine).collect::<Result<_>>()?;
-        Ok(Self {
-            machines,
-            variables: BTreeMap::new(),
-            directory,
-        })
+        Ok(Self { machines, variables: BTreeMap::new(), directory })
     }
 
-    async fn run(
-        &mut self,
-        GuideCommand {
-            machine: number,
-            line,
-        }: &GuideCommand,
-    ) -> Result<()> {
+    async fn run(&mut self, GuideCommand { machine: number, line }: &GuideCommand) -> Result<()> {
         let IpAddr::V4(loopback) = process_loopback() else {
             bail!("the loopback address is not IPv4")
         };
@@ -170,32 +149,22 @@ impl Machines {
             .replace("systemctl enable --now", "systemctl start")
             .replace("$NODE", &format!("n{number}"));
         for host in 1..=MACHINES {
-            line = line.replace(
-                &format!("host{host}"),
-                &format!("127.{}.{third}.{fourth}", 10 + host),
-            );
+            line = line
+                .replace(&format!("host{host}"), &format!("127.{}.{third}.{fourth}", 10 + host));
         }
         let machine = number.checked_sub(1).map(|index| &mut self.machines[index]);
-        let line = machine
-            .as_ref()
-            .map_or(line.clone(), |machine| machine.localize(&line));
+        let line = machine.as_ref().map_or(line.clone(), |machine| machine.localize(&line));
         println!("  host{number}: {line}");
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["export", ref assignments @ ..] => {
-                self.variables
-                    .extend(assignments.iter().map(|text| parse_assignment(text)));
+                self.variables.extend(assignments.iter().map(|text| parse_assignment(text)));
                 Ok(())
             }
-            ["unset", name] => self
-                .variables
-                .remove(name)
-                .map(drop)
-                .context("the variable is not set"),
+            ["unset", name] => {
+                self.variables.remove(name).map(drop).context("the variable is not set")
+            }
             ["systemctl", action, argument] => {
-                machine
-                    .context("no host")?
-                    .systemctl(action, argument)
-                    .await
+                machine.context("no host")?.systemctl(action, argument).await
             }
             _ => self.run_shell(&with_confirmation(&line)).await,
         }
@@ -204,42 +173,26 @@ impl Machines {
     /// Runs `line` in a shell with `hearth` on the `PATH`, and checks that it succeeds.
     async fn run_shell(&self, line: &str) -> Result<()> {
         let hearth = binary::hearth()?;
-        let bin_dir = hearth
-            .parent()
-            .context("the hearth binary has no parent directory")?;
+        let bin_dir = hearth.parent().context("the hearth binary has no parent directory")?;
         let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH")?);
         let mut command = tokio::process::Command::from(process::command("sh".as_ref(), &[]));
-        command
-            .args(["-c", line])
-            .envs(&self.variables)
-            .env("PATH", path)
-            .stdin(Stdio::null());
+        command.args(["-c", line]).envs(&self.variables).env("PATH", path).stdin(Stdio::null());
         command.env("XDG_CONFIG_HOME", self.directory.path());
-        let output = command
-            .kill_on_drop(true)
-            .current_dir(self.directory.path())
-            .output();
+        let output = command.kill_on_drop(true).current_dir(self.directory.path()).output();
         let output = tokio::time::timeout(COMMAND_TIMEOUT, output)
             .await
             .context("the command timed out")??;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
         print!("{stdout}{stderr}");
-        ensure!(
-            output.status.success(),
-            "{}: {stdout}{stderr}",
-            output.status
-        );
+        ensure!(output.status.success(), "{}: {stdout}{stderr}", output.status);
         Ok(())
     }
 
     async fn run_commands(&mut self, section: &Section) -> Result<()> {
         for command in &section.commands {
             if let Err(error) = self.run(command).await {
-                let logs = self
-                    .machines
-                    .iter()
-                    .filter(|machine| machine.log_path().exists());
+                let logs = self.machines.iter().filter(|machine| machine.log_path().exists());
                 let logs: String = logs.map(|machine| log_tail(&machine.log_path())).collect();
                 bail!("{}: {:?}: {error:#}\n{logs}", section.title, command.line);
             }
@@ -256,8 +209,7 @@ impl Machine {
     /// Replaces the standard paths in `text` with this machine's.
     fn localize(&self, text: &str) -> String {
         let path = |name| self.directory.join(name).display().to_string();
-        text.replace("/etc/hearth", &path("etc"))
-            .replace("/var/lib/hearth", &path("data"))
+        text.replace("/etc/hearth", &path("etc")).replace("/var/lib/hearth", &path("data"))
     }
 
     /// Returns the arguments of the service, with a localized copy of its configuration.
@@ -265,9 +217,7 @@ impl Machine {
         let copy = self.directory.join("hearthd.toml");
         std::fs::write(
             &copy,
-            self.localize(&std::fs::read_to_string(
-                self.directory.join("etc/hearthd.toml"),
-            )?),
+            self.localize(&std::fs::read_to_string(self.directory.join("etc/hearthd.toml"))?),
         )?;
         Ok(vec![format!("--config={}", copy.display())])
     }
@@ -275,11 +225,9 @@ impl Machine {
     async fn systemctl(&mut self, action: &str, argument: &str) -> Result<()> {
         match action {
             "set-environment" => self.environment.extend([parse_assignment(argument)]),
-            "unset-environment" => drop(
-                self.environment
-                    .remove(argument)
-                    .context("the variable is not set")?,
-            ),
+            "unset-environment" => {
+                drop(self.environment.remove(argument).context("the variable is not set")?)
+            }
             "stop" => self.stop().await?,
             "start" => self.start().await?,
             "restart" => {
@@ -309,11 +257,7 @@ impl Machine {
         tokio::time::timeout(READY_TIMEOUT, socket.recv(&mut message))
             .await
             .context("no notification")??;
-        ensure!(
-            message.starts_with(b"READY=1\n"),
-            "{}",
-            String::from_utf8_lossy(&message)
-        );
+        ensure!(message.starts_with(b"READY=1\n"), "{}", String::from_utf8_lossy(&message));
         Ok(())
     }
 
@@ -332,10 +276,7 @@ impl Machine {
                 .count()
         };
         let before = reloads();
-        self.node
-            .as_ref()
-            .context("the node is not running")?
-            .signal(Signal::HUP)?;
+        self.node.as_ref().context("the node is not running")?.signal(Signal::HUP)?;
         let reloaded = async || {
             ensure!(reloads() > before, log_tail(&self.log_path()));
             Ok(())
@@ -359,14 +300,9 @@ fn parse_assignment(text: &str) -> (String, String) {
 
 /// Appends `--yes` to commands that would prompt for confirmation.
 fn with_confirmation(line: &str) -> String {
-    let prompts = PROMPTING_COMMANDS
-        .iter()
-        .any(|command| line.starts_with(&format!("hearth {command}")));
-    if prompts && !line.contains("--yes") {
-        format!("{line} --yes")
-    } else {
-        line.to_owned()
-    }
+    let prompts =
+        PROMPTING_COMMANDS.iter().any(|command| line.starts_with(&format!("hearth {command}")));
+    if prompts && !line.contains("--yes") { format!("{line} --yes") } else { line.to_owned() }
 }
 
 async fn run_section(setup: &Section, section: &Section) -> Result<()> {
@@ -386,18 +322,12 @@ async fn run_section(setup: &Section, section: &Section) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(
-    not(target_os = "linux"),
-    ignore = "needs Linux: several loopback addresses"
-)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: several loopback addresses")]
 async fn all_commands_in_operations_guide_work() {
     let (setup, sections): (Vec<_>, Vec<_>) = parse_sections(GUIDES)
         .into_iter()
         .partition(|section| section.title == SETUP_SECTION_TITLE);
-    assert!(
-        sections.len() >= 15,
-        "the guides have too few sections with commands"
-    );
+    assert!(sections.len() >= 15, "the guides have too few sections with commands");
     for section in &sections {
         println!("{}", section.title);
         // A leader change may fail a command or leave its outcome unknown, so retry the whole
@@ -414,9 +344,8 @@ fn hearth_commands_appear_only_in_sh_blocks() {
             continue;
         };
         let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-        let hearth_command = block
-            .iter()
-            .find(|line| line.starts_with("hearth ") || line.starts_with("hearthd "));
+        let hearth_command =
+            block.iter().find(|line| line.starts_with("hearth ") || line.starts_with("hearthd "));
         assert!(
             language == "sh" || hearth_command.is_none(),
             "mark this block as sh: {hearth_command:?}"
@@ -439,20 +368,12 @@ fn inline_commands_also_appear_in_sh_blocks() {
         !in_code_block && !is_fence
     });
     let sentences = sentences.collect::<Vec<_>>().join(" ");
-    for command in sentences
-        .split('`')
-        .skip(1)
-        .step_by(2)
-        .filter(|code| code.starts_with("hearth "))
+    for command in
+        sentences.split('`').skip(1).step_by(2).filter(|code| code.starts_with("hearth "))
     {
-        let is_elsewhere = COVERED_ELSEWHERE
-            .iter()
-            .any(|other| command.starts_with(other));
+        let is_elsewhere = COVERED_ELSEWHERE.iter().any(|other| command.starts_with(other));
         assert!(
-            is_elsewhere
-                || executed_commands
-                    .iter()
-                    .any(|line| line.starts_with(command)),
+            is_elsewhere || executed_commands.iter().any(|line| line.starts_with(command)),
             "add this command to an sh block as well: {command}"
         );
     }

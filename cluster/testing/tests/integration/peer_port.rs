@@ -23,10 +23,7 @@ const ABSENT_MEMBER_ID: u64 = 4;
 const UNIDENTIFIED_CONNECTIONS: usize = 300;
 
 async fn start_with_absent_member() -> Result<(Cluster, u128)> {
-    let options = Options {
-        absent_peers: vec![free_address()?],
-        ..Options::default()
-    };
+    let options = Options { absent_peers: vec![free_address()?], ..Options::default() };
     let cluster = Cluster::start(options).await?;
     let id = cluster_id(&cluster.node(0).client).await?;
     Ok((cluster, id))
@@ -39,12 +36,7 @@ async fn connect_as_absent_member(
     channel: Channel,
     to: usize,
 ) -> Result<PeerConnection> {
-    let handshake = Handshake {
-        channel,
-        cluster_id,
-        from: ABSENT_MEMBER_ID,
-        to: to as u64 + 1,
-    };
+    let handshake = Handshake { channel, cluster_id, from: ABSENT_MEMBER_ID, to: to as u64 + 1 };
     PeerConnection::connect(cluster.node(to).peer, handshake).await
 }
 
@@ -57,29 +49,16 @@ async fn survives_fuzzed_frames() {
 #[tokio::test]
 async fn rejects_outdated_peer_with_migration_advice() {
     let cluster = start_cluster(Options::new(1)).await;
-    let (node, cluster_id) = (
-        cluster.node(0),
-        cluster_id(&cluster.node(0).client).await.unwrap(),
-    );
+    let (node, cluster_id) = (cluster.node(0), cluster_id(&cluster.node(0).client).await.unwrap());
     for channel in CHANNELS {
-        let mut handshake = Handshake {
-            channel,
-            cluster_id,
-            from: 2,
-            to: 1,
-        }
-        .encode();
+        let mut handshake = Handshake { channel, cluster_id, from: 2, to: 1 }.encode();
         // The version range of commit 5c7bca9, after the format byte and the magic.
         handshake[9..13].copy_from_slice(&[2, 0, 6, 0]);
         let stream = TcpStream::connect(node.peer).await.unwrap();
-        let rejection = PeerConnection::handshake(stream, &handshake, &[])
-            .await
-            .unwrap_err()
-            .to_string();
+        let rejection =
+            PeerConnection::handshake(stream, &handshake, &[]).await.unwrap_err().to_string();
         assert!(
-            rejection
-                .as_bytes()
-                .ends_with(&[1, 0, 0, 0, 10, 0, VERSION, 0]),
+            rejection.as_bytes().ends_with(&[1, 0, 0, 0, 10, 0, VERSION, 0]),
             "{channel:?}: {rejection:?}"
         );
     }
@@ -94,9 +73,8 @@ async fn rejects_outdated_peer_with_migration_advice() {
 async fn rejects_inapplicable_command_before_logging_it() {
     let (mut cluster, id) = start_with_absent_member().await.unwrap();
     let leader = cluster.leader().await.unwrap();
-    let mut member = connect_as_absent_member(&cluster, id, Channel::Forward, leader)
-        .await
-        .unwrap();
+    let mut member =
+        connect_as_absent_member(&cluster, id, Channel::Forward, leader).await.unwrap();
     for (operation, field) in [
         // An operation from a newer version, and a delete with an empty key.
         ("014d000000", "operation"),
@@ -105,15 +83,8 @@ async fn rejects_inapplicable_command_before_logging_it() {
         member.send(&encode_write_request(operation)).await.unwrap();
         let response = member.receive(WAIT_TIMEOUT).await.unwrap();
         // The response rejects the write as invalid and names the field.
-        assert_eq!(
-            response[..13],
-            [1, 6, 0, 0, 0, 1, 0, 0, 0, 6, 0, 0, 0],
-            "{response:?}"
-        );
-        assert!(
-            String::from_utf8_lossy(&response).contains(field),
-            "{response:?}"
-        );
+        assert_eq!(response[..13], [1, 6, 0, 0, 0, 1, 0, 0, 0, 6, 0, 0, 0], "{response:?}");
+        assert!(String::from_utf8_lossy(&response).contains(field), "{response:?}");
     }
     cluster.wait_ready().await.unwrap();
     cluster.kill_all().unwrap();
@@ -126,25 +97,16 @@ async fn rejects_inapplicable_command_before_logging_it() {
 async fn abandons_stalled_snapshot_sender() {
     let (cluster, id) = start_with_absent_member().await.unwrap();
     let snapshot_begin_request = |term: u8| {
-        let vote = [
-            &[term, 1, 0, 0, 0, 0, 0, 0][..],
-            &ABSENT_MEMBER_ID.to_le_bytes(),
-            &[1],
-        ]
-        .concat();
-        let last_log_id = [
-            &[1, 1, 0, 0, 0, 0, 0, 0, 0][..],
-            &[255, 0, 0, 0, 0, 0, 0, 0],
-        ]
-        .concat();
+        let vote =
+            [&[term, 1, 0, 0, 0, 0, 0, 0][..], &ABSENT_MEMBER_ID.to_le_bytes(), &[1]].concat();
+        let last_log_id = [&[1, 1, 0, 0, 0, 0, 0, 0, 0][..], &[255, 0, 0, 0, 0, 0, 0, 0]].concat();
         // An empty membership: no log ID, voters or members.
         [&[1, 7, 0, 0, 0][..], &vote, &last_log_id, &[0; 17]].concat()
     };
     let mut senders = Vec::new();
     for term in [1, 2] {
-        let mut sender = connect_as_absent_member(&cluster, id, Channel::Snapshot, 0)
-            .await
-            .unwrap();
+        let mut sender =
+            connect_as_absent_member(&cluster, id, Channel::Snapshot, 0).await.unwrap();
         sender.send(&snapshot_begin_request(term)).await.unwrap();
         senders.push(sender);
         wait_for_text(&cluster.node(0).log, "receiving a snapshot").await;
@@ -165,29 +127,18 @@ async fn rejects_cloned_node_and_names_original() {
     cluster.restart(2).await.unwrap();
 
     let initial = &cluster.node(2).arguments;
-    let flag_index = initial
-        .iter()
-        .position(|argument| argument == "--initial-cluster")
-        .unwrap();
+    let flag_index = initial.iter().position(|argument| argument == "--initial-cluster").unwrap();
     let (http, peer) = (free_address().unwrap(), free_address().unwrap());
     let arguments = node_arguments("n3", &copy, http, peer, &initial[flag_index + 1]);
     let output = run_to_exit(&arguments, WAIT_TIMEOUT).await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     let original = cluster.node(2).peer.to_string();
-    assert!(
-        stderr.contains(&original) && stderr.contains("a copied data directory"),
-        "{stderr}"
-    );
+    assert!(stderr.contains(&original) && stderr.contains("a copied data directory"), "{stderr}");
     for node in &cluster.nodes()[..2] {
         wait_for("one line about the copy", async || {
             let log = read_log(node);
-            ensure!(
-                log.matches("another process is running as that node")
-                    .count()
-                    == 1,
-                log
-            );
+            ensure!(log.matches("another process is running as that node").count() == 1, log);
             Ok(())
         })
         .await;
@@ -200,15 +151,9 @@ async fn rejects_cloned_node_and_names_original() {
 #[tokio::test]
 async fn mismatched_initial_cluster_is_reported_without_flooding_log() {
     let absent_address = free_address().unwrap();
-    let cluster = start_cluster(Options {
-        absent_peers: vec![absent_address],
-        ..Options::default()
-    })
-    .await;
-    let (dir, log) = (
-        cluster.directory().join("other"),
-        cluster.directory().join("other.log"),
-    );
+    let cluster =
+        start_cluster(Options { absent_peers: vec![absent_address], ..Options::default() }).await;
+    let (dir, log) = (cluster.directory().join("other"), cluster.directory().join("other.log"));
     let list = format!("n1={},n4={absent_address}", cluster.node(0).peer);
     let arguments = node_arguments("n4", &dir, free_address().unwrap(), absent_address, &list);
     let _other = Process::start_program(binary::hearthd().unwrap(), &arguments, &[], &log).unwrap();
@@ -233,15 +178,11 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
     };
     // Connect as a node of another cluster, and as a non-member. The first rejection must not
     // reveal the cluster ID.
-    let other_cluster = PeerConnection::connect(address, handshake(1, 2))
-        .await
-        .unwrap_err()
-        .to_string();
+    let other_cluster =
+        PeerConnection::connect(address, handshake(1, 2)).await.unwrap_err().to_string();
     assert_eq!(other_cluster, "refused: \u{1}\u{1}\0\0\0\u{2}\0\0\0");
-    let non_member = PeerConnection::connect(address, handshake(id, 9))
-        .await
-        .unwrap_err()
-        .to_string();
+    let non_member =
+        PeerConnection::connect(address, handshake(id, 9)).await.unwrap_err().to_string();
     assert!(non_member.starts_with("refused: "), "{non_member:?}");
 
     // Unidentified peers open as many connections as they can, and send nothing.
@@ -264,9 +205,7 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
     let (mut idle_connections, other) = flood.await.unwrap();
     put_eventually(&cluster.node(other).client, "k", "v").await;
     for stream in &mut idle_connections {
-        let result = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut [0; 8]))
-            .await
-            .unwrap();
+        let result = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut [0; 8])).await.unwrap();
         assert!(result.is_err() || result.is_ok_and(|bytes| bytes == 0));
     }
 }

@@ -46,9 +46,7 @@ fn sync(path: &Path) -> io::Result<()> {
 }
 
 fn file_names(path: &Path) -> io::Result<BTreeSet<String>> {
-    fs::read_dir(path)?
-        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
-        .collect()
+    fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
 #[test]
@@ -72,22 +70,12 @@ fn unsynced_data_is_lost_fully_or_partially() {
                 .unwrap();
             fs::read(disk.path().join("file")).unwrap()
         };
-        assert!(
-            overwrite(true).iter().all(|byte| *byte == 2),
-            "{loss}: synced data was lost"
-        );
+        assert!(overwrite(true).iter().all(|byte| *byte == 2), "{loss}: synced data was lost");
 
         let found = overwrite(false);
-        assert_eq!(
-            found,
-            overwrite(false),
-            "{loss}: the same seed produced a different result"
-        );
-        let mixed = |part: usize| {
-            found
-                .chunks(part)
-                .any(|part| part.contains(&1) && part.contains(&2))
-        };
+        assert_eq!(found, overwrite(false), "{loss}: the same seed produced a different result");
+        let mixed =
+            |part: usize| found.chunks(part).any(|part| part.contains(&1) && part.contains(&2));
         let expected = match loss {
             Loss::All => (false, false, false),
             Loss::Pages => (true, false, false),
@@ -131,11 +119,7 @@ fn unsynced_directory_changes_are_lost_as_semantics_allow() {
         };
         let synced = change(true);
         assert_eq!(synced.len(), 2 * FILES, "{semantics}: {synced:?}");
-        assert!(
-            synced
-                .iter()
-                .all(|name| name.starts_with("created-") || name.starts_with("new-"))
-        );
+        assert!(synced.iter().all(|name| name.starts_with("created-") || name.starts_with("new-")));
 
         let found = change(false);
         let count = |kind: &str| found.iter().filter(|name| name.starts_with(kind)).count();
@@ -148,11 +132,7 @@ fn unsynced_directory_changes_are_lost_as_semantics_allow() {
         assert_eq!(old + new, FILES, "{semantics}: a rename must be atomic");
         // The ext4 journal is cut at some point, and all earlier changes survive.
         let in_order = (0..created).all(|number| found.contains(&format!("created-{number}")));
-        assert_eq!(
-            in_order,
-            semantics == DirectorySemantics::Ext4,
-            "{semantics}: {found:?}"
-        );
+        assert_eq!(in_order, semantics == DirectorySemantics::Ext4, "{semantics}: {found:?}");
     }
 }
 
@@ -189,18 +169,12 @@ fn dsync_write_is_durable_and_retried_fsync_does_not_recover_data() {
     file.write_all_at(&[1; PAGE_BYTES], 0).unwrap();
     file.sync_all().unwrap();
 
-    let dsync_file = OpenOptions::new()
-        .write(true)
-        .custom_flags(libc::O_DSYNC)
-        .open(&path)
-        .unwrap();
+    let dsync_file =
+        OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).open(&path).unwrap();
     dsync_file.write_all_at(&[2; 10], 0).unwrap();
     disk.fail_next_sync("file");
     file.write_all_at(&[3; 10], 10).unwrap();
-    assert_eq!(
-        file.sync_data().unwrap_err().raw_os_error(),
-        Some(libc::EIO)
-    );
+    assert_eq!(file.sync_data().unwrap_err().raw_os_error(), Some(libc::EIO));
     file.sync_all().unwrap();
     assert_eq!(
         fs::read(&path).unwrap()[..20],
@@ -210,8 +184,7 @@ fn dsync_write_is_durable_and_retried_fsync_does_not_recover_data() {
     drop((file, dsync_file));
 
     disk.cut_power();
-    disk.restore_power(Loss::Pages, &mut StdRng::seed_from_u64(1))
-        .unwrap();
+    disk.restore_power(Loss::Pages, &mut StdRng::seed_from_u64(1)).unwrap();
     assert_eq!(fs::read(&path).unwrap()[..20], [[2; 10], [1; 10]].concat());
 }
 
@@ -232,35 +205,20 @@ fn sync_file_range(file: &File) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
 async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
-    let options = Options {
-        power_loss: Some(DirectorySemantics::Ext4),
-        ..Options::new(1)
-    };
+    let options = Options { power_loss: Some(DirectorySemantics::Ext4), ..Options::new(1) };
     let mut cluster = start_cluster(options).await;
     let client = cluster.client(0);
     client.assert_put("before", "value").await;
-    cluster
-        .node(0)
-        .simulated_disk()
-        .unwrap()
-        .fail_next_sync("00000001.wal");
+    cluster.node(0).simulated_disk().unwrap().fail_next_sync("00000001.wal");
     // Span several pages, because the next append rewrites the last one.
     let value = "v".repeat(5 * PAGE_BYTES);
-    assert_ne!(
-        client.put_key("failed", &value).await,
-        Outcome::Acknowledged
-    );
+    assert_ne!(client.put_key("failed", &value).await, Outcome::Acknowledged);
     assert_eq!(cluster.wait_stopped(0).await.unwrap().code(), Some(1));
 
     cluster.restart(0).await.unwrap();
     let found = client.get_key("failed").await.unwrap();
-    assert!(
-        found == Some(value),
-        "the intact record in the page cache must be recovered"
-    );
-    cluster
-        .lose_power(&[0], Loss::All, &mut StdRng::seed_from_u64(1))
-        .unwrap();
+    assert!(found == Some(value), "the intact record in the page cache must be recovered");
+    cluster.lose_power(&[0], Loss::All, &mut StdRng::seed_from_u64(1)).unwrap();
     cluster.restart(0).await.unwrap();
     assert!(
         client.get_key("failed").await.unwrap() == found,
@@ -287,11 +245,7 @@ async fn acknowledged_writes_survive_power_loss() {
         (Phase::Snapshot, Loss::Dirents, FaultTarget::One),
         (Phase::Idle, Loss::All, FaultTarget::One),
     ] {
-        let injection = Injection {
-            phase,
-            fault: Fault::Power(loss),
-            target,
-        };
+        let injection = Injection { phase, fault: Fault::Power(loss), target };
         match trial.inject(injection).await {
             Ok(acknowledged) => {
                 println!("{injection}: {acknowledged} acknowledged writes survived")

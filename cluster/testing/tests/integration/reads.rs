@@ -12,9 +12,7 @@ use crate::fixture::{
 async fn staleness_ms(client: &Client) -> anyhow::Result<u64> {
     let reply = client.get("v1/kv/k?consistency=local").await?;
     let header = reply.header("hearth-staleness-ms").to_owned();
-    header
-        .parse()
-        .with_context(|| format!("{} with {header:?}", reply.status))
+    header.parse().with_context(|| format!("{} with {header:?}", reply.status))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,37 +26,22 @@ async fn isolated_node_serves_only_stale_reads_and_reports_staleness() {
         staleness_ms(&client).await.is_ok_and(|ms| ms < 500)
     })
     .await;
-    assert_eq!(
-        client.get("v1/kv/k?max_staleness=5s").await.unwrap().text(),
-        "v"
-    );
+    assert_eq!(client.get("v1/kv/k?max_staleness=5s").await.unwrap().text(), "v");
 
     cluster.pause(leader).unwrap();
     cluster.pause(other).unwrap();
     let rejected = client.get("v1/kv/k").await.unwrap();
     assert_error(&rejected, 503, "no_leader");
     // By now the last confirmation from the leader is more than 500 ms old.
-    assert_eq!(
-        client
-            .get("v1/kv/k?max_staleness=500ms")
-            .await
-            .unwrap()
-            .status,
-        503
-    );
-    assert_eq!(
-        client.get("v1/kv/k?max_staleness=1h").await.unwrap().text(),
-        "v"
-    );
+    assert_eq!(client.get("v1/kv/k?max_staleness=500ms").await.unwrap().status, 503);
+    assert_eq!(client.get("v1/kv/k?max_staleness=1h").await.unwrap().text(), "v");
     let initial_staleness_ms = staleness_ms(&client).await.unwrap();
     assert!(
         initial_staleness_ms >= 700,
         "{initial_staleness_ms} ms, after a read that waited 700 ms for a leader"
     );
     wait_until("the staleness grows", async || {
-        staleness_ms(&client)
-            .await
-            .is_ok_and(|ms| ms >= initial_staleness_ms + 300)
+        staleness_ms(&client).await.is_ok_and(|ms| ms >= initial_staleness_ms + 300)
     })
     .await;
 

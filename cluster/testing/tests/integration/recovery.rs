@@ -40,24 +40,14 @@ async fn recovers_cluster_from_single_survivor() {
         .stderr
         .split_once("ends at index ")
         .and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
-    assert!(
-        end.is_some_and(|end: u64| end >= last_index),
-        "{last_index}: {report}"
-    );
+    assert!(end.is_some_and(|end: u64| end >= last_index), "{last_index}: {report}");
     let old_data_dir = recovered.stdout.split_whitespace().last().unwrap();
-    assert_eq!(
-        std::fs::read(Path::new(old_data_dir).join("identity.json")).unwrap(),
-        identity
-    );
+    assert_eq!(std::fs::read(Path::new(old_data_dir).join("identity.json")).unwrap(), identity);
 
     // A second run changes nothing.
     let identity = read_identity();
     assert_contains(&recover(&cluster).expect_code(0), ["nothing was changed"]);
-    assert_eq!(
-        read_identity(),
-        identity,
-        "the second run created another cluster"
-    );
+    assert_eq!(read_identity(), identity, "the second run created another cluster");
 
     // Start the survivor as the only member, with the same name and data.
     let mut single_node = Cluster::prepare(Options::new(1)).unwrap();
@@ -89,11 +79,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     cluster.spawn(victim).unwrap();
     let message = fatal_error(&mut cluster, victim).await;
     assert_contains(&message, ["offset", "may be the last copy"]);
-    assert_eq!(
-        std::fs::read(&file).unwrap(),
-        corrupt_bytes,
-        "the corrupt file was modified"
-    );
+    assert_eq!(std::fs::read(&file).unwrap(), corrupt_bytes, "the corrupt file was modified");
 
     // The node rejoins once a quorum is running.
     cluster.add_flag(victim, "--rejoin");

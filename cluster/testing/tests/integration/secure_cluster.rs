@@ -41,33 +41,18 @@ impl SecureCluster {
     async fn start() -> Self {
         // Each node uses the default ports, so derive three addresses that are unique to this
         // process.
-        let IpAddr::V4(loopback) = process_loopback() else {
-            panic!()
-        };
+        let IpAddr::V4(loopback) = process_loopback() else { panic!() };
         let [_, _, second, third] = loopback.octets();
-        let addresses = (1..=3)
-            .map(|node| IpAddr::from([127, node, second, third]))
-            .collect();
-        let mut cluster = Self {
-            directory: tempfile::tempdir().unwrap(),
-            addresses,
-            processes: Vec::new(),
-        };
+        let addresses = (1..=3).map(|node| IpAddr::from([127, node, second, third])).collect();
+        let mut cluster =
+            Self { directory: tempfile::tempdir().unwrap(), addresses, processes: Vec::new() };
         cluster.init("first").await;
         let mut bootstrap = cli::command(&[], &["cluster", "bootstrap", "--data-dir"]).unwrap();
-        Printed::new(
-            bootstrap
-                .arg(cluster.node_dir("first", 0).join("data"))
-                .output(),
-        )
-        .expect_code(0);
+        Printed::new(bootstrap.arg(cluster.node_dir("first", 0).join("data")).output())
+            .expect_code(0);
         let program = binary::hearthd().unwrap();
         for i in 0..3 {
-            let config = cluster
-                .node_dir("first", i)
-                .join("hearthd.toml")
-                .display()
-                .to_string();
+            let config = cluster.node_dir("first", i).join("hearthd.toml").display().to_string();
             let mut arguments = vec!["--config".to_owned(), config];
             arguments.extend(STABLE_LEADER_FLAGS.map(str::to_owned));
             let log = cluster.directory.path().join(format!("n{}.log", i + 1));
@@ -79,14 +64,9 @@ impl SecureCluster {
 
     /// Generates the credentials and configuration of all nodes in the directory `name`.
     async fn init(&self, name: &str) {
-        let nodes = self
-            .addresses
-            .iter()
-            .enumerate()
-            .map(|(i, address)| format!("n{}={address}", i + 1));
-        credentials::generate(&nodes.collect::<Vec<_>>(), &self.path(name))
-            .await
-            .unwrap();
+        let nodes =
+            self.addresses.iter().enumerate().map(|(i, address)| format!("n{}={address}", i + 1));
+        credentials::generate(&nodes.collect::<Vec<_>>(), &self.path(name)).await.unwrap();
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -98,17 +78,12 @@ impl SecureCluster {
     }
 
     fn endpoint(&self, i: usize) -> Endpoint {
-        format!("https://{}:8080", self.addresses[i])
-            .parse()
-            .unwrap()
+        format!("https://{}:8080", self.addresses[i]).parse().unwrap()
     }
 
     /// Returns a client that uses only node `i` and trusts the CA in `ca`.
     fn client(&self, i: usize, ca: &Path, token: &str) -> Client {
-        let tls = Tls {
-            ca: Some(ca.to_owned()),
-            identity: None,
-        };
+        let tls = Tls { ca: Some(ca.to_owned()), identity: None };
         let options = Options {
             tls,
             token: Some(Token::new(token)),
@@ -160,16 +135,10 @@ async fn read_on_new_connection(
     let request = format!(
         "GET /v1/kv/{key} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n"
     );
-    let response = connection
-        .send(request.as_bytes())
-        .await
-        .map_err(|error| error.to_string())?;
+    let response = connection.send(request.as_bytes()).await.map_err(|error| error.to_string())?;
     match response.status {
         200 => Ok(()),
-        status => Err(format!(
-            "{status} {}",
-            String::from_utf8_lossy(connection.body())
-        )),
+        status => Err(format!("{status} {}", String::from_utf8_lossy(connection.body()))),
     }
 }
 
@@ -184,10 +153,8 @@ struct BackgroundLoad {
 impl BackgroundLoad {
     /// Starts one client per node. Each authenticates with `token` and trusts the CAs in `ca`.
     fn start(cluster: &SecureCluster, ca: &Path, token: &str) -> Self {
-        let (is_stopping, written) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicUsize::new(0)),
-        );
+        let (is_stopping, written) =
+            (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let mut writers = JoinSet::new();
         for i in 0..3 {
             let (client, endpoint) = (cluster.client(i, ca, token), cluster.endpoint(i));
@@ -205,20 +172,12 @@ impl BackgroundLoad {
                     };
                     let put = client.kv_put(&key, "v", &idempotent).await;
                     errors.extend(put.err().map(|error| error.to_string()));
-                    errors.extend(
-                        read_on_new_connection(&endpoint, &ca, &token, &key)
-                            .await
-                            .err(),
-                    );
+                    errors.extend(read_on_new_connection(&endpoint, &ca, &token, &key).await.err());
                 }
                 errors
             });
         }
-        Self {
-            is_stopping,
-            written,
-            writers,
-        }
+        Self { is_stopping, written, writers }
     }
 
     /// Stops the load and asserts that no request failed.
@@ -252,49 +211,29 @@ async fn wait_for_read_access(clients: &[Client], can_read: bool) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(
-    not(target_os = "linux"),
-    ignore = "needs Linux: several loopback addresses"
-)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: several loopback addresses")]
 async fn rotates_all_credentials_without_client_errors() {
     let cluster = SecureCluster::start().await;
     let ca = cluster.path("first").join("ca.crt");
     let admin = read_text(&cluster.path("first").join("admin.token"));
     wait_for_read_access(&cluster.clients(&ca, &admin), true).await;
     wait_for("a leader", async || {
-        let put = cluster
-            .client(0, &ca, &admin)
-            .kv_put("k", "v", &PutOptions::default())
-            .await;
+        let put = cluster.client(0, &ca, &admin).kv_put("k", "v", &PutOptions::default()).await;
         put.map(drop)
     })
     .await;
 
     // Creating and revoking a token takes effect promptly on every node.
-    let new = NewToken {
-        name: "shop".to_owned(),
-        role: Role::Write,
-        prefixes: Vec::new(),
-        ttl: None,
-    };
-    let shop = cluster
-        .client(0, &ca, &admin)
-        .create_token(&new)
-        .await
-        .unwrap();
+    let new =
+        NewToken { name: "shop".to_owned(), role: Role::Write, prefixes: Vec::new(), ttl: None };
+    let shop = cluster.client(0, &ca, &admin).create_token(&new).await.unwrap();
     let load = BackgroundLoad::start(&cluster, &ca, shop.token.reveal());
     retry(async |round| {
-        let other = NewToken {
-            name: format!("other{round}"),
-            ..new.clone()
-        };
+        let other = NewToken { name: format!("other{round}"), ..new.clone() };
         let created = cluster.client(1, &ca, &admin).create_token(&other).await?;
         let others = cluster.clients(&ca, created.token.reveal());
         let accepted_after = wait_for_read_access(&others, true).await;
-        cluster
-            .client(2, &ca, &admin)
-            .revoke_token(&other.name)
-            .await?;
+        cluster.client(2, &ca, &admin).revoke_token(&other.name).await?;
         let rejected_after = wait_for_read_access(&others, false).await;
         ensure!(
             accepted_after.max(rejected_after) < TOKEN_PROPAGATION_MAX,
@@ -309,11 +248,8 @@ async fn rotates_all_credentials_without_client_errors() {
     // then remove the old one.
     cluster.init("second").await;
     let ca_bundle = cluster.path("both.crt");
-    std::fs::write(
-        &ca_bundle,
-        read_text(&ca) + &read_text(&cluster.path("second").join("ca.crt")),
-    )
-    .unwrap();
+    std::fs::write(&ca_bundle, read_text(&ca) + &read_text(&cluster.path("second").join("ca.crt")))
+        .unwrap();
     let load = BackgroundLoad::start(&cluster, &ca_bundle, shop.token.reveal());
     cluster
         .update_and_reload(|old, new| {
@@ -334,10 +270,8 @@ async fn rotates_all_credentials_without_client_errors() {
             for file in ["server.crt", "server.key"] {
                 replace_file(&old.join(file), &read_text(&new.join(file)));
             }
-            let (old_secret, new_secret) = (
-                read_text(&old.join("peer.secret")),
-                read_text(&new.join("peer.secret")),
-            );
+            let (old_secret, new_secret) =
+                (read_text(&old.join("peer.secret")), read_text(&new.join("peer.secret")));
             replace_file(&old.join("peer.secret"), &(new_secret + &old_secret));
         })
         .await;

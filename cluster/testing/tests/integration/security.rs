@@ -36,10 +36,7 @@ fn secret_path(directory: &Path, i: usize) -> PathBuf {
 }
 
 fn secret_flag(directory: &Path, i: usize) -> String {
-    format!(
-        "--security-peer-secret={}",
-        secret_path(directory, i).display()
-    )
+    format!("--security-peer-secret={}", secret_path(directory, i).display())
 }
 
 /// Starts three nodes, each with its own secret file containing `secrets`.
@@ -60,17 +57,11 @@ async fn start_with_certificates() -> (Cluster, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let nodes = [1, 2, 3, 4].map(|number| format!("n{number}=localhost"));
     for ca in ["old", "new"] {
-        credentials::generate(&nodes, &directory.path().join(ca))
-            .await
-            .unwrap();
+        credentials::generate(&nodes, &directory.path().join(ca)).await.unwrap();
     }
     let mut cluster = Cluster::prepare(Options::stable_leader()).unwrap();
     for i in 0..3 {
-        for (flag, file) in [
-            ("cert", "peer.crt"),
-            ("key", "peer.key"),
-            ("ca", "peer-ca.crt"),
-        ] {
+        for (flag, file) in [("cert", "peer.crt"), ("key", "peer.key"), ("ca", "peer-ca.crt")] {
             let path = directory.path().join(format!("old/n{}/{file}", i + 1));
             cluster.add_flag(i, format!("--security-peer-{flag}={}", path.display()));
         }
@@ -91,9 +82,7 @@ async fn rejects_peers_without_secret() {
         let (leader, terms_before) = (cluster.leader().await?, cluster.terms().await?);
 
         // One node tries to join with the wrong secret, and one with no secret.
-        let wrong_secret = cluster
-            .add_node("n4", &[&secret_flag(directory.path(), 3)])
-            .unwrap();
+        let wrong_secret = cluster.add_node("n4", &[&secret_flag(directory.path(), 3)]).unwrap();
         let no_secret = cluster.add_node("n5", &[]).unwrap();
         for (i, reason) in [
             (wrong_secret, "has a different security.peer_secret"),
@@ -107,19 +96,10 @@ async fn rejects_peers_without_secret() {
         // A peer that knows everything except the secret.
         for channel in CHANNELS {
             let from = (leader as u64 + 1) % 3 + 1;
-            let handshake = Handshake {
-                channel,
-                cluster_id,
-                from,
-                to: leader as u64 + 1,
-            };
-            let error = PeerConnection::connect(cluster.node(leader).peer, handshake)
-                .await
-                .unwrap_err();
-            assert!(
-                error.to_string().contains("refused"),
-                "{channel:?}: {error:#}"
-            );
+            let handshake = Handshake { channel, cluster_id, from, to: leader as u64 + 1 };
+            let error =
+                PeerConnection::connect(cluster.node(leader).peer, handshake).await.unwrap_err();
+            assert!(error.to_string().contains("refused"), "{channel:?}: {error:#}");
         }
 
         // Many peers send nothing, a partial TLS handshake or garbage. A member can still
@@ -135,10 +115,7 @@ async fn rejects_peers_without_secret() {
         cluster.restart((leader + 1) % 3).await.unwrap();
         drop(connections);
 
-        ensure!(
-            cluster.terms().await? == terms_before,
-            "the terms changed from {terms_before:?}"
-        );
+        ensure!(cluster.terms().await? == terms_before, "the terms changed from {terms_before:?}");
         Ok(())
     })
     .await;
@@ -161,10 +138,8 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
             let before = reload_count(cluster, i);
             step(number, i);
             cluster.signal(i, Signal::HUP).unwrap();
-            wait_for_count("the node reloads its files", before + 1, || {
-                reload_count(cluster, i)
-            })
-            .await;
+            wait_for_count("the node reloads its files", before + 1, || reload_count(cluster, i))
+                .await;
             if i == restarted {
                 cluster.kill(i).unwrap();
                 cluster.restart(i).await.unwrap();
@@ -184,9 +159,7 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
 
 /// Returns the number of times that node `i` has reloaded its files.
 fn reload_count(cluster: &Cluster, i: usize) -> usize {
-    read_log(cluster.node(i))
-        .matches("reloaded certificates, secrets and tokens")
-        .count()
+    read_log(cluster.node(i)).matches("reloaded certificates, secrets and tokens").count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -211,13 +184,8 @@ async fn rotates_peer_ca_without_errors() {
         let text = |dir: &Path, file: &str| std::fs::read_to_string(dir.join(file)).unwrap();
         let put = |file: &str, text: String| std::fs::write(old.join(file), text).unwrap();
         match step {
-            0 => put(
-                "peer-ca.crt",
-                text(&old, "peer-ca.crt") + &text(&new, "peer-ca.crt"),
-            ),
-            1 => ["peer.crt", "peer.key"]
-                .into_iter()
-                .for_each(|file| put(file, text(&new, file))),
+            0 => put("peer-ca.crt", text(&old, "peer-ca.crt") + &text(&new, "peer-ca.crt")),
+            1 => ["peer.crt", "peer.key"].into_iter().for_each(|file| put(file, text(&new, file))),
             _ => put("peer-ca.crt", text(&new, "peer-ca.crt")),
         }
     })
@@ -235,11 +203,7 @@ async fn rotates_peer_ca_without_errors() {
 async fn connect(address: SocketAddr, to: usize, directory: &Path) -> TlsStream<TcpStream> {
     let name = ServerName::try_from(format!("n{to}")).unwrap();
     let stream = TcpStream::connect(address).await.unwrap();
-    credentials::peer_tls(directory)
-        .unwrap()
-        .connect(name, stream)
-        .await
-        .unwrap()
+    credentials::peer_tls(directory).unwrap().connect(name, stream).await.unwrap()
 }
 
 /// Proxies one connection to the node at `address`, and returns the bytes that the caller sent.
@@ -279,15 +243,8 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
     let cluster_id = cluster_id(&cluster.node(0).client).await.unwrap();
 
     // n2 cannot impersonate n3, either by name or by ID.
-    let handshake = |from| {
-        Handshake {
-            channel: Channel::Control,
-            cluster_id,
-            from,
-            to: 1,
-        }
-        .encode()
-    };
+    let handshake =
+        |from| Handshake { channel: Channel::Control, cluster_id, from, to: 1 }.encode();
     let mut other_id = handshake(2);
     // Skip the format byte, magic bytes, versions, channel and cluster ID.
     other_id[33..41].copy_from_slice(&3_u64.to_le_bytes());
@@ -298,22 +255,14 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
             .unwrap_err()
             .to_string();
         // The rejection states that the certificate is not valid for n3.
-        assert!(
-            rejection.ends_with("\u{8}\0\0\0\u{2}\0\0\0\0\0\0\0n3"),
-            "{rejection:?}"
-        );
+        assert!(rejection.ends_with("\u{8}\0\0\0\u{2}\0\0\0\0\0\0\0n3"), "{rejection:?}");
     }
 
     // Replaying a recorded connection fails.
     let listener = TcpListener::bind((process_loopback(), 0)).await.unwrap();
     let relay = listener.local_addr().unwrap();
-    let bootstrap_handshake = Handshake {
-        channel: Channel::Bootstrap,
-        cluster_id: 0,
-        from: 2,
-        to: 0,
-    }
-    .encode();
+    let bootstrap_handshake =
+        Handshake { channel: Channel::Bootstrap, cluster_id: 0, from: 2, to: 0 }.encode();
     let exchange = async {
         drop(
             PeerConnection::handshake(connect(relay, 1, &n2_dir).await, &bootstrap_handshake, &[])
@@ -336,10 +285,7 @@ async fn certificate_does_not_allow_impersonating_node_or_leader() {
             let stream = connect(cluster.node(i).peer, i + 1, &n4_dir).await;
             claim_leadership(stream, cluster_id, i, *term).await?;
         }
-        ensure!(
-            cluster.terms().await? == terms_before,
-            "the terms changed from {terms_before:?}"
-        );
+        ensure!(cluster.terms().await? == terms_before, "the terms changed from {terms_before:?}");
         Ok(())
     })
     .await;
@@ -355,9 +301,7 @@ async fn sole_voter_does_not_follow_non_member() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let terms_before = cluster.terms().await.unwrap();
     let stream = TcpStream::connect(node.peer).await.unwrap();
-    claim_leadership(stream, cluster_id, 0, terms_before[0])
-        .await
-        .unwrap();
+    claim_leadership(stream, cluster_id, 0, terms_before[0]).await.unwrap();
     assert_eq!(cluster.terms().await.unwrap(), terms_before);
     node.client.assert_put("k", "v").await;
 }
@@ -384,17 +328,8 @@ async fn enables_peer_secret_by_rolling_restart() {
     }
     writes.wait_acknowledged(&[0, 1, 2], 5).await.unwrap();
     stop_and_verify(writes, &mut cluster).await;
-    let handshake = Handshake {
-        channel: Channel::Bootstrap,
-        cluster_id: 0,
-        from: 1,
-        to: 0,
-    };
-    assert!(
-        PeerConnection::connect(cluster.node(0).peer, handshake)
-            .await
-            .is_err()
-    );
+    let handshake = Handshake { channel: Channel::Bootstrap, cluster_id: 0, from: 1, to: 0 };
+    assert!(PeerConnection::connect(cluster.node(0).peer, handshake).await.is_err());
 }
 
 /// Poses as the leader of the term after `term` towards node `i`, as the non-member n4 with a newer
@@ -405,20 +340,12 @@ async fn claim_leadership(
     i: usize,
     term: u64,
 ) -> Result<()> {
-    let handshake = Handshake {
-        channel: Channel::Append,
-        cluster_id,
-        from: 4,
-        to: i as u64 + 1,
-    };
+    let handshake = Handshake { channel: Channel::Append, cluster_id, from: 4, to: i as u64 + 1 };
     let forged_node_info = encode_node_info(1, u64::MAX, "");
     let mut intruder =
         PeerConnection::handshake(stream, &handshake.encode(), &forged_node_info).await?;
     intruder.send(&append_request(4, term + 1)).await?;
     let response = intruder.receive(WAIT_TIMEOUT).await;
-    ensure!(
-        response.is_err(),
-        "a non-member was accepted as leader: {response:?}"
-    );
+    ensure!(response.is_err(), "a non-member was accepted as leader: {response:?}");
     Ok(())
 }

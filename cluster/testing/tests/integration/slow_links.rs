@@ -25,11 +25,7 @@ async fn read_and_write_on_all_nodes(cluster: &Cluster, value: &str) {
 async fn works_when_round_trip_exceeds_heartbeat_interval() {
     let mut cluster = start_cluster(Options::default().simulated_network()).await;
     put_eventually(&cluster.node(0).client, "k", "v").await;
-    let delays: Vec<_> = cluster
-        .nodes()
-        .iter()
-        .map(|node| (node.name.clone(), DELAY))
-        .collect();
+    let delays: Vec<_> = cluster.nodes().iter().map(|node| (node.name.clone(), DELAY)).collect();
     cluster.network().unwrap().set_delays(delays);
     read_and_write_on_all_nodes(&cluster, "as before").await;
 

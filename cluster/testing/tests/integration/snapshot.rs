@@ -15,10 +15,7 @@ use rand::RngExt;
 use crate::fixture::{leader_and_followers, put_concurrently, start_cluster, wait_for, wait_until};
 
 /// Flags with which a node that misses a few dozen writes needs a snapshot.
-const PURGE_FLAGS: [&str; 2] = [
-    "--raft-log-keep-bytes=0",
-    "--storage-checkpoint-commands=50",
-];
+const PURGE_FLAGS: [&str; 2] = ["--raft-log-keep-bytes=0", "--storage-checkpoint-commands=50"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_catches_up_by_snapshot_under_load() {
@@ -30,21 +27,12 @@ async fn follower_catches_up_by_snapshot_under_load() {
     writes.wait_acknowledged(&[0, 1, 2], 10).await.unwrap();
     cluster.kill(lagging).unwrap();
     // An upper bound on the killed node's last log index.
-    let last_index = clients[leader]
-        .metric("hearth_raft_last_log_index")
-        .await
-        .unwrap();
-    cluster
-        .wait_purged_past(&[leader, other], last_index)
-        .await
-        .unwrap();
+    let last_index = clients[leader].metric("hearth_raft_last_log_index").await.unwrap();
+    cluster.wait_purged_past(&[leader, other], last_index).await.unwrap();
 
     cluster.restart(lagging).await.unwrap();
     writes.wait_acknowledged(&[0, 1, 2], 20).await.unwrap();
-    let installs = clients[lagging]
-        .metric("hearth_raft_snapshot_installs_total")
-        .await
-        .unwrap();
+    let installs = clients[lagging].metric("hearth_raft_snapshot_installs_total").await.unwrap();
     assert!(installs >= 1, "caught up without a snapshot");
 
     let write_history = writes.stop().await.unwrap();
@@ -85,9 +73,7 @@ async fn snapshot_install_is_atomic_under_kills() {
     let value =
         |number: usize, round: usize| format!("{round}:{number}:{}", "v".repeat(VALUE_BYTES));
 
-    put_all(&clients[leader], &mut hashes, |number| value(number, 0))
-        .await
-        .unwrap();
+    put_all(&clients[leader], &mut hashes, |number| value(number, 0)).await.unwrap();
     let (mut old_starts, mut kills_while_receiving) = (0, 0);
     let (mut round, mut max_kill_delay_ms) = (0, KILL_DELAY_MS_MAX / 16);
     cluster.wait_converged().await.unwrap();
@@ -97,29 +83,20 @@ async fn snapshot_install_is_atomic_under_kills() {
             // Make the follower lag again. Its current state becomes the old state.
             cluster.kill(lagging).unwrap();
             round += 1;
-            put_all(&clients[leader], &mut hashes, |number| value(number, round))
-                .await
-                .unwrap();
-            cluster
-                .wait_purged_past(&[leader], old_state.0)
-                .await
-                .unwrap();
+            put_all(&clients[leader], &mut hashes, |number| value(number, round)).await.unwrap();
+            cluster.wait_purged_past(&[leader], old_state.0).await.unwrap();
         }
         let incoming = incoming_directory(&cluster.node(lagging).data_dir);
         cluster.spawn(lagging).unwrap();
         // The node may not know the membership yet.
-        let recovered = wait_for("the node responds", async || {
-            clients[lagging].applied_index_and_hash().await
-        })
-        .await;
+        let recovered =
+            wait_for("the node responds", async || clients[lagging].applied_index_and_hash().await)
+                .await;
         let responded = Instant::now();
         // The follower may restart slightly before its previous applied index, because it learns
         // the commit index from the leader.
         let leader_state = clients[leader].applied_index_and_hash().await.unwrap();
-        assert!(
-            recovered.0 <= leader_state.0,
-            "{recovered:?} is ahead of {leader_state:?}"
-        );
+        assert!(recovered.0 <= leader_state.0, "{recovered:?} is ahead of {leader_state:?}");
         for (index, hash) in [&recovered, &leader_state] {
             let before = hashes.entry(*index).or_insert_with(|| hash.clone());
             assert_eq!(before, hash, "two different states at log index {index}");
@@ -147,16 +124,10 @@ async fn snapshot_install_is_atomic_under_kills() {
             max_kill_delay_ms = (max_kill_delay_ms / 4).max(1);
         }
     }
-    assert!(
-        old_starts > 0 && kills_while_receiving > 0,
-        "no kill interrupted a snapshot transfer"
-    );
+    assert!(old_starts > 0 && kills_while_receiving > 0, "no kill interrupted a snapshot transfer");
 
     for number in (0..KEYS).step_by(37) {
-        let recovered = clients[lagging]
-            .get_key_local(&format!("k{number}"))
-            .await
-            .unwrap();
+        let recovered = clients[lagging].get_key_local(&format!("k{number}")).await.unwrap();
         assert!(recovered == Some(value(number, round)), "k{number}");
     }
 }
@@ -166,39 +137,25 @@ async fn snapshot_install_is_atomic_under_kills() {
 async fn interrupted_transfer_resumes() {
     /// Only value files are larger.
     const INTERRUPT_BYTES: u64 = 3 << 19;
-    let mut cluster = start_cluster(
-        Options::stable_leader()
-            .simulated_network()
-            .flags(PURGE_FLAGS),
-    )
-    .await;
+    let mut cluster =
+        start_cluster(Options::stable_leader().simulated_network().flags(PURGE_FLAGS)).await;
     let (leader, clients) = (cluster.leader().await.unwrap(), cluster.clients());
     let lagging = (leader + 1) % 3;
     let index = cluster.wait_converged().await.unwrap();
     cluster.kill(lagging).unwrap();
     let value = |number: usize| format!("{number}:{}", "v".repeat(VALUE_BYTES));
-    put_all(&clients[leader], &mut BTreeMap::new(), value)
-        .await
-        .unwrap();
+    put_all(&clients[leader], &mut BTreeMap::new(), value).await.unwrap();
     cluster.wait_purged_past(&[leader], index).await.unwrap();
 
     let data_dir = cluster.node(lagging).data_dir.clone();
-    let delay = (
-        cluster.node(lagging).name.clone(),
-        Duration::from_millis(20),
-    );
+    let delay = (cluster.node(lagging).name.clone(), Duration::from_millis(20));
     cluster.network().unwrap().set_delays([delay]);
     cluster.spawn(lagging).unwrap();
     let large_file = || {
         let files = list_files(&incoming_directory(&data_dir)).unwrap();
-        files
-            .into_iter()
-            .find(|(_, file)| file.len() > INTERRUPT_BYTES)
+        files.into_iter().find(|(_, file)| file.len() > INTERRUPT_BYTES)
     };
-    wait_until("part of the snapshot arrives", async || {
-        large_file().is_some()
-    })
-    .await;
+    wait_until("part of the snapshot arrives", async || large_file().is_some()).await;
     cluster.kill(lagging).unwrap();
     // While the file is open, its inode number cannot be reused.
     let (path, partial) = large_file().expect("the transfer finished before the kill");
@@ -209,9 +166,7 @@ async fn interrupted_transfer_resumes() {
     cluster.wait_replicas_equal().await.unwrap();
     let installed = value_files(&data_dir).unwrap();
     assert!(
-        installed
-            .keys()
-            .any(|path| path.metadata().unwrap().ino() == partial.ino()),
+        installed.keys().any(|path| path.metadata().unwrap().ino() == partial.ino()),
         "the partial file was discarded: {installed:?}"
     );
     for number in 0..KEYS {

@@ -38,17 +38,11 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         let mut frozen = freeze(&cluster, follower);
         wait_unready(&clients[follower], "fsync").await?;
         writes.wait_acknowledged(&[0, 1, 2], 20).await?;
-        ensure!(
-            !frozen.has_expired().unwrap(),
-            "the machine is too slow for this test"
-        );
+        ensure!(!frozen.has_expired().unwrap(), "the machine is too slow for this test");
         drop(frozen);
         cluster.wait_ready().await.unwrap();
         let current = leader_and_term(&mut cluster).await?;
-        ensure!(
-            current == (leader, term),
-            "leader and term changed to {current:?}"
-        );
+        ensure!(current == (leader, term), "leader and term changed to {current:?}");
         Ok(())
     })
     .await;
@@ -63,22 +57,15 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         writes.wait_acknowledged(&others, 20).await.unwrap();
         wait_unready(&clients[leader], "fsync").await.unwrap();
         let stalled = clients[leader].metric("hearth_raft_fsync_stalled").await?;
-        let transfers = clients[leader]
-            .metric("hearth_raft_stall_leadership_transfers_total")
-            .await?;
+        let transfers =
+            clients[leader].metric("hearth_raft_stall_leadership_transfers_total").await?;
         ensure!(
             stalled == 1 && transfers >= 1,
             "stalled: {stalled}, leadership transfers: {transfers}"
         );
-        ensure!(
-            !frozen.has_expired().unwrap(),
-            "the machine is too slow for this test"
-        );
+        ensure!(!frozen.has_expired().unwrap(), "the machine is too slow for this test");
         // The stalled node must not acknowledge a write, even if it still considers itself leader.
-        assert_ne!(
-            clients[leader].put_key("to the frozen one", "v").await,
-            Outcome::Acknowledged
-        );
+        assert_ne!(clients[leader].put_key("to the frozen one", "v").await, Outcome::Acknowledged);
         drop(frozen);
 
         cluster.wait_ready().await.unwrap();
@@ -117,10 +104,7 @@ async fn node_with_stalled_disk_still_shuts_down() {
 
     cluster.signal(0, Signal::TERM).unwrap();
     wait_for_text(&cluster.node(0).log, "the store did not close within 2s").await;
-    assert!(
-        !frozen.has_expired().unwrap(),
-        "the machine is too slow for this test"
-    );
+    assert!(!frozen.has_expired().unwrap(), "the machine is too slow for this test");
     // A thread that is blocked on the disk in the kernel exits only after the thaw.
     drop(frozen);
     assert_eq!(cluster.wait_stopped(0).await.unwrap().code(), Some(1));

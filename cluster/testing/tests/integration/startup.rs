@@ -103,42 +103,23 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
     let listener = TcpListener::bind((process_loopback(), 0)).unwrap();
     let address_in_use = listener.local_addr().unwrap().to_string();
     let other_cluster = start_cluster(Options::new(1)).await;
-    let foreign = format!(
-        "n1={own_peer},n2={},n3={}",
-        other_cluster.node(0).peer,
-        free_address().unwrap()
-    );
+    let foreign =
+        format!("n1={own_peer},n2={},n3={}", other_cluster.node(0).peer, free_address().unwrap());
     let new_node = single_node_arguments("n1", empty.path());
     for (flags, code, expected) in [
         (&[("--http-listen", "nowhere")][..], 2, &["nowhere"][..]),
         (&[("--no-such-flag", "1")], 2, &["--no-such-flag"]),
-        (
-            &[("--config", config.to_str().unwrap())],
-            2,
-            &["no_such_key", "unknown.toml"],
-        ),
+        (&[("--config", config.to_str().unwrap())], 2, &["no_such_key", "unknown.toml"]),
         (&[("--http-listen", &address_in_use)], 1, &[&address_in_use]),
         (
-            &[
-                ("--peer-listen", &address_in_use),
-                ("--peer-advertise", &own_peer.to_string()),
-            ],
+            &[("--peer-listen", &address_in_use), ("--peer-advertise", &own_peer.to_string())],
             1,
             &[&address_in_use],
         ),
-        (
-            &[("--initial-cluster", &foreign)],
-            1,
-            &[data_dir_text, "cluster"],
-        ),
+        (&[("--initial-cluster", &foreign)], 1, &[data_dir_text, "cluster"]),
     ] {
-        assert_invalid_start(
-            &with_overrides(&valid_arguments, flags),
-            code,
-            expected,
-            &data_dir,
-        )
-        .await;
+        assert_invalid_start(&with_overrides(&valid_arguments, flags), code, expected, &data_dir)
+            .await;
     }
     for (arguments, expected, untouched) in [
         (
@@ -146,21 +127,9 @@ async fn invalid_start_prints_one_line_error_and_modifies_nothing() {
             &[&*address_in_use][..],
             empty.path(),
         ),
-        (
-            single_node_arguments("other", &data_dir),
-            &[data_dir_text, "n1", "other"],
-            &data_dir,
-        ),
-        (
-            single_node_arguments("n1", &file),
-            &[file.to_str().unwrap()],
-            cluster.directory(),
-        ),
-        (
-            single_node_arguments("n1", Path::new("/proc/hearth")),
-            &["/proc/hearth"],
-            empty.path(),
-        ),
+        (single_node_arguments("other", &data_dir), &[data_dir_text, "n1", "other"], &data_dir),
+        (single_node_arguments("n1", &file), &[file.to_str().unwrap()], cluster.directory()),
+        (single_node_arguments("n1", Path::new("/proc/hearth")), &["/proc/hearth"], empty.path()),
     ] {
         assert_invalid_start(&arguments, 1, expected, untouched).await;
     }
@@ -194,10 +163,7 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
     // rejection.
     for node in cluster.nodes() {
         let log = read_log(node);
-        assert!(
-            !log.contains("rejected a peer"),
-            "a healthy start looks like a lost disk: {log}"
-        );
+        assert!(!log.contains("rejected a peer"), "a healthy start looks like a lost disk: {log}");
     }
 
     // After SIGTERM to the leader, another node takes over well before the election timeout. The
@@ -227,17 +193,9 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
         (0..3).for_each(|i| cluster.signal(i, Signal::TERM).unwrap());
         let mut transfer_timeouts = Vec::new();
         for (i, before) in before.into_iter().enumerate() {
-            assert_eq!(
-                cluster.wait_stopped(i).await.unwrap().code(),
-                Some(0),
-                "n{}",
-                i + 1
-            );
+            assert_eq!(cluster.wait_stopped(i).await.unwrap().code(), Some(0), "n{}", i + 1);
             let log = read_log(cluster.node(i));
-            let errors: Vec<&str> = log
-                .lines()
-                .filter(|line| line.contains(" ERROR "))
-                .collect();
+            let errors: Vec<&str> = log.lines().filter(|line| line.contains(" ERROR ")).collect();
             assert!(errors.is_empty(), "n{}: {errors:#?}", i + 1);
             let shutdown_lines = log.lines().skip(before);
             transfer_timeouts.extend(
@@ -267,21 +225,14 @@ async fn request_waits_for_starting_node() {
     cluster.spawn(0).unwrap();
     let first = &cluster.node(0).client;
     wait_until("the node is live", async || {
-        first
-            .get("livez")
-            .await
-            .is_ok_and(|reply| reply.status == 200)
+        first.get("livez").await.is_ok_and(|reply| reply.status == 200)
     })
     .await;
     let long_timeout_client = Client::with_timeout(cluster.node(0).http, READY_TIMEOUT).unwrap();
     let mut request =
         tokio::spawn(async move { long_timeout_client.put_key_reply("early", "x").await });
     // The cluster cannot form without the other nodes, so the request stays pending.
-    assert!(
-        tokio::time::timeout(Duration::from_millis(300), &mut request)
-            .await
-            .is_err()
-    );
+    assert!(tokio::time::timeout(Duration::from_millis(300), &mut request).await.is_err());
     cluster.spawn(1).unwrap();
     cluster.spawn(2).unwrap();
     assert_eq!(request.await.unwrap().unwrap().status, 201);
@@ -293,21 +244,10 @@ async fn cluster_ids(cluster: &Cluster) -> Result<Vec<String>> {
     for node in cluster.nodes() {
         let status = node.client.get_json("v1/cluster").await?;
         let members = status["members"].as_array().context("members")?;
-        let names: Vec<_> = members
-            .iter()
-            .filter_map(|member| member["name"].as_str())
-            .collect();
-        ensure!(
-            names == ["n1", "n2", "n3"],
-            "{}: members {names:?}",
-            node.name
-        );
+        let names: Vec<_> = members.iter().filter_map(|member| member["name"].as_str()).collect();
+        ensure!(names == ["n1", "n2", "n3"], "{}: members {names:?}", node.name);
         let id = &status["cluster_id"];
-        ensure!(
-            !id.is_null() && *id != "",
-            "{}: no cluster_id in {status}",
-            node.name
-        );
+        ensure!(!id.is_null() && *id != "", "{}: no cluster_id in {status}", node.name);
         ids.push(id.to_string());
     }
     Ok(ids)

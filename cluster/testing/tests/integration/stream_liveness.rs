@@ -38,12 +38,7 @@ async fn streams_and_waits_survive_a_burst_of_writes_and_its_compaction() {
 }
 
 async fn assert_streams_survive_burst(nodes: &ThreeNodes, lock: &str, is_compacted: bool) {
-    let ThreeNodes {
-        cluster,
-        leader,
-        follower,
-        follower_index,
-    } = nodes;
+    let ThreeNodes { cluster, leader, follower, follower_index } = nodes;
     let holder = leader.acquire_lock(lock).await;
     let (waiter, wait) = follower.spawn_lock_wait(lock, LONG_LOCK_WAIT).await;
     let mut watch = follower.client.watch("config", "").await.unwrap();
@@ -103,10 +98,7 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
     while delivered < KEYS_MAX {
         if delivered % 5000 == 0 {
             let written = admin.send_ok("PUT /v1/kv/other", "").await;
-            assert_eq!(
-                next_event(&mut other_watch).await.data["revision"],
-                written["revision"]
-            );
+            assert_eq!(next_event(&mut other_watch).await.data["revision"], written["revision"]);
         }
         if next_event(&mut prefix_watch).await.kind != "delete" {
             break;
@@ -147,30 +139,17 @@ async fn assert_streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
         "--raft-election-timeout-max=3s",
         "--storage-stall-timeout=9s",
     ];
-    let ThreeNodes {
-        cluster,
-        leader,
-        follower,
-        follower_index,
-    } = ThreeNodes::start(&flags).await;
+    let ThreeNodes { cluster, leader, follower, follower_index } = ThreeNodes::start(&flags).await;
     let holder = leader.acquire_lock("job").await;
     let (waiter, wait) = follower.spawn_lock_wait("job", LONG_LOCK_WAIT).await;
-    let streams = [
-        follower.client.watch("quiet", "").await.unwrap(),
-        follower.observe_election("job").await,
-    ];
+    let streams =
+        [follower.client.watch("quiet", "").await.unwrap(), follower.observe_election("job").await];
     let mut endpoints = cluster.endpoints();
     endpoints.rotate_left(follower_index);
-    let options = Options {
-        token: leader.client.token().map(Token::new),
-        ..Options::default()
-    };
+    let options = Options { token: leader.client.token().map(Token::new), ..Options::default() };
     let client = Client::new(endpoints, options).unwrap();
     let mut resumable_watch = client.watch(WatchOptions::default());
-    assert!(matches!(
-        resumable_watch.next().await.unwrap(),
-        WatchUpdate::Opened { .. }
-    ));
+    assert!(matches!(resumable_watch.next().await.unwrap(), WatchUpdate::Opened { .. }));
 
     let revision = follower.revision().await;
     fault(&cluster, follower_index).await;
@@ -192,13 +171,9 @@ async fn assert_streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
     let resumed = timeout(WAIT_TIMEOUT, resumable_watch.next_event()).await;
     assert_eq!(resumed.unwrap().unwrap().key, "missed");
     leader.release_lock("job", holder).await;
-    leader
-        .send_ok(&format!("PUT /v1/locks/job?session={waiter}"), "")
-        .await;
+    leader.send_ok(&format!("PUT /v1/locks/job?session={waiter}"), "").await;
     assert_error(
-        &follower
-            .send(&format!("GET /v1/watch?after={revision}"), &[], "")
-            .await,
+        &follower.send(&format!("GET /v1/watch?after={revision}"), &[], "").await,
         503,
         "no_leader",
     );

@@ -43,14 +43,9 @@ struct Fixture {
 impl Fixture {
     async fn start() -> Self {
         let cluster = start_cluster(Options::new(1)).await;
-        let options = hearth_client::options::Options {
-            request_timeout: WAIT_TIMEOUT,
-            ..Default::default()
-        };
-        Self {
-            client: Client::new(cluster.endpoints(), options).unwrap(),
-            cluster,
-        }
+        let options =
+            hearth_client::options::Options { request_timeout: WAIT_TIMEOUT, ..Default::default() };
+        Self { client: Client::new(cluster.endpoints(), options).unwrap(), cluster }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -58,19 +53,11 @@ impl Fixture {
     }
 
     /// Returns a shell in a new session, with the CLI in `$CLI`.
-    #[allow(
-        unsafe_code,
-        reason = "the test runner may ignore signals, which a shell cannot undo"
-    )]
+    #[allow(unsafe_code, reason = "the test runner may ignore signals, which a shell cannot undo")]
     fn shell(&self, script: &str) -> Command {
         let mut command = Command::from(process::command("sh".as_ref(), &[]));
-        command
-            .args(["-c", script])
-            .current_dir(self.cluster.directory())
-            .kill_on_drop(true);
-        command
-            .env("CLI", binary::hearth().unwrap())
-            .env("HEARTH_TIMEOUT", "60s");
+        command.args(["-c", script]).current_dir(self.cluster.directory()).kill_on_drop(true);
+        command.env("CLI", binary::hearth().unwrap()).env("HEARTH_TIMEOUT", "60s");
         command.env("HEARTH_ENDPOINTS", self.cluster.endpoints()[0].to_string());
         // SAFETY: the closure only makes async-signal-safe calls.
         unsafe {
@@ -106,13 +93,7 @@ impl Fixture {
         // open stdin.
         let [master, slave] = unsafe {
             assert_eq!(
-                libc::openpty(
-                    &raw mut master,
-                    &raw mut slave,
-                    null_mut(),
-                    null_mut(),
-                    null_mut()
-                ),
+                libc::openpty(&raw mut master, &raw mut slave, null_mut(), null_mut(), null_mut()),
                 0
             );
             command
@@ -120,19 +101,12 @@ impl Fixture {
             // Unlike the originals, the clones are closed on exec.
             [master, slave].map(|descriptor| File::from_raw_fd(descriptor).try_clone().unwrap())
         };
-        command
-            .stdin(slave.try_clone().unwrap())
-            .stdout(slave.try_clone().unwrap())
-            .stderr(slave);
+        command.stdin(slave.try_clone().unwrap()).stdout(slave.try_clone().unwrap()).stderr(slave);
         (command.env("JOB", job).spawn().unwrap(), master)
     }
 
     async fn run(&self, script: &str) -> Printed {
-        Printed::new(
-            timeout(WAIT_TIMEOUT, self.shell(script).output())
-                .await
-                .unwrap(),
-        )
+        Printed::new(timeout(WAIT_TIMEOUT, self.shell(script).output()).await.unwrap())
     }
 
     /// Waits until a file contains `expected`, and returns its contents.
@@ -142,9 +116,7 @@ impl Fixture {
 
     async fn wait_for_pids(&self, name: &str) -> Vec<Pid> {
         let text = self.wait_for_file(name, "\n").await;
-        text.split_whitespace()
-            .map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap())
-            .collect()
+        text.split_whitespace().map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap()).collect()
     }
 
     async fn assert_no_process_left(&self) {
@@ -159,16 +131,10 @@ impl Fixture {
 
     /// Acquires a permit of the lock `job`, and returns the session ID.
     async fn acquire_permit(&self, permits: u32) -> u64 {
-        let new_session = NewSession {
-            ttl: WAIT_TIMEOUT * 10,
-            name: String::new(),
-        };
+        let new_session = NewSession { ttl: WAIT_TIMEOUT * 10, name: String::new() };
         let (session, lock_request) = (
             self.client.open_session(&new_session).await.unwrap(),
-            LockRequest {
-                permits,
-                value: None,
-            },
+            LockRequest { permits, value: None },
         );
         self.client
             .acquire_lock("job", session, &lock_request, Duration::ZERO)
@@ -212,11 +178,7 @@ async fn no_descendant_survives_sigkill_of_hearth_or_its_group() {
 async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period() {
     let fixture = Fixture::start().await;
     let arguments = "lock job --ttl 5m --grace 100ms";
-    expect_exit(
-        fixture.spawn(arguments, &format!("{PROCESS_TREE_SCRIPT} exit 7")),
-        7,
-    )
-    .await;
+    expect_exit(fixture.spawn(arguments, &format!("{PROCESS_TREE_SCRIPT} exit 7")), 7).await;
     fixture.assert_no_process_left().await;
 
     let holder = fixture.spawn_tree(arguments).await;
@@ -224,9 +186,7 @@ async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period()
     expect_exit(holder, 1).await;
     fixture.assert_no_process_left().await;
 
-    let holder = fixture
-        .spawn_tree("lock other --ttl 5m --grace 100ms")
-        .await;
+    let holder = fixture.spawn_tree("lock other --ttl 5m --grace 100ms").await;
     send_signal(&holder, Signal::TERM);
     expect_exit(holder, 137).await;
     fixture.assert_no_process_left().await;
@@ -236,9 +196,7 @@ async fn no_descendant_survives_the_command_the_supervisor_or_the_grace_period()
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
 async fn no_descendant_survives_suspended_hearth() {
     let fixture = Fixture::start().await;
-    let holder = fixture
-        .spawn_tree("elect job here --ttl 12s --grace 0")
-        .await;
+    let holder = fixture.spawn_tree("elect job here --ttl 12s --grace 0").await;
     send_signal(&holder, Signal::STOP);
     fixture.assert_no_overlap_with_next_holder().await;
     send_signal(&holder, Signal::CONT);
@@ -263,18 +221,9 @@ async fn no_descendant_survives_external_release() {
         if permits > 1 {
             fixture.acquire_permit(permits).await;
         }
-        let holder = fixture
-            .spawn_tree(&format!("lock job --ttl 1h --grace 5m --permits {permits}"))
-            .await;
-        let session = fixture
-            .client
-            .get_lock("job")
-            .await
-            .unwrap()
-            .holders
-            .last()
-            .unwrap()
-            .session;
+        let holder =
+            fixture.spawn_tree(&format!("lock job --ttl 1h --grace 5m --permits {permits}")).await;
+        let session = fixture.client.get_lock("job").await.unwrap().holders.last().unwrap().session;
         let released = if close_session {
             fixture.client.close_session(session).await
         } else {
@@ -289,23 +238,14 @@ async fn no_descendant_survives_external_release() {
 #[tokio::test]
 async fn signals_terminate_script_and_its_child() {
     let fixture = Fixture::start().await;
-    for signal in [
-        Signal::HUP,
-        Signal::INT,
-        Signal::QUIT,
-        Signal::TERM,
-        Signal::USR1,
-    ] {
+    for signal in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1] {
         fs::write(fixture.path("pids"), "").unwrap();
         let job = "sh -c 'echo $$ $PPID >pids; exec sleep 300'; exit $?";
         let holder = fixture.spawn(&format!("lock job{} --ttl 5m", signal.as_raw()), job);
         fixture.wait_for_pids("pids").await;
         send_signal(&holder, signal);
         let status = wait_for_exit(holder).await;
-        assert_eq!(
-            status.signal().or(status.code().map(|code| code - 128)),
-            Some(signal.as_raw())
-        );
+        assert_eq!(status.signal().or(status.code().map(|code| code - 128)), Some(signal.as_raw()));
         fixture.assert_no_process_left().await;
     }
 }
@@ -321,20 +261,14 @@ async fn command_that_handles_or_ignores_signal_keeps_lock() {
     send_signal(&holder, Signal::HUP);
     send_signal(&holder, Signal::USR1);
     fixture.wait_for_file("log", "reload").await;
-    assert_eq!(
-        fixture.client.get_lock("job").await.unwrap().holders.len(),
-        1
-    );
+    assert_eq!(fixture.client.get_lock("job").await.unwrap().holders.len(), 1);
     send_signal(&holder, Signal::TERM);
     expect_exit(holder, 9).await;
     assert_eq!(fixture.client.list_sessions().await.unwrap(), []);
 }
 
 #[tokio::test]
-#[cfg_attr(
-    not(target_os = "linux"),
-    ignore = "needs Linux: the origin of signals"
-)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the origin of signals")]
 async fn command_reads_terminal_and_receives_ctrl_c_once() {
     let fixture = Fixture::start().await;
     let job = "trap 'echo interrupt >>log' INT; trap 'exit 5' ALRM; read line </dev/tty; \
@@ -355,10 +289,7 @@ async fn command_reads_terminal_and_receives_ctrl_c_once() {
 }
 
 #[tokio::test]
-#[cfg_attr(
-    not(target_os = "linux"),
-    ignore = "needs Linux: exiting with unread terminal output"
-)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: exiting with unread terminal output")]
 async fn ctrl_z_suspends_the_command_until_its_session_expires() {
     let fixture = Fixture::start().await;
     for (ttl, expires) in [("5m", false), ("12s", true)] {
@@ -393,10 +324,8 @@ async fn slow_first_endpoint_does_not_stop_command() {
         .each_ref()
         .map(|listener| listener.local_addr().unwrap().to_string())
         .join(",");
-    let holder = fixture.spawn(
-        &format!("--endpoints {endpoints},$HEARTH_ENDPOINTS lock job"),
-        "sleep 3",
-    );
+    let holder =
+        fixture.spawn(&format!("--endpoints {endpoints},$HEARTH_ENDPOINTS lock job"), "sleep 3");
     expect_exit(holder, 0).await;
 }
 
@@ -409,16 +338,8 @@ async fn standby_survives_outage_and_session_loss() {
     fixture.cluster.kill(0).unwrap();
     fixture.wait_for_file("stderr", "still waiting").await;
     fixture.cluster.restart(0).await.unwrap();
-    fixture
-        .client
-        .close_session(fixture.wait_for_waiter().await)
-        .await
-        .unwrap();
-    fixture
-        .client
-        .release_lock("job", fixture.wait_for_waiter().await)
-        .await
-        .unwrap();
+    fixture.client.close_session(fixture.wait_for_waiter().await).await.unwrap();
+    fixture.client.release_lock("job", fixture.wait_for_waiter().await).await.unwrap();
     fixture.wait_for_waiter().await;
     fixture.client.close_session(holder).await.unwrap();
     expect_exit(standby, 0).await;
@@ -431,27 +352,16 @@ async fn exit_codes_and_messages() {
     for (arguments, code, message) in [
         ("job --", 2, "is empty"),
         ("job -- ''", 2, "is empty"),
-        (
-            "job --wait 0 -- true",
-            75,
-            "'job' is held by another session",
-        ),
+        ("job --wait 0 -- true", 75, "'job' is held by another session"),
         ("job --wait 500ms --quiet -- true", 75, ""),
         ("a --wait 0 --quiet -- true", 0, ""),
         ("b --quiet -- sh -c 'kill -KILL $$'", 137, ""),
         ("c --quiet -- /", 126, "cannot run"),
         ("d --quiet -- ./missing", 127, "cannot run"),
-        (
-            "e --wait 0 --endpoints 127.0.0.1:1 -- true",
-            1,
-            "no endpoint is reachable",
-        ),
+        ("e --wait 0 --endpoints 127.0.0.1:1 -- true", 1, "no endpoint is reachable"),
     ] {
-        let Printed {
-            code: actual,
-            stderr,
-            ..
-        } = fixture.run(&format!(r#""$CLI" lock {arguments}"#)).await;
+        let Printed { code: actual, stderr, .. } =
+            fixture.run(&format!(r#""$CLI" lock {arguments}"#)).await;
         assert_eq!(actual, Some(code), "{arguments}: {stderr}");
         assert!(
             stderr.contains(message) && stderr.is_empty() == message.is_empty(),
@@ -464,28 +374,12 @@ async fn exit_codes_and_messages() {
 async fn waiter_reports_process_and_host_and_exits_on_sigint() {
     let fixture = Fixture::start().await;
     fixture.acquire_permit(1).await;
-    let script = format!(
-        r#"exec "$CLI" lock job -q --ttl 5m -- /srv/{}"#,
-        "é".repeat(200)
-    );
+    let script = format!(r#"exec "$CLI" lock job -q --ttl 5m -- /srv/{}"#, "é".repeat(200));
     let waiter = fixture.shell(&script).spawn().unwrap();
     fixture.wait_for_waiter().await;
-    let name = fixture
-        .client
-        .list_sessions()
-        .await
-        .unwrap()
-        .pop()
-        .unwrap()
-        .name;
-    let host = rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned();
-    assert!(
-        name.ends_with(&format!("é (process {} on {host})", waiter.id().unwrap())),
-        "{name}"
-    );
+    let name = fixture.client.list_sessions().await.unwrap().pop().unwrap().name;
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    assert!(name.ends_with(&format!("é (process {} on {host})", waiter.id().unwrap())), "{name}");
     send_signal(&waiter, Signal::INT);
     assert_eq!(wait_for_exit(waiter).await.signal(), Some(libc::SIGINT));
 }
@@ -520,10 +414,7 @@ async fn every_write_honours_the_fence() {
         (r#""$CLI" kv put k v --fence ''"#, 2),
         (r#"HEARTH_FENCE= "$CLI" kv put k v"#, 0),
         (r#"HEARTH_FENCE=gone/1 "$CLI" kv get k"#, 0),
-        (
-            r#""$CLI" lock outer -- "$CLI" lock 'a/b c' -- "$CLI" kv put k v"#,
-            0,
-        ),
+        (r#""$CLI" lock outer -- "$CLI" lock 'a/b c' -- "$CLI" kv put k v"#, 0),
     ] {
         let output = fixture.run(script).await;
         assert_eq!(output.code, Some(code), "{script}: {output:?}");
@@ -536,15 +427,9 @@ async fn transactions_and_batches_attach_keys_to_sessions() {
     let session = fixture.acquire_permit(1).await;
     let txn =
         serde_json::json!({"then": [{"op": "put", "key": "a", "text": "", "session": session}]});
-    let output = fixture
-        .run(&format!(r#"echo '{txn}' | "$CLI" kv txn"#))
-        .await;
+    let output = fixture.run(&format!(r#"echo '{txn}' | "$CLI" kv txn"#)).await;
     output.expect_code(0);
-    fixture
-        .client
-        .batch(&[Operation::put("b", "").session(session)], None)
-        .await
-        .unwrap();
+    fixture.client.batch(&[Operation::put("b", "").session(session)], None).await.unwrap();
     assert_eq!(fixture.client.list_sessions().await.unwrap()[0].keys, 2);
 }
 
@@ -552,10 +437,8 @@ async fn transactions_and_batches_attach_keys_to_sessions() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: child subreapers")]
 async fn descendants_may_finish_after_a_normal_exit() {
     let fixture = Fixture::start().await;
-    let holder = fixture.spawn(
-        "lock job --ttl 10m --grace 1m",
-        "(sleep 1; echo $$ >flushed) & exit 0",
-    );
+    let holder =
+        fixture.spawn("lock job --ttl 10m --grace 1m", "(sleep 1; echo $$ >flushed) & exit 0");
     expect_exit(holder, 0).await;
     assert_eq!(fixture.wait_for_pids("flushed").await.len(), 1);
 }

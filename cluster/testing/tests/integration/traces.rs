@@ -12,10 +12,11 @@ use crate::fixture::{WAIT_TIMEOUT, leader_and_followers, start_cluster};
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 
 async fn start(nodes: usize, collector: &Collector, percent: &str) -> Cluster {
-    start_cluster(Options::new(nodes).flags(STABLE_LEADER_FLAGS).flags([
-        collector.trace_endpoint_flag(),
-        format!("--trace-percent={percent}"),
-    ]))
+    start_cluster(
+        Options::new(nodes)
+            .flags(STABLE_LEADER_FLAGS)
+            .flags([collector.trace_endpoint_flag(), format!("--trace-percent={percent}")]),
+    )
     .await
 }
 
@@ -42,19 +43,11 @@ async fn traces_write_from_follower_to_leader_disk() {
     let untraced = client.put_key_reply("secret-key", "0").await.unwrap();
     assert_eq!(untraced.header("traceresponse"), "");
     let traceparent = format!("00-{TRACE_ID}-b7ad6b7169203331-01");
-    let headers = [
-        ("traceparent", traceparent.as_str()),
-        ("x-request-id", "r-1"),
-    ];
-    let written = client
-        .request(Method::PUT, "v1/kv/secret-key", &headers, "1")
-        .await
-        .unwrap();
+    let headers = [("traceparent", traceparent.as_str()), ("x-request-id", "r-1")];
+    let written = client.request(Method::PUT, "v1/kv/secret-key", &headers, "1").await.unwrap();
     assert_eq!(written.status, 200, "{written}");
     assert!(
-        written
-            .header("traceresponse")
-            .starts_with(&format!("00-{TRACE_ID}-")),
+        written.header("traceresponse").starts_with(&format!("00-{TRACE_ID}-")),
         "{:?}",
         written.headers
     );
@@ -69,21 +62,12 @@ async fn traces_write_from_follower_to_leader_disk() {
         ("propose", "forward", leader, SpanKind::Server),
     ] {
         let (child, parent) = (span(child), span(parent));
-        assert_eq!(
-            child.parent_id, parent.id,
-            "{child:?} is not a child of {parent:?}"
-        );
+        assert_eq!(child.parent_id, parent.id, "{child:?} is not a child of {parent:?}");
         assert_eq!((&child.node, child.kind), (&name(node), kind), "{child:?}");
         // All nodes share one clock.
         assert!(child.time_ns.0 <= child.time_ns.1, "{child:?}");
-        assert!(
-            child.time_ns.0 >= parent.time_ns.0,
-            "{child:?} starts before {parent:?}"
-        );
-        assert!(
-            child.time_ns.1 <= parent.time_ns.1,
-            "{child:?} ends after {parent:?}"
-        );
+        assert!(child.time_ns.0 >= parent.time_ns.0, "{child:?} starts before {parent:?}");
+        assert!(child.time_ns.1 <= parent.time_ns.1, "{child:?} ends after {parent:?}");
     }
     let request = span(route);
     assert_eq!(request.parent_id, 0xb7ad_6b71_6920_3331_u64.to_be_bytes());
@@ -92,10 +76,7 @@ async fn traces_write_from_follower_to_leader_disk() {
     assert_eq!(span("forward").attributes["hearth.leader"], name(leader));
     let leader_client = &cluster.node(leader).client;
     let (index, _) = leader_client.applied_index_and_hash().await.unwrap();
-    assert_eq!(
-        span("propose").attributes["hearth.log_index"],
-        index.to_string()
-    );
+    assert_eq!(span("propose").attributes["hearth.log_index"], index.to_string());
     assert!(!format!("{spans:?}").contains("secret"), "{spans:?}");
     // At 0% sampling, only requests that the client marks as sampled are traced.
     assert_eq!(collector.spans(None).len(), spans.len());
@@ -107,38 +88,21 @@ async fn flushes_spans_on_shutdown() {
     let mut cluster = start(1, &collector, "100").await;
     let client = cluster.client(0);
     let unknown_method = Method::from_bytes(b"MADEUP").unwrap();
-    assert_eq!(
-        client
-            .request(unknown_method, "v1/kv/nothing", &[], "")
-            .await
-            .unwrap()
-            .status,
-        405
-    );
+    assert_eq!(client.request(unknown_method, "v1/kv/nothing", &[], "").await.unwrap().status, 405);
     let headers = [("x-request-id", "the-last")];
-    let read = client
-        .request(Method::GET, "v1/kv/nothing", &headers, "")
-        .await
-        .unwrap();
+    let read = client.request(Method::GET, "v1/kv/nothing", &headers, "").await.unwrap();
     assert_eq!(read.status, 404);
     assert!(cluster.terminate(0).await.unwrap().success());
     let spans = collector.spans(None);
     // Unknown methods share one span name, because clients could invent any number of them.
-    assert!(
-        spans.iter().any(|span| span.name == "other /v1/kv/{*key}"),
-        "{spans:?}"
-    );
+    assert!(spans.iter().any(|span| span.name == "other /v1/kv/{*key}"), "{spans:?}");
     assert!(!format!("{spans:?}").contains("MADEUP"), "{spans:?}");
-    let last = spans.iter().find(|span| {
-        span.attributes
-            .get("hearth.request_id")
-            .is_some_and(|id| id == "the-last")
-    });
+    let last = spans
+        .iter()
+        .find(|span| span.attributes.get("hearth.request_id").is_some_and(|id| id == "the-last"));
     let last = last.expect("the span of the last request");
     assert!(!last.has_failed && last.parent_id.is_empty(), "{last:?}");
-    let children = spans
-        .iter()
-        .filter(|span| span.parent_id == last.id)
-        .map(|span| span.name.as_str());
+    let children =
+        spans.iter().filter(|span| span.parent_id == last.id).map(|span| span.name.as_str());
     assert_eq!(children.collect::<Vec<_>>(), ["read index", "respond"]);
 }

@@ -34,23 +34,13 @@ async fn put(client: &Client, key: &str, ttl: Duration) -> ExpiringKey {
     let sent = Instant::now();
     let path = format!("v1/kv/{key}?ttl={}ms", ttl.as_millis());
     wait_for("a key with a TTL is written", async || {
-        let reply = client
-            .request(
-                Method::PUT,
-                &path,
-                &[("idempotency-key", key)],
-                "v".to_owned(),
-            )
-            .await?;
+        let reply =
+            client.request(Method::PUT, &path, &[("idempotency-key", key)], "v".to_owned()).await?;
         ensure!(reply.status == 201, reply.text());
         Ok(())
     })
     .await;
-    ExpiringKey {
-        key: key.to_owned(),
-        earliest_expiry: sent + ttl,
-        deadline: Instant::now() + ttl,
-    }
+    ExpiringKey { key: key.to_owned(), earliest_expiry: sent + ttl, deadline: Instant::now() + ttl }
 }
 
 /// Reads a key, retrying until there is a leader.
@@ -67,9 +57,7 @@ impl ExpiringKey {
         loop {
             let read_started = Instant::now();
             if read_key(client, &self.key).await.is_none() {
-                let early = self
-                    .earliest_expiry
-                    .saturating_duration_since(Instant::now());
+                let early = self.earliest_expiry.saturating_duration_since(Instant::now());
                 assert!(early.is_zero(), "{}: expired {early:?} early", self.key);
                 return max_lateness;
             }
@@ -93,16 +81,10 @@ async fn keys_expire_on_time_on_every_node() {
         let mut delays = Vec::new();
         for ttl_ms in [1, 50, 150, 400, 1000] {
             for writer in 0..3 {
-                let (key, ttl) = (
-                    format!("k{round}-{ttl_ms}-{writer}"),
-                    Duration::from_millis(ttl_ms),
-                );
+                let (key, ttl) =
+                    (format!("k{round}-{ttl_ms}-{writer}"), Duration::from_millis(ttl_ms));
                 let expiring = put(&cluster.node(writer).client, &key, ttl).await;
-                delays.push(
-                    expiring
-                        .wait_for_expiry(&cluster.node((writer + 1) % 3).client)
-                        .await,
-                );
+                delays.push(expiring.wait_for_expiry(&cluster.node((writer + 1) % 3).client).await);
             }
         }
         delays.sort_unstable();
@@ -121,9 +103,7 @@ async fn keys_expire_on_time_on_every_node() {
         for (name, query) in [("cleared", ""), ("longer", "?ttl=1h")] {
             let expiring = put(&client, &format!("{name}-{round}"), ttl).await;
             let path = format!("v1/kv/{}{query}", expiring.key);
-            let reply = client
-                .request(Method::PUT, &path, &[], "w".to_owned())
-                .await?;
+            let reply = client.request(Method::PUT, &path, &[], "w".to_owned()).await?;
             ensure!(reply.status == 200, "{path}: {reply}");
             kept.push(expiring);
         }
@@ -132,10 +112,7 @@ async fn keys_expire_on_time_on_every_node() {
         ensure!(reply.status == 200, "{reply}");
         let expires_in = reply.header("hearth-expires-in");
         let ms: u128 = expires_in.strip_suffix("ms").unwrap().parse().unwrap();
-        ensure!(
-            (1..=ttl.as_millis()).contains(&ms),
-            "{expires_in} of {ttl:?}"
-        );
+        ensure!((1..=ttl.as_millis()).contains(&ms), "{expires_in} of {ttl:?}");
         short_lived.wait_for_expiry(&client).await;
         for expiring in kept {
             assert!(expiring.deadline < Instant::now());
@@ -176,12 +153,9 @@ async fn ttls_survive_failover_and_restart() {
             }
             // From here on there is a leader.
             let elected_at = Instant::now();
-            ExpiringKey {
-                deadline: elected_at.max(short_lived.deadline),
-                ..short_lived
-            }
-            .wait_for_expiry(&reader)
-            .await;
+            ExpiringKey { deadline: elected_at.max(short_lived.deadline), ..short_lived }
+                .wait_for_expiry(&reader)
+                .await;
             ensure!(
                 elected_at < long_lived.earliest_expiry,
                 "{scenario} took too long, so the round is inconclusive"
@@ -203,15 +177,9 @@ async fn ttl_margin_ms(client: &Client, expiring: &ExpiringKey) -> i64 {
     })
     .await;
     // Computed after the response, so this is a lower bound on the remaining TTL.
-    let minimum = expiring
-        .earliest_expiry
-        .saturating_duration_since(Instant::now());
-    let remaining_ms: i64 = reply
-        .header("hearth-expires-in")
-        .strip_suffix("ms")
-        .unwrap()
-        .parse()
-        .unwrap();
+    let minimum = expiring.earliest_expiry.saturating_duration_since(Instant::now());
+    let remaining_ms: i64 =
+        reply.header("hearth-expires-in").strip_suffix("ms").unwrap().parse().unwrap();
     remaining_ms - i64::try_from(minimum.as_millis()).unwrap()
 }
 
@@ -226,12 +194,7 @@ async fn ttls_ignore_skewed_wall_clocks() {
     let mut cluster = start_cluster(Options::default()).await;
     let first = cluster.leader().await.unwrap();
     let others = other_nodes(first);
-    let expiring = put(
-        &cluster.node(first).client,
-        "lease",
-        Duration::from_secs(3600),
-    )
-    .await;
+    let expiring = put(&cluster.node(first).client, "lease", Duration::from_secs(3600)).await;
     // There are no further writes, so a restarting node cannot learn the current time from the log.
     for node in others {
         cluster.kill(node).unwrap();
@@ -242,9 +205,7 @@ async fn ttls_ignore_skewed_wall_clocks() {
     cluster.leader_among(&others).await.unwrap();
     let rolling_restart_margin_ms = ttl_margin_ms(&cluster.node(others[0]).client, &expiring).await;
 
-    cluster
-        .set_wall_clock_ahead(others[0], -CLOCK_SKEW_S)
-        .unwrap();
+    cluster.set_wall_clock_ahead(others[0], -CLOCK_SKEW_S).unwrap();
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();
     cluster.leader().await.unwrap();
@@ -253,12 +214,7 @@ async fn ttls_ignore_skewed_wall_clocks() {
         assert!((0..=LATENESS_MS_MAX).contains(&margin_ms), "{margin_ms} ms");
     }
     // New keys still expire on time.
-    let next = put(
-        &cluster.node(first).client,
-        "next",
-        Duration::from_millis(300),
-    )
-    .await;
+    let next = put(&cluster.node(first).client, "next", Duration::from_millis(300)).await;
     next.wait_for_expiry(&cluster.node(others[0]).client).await;
 }
 
@@ -283,19 +239,12 @@ async fn restore_distrusts_a_wall_clock_far_ahead() {
     let cluster = start_cluster(Options::new(1)).await;
     let client = &cluster.node(0).client;
     put(client, "lease", Duration::from_secs(3600)).await;
-    let (backup, target) = (
-        cluster.directory().join("b"),
-        cluster.directory().join("new"),
-    );
+    let (backup, target) = (cluster.directory().join("b"), cluster.directory().join("new"));
     std::fs::write(&backup, client.get("v1/backup").await.unwrap().body).unwrap();
     let skew = wall_clock::skew_environment(400 * 24 * 3600, cluster.directory()).unwrap();
     let restore = |flags: &[&str]| {
         let mut command = std::process::Command::new(binary::hearthd().unwrap());
-        command
-            .arg("restore")
-            .arg(&backup)
-            .arg("--data-dir")
-            .arg(&target);
+        command.arg("restore").arg(&backup).arg("--data-dir").arg(&target);
         Printed::new(command.args(flags).envs(skew.clone()).output())
     };
     restore(&[]).expect_error(["days after the data was saved"]);

@@ -24,9 +24,7 @@ const SCRUB_OFF_FLAG: &str = "--storage-scrub-interval=0s";
 async fn largest_value_is_replicated_and_watched() {
     let nodes = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let follower = &nodes.follower;
-    let events = follower
-        .client
-        .open_event_stream("v1/watch?key=k&previous=true", &[]);
+    let events = follower.client.open_event_stream("v1/watch?key=k&previous=true", &[]);
     let mut events = events.await.unwrap();
     let [old, new] = ["a", "b"].map(|text| text.repeat(VALUE_BYTES_MAX));
     follower.send_ok("PUT /v1/kv/k", &old).await;
@@ -131,20 +129,8 @@ async fn every_kind_of_read_is_served_from_the_last_copy() {
     assert_eq!(compared.await["succeeded"], true);
     for admin in &admins {
         assert!(admin.client.get_key("get").await.unwrap() == Some(value_of("get")));
-        assert!(
-            admin
-                .send("GET /v1/kv/past?revision=6", &[], "")
-                .await
-                .text()
-                == value_of("past")
-        );
-        assert!(
-            admin
-                .send("GET /v1/backup", &[], "")
-                .await
-                .text()
-                .contains(&value_of("backup"))
-        );
+        assert!(admin.send("GET /v1/kv/past?revision=6", &[], "").await.text() == value_of("past"));
+        assert!(admin.send("GET /v1/backup", &[], "").await.text().contains(&value_of("backup")));
         let mut events = admin.client.watch("", "0").await.unwrap();
         for key in keys {
             assert!(next_event(&mut events).await.data["value"] == encoded(key));
@@ -177,11 +163,7 @@ async fn lost_value_costs_only_its_key() {
         ("POST /v1/txn", &cached, get_txn("lost"), 503, "read_failed"),
         ("POST /v1/txn", &[], get_txn("lost"), 504, "outcome_unknown"),
     ] {
-        let body = if body.is_object() {
-            body.to_string()
-        } else {
-            String::new()
-        };
+        let body = if body.is_object() { body.to_string() } else { String::new() };
         let reply = admin.send(line, headers, body).await;
         assert_error(&reply, status, code);
         assert!(reply.text().contains("lost"), "{}", reply.text());
@@ -199,16 +181,11 @@ async fn lost_value_costs_only_its_key() {
     let save = ["backup", "save", backup.to_str().unwrap(), "--omit-damaged"];
     assert!(!hearth(&cluster, &save[..3]).0);
     let (is_saved, summary) = hearth(&cluster, &save);
-    assert!(
-        is_saved && summary.ends_with("omitted: deleted\nomitted: lost\n"),
-        "{summary}"
-    );
+    assert!(is_saved && summary.ends_with("omitted: deleted\nomitted: lost\n"), "{summary}");
     let restored = cluster.directory().join("restored");
     let restore = ["backup", "restore", save[2], "--name=n1", "--data-dir"];
-    let (is_restored, text) = hearth(
-        &cluster,
-        &[&restore[..], &[restored.to_str().unwrap()]].concat(),
-    );
+    let (is_restored, text) =
+        hearth(&cluster, &[&restore[..], &[restored.to_str().unwrap()]].concat());
     assert!(is_restored, "{text}");
 
     admin.send_ok("PUT /v1/kv/lost", "new").await;
@@ -223,19 +200,12 @@ async fn file_that_vanishes_with_the_last_copy_does_not_prevent_a_restart() {
     cluster.restart(0).await.unwrap();
     let admin = ApiClient::admin(cluster.node(0));
     fs::remove_file(find(cluster.node(0), "<lost>").unwrap().0).unwrap();
-    assert_error(
-        &admin.send("GET /v1/kv/lost", &[], "").await,
-        503,
-        "read_failed",
-    );
+    assert_error(&admin.send("GET /v1/kv/lost", &[], "").await, 503, "read_failed");
     wait_for_text(&cluster.node(0).log, "replaced a damaged value file").await;
     admin.send_ok("PUT /v1/kv/intact", "v").await;
     cluster.kill(0).unwrap();
     cluster.restart(0).await.unwrap();
-    let intact = ApiClient::admin(cluster.node(0))
-        .client
-        .get_key("intact")
-        .await;
+    let intact = ApiClient::admin(cluster.node(0)).client.get_key("intact").await;
     assert_eq!(intact.unwrap().unwrap(), "v");
 }
 
@@ -251,9 +221,7 @@ async fn nodes_that_are_all_damaged_at_startup_repair_each_other() {
             past = admin.revision().await;
             admin.send_ok("DELETE /v1/kv/deleted", "").await;
         }
-        admin
-            .send_ok(&format!("PUT /v1/kv/{key}"), value_of(key))
-            .await;
+        admin.send_ok(&format!("PUT /v1/kv/{key}"), value_of(key)).await;
         stop_all(&mut cluster).await;
     }
     // Each node has the only copy of one value.
@@ -406,29 +374,17 @@ async fn recovery_omits_lost_values_only_on_request() {
     cluster.kill(0).unwrap();
     damage(cluster.node(0), "<lost>");
     let data_dir = cluster.node(0).data_dir.to_str().unwrap();
-    let recover = [
-        "cluster",
-        "recover",
-        "--yes",
-        "--data-dir",
-        data_dir,
-        "--omit-damaged",
-    ];
+    let recover = ["cluster", "recover", "--yes", "--data-dir", data_dir, "--omit-damaged"];
     for (arguments, succeeds) in [(&recover[..5], false), (&recover, true)] {
         let (has_succeeded, text) = hearth(&cluster, arguments);
-        assert!(
-            has_succeeded == succeeds && text.contains("\"lost\" is unreadable"),
-            "{text}"
-        );
+        assert!(has_succeeded == succeeds && text.contains("\"lost\" is unreadable"), "{text}");
         assert!(text.contains("Check \"equal\" afterwards"), "{text}");
     }
     cluster.restart(0).await.unwrap();
     let admin = ApiClient::admin(cluster.node(0));
-    for (key, value) in [
-        ("intact", Some(value_of("intact"))),
-        ("equal", Some("lost".into())),
-        ("lost", None),
-    ] {
+    for (key, value) in
+        [("intact", Some(value_of("intact"))), ("equal", Some("lost".into())), ("lost", None)]
+    {
         assert!(admin.client.get_key(key).await.unwrap() == value, "{key}");
     }
 }
@@ -453,10 +409,7 @@ async fn recovery_salvages_a_node_whose_value_file_prevents_its_start() {
         let mut recover = vec!["cluster", "recover", "--yes", "--data-dir", data_dir];
         if is_lost {
             let (has_succeeded, text) = hearth(&cluster, &recover);
-            assert!(
-                !has_succeeded && text.contains("\"first\" is unreadable"),
-                "{text}"
-            );
+            assert!(!has_succeeded && text.contains("\"first\" is unreadable"), "{text}");
             recover.push("--omit-damaged");
         }
         let (has_succeeded, text) = hearth(&cluster, &recover);
@@ -488,9 +441,7 @@ async fn disk_usage_is_bounded_under_overwrites_and_returns_after_deletes() {
             0 => format!("k/cold/{number}"),
             _ => format!("k/hot/{}", number % 16),
         };
-        admin
-            .send_ok(&format!("PUT /v1/kv/{key}"), value(number))
-            .await;
+        admin.send_ok(&format!("PUT /v1/kv/{key}"), value(number)).await;
         if number % 200 == 199 {
             wait_until("the garbage is collected", async || {
                 admin.send_ok("PUT /v1/kv/small", "").await;

@@ -68,11 +68,7 @@ async fn watchers_receive_exactly_written_changes_across_node_failures() {
     let (sender, serving_node) = channel(None);
     let wait_for_serving_node =
         async || wait_for("a stream", async || serving_node.borrow().ok_or("none")).await;
-    let typed = tokio::spawn(watch_with_client(
-        client(&cluster),
-        cluster.endpoints(),
-        sender,
-    ));
+    let typed = tokio::spawn(watch_with_client(client(&cluster), cluster.endpoints(), sender));
     let mut nodes = cluster.clients();
     nodes.rotate_left(wait_for_serving_node().await);
     let hopping = tokio::spawn(watch_by_hand(nodes.clone(), "w/", 7));
@@ -108,23 +104,15 @@ async fn watchers_receive_exactly_written_changes_across_node_failures() {
     written.push(create(&client(&cluster), END_KEY, None).await);
     written.sort_by_key(|change| change.revision);
 
-    for (watcher, prefix, disconnects_min) in [
-        (typed, "w/", OUTAGES.len()),
-        (hopping, "w/", 1),
-        (narrow, "w/1/", 1),
-    ] {
+    for (watcher, prefix, disconnects_min) in
+        [(typed, "w/", OUTAGES.len()), (hopping, "w/", 1), (narrow, "w/1/", 1)]
+    {
         let (received, disconnects) = timeout(3 * WAIT_TIMEOUT, watcher).await.unwrap().unwrap();
         assert!(disconnects >= disconnects_min, "{disconnects} disconnects");
-        let (expired, received): (Vec<_>, Vec<_>) = received
-            .iter()
-            .partition(|change| change.effect == Effect::Expire);
-        assert!(
-            matches!(expired[..], [only] if only.key == EXPIRING_KEY),
-            "{expired:?}"
-        );
-        let mut expected = written
-            .iter()
-            .filter(|change| change.key.starts_with(prefix));
+        let (expired, received): (Vec<_>, Vec<_>) =
+            received.iter().partition(|change| change.effect == Effect::Expire);
+        assert!(matches!(expired[..], [only] if only.key == EXPIRING_KEY), "{expired:?}");
+        let mut expected = written.iter().filter(|change| change.key.starts_with(prefix));
         for change in received {
             assert_eq!(Some(change), expected.next());
         }
@@ -134,10 +122,8 @@ async fn watchers_receive_exactly_written_changes_across_node_failures() {
 
 /// Returns a client whose request timeout outlasts the failure of a node.
 fn client(cluster: &Cluster) -> Client {
-    let options = ClientOptions {
-        request_timeout: Duration::from_secs(30),
-        ..ClientOptions::default()
-    };
+    let options =
+        ClientOptions { request_timeout: Duration::from_secs(30), ..ClientOptions::default() };
     Client::new(cluster.endpoints(), options).unwrap()
 }
 
@@ -167,10 +153,9 @@ async fn watch_with_client(
                 revision: event.revision,
                 key: event.key,
                 effect: match event.change {
-                    watch::Change::Put(put) => Effect::Put {
-                        value: put.value.unwrap().into(),
-                        created: put.created,
-                    },
+                    watch::Change::Put(put) => {
+                        Effect::Put { value: put.value.unwrap().into(), created: put.created }
+                    }
                     watch::Change::Delete => Effect::Delete,
                     watch::Change::Expire => Effect::Expire,
                 },
@@ -244,21 +229,14 @@ async fn put(client: &Client, key: &str, value: &str, ttl: Option<Duration>) -> 
         idempotency_key: Some(IdempotencyKey::random()),
         ..PutOptions::default()
     };
-    client
-        .kv_put(key, value.to_owned(), &options)
-        .await
-        .unwrap()
-        .revision
+    client.kv_put(key, value.to_owned(), &options).await.unwrap().revision
 }
 
 async fn create(client: &Client, key: &str, ttl: Option<Duration>) -> Change {
     Change {
         revision: put(client, key, "v", ttl).await,
         key: key.to_owned(),
-        effect: Effect::Put {
-            value: "v".into(),
-            created: true,
-        },
+        effect: Effect::Put { value: "v".into(), created: true },
     }
 }
 
@@ -274,10 +252,7 @@ async fn write(client: Client, prefix: String) -> Vec<Change> {
         let (revision, steps) = match number % 10 {
             9 => {
                 let deleted = client.kv_delete_prefix(&prefix, Some(&once)).await.unwrap();
-                (
-                    deleted.revision,
-                    keys.iter().map(|key| (key.clone(), false)).collect(),
-                )
+                (deleted.revision, keys.iter().map(|key| (key.clone(), false)).collect())
             }
             3 | 7 => {
                 let second = format!("{prefix}t");
@@ -287,29 +262,19 @@ async fn write(client: Client, prefix: String) -> Vec<Change> {
                     .then(Op::delete(&second))
                     .then(Op::put(&second, value.clone()));
                 let revision = client.txn(&txn, Some(&once)).await.unwrap().revision;
-                (
-                    revision,
-                    vec![(key, true), (second.clone(), false), (second, true)],
-                )
+                (revision, vec![(key, true), (second.clone(), false), (second, true)])
             }
             _ => (put(&client, &key, &value, None).await, vec![(key, true)]),
         };
         for (key, is_put) in steps {
             let effect = if is_put {
-                Effect::Put {
-                    value: value.clone().into(),
-                    created: keys.insert(key.clone()),
-                }
+                Effect::Put { value: value.clone().into(), created: keys.insert(key.clone()) }
             } else if keys.remove(&key) {
                 Effect::Delete
             } else {
                 continue;
             };
-            changes.push(Change {
-                revision,
-                key,
-                effect,
-            });
+            changes.push(Change { revision, key, effect });
         }
     }
     changes

@@ -78,14 +78,7 @@ unsafe fn value_of(mut entry: *const c_char) -> Option<*const c_char> {
 
 fn exists(path: *const c_char) -> bool {
     // SAFETY: the path is a C string.
-    unsafe {
-        syscall(
-            libc::SYS_access,
-            path.addr(),
-            libc::F_OK.cast_unsigned() as usize,
-            0,
-        ) == 0
-    }
+    unsafe { syscall(libc::SYS_access, path.addr(), libc::F_OK.cast_unsigned() as usize, 0) == 0 }
 }
 
 fn pause() {
@@ -100,17 +93,9 @@ fn pause() {
 fn random_word() -> Option<u32> {
     let mut word = 0_u32;
     // SAFETY: the kernel writes only within `word`.
-    let written = unsafe {
-        syscall(
-            libc::SYS_getrandom,
-            (&raw mut word).addr(),
-            size_of::<u32>(),
-            0,
-        )
-    };
-    usize::try_from(written)
-        .is_ok_and(|bytes| bytes == size_of::<u32>())
-        .then_some(word)
+    let written =
+        unsafe { syscall(libc::SYS_getrandom, (&raw mut word).addr(), size_of::<u32>(), 0) };
+    usize::try_from(written).is_ok_and(|bytes| bytes == size_of::<u32>()).then_some(word)
 }
 
 fn exit(status: u8) -> ! {

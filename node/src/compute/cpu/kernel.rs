@@ -23,19 +23,13 @@ pub struct Kernel {
 
 impl Kernel {
     /// The kernel for any CPU. It processes eight bytes at a time in general-purpose registers.
-    pub const PORTABLE: Self = Self {
-        name: "portable",
-        run: portable,
-    };
+    pub const PORTABLE: Self = Self { name: "portable", run: portable };
 
     /// Returns all kernels this CPU supports, fastest first and portable last.
     pub fn available() -> Vec<Self> {
         let kernels = [
             #[cfg(target_arch = "x86_64")]
-            vector::avx512().map(|run| Self {
-                name: "AVX-512",
-                run,
-            }),
+            vector::avx512().map(|run| Self { name: "AVX-512", run }),
             #[cfg(target_arch = "x86_64")]
             vector::avx2().map(|run| Self { name: "AVX2", run }),
             Some(Self::PORTABLE),
@@ -48,9 +42,7 @@ impl Kernel {
         static FASTEST: OnceLock<Kernel> = OnceLock::new();
         let choose = || {
             let mut kernels = Self::available().into_iter();
-            kernels
-                .find(|kernel| kernel.matches_portable())
-                .unwrap_or(Self::PORTABLE)
+            kernels.find(|kernel| kernel.matches_portable()).unwrap_or(Self::PORTABLE)
         };
         *FASTEST.get_or_init(choose)
     }
@@ -98,10 +90,7 @@ impl fmt::Debug for Kernel {
 /// of a word at once (L. Lamport, "Multiple byte processing with full-word instructions", CACM
 /// 18(8), 1975).
 fn portable(lanes: &mut Lanes, steps: u32) -> Block {
-    let mut block = Block {
-        sum: 0,
-        rejected: 0,
-    };
+    let mut block = Block { sum: 0, rejected: 0 };
     for lane in 0..LANES {
         let mut words = lanes.0.map(|row| row[lane]);
         let mut remaining = steps;

@@ -108,31 +108,18 @@ impl Cpu {
     /// Fails if the generators cannot be seeded, or the threads cannot be started.
     pub fn new(config: &CpuConfig, metrics: &ComputeMetrics) -> anyhow::Result<Self> {
         const NO_THREADS: &str = "cannot start the compute worker threads";
-        let samplers = (0..config.threads)
-            .map(|_| new_sampler())
-            .collect::<Result<_, _>>()?;
-        let workers = Workers::start(
-            "cpu",
-            NICENESS,
-            config.queue_max,
-            WORKER_BATCH_JOBS,
-            samplers,
-        );
+        let samplers = (0..config.threads).map(|_| new_sampler()).collect::<Result<_, _>>()?;
+        let workers =
+            Workers::start("cpu", NICENESS, config.queue_max, WORKER_BATCH_JOBS, samplers);
         let workers = Arc::new(workers.context(NO_THREADS)?);
         let pool = Arc::new(Pool::new(config.pool, metrics.endpoint("cpu")));
         if config.pool.size > 0 {
             let sampler = new_sampler()?;
             let (workers, pool) = (workers.clone(), pool.clone());
             let producer = thread::Builder::new().name("cpu-producer".to_owned());
-            producer
-                .spawn(move || produce(&pool, &workers, sampler))
-                .context(NO_THREADS)?;
+            producer.spawn(move || produce(&pool, &workers, sampler)).context(NO_THREADS)?;
         }
-        Ok(Self {
-            workers,
-            pool,
-            inline_samplers: create_inline_samplers()?,
-        })
+        Ok(Self { workers, pool, inline_samplers: create_inline_samplers()? })
     }
 
     /// Returns a sum that is computed for this call, or precomputed and used only once. Fails
@@ -148,14 +135,9 @@ impl Cpu {
         }
         let pool = Arc::clone(&self.pool);
         let result = move |sampler: &mut Sampler| {
-            pool.take()
-                .unwrap_or_else(|| ComputeResult::live(sampler.sum()))
+            pool.take().unwrap_or_else(|| ComputeResult::live(sampler.sum()))
         };
-        let result = self
-            .workers
-            .run(1, priority.pause(), result)
-            .await
-            .map_err(to_cpu_error)?;
+        let result = self.workers.run(1, priority.pause(), result).await.map_err(to_cpu_error)?;
         if result.source == ResultSource::Live {
             self.pool.record_live_result();
         }
@@ -191,11 +173,7 @@ impl Cpu {
         priority: CpuPriority,
     ) -> Result<ComputeResult<Vec<u32>>, CpuError> {
         let sums = move |sampler: &mut Sampler| (0..count).map(|_| sampler.sum()).collect();
-        let value = self
-            .workers
-            .run(count, priority.pause(), sums)
-            .await
-            .map_err(to_cpu_error)?;
+        let value = self.workers.run(count, priority.pause(), sums).await.map_err(to_cpu_error)?;
         self.pool.record_live_result();
         Ok(ComputeResult::live(value))
     }
@@ -214,18 +192,13 @@ fn create_inline_samplers() -> anyhow::Result<Vec<Mutex<Sampler>>> {
         started.elapsed()
     };
     // Use the fastest of several runs to exclude noise.
-    let fastest = std::iter::repeat_with(sum)
-        .take(10)
-        .min()
-        .unwrap_or_default();
+    let fastest = std::iter::repeat_with(sum).take(10).min().unwrap_or_default();
     if fastest > INLINE_DURATION_MAX {
         return Ok(Vec::new());
     }
     // One per Tokio worker thread.
     let threads = thread::available_parallelism().map_or(1, NonZero::get);
-    (0..threads)
-        .map(|_| new_sampler().map(Mutex::new))
-        .collect()
+    (0..threads).map(|_| new_sampler().map(Mutex::new)).collect()
 }
 
 impl Drop for Cpu {
@@ -236,9 +209,7 @@ impl Drop for Cpu {
 
 fn to_cpu_error(error: JobError) -> CpuError {
     match error {
-        JobError::QueueFull => CpuError::Overloaded {
-            retry_after: RETRY_AFTER,
-        },
+        JobError::QueueFull => CpuError::Overloaded { retry_after: RETRY_AFTER },
         JobError::Aborted => CpuError::WorkerExited,
     }
 }
@@ -251,12 +222,9 @@ fn produce(pool: &Pool<u32>, workers: &Workers<Sampler>, mut sampler: Sampler) {
         let pause = if missing > 0 && workers.is_idle() {
             let started = thread_time();
             pool.fill(
-                (0..missing.min(PRODUCER_BATCH_SUMS))
-                    .map(|_| sampler.sum())
-                    .collect::<Vec<_>>(),
+                (0..missing.min(PRODUCER_BATCH_SUMS)).map(|_| sampler.sum()).collect::<Vec<_>>(),
             );
-            pool.config()
-                .pause_after(thread_time().saturating_sub(started))
+            pool.config().pause_after(thread_time().saturating_sub(started))
         } else {
             PRODUCER_POLL_INTERVAL
         };
@@ -280,15 +248,7 @@ mod tests {
 
     fn cpu(pool: PoolConfig) -> Cpu {
         let metrics = ComputeMetrics::register(&Registry::new()).unwrap();
-        Cpu::new(
-            &CpuConfig {
-                threads: 2,
-                queue_max: 10,
-                pool,
-            },
-            &metrics,
-        )
-        .unwrap()
+        Cpu::new(&CpuConfig { threads: 2, queue_max: 10, pool }, &metrics).unwrap()
     }
 
     /// Returns whether `sum` is within ten standard deviations (9,220 each) of the mean.
@@ -299,16 +259,11 @@ mod tests {
     #[tokio::test]
     async fn sums_differ_and_are_plausible() {
         let cpu = cpu(PoolConfig::OFF);
-        let (first, second) = tokio::join!(
-            cpu.sum(CpuPriority::Immediate),
-            cpu.sum(CpuPriority::Background)
-        );
+        let (first, second) =
+            tokio::join!(cpu.sum(CpuPriority::Immediate), cpu.sum(CpuPriority::Background));
         let (first, second) = (first.unwrap(), second.unwrap());
         // Equal sums have a probability of 1 in 30,000.
-        assert!(
-            is_plausible(first.value) && is_plausible(second.value),
-            "{first:?} {second:?}"
-        );
+        assert!(is_plausible(first.value) && is_plausible(second.value), "{first:?} {second:?}");
         let third = cpu.sum(CpuPriority::Immediate).await.unwrap();
         assert!(first != second || second != third);
         assert_eq!(third.source, ResultSource::Live);
@@ -321,8 +276,7 @@ mod tests {
         // Simulate a CPU without vector instructions, which is too slow for inline sums.
         cpu.inline_samplers.clear();
         assert!(!ready(&cpu, CpuPriority::Immediate));
-        cpu.inline_samplers
-            .push(Mutex::new(Sampler::from_system().unwrap()));
+        cpu.inline_samplers.push(Mutex::new(Sampler::from_system().unwrap()));
         assert!(ready(&cpu, CpuPriority::Immediate));
         assert!(!ready(&cpu, CpuPriority::Background));
         // A busy inline sampler is never waited for: the sum goes to a worker.
@@ -333,19 +287,9 @@ mod tests {
 
     #[tokio::test]
     async fn computes_batch_of_sums() {
-        let batch = cpu(PoolConfig::OFF)
-            .sums(1000, CpuPriority::Immediate)
-            .await
-            .unwrap();
-        assert_eq!(
-            (batch.value.len(), batch.source),
-            (1000, ResultSource::Live)
-        );
-        assert!(
-            batch.value.iter().all(|sum| is_plausible(*sum)),
-            "{:?}",
-            batch.value
-        );
+        let batch = cpu(PoolConfig::OFF).sums(1000, CpuPriority::Immediate).await.unwrap();
+        assert_eq!((batch.value.len(), batch.source), (1000, ResultSource::Live));
+        assert!(batch.value.iter().all(|sum| is_plausible(*sum)), "{:?}", batch.value);
         let mut distinct = batch.value.clone();
         distinct.sort_unstable();
         distinct.dedup();
@@ -356,11 +300,7 @@ mod tests {
     #[tokio::test]
     async fn pool_refills_after_draining() {
         let size = 100;
-        let cpu = cpu(PoolConfig {
-            size,
-            age_max: Duration::from_secs(3600),
-            cpu_percent: 100,
-        });
+        let cpu = cpu(PoolConfig { size, age_max: Duration::from_secs(3600), cpu_percent: 100 });
         for _ in 0..3 {
             while cpu.pool.refill_count() > 0 {
                 tokio::time::sleep(Duration::from_millis(1)).await;

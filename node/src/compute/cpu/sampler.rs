@@ -42,18 +42,12 @@ impl Sampler {
     /// Fails if the operating system cannot provide randomness.
     pub fn from_system() -> Result<Self, rand::rngs::SysError> {
         let lanes = Lanes::from_words(|| SysRng.try_next_u64())?;
-        Ok(Self {
-            lanes,
-            kernel: Kernel::fastest(),
-        })
+        Ok(Self { lanes, kernel: Kernel::fastest() })
     }
 
     /// Creates a deterministic sampler on the given kernel, for tests and benchmarks.
     pub fn from_seed(seed: u64, kernel: Kernel) -> Self {
-        Self {
-            lanes: Lanes::from_seed(seed),
-            kernel,
-        }
+        Self { lanes: Lanes::from_seed(seed), kernel }
     }
 
     /// Returns the sum of [`SAMPLES`] independent samples, each uniform on `0..=SAMPLE_MAX`.
@@ -78,9 +72,7 @@ impl Sampler {
 
 /// Returns the values of a step in order, including rejected values.
 fn values(step: [u64; LANES]) -> impl Iterator<Item = u8> {
-    step.into_iter()
-        .flat_map(|word| word.to_le_bytes())
-        .map(|byte| byte & 0x7f)
+    step.into_iter().flat_map(|word| word.to_le_bytes()).map(|byte| byte & 0x7f)
 }
 
 #[cfg(test)]

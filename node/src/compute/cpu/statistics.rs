@@ -19,9 +19,8 @@ fn samples(seed: u64) -> impl Iterator<Item = u32> {
 fn reference_sum(lanes: &mut Lanes) -> u32 {
     let (mut total, mut remaining) = (0, SAMPLES);
     while remaining > 0 {
-        for value in values(lanes.step())
-            .filter(|value| *value <= SAMPLE_MAX)
-            .take(remaining as usize)
+        for value in
+            values(lanes.step()).filter(|value| *value <= SAMPLE_MAX).take(remaining as usize)
         {
             total += u32::from(value);
             remaining -= 1;
@@ -34,12 +33,7 @@ fn reference_sum(lanes: &mut Lanes) -> u32 {
 #[test]
 fn generator_matches_xoshiro256_plus_plus() {
     let mut words = [1, 2, 3, 4];
-    let expected = [
-        41_943_041,
-        58_720_359,
-        3_588_806_011_781_223,
-        3_591_011_842_654_386,
-    ];
+    let expected = [41_943_041, 58_720_359, 3_588_806_011_781_223, 3_591_011_842_654_386];
     for expected in expected {
         assert_eq!(xoshiro_next(&mut words), expected);
     }
@@ -54,15 +48,8 @@ fn every_kernel_matches_reference_sum() {
             // Each sum continues from the state left by the previous sum.
             for number in 0..3 {
                 let expected = reference_sum(&mut lanes);
-                assert_eq!(
-                    sampler.sum(),
-                    expected,
-                    "{kernel:?}, seed {seed}, sum {number}"
-                );
-                assert_eq!(
-                    sampler.lanes, lanes,
-                    "{kernel:?}, seed {seed}, sum {number}"
-                );
+                assert_eq!(sampler.sum(), expected, "{kernel:?}, seed {seed}, sum {number}");
+                assert_eq!(sampler.lanes, lanes, "{kernel:?}, seed {seed}, sum {number}");
             }
         }
     }
@@ -98,10 +85,7 @@ fn every_kernel_handles_extreme_states() {
 }
 
 fn chi_square(counts: &[u32], expected: f64) -> f64 {
-    counts
-        .iter()
-        .map(|n| (f64::from(*n) - expected).powi(2) / expected)
-        .sum()
+    counts.iter().map(|n| (f64::from(*n) - expected).powi(2) / expected).sum()
 }
 
 #[test]
@@ -113,11 +97,7 @@ fn samples_are_uniform() {
     }
     let count = f64::from(COUNT);
     let moment = |f: &dyn Fn(f64) -> f64| -> f64 {
-        counts
-            .iter()
-            .zip(0u32..)
-            .map(|(n, value)| f64::from(*n) * f(f64::from(value)))
-            .sum::<f64>()
+        counts.iter().zip(0u32..).map(|(n, value)| f64::from(*n) * f(f64::from(value))).sum::<f64>()
             / count
     };
     let mean = moment(&|value| value);
@@ -127,10 +107,7 @@ fn samples_are_uniform() {
     assert!((mean - 50.0).abs() < 4.0 * (850.0 / count).sqrt(), "{mean}");
     // Its fourth central moment is 850² * 1.8 (within 0.1%), so the sample variance has variance
     // 850² * 0.8 / n.
-    assert!(
-        (variance - 850.0).abs() < 4.0 * 850.0 * (0.8 / count).sqrt(),
-        "{variance}"
-    );
+    assert!((variance - 850.0).abs() < 4.0 * 850.0 * (0.8 / count).sqrt(), "{variance}");
     let chi_square = chi_square(&counts, count / 101.0);
     // The 0.1 % and 99.9 % quantiles at 100 degrees of freedom.
     assert!((61.9..149.4).contains(&chi_square), "{chi_square}");
@@ -166,10 +143,7 @@ fn pairs_of_samples_are_uniform() {
     // With this many degrees of freedom f, the statistic is nearly normal with mean f and variance
     // 2f. Allow four standard deviations.
     let freedom = 101.0 * 101.0 - 1.0;
-    assert!(
-        (chi_square - freedom).abs() < 4.0 * f64::sqrt(2.0 * freedom),
-        "{chi_square}"
-    );
+    assert!((chi_square - freedom).abs() < 4.0 * f64::sqrt(2.0 * freedom), "{chi_square}");
 }
 
 #[test]
@@ -187,10 +161,7 @@ fn sums_have_expected_mean_and_variance() {
             "{kernel:?} {mean}"
         );
         let error = (variance / expected - 1.0).abs();
-        assert!(
-            error < 4.0 * (2.0 / f64::from(SUMS)).sqrt(),
-            "{kernel:?} {variance}"
-        );
+        assert!(error < 4.0 * (2.0 / f64::from(SUMS)).sqrt(), "{kernel:?} {variance}");
     }
 }
 

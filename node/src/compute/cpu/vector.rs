@@ -42,10 +42,7 @@ fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
     };
     let [mut s0, mut s1, mut s2, mut s3] = lanes.0.each_ref().map(load);
     let zero = _mm512_setzero_si512();
-    let (bits, max) = (
-        _mm512_set1_epi8(VALUE_BITS),
-        _mm512_set1_epi8(SAMPLE_MAX_I8),
-    );
+    let (bits, max) = (_mm512_set1_epi8(VALUE_BITS), _mm512_set1_epi8(SAMPLE_MAX_I8));
     let (mut sums, mut accepted_count) = (zero, 0);
     for _ in 0..steps {
         let result = _mm512_add_epi64(_mm512_rol_epi64::<23>(_mm512_add_epi64(s0, s3)), s0);
@@ -86,10 +83,7 @@ fn avx2_block(lanes: &mut Lanes, steps: u32) -> Block {
         })
     });
     let zero = _mm256_setzero_si256();
-    let (bits, max) = (
-        _mm256_set1_epi8(VALUE_BITS),
-        _mm256_set1_epi8(SAMPLE_MAX_I8),
-    );
+    let (bits, max) = (_mm256_set1_epi8(VALUE_BITS), _mm256_set1_epi8(SAMPLE_MAX_I8));
     let mut sums = zero;
     // Each byte counts the rejected values at its position, at most STEPS_MAX.
     let mut rejected = [zero; 2];

@@ -75,10 +75,7 @@ impl LocalProgramError {
         // Spawning reports a single error for all of its steps. A stat of `dir/.` needs the same
         // permissions as entering `dir`.
         if let Err(source) = std::fs::metadata(config.working_dir.join(".")) {
-            return Self::WorkingDirInaccessible {
-                path: config.working_dir.clone(),
-                source,
-            };
+            return Self::WorkingDirInaccessible { path: config.working_dir.clone(), source };
         }
         let path = config.program.clone();
         match source.raw_os_error().map(Errno::from_raw_os_error) {

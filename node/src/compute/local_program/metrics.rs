@@ -94,12 +94,7 @@ impl Metrics {
         registry.register(Box::new(waiting.clone()))?;
         registry.register(Box::new(duration_seconds.clone()))?;
         registry.register(Box::new(exits.clone()))?;
-        Ok(Self {
-            running,
-            waiting,
-            duration_seconds,
-            exits,
-        })
+        Ok(Self { running, waiting, duration_seconds, exits })
     }
 
     pub(super) fn record_outcome(&self, outcome: Outcome) {
@@ -120,10 +115,7 @@ impl Metrics {
     /// it was dequeued to run.
     pub(super) fn track_queued(&self) -> QueuedGuard<'_> {
         self.waiting.inc();
-        QueuedGuard {
-            metrics: self,
-            dequeued: false,
-        }
+        QueuedGuard { metrics: self, dequeued: false }
     }
 }
 

@@ -100,10 +100,7 @@ impl LocalProgram {
         if precompute_limit > 0 {
             tokio::spawn(precompute::produce(shared.clone(), Arc::downgrade(&owner)));
         }
-        Ok(Self {
-            shared,
-            _owner: owner,
-        })
+        Ok(Self { shared, _owner: owner })
     }
 
     /// Returns an exit status from the pool or from a new run. Each status is returned only once.
@@ -128,9 +125,7 @@ impl LocalProgram {
         let shared = &self.shared;
         let Ok(admission) = shared.admission_permits.clone().try_acquire_owned() else {
             shared.metrics.record_outcome(Outcome::Overloaded);
-            return Err(LocalProgramError::Overloaded {
-                retry_after: shared.retry_after(),
-            });
+            return Err(LocalProgramError::Overloaded { retry_after: shared.retry_after() });
         };
         let waiting = shared.metrics.track_queued();
         let run_permit = shared.run_permits.clone().acquire_owned().await;
@@ -139,19 +134,10 @@ impl LocalProgram {
             return Err(LocalProgramError::exit_status_lost("the queue is closed"));
         };
         let (reply, response) = oneshot::channel();
-        let permits = RunPermits {
-            _admission_permit: Some(admission),
-            _run_permit: run_permit,
-        };
-        tokio::spawn(
-            shared
-                .clone()
-                .supervise(permits, RunPurpose::Request, reply),
-        );
+        let permits = RunPermits { _admission_permit: Some(admission), _run_permit: run_permit };
+        tokio::spawn(shared.clone().supervise(permits, RunPurpose::Request, reply));
         response.await.unwrap_or_else(|_| {
-            Err(LocalProgramError::exit_status_lost(
-                "the node is shutting down",
-            ))
+            Err(LocalProgramError::exit_status_lost("the node is shutting down"))
         })
     }
 }

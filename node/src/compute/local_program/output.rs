@@ -27,12 +27,7 @@ pub(super) struct Output {
 
 impl Output {
     pub(super) fn new(reader: pipe::Receiver, retained_bytes_max: usize) -> Self {
-        Self {
-            reader,
-            retained: Vec::new(),
-            retained_bytes_max,
-            total_bytes: 0,
-        }
+        Self { reader, retained: Vec::new(), retained_bytes_max, total_bytes: 0 }
     }
 
     /// Reads until the program exceeds the output limit, and returns that limit in bytes. Never
@@ -65,8 +60,7 @@ impl Output {
         let mut buffer = [0; READ_BYTES];
         let bytes = self.reader.try_read(&mut buffer)?;
         let remaining = self.retained_bytes_max - self.retained.len();
-        self.retained
-            .extend_from_slice(&buffer[..bytes.min(remaining)]);
+        self.retained.extend_from_slice(&buffer[..bytes.min(remaining)]);
         self.total_bytes += bytes as u64;
         Ok(bytes)
     }

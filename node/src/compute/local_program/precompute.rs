@@ -54,11 +54,7 @@ pub(super) async fn produce(shared: Arc<RunnerState>, owners: Weak<()>) {
                 None => next_start = now + PRODUCER_POLL_INTERVAL,
             }
         }
-        let next = if due {
-            next_start
-        } else {
-            Instant::now() + PRODUCER_POLL_INTERVAL
-        };
+        let next = if due { next_start } else { Instant::now() + PRODUCER_POLL_INTERVAL };
         // Wake at least once per tick to handle finished runs and expired results.
         sleep_until(next.min(Instant::now() + PRODUCER_POLL_INTERVAL)).await;
     }
@@ -67,14 +63,8 @@ pub(super) async fn produce(shared: Arc<RunnerState>, owners: Weak<()>) {
 /// Runs the program once and adds its exit status to the pool. Returns the CPU time it used.
 async fn run(shared: Arc<RunnerState>, permits: RunPermits) -> Result<Duration, LocalProgramError> {
     let (reply, response) = oneshot::channel();
-    Arc::clone(&shared)
-        .supervise(permits, RunPurpose::Precompute, reply)
-        .await;
-    let lost = |_| {
-        Err(LocalProgramError::exit_status_lost(
-            "the node is shutting down",
-        ))
-    };
+    Arc::clone(&shared).supervise(permits, RunPurpose::Precompute, reply).await;
+    let lost = |_| Err(LocalProgramError::exit_status_lost("the node is shutting down"));
     let RunResult { status, cpu_time } = response.await.unwrap_or_else(lost)?;
     shared.pool.fill([status]);
     Ok(cpu_time)

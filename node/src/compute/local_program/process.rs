@@ -21,10 +21,7 @@ use crate::sys;
 /// Maximum time that dropping a [`ProcessGroup`] blocks for the killed program to exit. SIGKILL
 /// takes effect in microseconds unless the process is stuck in the kernel, which must not hang the
 /// node.
-const DROP_WAIT: Timespec = Timespec {
-    tv_sec: 1,
-    tv_nsec: 0,
-};
+const DROP_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 /// The process group of a spawned program.
 ///
@@ -73,9 +70,7 @@ impl SpawnedProcess {
     pub(super) fn start(config: &LocalProgramConfig) -> Result<Self, LocalProgramError> {
         let (group, output) = Self::spawn(config)
             .map_err(|error| LocalProgramError::from_spawn_error(config, error))?;
-        Self { group, output }
-            .prepare(config)
-            .map_err(LocalProgramError::ExitStatusLost)
+        Self { group, output }.prepare(config).map_err(LocalProgramError::ExitStatusLost)
     }
 
     fn spawn(config: &LocalProgramConfig) -> io::Result<(ProcessGroup, OwnedFd)> {
@@ -94,11 +89,7 @@ impl SpawnedProcess {
         let child = command.spawn()?;
         // Dropping the command closes this process's copies of the write end.
         Ok((
-            ProcessGroup {
-                id: Pid::from_child(&child),
-                exit_fd: None,
-                reaped: false,
-            },
+            ProcessGroup { id: Pid::from_child(&child), exit_fd: None, reaped: false },
             output.into(),
         ))
     }
@@ -121,13 +112,7 @@ impl SpawnedProcess {
             .clone()
             .ok_or_else(|| io::Error::other("the process has no exit notifier"))?;
         let output = Output::new(pipe::Receiver::from_owned_fd(output)?, retained_bytes_max);
-        Ok((
-            Process {
-                exited: register_exit_fd(exit_fd)?,
-                group,
-            },
-            output,
-        ))
+        Ok((Process { exited: register_exit_fd(exit_fd)?, group }, output))
     }
 }
 
@@ -197,14 +182,8 @@ fn try_wait(id: Pid) -> io::Result<Option<ProcessExit>> {
     let mut usage = std::mem::MaybeUninit::<libc::rusage>::zeroed();
     #[allow(unsafe_code, reason = "there is no safe wrapper")]
     // SAFETY: both pointers refer to locals that outlive the call.
-    let reaped = unsafe {
-        libc::wait4(
-            id.as_raw_pid(),
-            &raw mut status,
-            libc::WNOHANG,
-            usage.as_mut_ptr(),
-        )
-    };
+    let reaped =
+        unsafe { libc::wait4(id.as_raw_pid(), &raw mut status, libc::WNOHANG, usage.as_mut_ptr()) };
     match reaped {
         0 => return Ok(None),
         -1 => return Err(io::Error::last_os_error()),
@@ -218,10 +197,7 @@ fn try_wait(id: Pid) -> io::Result<Option<ProcessExit>> {
         seconds + Duration::from_micros(u64::try_from(time.tv_usec).unwrap_or_default())
     };
     let cpu_time = time(usage.ru_utime) + time(usage.ru_stime);
-    Ok(Some(ProcessExit {
-        status: ExitStatus::from_raw(status),
-        cpu_time,
-    }))
+    Ok(Some(ProcessExit { status: ExitStatus::from_raw(status), cpu_time }))
 }
 
 /// Returns the resource limits of the program. Its children inherit them.
@@ -246,11 +222,8 @@ impl Drop for ProcessGroup {
             Some(exit_fd) => {
                 poll(&mut [PollFd::new(exit_fd, PollFlags::IN)], Some(&DROP_WAIT)).map(drop)
             }
-            None => waitid(
-                WaitId::Pid(self.id),
-                WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
-            )
-            .map(drop),
+            None => waitid(WaitId::Pid(self.id), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)
+                .map(drop),
         };
         let _ = self.collect_status();
     }

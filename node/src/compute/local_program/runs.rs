@@ -140,10 +140,7 @@ impl RunnerState {
             return None;
         }
         let run_permit = Arc::clone(&self.run_permits).try_acquire_owned().ok()?;
-        Some(RunPermits {
-            _admission_permit: None,
-            _run_permit: run_permit,
-        })
+        Some(RunPermits { _admission_permit: None, _run_permit: run_permit })
     }
 
     /// Starts the program, on a thread that may block.
@@ -162,9 +159,7 @@ impl RunnerState {
             .run(1, Duration::ZERO, start)
             .await
             .map_err(|_| LocalProgramError::exit_status_lost("the spawner thread exited"))?;
-        started?
-            .register(self.config.output_bytes_max)
-            .map_err(LocalProgramError::ExitStatusLost)
+        started?.register(self.config.output_bytes_max).map_err(LocalProgramError::ExitStatusLost)
     }
 
     /// Converts the wait status of a program into the caller's result.
@@ -199,8 +194,7 @@ impl RunnerState {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX / 8);
         let old_ms = self.average_run_ms.load(Ordering::Relaxed);
         // Concurrent updates may overwrite each other, which is acceptable for an estimate.
-        self.average_run_ms
-            .store(old_ms - old_ms / 8 + elapsed_ms / 8, Ordering::Relaxed);
+        self.average_run_ms.store(old_ms - old_ms / 8 + elapsed_ms / 8, Ordering::Relaxed);
     }
 
     /// Estimates the time until the currently queued requests have been served.

@@ -50,16 +50,11 @@ impl Fixture {
     fn new(config: LocalProgramConfig) -> Self {
         let registry = Registry::new();
         let metrics = ComputeMetrics::register(&registry).unwrap();
-        Self {
-            program: LocalProgram::new(config, &registry, &metrics).unwrap(),
-            registry,
-        }
+        Self { program: LocalProgram::new(config, &registry, &metrics).unwrap(), registry }
     }
 
     async fn run_with_source(&self) -> Result<ComputeResult<u8>, LocalProgramError> {
-        tokio::time::timeout(TIMEOUT, self.program.run())
-            .await
-            .expect("the run timed out")
+        tokio::time::timeout(TIMEOUT, self.program.run()).await.expect("the run timed out")
     }
 
     async fn run(&self) -> Result<u8, LocalProgramError> {
@@ -75,25 +70,16 @@ impl Fixture {
     /// Returns the value of a metric, named as in the Prometheus text format.
     fn metric(&self, name: &str) -> u64 {
         let text = hearth_monitoring::registry::encode(&self.registry).unwrap();
-        let line = text
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        line.unwrap_or_else(|| panic!("{name} in {text}"))
-            .parse()
-            .unwrap()
+        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        line.unwrap_or_else(|| panic!("{name} in {text}")).parse().unwrap()
     }
 
     fn exit_count(&self, outcome: &str) -> u64 {
-        self.metric(&format!(
-            "hearth_local_program_exits_total{{outcome=\"{outcome}\"}}"
-        ))
+        self.metric(&format!("hearth_local_program_exits_total{{outcome=\"{outcome}\"}}"))
     }
 
     async fn wait_idle(&self) {
-        wait_until("nothing runs", || {
-            self.metric("hearth_local_program_running") == 0
-        })
-        .await;
+        wait_until("nothing runs", || self.metric("hearth_local_program_running") == 0).await;
     }
 }
 
@@ -106,24 +92,15 @@ async fn run(config: LocalProgramConfig) -> Result<u8, LocalProgramError> {
 async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting until {description}"
-        );
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
 /// Waits until a script has completely written a PID to `file`, and returns it.
 async fn wait_for_pid(file: &Path) -> Pid {
-    let pid = || {
-        fs::read_to_string(file)
-            .ok()?
-            .strip_suffix('\n')?
-            .parse()
-            .ok()
-            .and_then(Pid::from_raw)
-    };
+    let pid =
+        || fs::read_to_string(file).ok()?.strip_suffix('\n')?.parse().ok().and_then(Pid::from_raw);
     wait_until("the script writes its process id", || pid().is_some()).await;
     pid().unwrap()
 }
@@ -142,9 +119,7 @@ impl ForkingScript {
         let dir = tempfile::tempdir().unwrap();
         let config = LocalProgramConfig {
             working_dir: dir.path().into(),
-            ..shell(&format!(
-                "/bin/sleep 300 & echo $! > child; echo $$ > leader; {then}"
-            ))
+            ..shell(&format!("/bin/sleep 300 & echo $! > child; echo $$ > leader; {then}"))
         };
         (Self(dir), config)
     }
@@ -171,10 +146,7 @@ async fn returns_every_exit_status() {
 async fn assert_statuses_are_returned(statuses: &[u8]) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("status");
-    let fixture = Fixture::new(shell(&format!(
-        "read status < {}; exit $status",
-        file.display()
-    )));
+    let fixture = Fixture::new(shell(&format!("read status < {}; exit $status", file.display())));
     for &status in statuses {
         fs::write(&file, format!("{status}\n")).unwrap();
         assert_eq!(fixture.run().await.unwrap(), status);
@@ -205,20 +177,13 @@ async fn classifies_spawn_errors() {
     use LocalProgramError::{ExecutableNotFound, NotExecutable, WorkingDirInaccessible};
     let absent = dir.path().join("absent");
     let error = run(config(&absent, &[])).await.unwrap_err();
+    assert!(matches!(&error, ExecutableNotFound { path, .. } if *path == absent), "{error}");
     assert!(
-        matches!(&error, ExecutableNotFound { path, .. } if *path == absent),
-        "{error}"
-    );
-    assert!(
-        error
-            .to_string()
-            .starts_with(&format!("{} does not exist", absent.display())),
+        error.to_string().starts_with(&format!("{} does not exist", absent.display())),
         "{error}"
     );
 
-    let error = run(config(script("a", "#!/no/such/shell\n", 0o755), &[]))
-        .await
-        .unwrap_err();
+    let error = run(config(script("a", "#!/no/such/shell\n", 0o755), &[])).await.unwrap_err();
     assert!(matches!(error, ExecutableNotFound { .. }), "{error}");
     let mut not_executable = vec![script("b", "#!/bin/sh\n", 0o644), dir.path().into()];
     // A file without a shebang is not run as a script, except on macOS, where `execvp` falls back
@@ -231,15 +196,10 @@ async fn classifies_spawn_errors() {
         assert!(matches!(error, NotExecutable { .. }), "{error}");
     }
 
-    let bad_dir = Fixture::new(LocalProgramConfig {
-        working_dir: absent.clone(),
-        ..shell("exit 0")
-    });
+    let bad_dir =
+        Fixture::new(LocalProgramConfig { working_dir: absent.clone(), ..shell("exit 0") });
     let error = bad_dir.run().await.unwrap_err();
-    assert!(
-        matches!(&error, WorkingDirInaccessible { path, .. } if *path == absent),
-        "{error}"
-    );
+    assert!(matches!(&error, WorkingDirInaccessible { path, .. } if *path == absent), "{error}");
     assert_eq!(bad_dir.exit_count("spawn_error"), 1);
     bad_dir.wait_idle().await;
 }
@@ -257,9 +217,7 @@ async fn program_gets_only_configured_environment() {
     let own_stat = fs::read_to_string("/proc/self/stat").unwrap();
     let nice: i32 = own_stat.split(' ').nth(18).unwrap().parse().unwrap();
     let mut config = shell(&script);
-    config
-        .args
-        .extend(["sh".to_owned(), "$HOME".to_owned(), "; exit 9".to_owned()]);
+    config.args.extend(["sh".to_owned(), "$HOME".to_owned(), "; exit 9".to_owned()]);
     for env in [vec![], vec![("A".to_owned(), "b c".to_owned())]] {
         let environment = if env.is_empty() { "" } else { "A=b c\n" };
         let fixture = Fixture::new(LocalProgramConfig {
@@ -295,17 +253,12 @@ async fn no_descriptor_is_inherited() {
     let out = dir.path().join("out");
     // The glob also matches the descriptor the shell uses to list the directory, which is closed by
     // the time readlink runs.
-    let script = format!(
-        "exec > {}; /bin/readlink /proc/$$/fd/*; exit 0",
-        out.display()
-    );
+    let script = format!("exec > {}; /bin/readlink /proc/$$/fd/*; exit 0", out.display());
     assert_eq!(run(shell(&script)).await.unwrap(), 0);
     let listing = fs::read_to_string(&out).unwrap();
     let mut targets: Vec<&str> = listing.lines().collect();
     targets.sort_unstable();
-    let [input, output, pipe] = targets.as_slice() else {
-        panic!("{listing}")
-    };
+    let [input, output, pipe] = targets.as_slice() else { panic!("{listing}") };
     assert_eq!((*input, Path::new(output)), ("/dev/null", out.as_path()));
     assert!(pipe.starts_with("pipe:"), "{listing}");
 }
@@ -326,10 +279,7 @@ async fn timeout_kills_program_and_children() {
         pids
     });
     let error = result.unwrap().unwrap_err();
-    assert!(
-        matches!(error, LocalProgramError::Timeout { after } if after == timeout),
-        "{error}"
-    );
+    assert!(matches!(error, LocalProgramError::Timeout { after } if after == timeout), "{error}");
     wait_until_dead(leader, child).await;
     assert_eq!(fixture.exit_count("timeout"), 1);
     fixture.wait_idle().await;
@@ -422,18 +372,13 @@ async fn rejects_requests_beyond_limits() {
         runs.display(),
         lock.display()
     );
-    let fixture = Fixture::new(LocalProgramConfig {
-        running_max: 2,
-        queue_max: 3,
-        ..shell(&script)
-    });
+    let fixture =
+        Fixture::new(LocalProgramConfig { running_max: 2, queue_max: 3, ..shell(&script) });
     let callers: Vec<_> = (0..5).map(|_| fixture.spawn_run()).collect();
     let started = || fs::read_to_string(&runs).unwrap_or_default().len();
     wait_until("two programs are running", || started() == 2).await;
     let error = fixture.run().await.unwrap_err();
-    let LocalProgramError::Overloaded { retry_after } = error else {
-        panic!("{error}")
-    };
+    let LocalProgramError::Overloaded { retry_after } = error else { panic!("{error}") };
     assert!(retry_after >= Duration::from_secs(1));
     assert_eq!(fixture.metric("hearth_local_program_running"), 2);
     assert_eq!(fixture.metric("hearth_local_program_waiting"), 3);
@@ -441,37 +386,20 @@ async fn rejects_requests_beyond_limits() {
 
     // Cancelling a queued request frees capacity for another.
     callers[4].abort();
-    wait_until("the request is cancelled", || {
-        fixture.exit_count("cancelled") == 1
-    })
-    .await;
+    wait_until("the request is cancelled", || fixture.exit_count("cancelled") == 1).await;
     let another = fixture.spawn_run();
     fs::write(&lock, "").unwrap();
     for caller in callers.into_iter().take(4).chain([another]) {
         assert_eq!(caller.await.unwrap().unwrap().value, 8);
     }
-    assert_eq!(
-        (
-            fixture.exit_count("overloaded"),
-            fixture.exit_count("ok"),
-            started()
-        ),
-        (1, 5, 5)
-    );
-    assert_eq!(
-        fixture.metric("hearth_local_program_duration_seconds_count"),
-        5
-    );
+    assert_eq!((fixture.exit_count("overloaded"), fixture.exit_count("ok"), started()), (1, 5, 5));
+    assert_eq!(fixture.metric("hearth_local_program_duration_seconds_count"), 5);
     assert_eq!(fixture.metric("hearth_local_program_waiting"), 0);
     fixture.wait_idle().await;
 }
 
 fn pool_config(size: usize) -> PoolConfig {
-    PoolConfig {
-        size,
-        age_max: Duration::from_secs(3600),
-        cpu_percent: 100,
-    }
+    PoolConfig { size, age_max: Duration::from_secs(3600), cpu_percent: 100 }
 }
 
 const POOL_READY_METRIC: &str = "hearth_compute_pool_ready{endpoint=\"local_program\"}";
@@ -481,39 +409,18 @@ async fn returns_each_precomputed_status_once() {
     let dir = tempfile::tempdir().unwrap();
     let runs = dir.path().join("runs");
     // The n-th run exits with n.
-    let script = format!(
-        "echo >> {runs}; exit $(/usr/bin/wc -l < {runs})",
-        runs = runs.display()
-    );
+    let script = format!("echo >> {runs}; exit $(/usr/bin/wc -l < {runs})", runs = runs.display());
     // Run one at a time, so that no two runs see the same count.
-    let fixture = Fixture::new(LocalProgramConfig {
-        pool: pool_config(3),
-        running_max: 4,
-        ..shell(&script)
-    });
-    wait_until("three results are pooled", || {
-        fixture.metric(POOL_READY_METRIC) == 3
-    })
-    .await;
+    let fixture =
+        Fixture::new(LocalProgramConfig { pool: pool_config(3), running_max: 4, ..shell(&script) });
+    wait_until("three results are pooled", || fixture.metric(POOL_READY_METRIC) == 3).await;
     for expected in 1..=3 {
         let result = fixture.run_with_source().await.unwrap();
-        assert_eq!(
-            result,
-            ComputeResult {
-                value: expected,
-                source: ResultSource::Pool
-            }
-        );
+        assert_eq!(result, ComputeResult { value: expected, source: ResultSource::Pool });
     }
     // The drained pool refills.
-    wait_until("three results are pooled again", || {
-        fixture.metric(POOL_READY_METRIC) == 3
-    })
-    .await;
-    assert_eq!(
-        fixture.run_with_source().await.unwrap().source,
-        ResultSource::Pool
-    );
+    wait_until("three results are pooled again", || fixture.metric(POOL_READY_METRIC) == 3).await;
+    assert_eq!(fixture.run_with_source().await.unwrap().source, ResultSource::Pool);
     let source = "hearth_compute_source_total{endpoint=\"local_program\",source=\"pool\"}";
     assert_eq!(fixture.metric(source), 4);
 }
@@ -534,12 +441,7 @@ async fn precompute_runs_are_limited_and_low_priority() {
         running_max: 8,
         ..shell(&script)
     });
-    let lines = || {
-        fs::read_to_string(&niceness_file)
-            .unwrap_or_default()
-            .lines()
-            .count()
-    };
+    let lines = || fs::read_to_string(&niceness_file).unwrap_or_default().lines().count();
     wait_until("two precompute runs have started", || lines() == 2).await;
     // Requests are not delayed: six more programs start immediately.
     let callers: Vec<_> = (0..6).map(|_| fixture.spawn_run()).collect();
@@ -548,10 +450,7 @@ async fn precompute_runs_are_limited_and_low_priority() {
     let niceness: Vec<i32> = niceness.lines().map(|line| line.parse().unwrap()).collect();
     // The tests themselves may run under `nice`.
     let own_niceness = rustix::process::getpriority_process(None).unwrap();
-    assert_eq!(
-        niceness[..2],
-        [(own_niceness + PRODUCER_NICENESS).min(19); 2]
-    );
+    assert_eq!(niceness[..2], [(own_niceness + PRODUCER_NICENESS).min(19); 2]);
     assert_eq!(niceness[2..], [(own_niceness + NICENESS).min(19); 6]);
     fs::write(&lock, "").unwrap();
     for caller in callers {
@@ -561,33 +460,21 @@ async fn precompute_runs_are_limited_and_low_priority() {
 
 #[tokio::test]
 async fn failed_precompute_run_is_not_pooled() {
-    let fixture = Fixture::new(LocalProgramConfig {
-        pool: pool_config(3),
-        ..shell("kill -9 $$")
-    });
+    let fixture = Fixture::new(LocalProgramConfig { pool: pool_config(3), ..shell("kill -9 $$") });
     wait_until("a run has failed", || fixture.exit_count("signal") >= 1).await;
     let error = fixture.run().await.unwrap_err();
-    assert!(
-        matches!(error, LocalProgramError::Signal { signal: 9 }),
-        "{error}"
-    );
+    assert!(matches!(error, LocalProgramError::Signal { signal: 9 }), "{error}");
     assert_eq!(fixture.metric(POOL_READY_METRIC), 0);
 }
 
 #[tokio::test]
 async fn dropping_last_handle_kills_precompute_runs() {
     let (script, config) = ForkingScript::new("wait");
-    let fixture = Fixture::new(LocalProgramConfig {
-        pool: pool_config(1),
-        ..config
-    });
+    let fixture = Fixture::new(LocalProgramConfig { pool: pool_config(1), ..config });
     let (leader, child) = script.pids().await;
     assert!(is_running(leader) && is_running(child));
     drop(fixture);
-    wait_until("both are dead", || {
-        !is_running(leader) && !is_running(child)
-    })
-    .await;
+    wait_until("both are dead", || !is_running(leader) && !is_running(child)).await;
 }
 
 #[tokio::test]

@@ -44,10 +44,7 @@ pub fn sample_status(mut word: impl FnMut() -> Option<u32>) -> Option<u8> {
     loop {
         let word = word()?;
         if word < ACCEPTED {
-            #[allow(
-                clippy::cast_possible_truncation,
-                reason = "a remainder below 100 fits"
-            )]
+            #[allow(clippy::cast_possible_truncation, reason = "a remainder below 100 fits")]
             return Some((word % STATUS_COUNT) as u8);
         }
     }
@@ -63,19 +60,13 @@ mod tests {
     /// Returns the number of waits if the lock file appears after the given number of waits.
     fn waits(appears_after_waits: u32) -> u32 {
         let waits = std::cell::Cell::new(0);
-        wait_for_lock_file(
-            || waits.get() >= appears_after_waits,
-            || waits.set(waits.get() + 1),
-        );
+        wait_for_lock_file(|| waits.get() >= appears_after_waits, || waits.set(waits.get() + 1));
         waits.get()
     }
 
     #[test]
     fn waits_at_most_three_times_for_lock_file() {
-        assert_eq!(
-            [waits(0), waits(1), waits(2), waits(3), waits(4)],
-            [0, 1, 2, 3, 3]
-        );
+        assert_eq!([waits(0), waits(1), waits(2), waits(3), waits(4)], [0, 1, 2, 3, 3]);
     }
 
     #[test]
@@ -95,10 +86,8 @@ mod tests {
             counts[usize::from(sample_status(|| Some(rng.next_u32())).unwrap())] += 1;
         }
         let expected = f64::from(SAMPLES / STATUS_COUNT);
-        let chi_square: f64 = counts
-            .iter()
-            .map(|&n| (f64::from(n) - expected).powi(2) / expected)
-            .sum();
+        let chi_square: f64 =
+            counts.iter().map(|&n| (f64::from(n) - expected).powi(2) / expected).sum();
         // The 0.1 % and 99.9 % quantiles at 99 degrees of freedom.
         assert!((60.9..148.3).contains(&chi_square), "{chi_square}");
     }

@@ -52,10 +52,7 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
     let key = request::put_key(&request)?;
     call.authorize(Role::Write, &KeyRange::single(&key))?;
     let op = Op::put(key, request.value);
-    Ok(PutResponse {
-        header: call.header(call.write(&op).await?.revision),
-        prev_kv: None,
-    })
+    Ok(PutResponse { header: call.header(call.write(&op).await?.revision), prev_kv: None })
 }
 
 /// `KV.DeleteRange`: deletes the keys in a range.
@@ -76,16 +73,11 @@ async fn apply_one(
     call: &Call,
     op: TxnRequestOp,
 ) -> Result<(Option<ResponseHeader>, TxnResponseOp), Error> {
-    let request = TxnRequest {
-        success: vec![RequestOp { request: Some(op) }],
-        ..TxnRequest::default()
-    };
+    let request =
+        TxnRequest { success: vec![RequestOp { request: Some(op) }], ..TxnRequest::default() };
     let mut response = txn(call, request).await?;
     let op = response.responses.pop().and_then(|op| op.response);
-    Ok((
-        response.header,
-        op.ok_or_else(Problem::unexpected_response)?,
-    ))
+    Ok((response.header, op.ok_or_else(Problem::unexpected_response)?))
 }
 
 /// `KV.Txn`: applies one of two lists of operations atomically.
@@ -111,10 +103,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
         past_read_bytes: 0,
     };
     match txn_response(call, &request, reply, &mut cursor).await {
-        Ok(response) => Ok(TxnResponse {
-            header: call.header(revision),
-            ..response
-        }),
+        Ok(response) => Ok(TxnResponse { header: call.header(revision), ..response }),
         // The original status would tell the client that it may repeat the transaction.
         Err(error) if has_changed => {
             let cause = hearth_etcd::Status::from(error);
@@ -153,10 +142,7 @@ async fn execute(call: &Call, txn: Txn, summary: &TxnSummary) -> Result<(TxnRepl
             Op::Txn(txn) if txn.is_read_only() => {
                 let view = call.read_view(summary.is_serializable(), None).await?;
                 let revision = view.revision();
-                (
-                    store.read_txn(view, txn.clone(), bytes_max).await?,
-                    revision,
-                )
+                (store.read_txn(view, txn.clone(), bytes_max).await?, revision)
             }
             _ => {
                 let mut context = call.write_context();
@@ -170,10 +156,11 @@ async fn execute(call: &Call, txn: Txn, summary: &TxnSummary) -> Result<(TxnRepl
                 call.hold(reservation);
                 return Ok((*reply, revision));
             }
-            Reply::TxnFailed {
-                reason: TxnError::ResultTooLarge { .. },
-                ..
-            } if bytes_max < TXN_READ_BYTES_MAX => bytes_max = TXN_READ_BYTES_MAX,
+            Reply::TxnFailed { reason: TxnError::ResultTooLarge { .. }, .. }
+                if bytes_max < TXN_READ_BYTES_MAX =>
+            {
+                bytes_max = TXN_READ_BYTES_MAX
+            }
             Reply::TxnFailed { reason, .. } => return Err(txn_error(reason)),
             _ => return Err(Problem::unexpected_response().into()),
         }
@@ -227,10 +214,7 @@ impl Cursor {
         if is_change {
             self.revision = self.final_revision;
         }
-        Some(ResponseHeader {
-            revision: self.revision.cast_signed(),
-            ..ResponseHeader::default()
-        })
+        Some(ResponseHeader { revision: self.revision.cast_signed(), ..ResponseHeader::default() })
     }
 }
 
@@ -275,19 +259,14 @@ async fn txn_response(
                     let bytes_max = TXN_READ_BYTES_MAX;
                     return Err(txn_error(TxnError::ResultTooLarge { bytes_max }));
                 }
-                TxnResponseOp::Range(RangeResponse {
-                    header: cursor.header(false),
-                    ..response
-                })
+                TxnResponseOp::Range(RangeResponse { header: cursor.header(false), ..response })
             }
             (Some(TxnRequestOp::Txn(nested)), TxnResult::Txn(reply)) => {
                 TxnResponseOp::Txn(Box::pin(txn_response(call, nested, reply, cursor)).await?)
             }
             _ => return Err(Problem::unexpected_response().into()),
         };
-        responses.push(ResponseOp {
-            response: Some(response),
-        });
+        responses.push(ResponseOp { response: Some(response) });
     }
     Ok(TxnResponse {
         header: Some(ResponseHeader::default()),
@@ -316,7 +295,5 @@ pub(super) async fn compact(
         }
         Ok(_) | Err(_) => return Err(EtcdError::Compacted.into()),
     };
-    Ok(CompactionResponse {
-        header: call.header(revision),
-    })
+    Ok(CompactionResponse { header: call.header(revision) })
 }

@@ -64,10 +64,7 @@ pub(super) async fn range(
     let kvs = page.records.iter().zip(values);
     let kvs = kvs.map(|((key, record), value)| key_value(key, record, value));
     let count = page.count.unwrap_or(0);
-    Ok((
-        response(request, kvs.collect(), page.has_more, count),
-        revision,
-    ))
+    Ok((response(request, kvs.collect(), page.has_more, count), revision))
 }
 
 /// Returns the response, without a header, for the results of the query for `request`.

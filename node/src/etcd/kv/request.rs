@@ -39,10 +39,9 @@ pub(super) fn range_query(request: &RangeRequest) -> Result<RangeQuery, Error> {
     if request.key.is_empty() {
         return Err(EtcdError::EmptyKey.into());
     }
-    let (Ok(order), Ok(target)) = (
-        SortOrder::try_from(request.sort_order),
-        SortTarget::try_from(request.sort_target),
-    ) else {
+    let (Ok(order), Ok(target)) =
+        (SortOrder::try_from(request.sort_order), SortTarget::try_from(request.sort_target))
+    else {
         return Err(EtcdError::InvalidSortOption.into());
     };
     let is_sorted_here = target == SortTarget::Value;
@@ -118,11 +117,7 @@ impl TxnSummary {
         let mut branch = |ops: &[RequestOp]| -> Result<Vec<TxnOp>, Error> {
             ops.iter().map(|op| self.add_op(op, remaining)).collect()
         };
-        Ok(Txn {
-            conditions,
-            then: branch(&request.success)?,
-            or_else: branch(&request.failure)?,
-        })
+        Ok(Txn { conditions, then: branch(&request.success)?, or_else: branch(&request.failure)? })
     }
 
     fn add_access(&mut self, role: Role, key: &[u8], range_end: &[u8]) -> Result<KeyRange, Error> {
@@ -172,11 +167,7 @@ impl TxnSummary {
         };
         Ok(Condition {
             key: start,
-            predicate: Predicate::Compare(Comparison {
-                end,
-                operator,
-                operand,
-            }),
+            predicate: Predicate::Compare(Comparison { end, operator, operand }),
         })
     }
 
@@ -241,9 +232,7 @@ impl<'a> Writes<'a> {
             if let TxnRequestOp::DeleteRange(delete) = op
                 && delete.range_end != UNBOUNDED_END
             {
-                writes
-                    .deletes
-                    .push(key_range(&delete.key, &delete.range_end));
+                writes.deletes.push(key_range(&delete.key, &delete.range_end));
             }
         }
         for op in operations(branch) {
@@ -279,10 +268,7 @@ mod tests {
     use super::*;
 
     fn put(key: &'static str) -> TxnRequestOp {
-        TxnRequestOp::Put(PutRequest {
-            key: key.into(),
-            ..PutRequest::default()
-        })
+        TxnRequestOp::Put(PutRequest { key: key.into(), ..PutRequest::default() })
     }
 
     fn delete(key: &'static str, range_end: &'static str) -> TxnRequestOp {
@@ -298,11 +284,7 @@ mod tests {
             let requests = ops.iter().cloned().map(Some);
             requests.map(|request| RequestOp { request }).collect()
         };
-        TxnRequest {
-            compare: Vec::new(),
-            success: branch(success),
-            failure: branch(failure),
-        }
+        TxnRequest { compare: Vec::new(), success: branch(success), failure: branch(failure) }
     }
 
     #[test]

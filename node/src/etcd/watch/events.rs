@@ -255,11 +255,7 @@ async fn convert(
         Some(record) => Some(read_pair(call, &event.key, record).await?),
         None => None,
     };
-    Ok(proto::Event {
-        kind: kind.into(),
-        kv: Some(kv),
-        prev_kv,
-    })
+    Ok(proto::Event { kind: kind.into(), kv: Some(kv), prev_kv })
 }
 
 async fn read_pair(

@@ -234,9 +234,7 @@ impl WatchStream {
         }
         if self.call.authorize(Role::Read, &range).is_err() {
             let denial = Error::from(EtcdError::PermissionDenied);
-            self.call
-                .record
-                .audit_outcome(&self.call.app, denial.completion());
+            self.call.record.audit_outcome(&self.call.app, denial.completion());
             return Err(PERMISSION_DENIED.to_owned());
         }
         if request.range_end.is_empty() && request.key.len() > KEY_BYTES_MAX {
@@ -253,8 +251,7 @@ impl WatchStream {
         }
         if !self.watches.is_empty() {
             let permit = self.call.app.streams.acquire(self.call.principal_name());
-            self.permits
-                .push(permit.map_err(|problem| problem.into_parts().1)?);
+            self.permits.push(permit.map_err(|problem| problem.into_parts().1)?);
         }
         Ok(range)
     }

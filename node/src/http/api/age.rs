@@ -55,10 +55,7 @@ impl utoipa::PartialSchema for Ages {
         // This is really a tuple, but utoipa emits tuples in JSON Schema draft 7 form, which is
         // invalid in OpenAPI 3.1.
         let either = OneOfBuilder::new().item(name).item(age);
-        let pair = ArrayBuilder::new()
-            .items(either)
-            .min_items(Some(2))
-            .max_items(Some(2));
+        let pair = ArrayBuilder::new().items(either).min_items(Some(2)).max_items(Some(2));
         ArrayBuilder::new().items(pair).into()
     }
 }
@@ -89,11 +86,7 @@ impl AgeRows {
 
     fn next_chunk(&mut self) -> String {
         let mut chunk = String::new();
-        for age in self
-            .list
-            .iter_from(self.position)
-            .take(CHUNK_BYTES / self.row_bytes())
-        {
+        for age in self.list.iter_from(self.position).take(CHUNK_BYTES / self.row_bytes()) {
             let separator = if self.position == 0 { '[' } else { ',' };
             // Writing to a string cannot fail.
             let _ = write!(chunk, "{separator}[{},{age}]", self.name);
@@ -133,23 +126,10 @@ pub(crate) async fn append(
         receive(&caller, "body", &head.headers, body, JSON_BYTES_MAX).await?;
     let (name, age) = parse_append_body(&bytes)?;
     caller.authorize_keys([("name", name.as_str())])?;
-    let op = Op::AgeAppend {
-        name: name.clone(),
-        age,
-    };
-    let (written, headers) = WriteOptions::new(&caller, &head)?
-        .write(&caller, &op)
-        .await?;
+    let op = Op::AgeAppend { name: name.clone(), age };
+    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
     drop(reservation);
-    Ok((
-        headers,
-        Json(AppendResponse {
-            name,
-            age,
-            revision: written.revision,
-        }),
-    )
-        .into_response())
+    Ok((headers, Json(AppendResponse { name, age, revision: written.revision })).into_response())
 }
 
 /// List the ages for a name
@@ -200,11 +180,7 @@ pub(crate) async fn list(
             return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
         }
         PreconditionResult::Failed => {
-            return Err(precondition_failed(
-                &name,
-                list.map(AgeList::revision),
-                headers,
-            ));
+            return Err(precondition_failed(&name, list.map(AgeList::revision), headers));
         }
     }
     let json = [(CONTENT_TYPE, "application/json")];
@@ -212,22 +188,11 @@ pub(crate) async fn list(
         return Ok((headers, json, "[]").into_response());
     };
     drop(view);
-    let mut rows = AgeRows {
-        name: Value::String(name).to_string(),
-        list,
-        position: 0,
-    };
+    let mut rows = AgeRows { name: Value::String(name).to_string(), list, position: 0 };
     let bytes = rows.list.len() * rows.row_bytes();
-    let reservation = caller
-        .reserve(bytes.min(CHUNK_BYTES) + rows.list.len())
-        .await?;
+    let reservation = caller.reserve(bytes.min(CHUNK_BYTES) + rows.list.len()).await?;
     if bytes <= CHUNK_BYTES {
-        return Ok((
-            headers,
-            json,
-            reservation.into_body(rows.next_chunk().into()),
-        )
-            .into_response());
+        return Ok((headers, json, reservation.into_body(rows.next_chunk().into())).into_response());
     }
     let chunks = stream::unfold((rows, reservation), |(mut rows, reservation)| async {
         // A fast reader must not monopolize the worker thread.
@@ -255,13 +220,8 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
     let name = path::name(&head.uri)?;
     reject_query(&head.uri)?;
     let only_if = preconditions::write_preconditions(&head.headers)?;
-    let op = Op::AgeDelete {
-        name: name.clone(),
-        only_if,
-    };
-    let (written, headers) = WriteOptions::new(&caller, &head)?
-        .write(&caller, &op)
-        .await?;
+    let op = Op::AgeDelete { name: name.clone(), only_if };
+    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { .. } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::PreconditionFailed { current } => Err(precondition_failed(&name, current, headers)),

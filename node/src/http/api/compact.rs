@@ -54,10 +54,7 @@ pub(crate) async fn compact(
         }));
     }
     let (written, headers) = options.write(&caller, &Op::Compact { revision }).await?;
-    let Reply::Compacted {
-        revision: oldest_revision,
-    } = written.reply
-    else {
+    let Reply::Compacted { revision: oldest_revision } = written.reply else {
         return Err(Problem::unexpected_response());
     };
     Ok((headers, Json(CompactResponse { oldest_revision })).into_response())

@@ -30,10 +30,7 @@ errors!(LocalProgramErrors: InvalidParameter, Overloaded, ProgramNotStarted, Pro
 /// The query parameters of `/cpu`, parsed by [`parse_count`].
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct CpuQuery {
     /// Number of sums to return. If set, the response is an array, even for a count of 1.
     #[param(minimum = 1, maximum = 1000)]
@@ -51,10 +48,7 @@ impl PartialSchema for Sums {
                 .minimum(Some(0))
                 .maximum(Some(10_000_000))
         };
-        let sums = ArrayBuilder::new()
-            .items(sum())
-            .min_items(Some(1))
-            .max_items(Some(COUNT_MAX));
+        let sums = ArrayBuilder::new().items(sum()).min_items(Some(1)).max_items(Some(COUNT_MAX));
         OneOfBuilder::new().item(sum()).item(sums).into()
     }
 }
@@ -127,22 +121,13 @@ fn json_response<T: Serialize>(result: ComputeResult<T>) -> Response {
 fn parse_count(uri: &Uri) -> Result<Option<usize>, Problem> {
     let reject = |detail: String| Err(invalid_parameter(detail));
     let mut count = None;
-    for pair in uri
-        .query()
-        .unwrap_or_default()
-        .split('&')
-        .filter(|pair| !pair.is_empty())
-    {
+    for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
         let ("count", text) = pair.split_once('=').unwrap_or((pair, "")) else {
-            return reject(format!(
-                "{pair}: unknown parameter; only count is supported"
-            ));
+            return reject(format!("{pair}: unknown parameter; only count is supported"));
         };
         let number = parse_digits(text).filter(|number| (1..=COUNT_MAX).contains(number));
         let Some(number) = number else {
-            return reject(format!(
-                "count: {text:?} is not a number from 1 to {COUNT_MAX}"
-            ));
+            return reject(format!("count: {text:?} is not a number from 1 to {COUNT_MAX}"));
         };
         if count.replace(number).is_some() {
             return reject("count: specified more than once".to_owned());
@@ -162,9 +147,6 @@ mod tests {
         assert_eq!(parse("/cpu?").unwrap(), None);
         assert_eq!(parse("/cpu?count=1000").unwrap(), Some(1000));
         assert_fails(parse("/cpu?count"), "count: ");
-        assert_fails(
-            parse("/cpu?count=1&count=1"),
-            "count: specified more than once",
-        );
+        assert_fails(parse("/cpu?count=1&count=1"), "count: specified more than once");
     }
 }

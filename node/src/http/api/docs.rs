@@ -57,10 +57,7 @@ pub(crate) async fn document(State(app): State<Arc<App>>, uri: Uri) -> Result<Re
 pub(crate) async fn page(uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let headers = [
-        (
-            CONTENT_TYPE,
-            HeaderValue::from_static("text/html; charset=utf-8"),
-        ),
+        (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),
         (CONTENT_SECURITY_POLICY, PAGE_POLICY),
         (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
     ];

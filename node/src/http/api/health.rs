@@ -19,10 +19,7 @@ errors!(HealthErrors: InvalidParameter);
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 struct ReportQuery {
     /// Print a line for every check, not only for failing checks. `?verbose` without a value means
     /// `true`.
@@ -31,10 +28,7 @@ struct ReportQuery {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 struct ExcludeQuery {
     /// A check to skip. May be repeated. Load balancers should exclude `disk`, because reads and
     /// deletes still work when the disk is full.
@@ -144,9 +138,7 @@ pub(crate) async fn leader(State(app): State<Arc<App>>, uri: Uri) -> Result<Resp
 
 fn health_response(is_verbose: bool, checks: &[Check]) -> Response {
     let failing = checks.iter().any(|(_, result)| result.is_err());
-    let reported = checks
-        .iter()
-        .filter(|(_, result)| is_verbose || result.is_err());
+    let reported = checks.iter().filter(|(_, result)| is_verbose || result.is_err());
     let mut text: String = reported.map(format_check).collect();
     if failing {
         return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();

@@ -58,10 +58,7 @@ errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, 
 /// The query parameters of a put.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct PutQuery {
     /// Time until the key expires, from 1 ms to 100 years, such as `30s` or `1h30m`. If omitted,
     /// the key does not expire, and any previous TTL is cleared unless `keep_expiry` is set.
@@ -159,19 +156,13 @@ pub(crate) async fn get(
     if let Some(expires_at_ms) = record.expires_at_ms() {
         let expires_in_ms = expires_at_ms.saturating_sub(store.now_ms());
         let text = HeaderValue::try_from(format!("{expires_in_ms}ms"));
-        headers.insert(
-            HEARTH_EXPIRES_IN,
-            text.unwrap_or_else(|_| HeaderValue::from(expires_in_ms)),
-        );
+        headers
+            .insert(HEARTH_EXPIRES_IN, text.unwrap_or_else(|_| HeaderValue::from(expires_in_ms)));
     }
     match conditions.evaluate(Some(record.revision)) {
         PreconditionResult::Passed => {}
         PreconditionResult::NotModified => {
-            return Ok(build_response(
-                StatusCode::NOT_MODIFIED,
-                headers,
-                Bytes::new(),
-            ));
+            return Ok(build_response(StatusCode::NOT_MODIFIED, headers, Bytes::new()));
         }
         PreconditionResult::Failed => {
             return Err(precondition_failed(&key, Some(record.revision), headers));
@@ -187,10 +178,7 @@ pub(crate) async fn get(
     headers.insert(CONTENT_TYPE, content_type);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, VALUE_POLICY);
-    headers.insert(
-        CROSS_ORIGIN_RESOURCE_POLICY,
-        HeaderValue::from_static("same-origin"),
-    );
+    headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
     let is_small = record.value_bytes() <= UNCHARGED_BYTES_MAX;
     let value = match is_small.then(|| record.try_read()).flatten() {
         Some(value) => value,
@@ -209,10 +197,8 @@ async fn past_record(
     let store = caller.store().await?;
     let _permit = caller.admit(Work::Scan).await?;
     let (view, headers) = read_view(caller, consistency, Some(revision)).await?;
-    let request = RangeRequest {
-        revision: Some(revision),
-        ..RangeRequest::new(KeyRange::single(key))
-    };
+    let request =
+        RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::single(key)) };
     let mut page = store.range(view, request).await?;
     Ok((page.records.pop().map(|(_, record)| record), headers))
 }
@@ -256,21 +242,11 @@ pub(crate) async fn put(
     let expiry = parse_put_query(&head.uri)?;
     let only_if = preconditions::write_preconditions(&head.headers)?;
     let content_type = parse_content_type(&head.headers)?;
-    let ReceivedBody {
-        bytes: value,
-        reservation,
-    } = receive(&caller, "value", &head.headers, body, VALUE_BYTES_MAX).await?;
+    let ReceivedBody { bytes: value, reservation } =
+        receive(&caller, "value", &head.headers, body, VALUE_BYTES_MAX).await?;
 
-    let op = Op::Put {
-        key: Key::from(&*key),
-        value,
-        content_type,
-        expiry,
-        only_if,
-    };
-    let (written, headers) = WriteOptions::new(&caller, &head)?
-        .write(&caller, &op)
-        .await?;
+    let op = Op::Put { key: Key::from(&*key), value, content_type, expiry, only_if };
+    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
     drop(reservation);
     match written.reply {
         Reply::Written { created } => {
@@ -278,11 +254,7 @@ pub(crate) async fn put(
         }
         Reply::PreconditionFailed { current } => Err(precondition_failed(&key, current, headers)),
         Reply::SessionFailed(rejection) => {
-            let id = if let Expiry::Session(id) = expiry {
-                id
-            } else {
-                0
-            };
+            let id = if let Expiry::Session(id) = expiry { id } else { 0 };
             Err(session::rejection_problem(id, rejection).with_headers(headers))
         }
         _ => Err(Problem::unexpected_response()),
@@ -293,10 +265,8 @@ pub(crate) async fn put(
 fn parse_put_query(uri: &Uri) -> Result<Expiry, Problem> {
     let params = Parameters::parse(uri, &["ttl", "session", "keep_expiry"])?;
     let ttl_ms = params.duration("ttl")?.map(validate_ttl).transpose()?;
-    let session_id = params
-        .get("session")
-        .map(|id| session::parse_id("session", id))
-        .transpose()?;
+    let session_id =
+        params.get("session").map(|id| session::parse_id("session", id)).transpose()?;
     if session_id.is_some() && ttl_ms.is_some() {
         return Err(invalid_parameter(
             "session: cannot be combined with ttl, because the key expires with its session",
@@ -308,11 +278,7 @@ fn parse_put_query(uri: &Uri) -> Result<Expiry, Problem> {
             "keep_expiry: cannot be combined with ttl or session. Remove one",
         ));
     }
-    Ok(if keeps_expiry {
-        Expiry::Keep
-    } else {
-        Expiry::new(session_id, ttl_ms)
-    })
+    Ok(if keeps_expiry { Expiry::Keep } else { Expiry::new(session_id, ttl_ms) })
 }
 
 fn put_response(
@@ -323,17 +289,9 @@ fn put_response(
 ) -> Result<Response, Problem> {
     headers.insert(ETAG, etag(revision));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let body = PutResponse {
-        key,
-        revision,
-        created,
-    };
+    let body = PutResponse { key, revision, created };
     let body = serde_json::to_vec(&body).map_err(|error| Problem::serialization_failed(&error))?;
-    let status = if created {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
+    let status = if created { StatusCode::CREATED } else { StatusCode::OK };
     Ok(build_response(status, headers, body.into()))
 }
 
@@ -354,19 +312,12 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
     let key = path::key(&head.uri)?;
     reject_query(&head.uri)?;
     let only_if = preconditions::write_preconditions(&head.headers)?;
-    let op = Op::Delete {
-        key: Key::from(&*key),
-        only_if,
-    };
-    let (written, headers) = WriteOptions::new(&caller, &head)?
-        .write(&caller, &op)
-        .await?;
+    let op = Op::Delete { key: Key::from(&*key), only_if };
+    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
     match written.reply {
-        Reply::Deleted { existed: true } => Ok(build_response(
-            StatusCode::NO_CONTENT,
-            headers,
-            Bytes::new(),
-        )),
+        Reply::Deleted { existed: true } => {
+            Ok(build_response(StatusCode::NO_CONTENT, headers, Bytes::new()))
+        }
         Reply::Deleted { existed: false } => Err(not_found(&key, headers)),
         Reply::PreconditionFailed { current } => Err(precondition_failed(&key, current, headers)),
         _ => Err(Problem::unexpected_response()),
@@ -383,9 +334,7 @@ fn build_response(status: StatusCode, headers: HeaderMap, body: Bytes) -> Respon
 
 /// Validates the range of a TTL and converts it to milliseconds.
 pub(crate) fn validate_ttl(ttl: Duration) -> Result<NonZeroU64, Problem> {
-    let ms = u64::try_from(ttl.as_millis())
-        .ok()
-        .filter(|_| ttl <= TTL_MAX);
+    let ms = u64::try_from(ttl.as_millis()).ok().filter(|_| ttl <= TTL_MAX);
     ms.and_then(NonZeroU64::new)
         .ok_or_else(|| invalid_parameter("ttl: must be between 1ms and 100 years"))
 }
@@ -409,10 +358,7 @@ fn parse_content_type(headers: &HeaderMap) -> Result<String, Problem> {
     let Some(header) = headers.get(CONTENT_TYPE) else {
         return Ok(String::new());
     };
-    let text = header
-        .to_str()
-        .map_err(|_| "not visible ASCII")
-        .and_then(validate_content_type);
+    let text = header.to_str().map_err(|_| "not visible ASCII").and_then(validate_content_type);
     text.map_err(|reason| Problem::new(Code::InvalidHeader, format!("Content-Type: {reason}")))
 }
 
@@ -422,10 +368,7 @@ pub(crate) fn validate_content_type(text: &str) -> Result<String, &'static str> 
     if text.len() > CONTENT_TYPE_BYTES_MAX {
         return Err("longer than 256 bytes");
     }
-    if !text
-        .bytes()
-        .all(|byte| byte == b' ' || byte.is_ascii_graphic())
-    {
+    if !text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
         return Err("not visible ASCII");
     }
     Ok(text.to_owned())

@@ -57,10 +57,7 @@ errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge,
 /// The query parameters of a list request, in addition to the shared ones.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ListQuery {
     /// Lists one level of a hierarchy. Keys that contain this string after `prefix` are grouped
     /// into `prefixes` instead of being listed. Cannot be combined with `start` or `end`.
@@ -90,10 +87,7 @@ pub(crate) struct ListQuery {
 /// The query parameters of a prefix delete.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct DeleteQuery {
     /// The prefix of the keys to delete, 1 to 1,024 bytes.
     #[param(min_length = 1, max_length = 1024)]
@@ -235,18 +229,11 @@ fn parse_cursor(after: &str) -> Result<Key, Problem> {
 /// Estimates the cost of a count and of reading past records, from the local state.
 fn scan_cost(store: &Store, request: &RangeRequest) -> Cost {
     // Each key of the page that changed since the revision needs a read from disk.
-    let newer_revisions = request
-        .revision
-        .map_or(0, |past| store.revision().saturating_sub(past));
-    let mut cost = usize::try_from(newer_revisions)
-        .unwrap_or(usize::MAX)
-        .min(request.limit);
+    let newer_revisions = request.revision.map_or(0, |past| store.revision().saturating_sub(past));
+    let mut cost = usize::try_from(newer_revisions).unwrap_or(usize::MAX).min(request.limit);
     if request.count {
         let view = store.unchecked_view();
-        let keys = view
-            .range(&request.range)
-            .take(COUNT_PROBE_KEYS_MAX)
-            .count();
+        let keys = view.range(&request.range).take(COUNT_PROBE_KEYS_MAX).count();
         // The keys of the listed common prefixes are counted a second time.
         let passes = 1 + usize::from(request.rollup.is_some());
         cost += passes * keys / COUNTED_KEYS_PER_COST;
@@ -257,11 +244,7 @@ fn scan_cost(store: &Store, request: &RangeRequest) -> Cost {
 /// Returns an upper bound on the page's size as JSON, plus the values to be read for it.
 fn page_memory_bytes(request: &RangeRequest, page: &RangePage) -> usize {
     let item = |(key, record): &(Key, PinnedRecord)| {
-        let value_bytes = if request.count_values {
-            record.value_bytes()
-        } else {
-            0
-        };
+        let value_bytes = if request.count_values { record.value_bytes() } else { 0 };
         ITEM_JSON_BYTES
             + key_json_bytes(key)
             + json_string_bytes(&*record.content_type)
@@ -288,22 +271,18 @@ fn to_key_page<'a>(
     values: &'a [Bytes],
     now_ms: u64,
 ) -> KeyPage<'a> {
-    let items = page
-        .records
-        .iter()
-        .enumerate()
-        .map(|(index, (key, record))| KeyItem {
-            key: key.to_string_lossy(),
-            key_base64: key.as_binary().map(|key| Base64(key.into())),
-            revision: record.revision,
-            created_revision: record.created_revision,
-            version: record.version,
-            size: record.value_bytes(),
-            content_type: content_type(record).map(Into::into),
-            expires_in_ms: record.expires_in_ms(now_ms),
-            session: record.session(),
-            value: values.get(index).map(|value| Base64(value[..].into())),
-        });
+    let items = page.records.iter().enumerate().map(|(index, (key, record))| KeyItem {
+        key: key.to_string_lossy(),
+        key_base64: key.as_binary().map(|key| Base64(key.into())),
+        revision: record.revision,
+        created_revision: record.created_revision,
+        version: record.version,
+        size: record.value_bytes(),
+        content_type: content_type(record).map(Into::into),
+        expires_in_ms: record.expires_in_ms(now_ms),
+        session: record.session(),
+        value: values.get(index).map(|value| Base64(value[..].into())),
+    });
     let prefixes = page.prefixes.iter().map(|entry| PrefixItem {
         prefix: entry.prefix.to_string_lossy(),
         prefix_base64: entry.prefix.as_binary().map(|prefix| Base64(prefix.into())),
@@ -349,10 +328,7 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
         Problem::new(Code::PrefixTooLarge, detail)
     };
     let mut options = WriteOptions::new(&caller, &head)?;
-    let keys = caller
-        .linearizable_view()
-        .await?
-        .count_prefix(&prefix, UNPACED_COUNT_KEYS_MAX);
+    let keys = caller.linearizable_view().await?.count_prefix(&prefix, UNPACED_COUNT_KEYS_MAX);
     caller.pace(Cost(keys)).await?;
     if keys == UNPACED_COUNT_KEYS_MAX {
         // Rejecting the request here costs one scan on one node, and does not delay the log.
@@ -367,20 +343,11 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
                 .with_headers(data_headers(store, view.revision())));
         }
     }
-    let (written, headers) = options
-        .write(
-            &caller,
-            &Op::DeletePrefix {
-                prefix: Key::from(&prefix),
-            },
-        )
-        .await?;
+    let (written, headers) =
+        options.write(&caller, &Op::DeletePrefix { prefix: Key::from(&prefix) }).await?;
     match written.reply {
         Reply::PrefixDeleted { keys } => {
-            let body = Json(DeletePrefixResponse {
-                deleted: keys,
-                revision: written.revision,
-            });
+            let body = Json(DeletePrefixResponse { deleted: keys, revision: written.revision });
             Ok((headers, body).into_response())
         }
         Reply::PrefixTooLarge { keys_max } => Err(too_large(keys_max).with_headers(headers)),

@@ -34,15 +34,10 @@ errors!(ScrapeErrors: Overloaded, InvalidParameter);
 pub(crate) async fn scrape(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let app = &caller.app;
-    let reservation = app
-        .diagnostic_buffers
-        .reserve(caller.principal_name(), RESPONSE_BYTES_MAX)
-        .await?;
+    let reservation =
+        app.diagnostic_buffers.reserve(caller.principal_name(), RESPONSE_BYTES_MAX).await?;
     let text = encode_all(app).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
-    Ok((
-        [(CONTENT_TYPE, registry::CONTENT_TYPE)],
-        reservation.into_body(text.into()),
-    )
+    Ok(([(CONTENT_TYPE, registry::CONTENT_TYPE)], reservation.into_body(text.into()))
         .into_response())
 }
 

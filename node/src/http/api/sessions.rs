@@ -41,10 +41,7 @@ errors!(CloseErrors: InvalidParameter, InvalidHeader, SessionNotFound, LockLost,
 /// Query parameters for opening a session.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct OpenQuery {
     /// Session TTL, such as `30s`, from 1 second to 1 day. The session expires if it is not renewed
     /// for this long. Defaults to 10 seconds.
@@ -58,10 +55,7 @@ pub(crate) struct OpenQuery {
 /// Query parameters for listing sessions.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ListQuery {
     /// The session ID after which to start: the `next` value of the previous page.
     after: Option<u64>,
@@ -89,9 +83,7 @@ fn session_size_bytes(session: &SessionInfo<'_>) -> usize {
     let texts = [&*session.name, &*session.owner]
         .into_iter()
         .chain(session.locks.iter().map(|lock| &**lock));
-    200 + texts
-        .map(|text| json_string_bytes(text) + 64)
-        .sum::<usize>()
+    200 + texts.map(|text| json_string_bytes(text) + 64).sum::<usize>()
 }
 
 /// Returns a page of the sessions that `caller` may use, and its size in bytes.
@@ -101,23 +93,12 @@ fn build_page<'a>(
     after: u64,
     limit: usize,
 ) -> (SessionPage<'a>, usize) {
-    let visible = view
-        .sessions_after(after)
-        .filter(|session| caller.may_use_session_of(session.owner));
+    let visible =
+        view.sessions_after(after).filter(|session| caller.may_use_session_of(session.owner));
     let mut sessions = visible.map(|session| session_info(view, &session));
     let (items, bytes) = take_page(&mut sessions, limit, session_size_bytes);
-    let next = sessions
-        .next()
-        .and_then(|_| items.last())
-        .map(|last| last.id);
-    (
-        SessionPage {
-            revision: view.revision(),
-            items,
-            next,
-        },
-        bytes,
-    )
+    let next = sessions.next().and_then(|_| items.last()).map(|last| last.id);
+    (SessionPage { revision: view.revision(), items, next }, bytes)
 }
 
 /// Returns the session `id`. Fails with 404 if it does not exist, and with 403 if `caller` may not
@@ -151,9 +132,7 @@ fn find_session<'a>(
 pub(crate) async fn open(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let query = Parameters::parse(&head.uri, &["ttl", "name"])?;
     let ttl = query.duration("ttl")?.unwrap_or(TTL_DEFAULT);
-    let ttl_ms = u64::try_from(ttl.as_millis())
-        .ok()
-        .filter(|ms| SESSION_TTL_MS.contains(ms));
+    let ttl_ms = u64::try_from(ttl.as_millis()).ok().filter(|ms| SESSION_TTL_MS.contains(ms));
     let ttl_ms = ttl_ms.ok_or_else(|| invalid_parameter("ttl: must be between 1s and 1d"))?;
     let name = query.get("name").unwrap_or_default().to_owned();
     if name.len() > SESSION_NAME_BYTES_MAX {
@@ -162,27 +141,13 @@ pub(crate) async fn open(caller: Caller, head: RequestHead) -> Result<Response, 
             name.len()
         )));
     }
-    let op = Op::OpenSession {
-        id: None,
-        ttl_ms,
-        metadata: name.into(),
-    };
-    let (written, mut headers) = WriteOptions::new(&caller, &head)?
-        .write(&caller, &op)
-        .await?;
+    let op = Op::OpenSession { id: None, ttl_ms, metadata: name.into() };
+    let (written, mut headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
     let id = written.revision;
     if let Ok(path) = HeaderValue::try_from(format!("/v1/sessions/{id}")) {
         headers.insert(LOCATION, path);
     }
-    Ok((
-        StatusCode::CREATED,
-        headers,
-        Json(OpenedSession {
-            session: id,
-            ttl_ms,
-        }),
-    )
-        .into_response())
+    Ok((StatusCode::CREATED, headers, Json(OpenedSession { session: id, ttl_ms })).into_response())
 }
 
 /// List sessions
@@ -202,10 +167,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let after = query.number("after", 0, u64::MAX)?.unwrap_or(0);
     let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;
     let store = caller.store().await?;
-    if caller
-        .principal()
-        .is_some_and(|principal| principal.restricted)
-    {
+    if caller.principal().is_some_and(|principal| principal.restricted) {
         // The page may have to skip the sessions of all other principals.
         let cost = Cost(
             usize::try_from(store.unchecked_view().session_count() / SESSIONS_PER_COST)
@@ -214,9 +176,8 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         caller.pace(cost).await?;
     }
     let view = caller.linearizable_view().await?;
-    let (view, reservation) = caller
-        .reserve_response(view, |view| build_page(view, &caller, after, limit).1)
-        .await?;
+    let (view, reservation) =
+        caller.reserve_response(view, |view| build_page(view, &caller, after, limit).1).await?;
     let response =
         reservation.into_response(&build_page(&view, &caller, after, limit).0, Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
@@ -234,15 +195,12 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let size_bytes = |view: &State| {
-        find_session(view, &caller, id).map_or(0, |session| {
-            session_size_bytes(&session_info(view, &session))
-        })
+        find_session(view, &caller, id)
+            .map_or(0, |session| session_size_bytes(&session_info(view, &session)))
     };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
-    let response = reservation.into_response(
-        &session_info(&view, &find_session(&view, &caller, id)?),
-        Format::Json,
-    )?;
+    let response = reservation
+        .into_response(&session_info(&view, &find_session(&view, &caller, id)?), Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
@@ -277,11 +235,7 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
         return Err(not_found(id));
     }
     match store.renew_session(id).await? {
-        true => Ok((
-            StatusCode::NO_CONTENT,
-            data_headers(store, store.revision()),
-        )
-            .into_response()),
+        true => Ok((StatusCode::NO_CONTENT, data_headers(store, store.revision())).into_response()),
         false => Err(not_found(id)),
     }
 }
@@ -301,9 +255,7 @@ pub(crate) async fn end(caller: Caller, head: RequestHead) -> Result<Response, P
     let keys = store.unchecked_view().attached_key_count(id);
     caller.pace(Cost(keys)).await?;
     let op = Op::end_session(id);
-    let (written, headers) = WriteOptions::new(&caller, &head)?
-        .write(&caller, &op)
-        .await?;
+    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::Deleted { existed: false } => Err(not_found(id).with_headers(headers)),

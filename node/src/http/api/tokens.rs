@@ -72,27 +72,11 @@ pub(crate) async fn create(
         ttl_ms,
         data: stored.into(),
     };
-    WriteOptions::new(&caller, &head)?
-        .write(&caller, &op)
-        .await?;
-    let object = Extension(AuditObject(format!(
-        "token {}, role {}",
-        grant.name, grant.role
-    )));
-    let info = token_info(
-        token.id.clone(),
-        grant,
-        ttl_ms.map(NonZeroU64::get),
-        TokenSource::Cluster,
-    );
-    Ok((
-        StatusCode::CREATED,
-        object,
-        Json(CreatedToken {
-            info,
-            token: token.reveal(),
-        }),
-    )
+    WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+    let object = Extension(AuditObject(format!("token {}, role {}", grant.name, grant.role)));
+    let info =
+        token_info(token.id.clone(), grant, ttl_ms.map(NonZeroU64::get), TokenSource::Cluster);
+    Ok((StatusCode::CREATED, object, Json(CreatedToken { info, token: token.reveal() }))
         .into_response())
 }
 
@@ -108,18 +92,14 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let size_bytes = |view: &hearth_raft::State| {
-        view.tokens()
-            .map(|token| ITEM_BYTES + 2 * token.data.len())
-            .sum()
+        view.tokens().map(|token| ITEM_BYTES + 2 * token.data.len()).sum()
     };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
     let clock_ms = store.clock_ms(&view);
     let mut items: Vec<TokenInfo> = configured_tokens(&caller.app).collect();
     for token in view.tokens() {
         let id = token.id.to_owned();
-        let remaining_ms = token
-            .expires_at_ms
-            .map(|at_ms| at_ms.saturating_sub(clock_ms));
+        let remaining_ms = token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(clock_ms));
         items.push(match serde_json::from_slice::<TokenRecord>(token.data) {
             Ok(stored) => token_info(id, stored.grant, remaining_ms, TokenSource::Cluster),
             Err(_) => TokenInfo {
@@ -134,13 +114,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         });
     }
     items.sort_by(|a, b| a.name.cmp(&b.name));
-    reservation.into_response(
-        &TokenList {
-            revision: view.revision(),
-            items,
-        },
-        Format::Json,
-    )
+    reservation.into_response(&TokenList { revision: view.revision(), items }, Format::Json)
 }
 
 /// Revoke a token
@@ -153,19 +127,11 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
 )]
 pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<StatusCode, Problem> {
     reject_query(&head.uri)?;
-    let raw = head
-        .uri
-        .path()
-        .strip_prefix("/v1/tokens/")
-        .unwrap_or_default();
+    let raw = head.uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
     let name_or_id = percent_decode("token", Code::InvalidName, raw)?;
     if (1..=NAME_BYTES_MAX).contains(&name_or_id.len()) {
-        let op = Op::RevokeToken {
-            name_or_id: name_or_id.to_string(),
-        };
-        let (written, _) = WriteOptions::new(&caller, &head)?
-            .write(&caller, &op)
-            .await?;
+        let op = Op::RevokeToken { name_or_id: name_or_id.to_string() };
+        let (written, _) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
         if written.reply == (Reply::Deleted { existed: true }) {
             return Ok(StatusCode::NO_CONTENT);
         }
@@ -186,21 +152,14 @@ pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<StatusCo
 }
 
 fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
-    let all = app
-        .access
-        .as_ref()
-        .map(|access| access.configured_tokens())
-        .unwrap_or_default();
+    let all = app.access.as_ref().map(|access| access.configured_tokens()).unwrap_or_default();
     let tokens = all.into_iter().map(|(id, grant, remaining)| {
         let remaining_ms =
             remaining.map(|remaining| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX));
         token_info(id, grant, remaining_ms, TokenSource::Configuration)
     });
-    let certificates = app
-        .access
-        .iter()
-        .flat_map(|access| access.certificates())
-        .map(|entry| TokenInfo {
+    let certificates =
+        app.access.iter().flat_map(|access| access.certificates()).map(|entry| TokenInfo {
             id: String::new(),
             name: entry.name,
             role: entry.role,
@@ -218,11 +177,7 @@ fn token_info(
     expires_in_ms: Option<u64>,
     source: TokenSource,
 ) -> TokenInfo {
-    let Grant {
-        name,
-        role,
-        prefixes,
-    } = grant;
+    let Grant { name, role, prefixes } = grant;
     TokenInfo {
         id,
         name,
@@ -248,10 +203,8 @@ fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64
             request.prefixes.len()
         )));
     }
-    if let Some(bad) = request
-        .prefixes
-        .iter()
-        .find(|prefix| !(1..=KEY_BYTES_MAX).contains(&prefix.len()))
+    if let Some(bad) =
+        request.prefixes.iter().find(|prefix| !(1..=KEY_BYTES_MAX).contains(&prefix.len()))
     {
         return Err(invalid_body(format!(
             "prefixes: a prefix has {} bytes; each must have 1 to {KEY_BYTES_MAX}",
@@ -264,11 +217,7 @@ fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64
         .map(parse_duration)
         .transpose()
         .map_err(|error| invalid_body(format!("ttl: {error}")))?;
-    let grant = Grant {
-        name,
-        role: request.role,
-        prefixes: request.prefixes,
-    };
+    let grant = Grant { name, role: request.role, prefixes: request.prefixes };
     Ok((grant, ttl.map(validate_ttl).transpose()?))
 }
 

@@ -82,10 +82,7 @@ pub(crate) struct TxnCondition {
 #[schema(
     pattern = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$"
 )]
-#[allow(
-    dead_code,
-    reason = "only documents the format; the decoder rejects anything else"
-)]
+#[allow(dead_code, reason = "only documents the format; the decoder rejects anything else")]
 pub(crate) struct Base64Text(String);
 
 /// An operation in a transaction.
@@ -144,16 +141,9 @@ impl TryFrom<OperationFields> for TxnOperation {
                 ttl: fields.ttl.take(),
                 session: fields.session.take(),
             },
-            "delete" => Self::Delete {
-                key: fields.take_key()?,
-            },
-            "get" => Self::Get {
-                key: fields.take_key()?,
-            },
-            "add" => Self::Add {
-                key: fields.take_key()?,
-                by: fields.take_increment(),
-            },
+            "delete" => Self::Delete { key: fields.take_key()? },
+            "get" => Self::Get { key: fields.take_key()? },
+            "add" => Self::Add { key: fields.take_key()?, by: fields.take_increment() },
             _ => return Err(fields.unknown_op_error("`put`, `delete`, `get`, `add`")),
         };
         fields.finish().map(|()| operation)
@@ -187,17 +177,11 @@ pub(crate) async fn apply(
 ) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
     let store = caller.store().await?;
-    let ReceivedBody {
-        bytes,
-        mut reservation,
-    } = receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
+    let ReceivedBody { bytes, mut reservation } =
+        receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
     let (txn, keys) = parse(&bytes)?;
     // A condition reveals information about its key, so it needs authorization too.
-    let accessed = [
-        ("if", &keys.conditions),
-        ("then", &keys.then),
-        ("else", &keys.or_else),
-    ];
+    let accessed = [("if", &keys.conditions), ("then", &keys.then), ("else", &keys.or_else)];
     let accessed = accessed
         .into_iter()
         .flat_map(|(branch, keys)| keys.iter().map(move |key| (branch, key.as_str())));
@@ -205,13 +189,7 @@ pub(crate) async fn apply(
 
     let operations = || txn.then.iter().chain(&txn.or_else);
     let gets: Vec<&[u8]> = operations()
-        .filter_map(|op| {
-            if let TxnOp::Get { key } = op {
-                Some(&**key)
-            } else {
-                None
-            }
-        })
+        .filter_map(|op| if let TxnOp::Get { key } = op { Some(&**key) } else { None })
         .collect();
     let expected_bytes = expected_read_bytes(store, &gets);
     let cost = Cost::of_bytes(expected_bytes);
@@ -220,11 +198,8 @@ pub(crate) async fn apply(
     // state machine enforces the reserved size. If the local estimate was too low, the transaction
     // is retried with the maximum.
     let mut options = WriteOptions::new(&caller, &head)?;
-    let read_bytes_max = if options.idempotency_key.is_some() {
-        CACHED_READ_BYTES_MAX
-    } else {
-        TXN_READ_BYTES_MAX
-    };
+    let read_bytes_max =
+        if options.idempotency_key.is_some() { CACHED_READ_BYTES_MAX } else { TXN_READ_BYTES_MAX };
     let mut response_bytes = operations().count() * OPERATION_BYTES;
     if !gets.is_empty() {
         options.context.read_bytes_max =
@@ -244,10 +219,7 @@ pub(crate) async fn apply(
         if read_bytes >= read_bytes_max
             || !matches!(
                 written.reply,
-                Reply::TxnFailed {
-                    reason: TxnError::ResultTooLarge { .. },
-                    ..
-                }
+                Reply::TxnFailed { reason: TxnError::ResultTooLarge { .. }, .. }
             )
         {
             if let Some(more) = read_reservation {
@@ -260,34 +232,20 @@ pub(crate) async fn apply(
     drop((bytes, op));
     match written.reply {
         Reply::Txn(reply) => {
-            let keys = if reply.succeeded {
-                keys.then
-            } else {
-                keys.or_else
-            };
+            let keys = if reply.succeeded { keys.then } else { keys.or_else };
             let results = keys
                 .into_iter()
                 .zip(reply.results)
                 .map(|(key, result)| op_result(key, result))
                 .collect::<Result<_, _>>()?;
             let (succeeded, revision) = (reply.succeeded, written.revision);
-            let response = TxnResponse {
-                succeeded,
-                revision,
-                results,
-            };
+            let response = TxnResponse { succeeded, revision, results };
             Ok((headers, reservation.into_response(&response, Format::Json)?).into_response())
         }
-        Reply::TxnFailed {
-            succeeded,
-            operation,
-            reason,
-        } => {
+        Reply::TxnFailed { succeeded, operation, reason } => {
             let branch = if succeeded { "then" } else { "else" };
-            Err(
-                rejection_problem(&format!("{branch}[{operation}]: "), reason)
-                    .with_headers(headers),
-            )
+            Err(rejection_problem(&format!("{branch}[{operation}]: "), reason)
+                .with_headers(headers))
         }
         _ => Err(Problem::unexpected_response()),
     }
@@ -301,11 +259,8 @@ pub(crate) fn expected_read_bytes(store: &Store, keys: &[impl AsRef<[u8]>]) -> u
         return 0;
     }
     let view = store.unchecked_view();
-    let bytes: usize = keys
-        .iter()
-        .filter_map(|key| view.get(key))
-        .map(|record| record.value_bytes())
-        .sum();
+    let bytes: usize =
+        keys.iter().filter_map(|key| view.get(key)).map(|record| record.value_bytes()).sum();
     bytes.min(usize::try_from(TXN_READ_BYTES_MAX).unwrap_or(usize::MAX))
 }
 
@@ -321,14 +276,12 @@ struct BranchKeys {
 pub(crate) fn rejection_problem(location: &str, reason: TxnError) -> Problem {
     let (code, detail) = match reason {
         TxnError::Session(id, rejection) => session::rejection_problem(id, rejection).into_parts(),
-        TxnError::NotAnInteger => (
-            Code::NotAnInteger,
-            "add: the value is not a decimal 64-bit integer".into(),
-        ),
-        TxnError::Overflow => (
-            Code::IntegerOverflow,
-            "add: the sum overflows a 64-bit integer".into(),
-        ),
+        TxnError::NotAnInteger => {
+            (Code::NotAnInteger, "add: the value is not a decimal 64-bit integer".into())
+        }
+        TxnError::Overflow => {
+            (Code::IntegerOverflow, "add: the sum overflows a 64-bit integer".into())
+        }
         TxnError::ResultTooLarge { bytes_max } => (
             Code::ResultTooLarge,
             format!("get: the values read exceed the total limit of {bytes_max} bytes"),
@@ -345,10 +298,7 @@ pub(crate) fn rejection_problem(location: &str, reason: TxnError) -> Problem {
 fn op_result(key: String, result: TxnResult) -> Result<TxnOpResult, Problem> {
     Ok(match result {
         TxnResult::Put { created } => TxnOpResult::Put { key, created },
-        TxnResult::Deleted { existed } => TxnOpResult::Delete {
-            key,
-            deleted: existed,
-        },
+        TxnResult::Deleted { existed } => TxnOpResult::Delete { key, deleted: existed },
         TxnResult::Added(sum) => TxnOpResult::Add { key, result: sum },
         TxnResult::Get(stored) => TxnOpResult::Get {
             key,
@@ -372,10 +322,7 @@ fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
     let request: TxnRequest = read_json(strip_bom(body)?)
         .map_err(|error| invalid_body(format!("body: invalid transaction: {error}")))?;
     let operations = request.then.count + request.or_else.count;
-    for (field, count) in [
-        ("if", request.conditions.count),
-        ("then and else", operations),
-    ] {
+    for (field, count) in [("if", request.conditions.count), ("then and else", operations)] {
         if count > TXN_OPS_MAX {
             return Err(Problem::new(
                 Code::BodyTooLarge,
@@ -398,8 +345,7 @@ fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
         conditions.map(|(index, condition)| condition.validate(&format!("if[{index}]")));
     let branch = |name: &str, ops: Vec<TxnOperation>| {
         let ops = ops.into_iter().enumerate();
-        ops.map(|(index, op)| op.validate(&format!("{name}[{index}]")))
-            .collect::<Result<_, _>>()
+        ops.map(|(index, op)| op.validate(&format!("{name}[{index}]"))).collect::<Result<_, _>>()
     };
     let txn = Txn {
         conditions: conditions.collect::<Result<_, _>>()?,
@@ -443,33 +389,19 @@ impl TxnCondition {
                 )));
             }
         };
-        Ok(Condition {
-            key: validate_key(location, self.key)?.into(),
-            predicate,
-        })
+        Ok(Condition { key: validate_key(location, self.key)?.into(), predicate })
     }
 }
 
 impl TxnOperation {
     pub(crate) fn validate(self, location: &str) -> Result<TxnOp, Problem> {
         Ok(match self {
-            Self::Put {
-                ttl: Some(_),
-                session: Some(_),
-                ..
-            } => {
+            Self::Put { ttl: Some(_), session: Some(_), .. } => {
                 return Err(invalid_body(format!(
                     "{location}: ttl and session cannot be combined. Remove one"
                 )));
             }
-            Self::Put {
-                key,
-                value: binary,
-                text,
-                content_type,
-                ttl,
-                session,
-            } => TxnOp::Put {
+            Self::Put { key, value: binary, text, content_type, ttl, session } => TxnOp::Put {
                 key: validate_key(location, key)?.into(),
                 value: decode_value(location, binary, text)?.ok_or_else(|| {
                     invalid_body(format!("{location}: either value or text is required"))
@@ -480,19 +412,11 @@ impl TxnOperation {
                 ttl_ms: ttl.map(|text| parse_ttl_ms(location, &text)).transpose()?,
                 session: session.map(|JsonInteger(id)| id),
             },
-            Self::Delete { key } => TxnOp::Delete {
-                key: validate_key(location, key)?.into(),
-            },
-            Self::Get { key } => TxnOp::Get {
-                key: validate_key(location, key)?.into(),
-            },
-            Self::Add {
-                key,
-                by: JsonInteger(by),
-            } => TxnOp::Add {
-                key: validate_key(location, key)?.into(),
-                by,
-            },
+            Self::Delete { key } => TxnOp::Delete { key: validate_key(location, key)?.into() },
+            Self::Get { key } => TxnOp::Get { key: validate_key(location, key)?.into() },
+            Self::Add { key, by: JsonInteger(by) } => {
+                TxnOp::Add { key: validate_key(location, key)?.into(), by }
+            }
         })
     }
 }
@@ -514,9 +438,7 @@ fn decode_value(
         (None, Some(text)) => Bytes::from(text),
         (Some(Binary(Ok(bytes))), None) => bytes,
         (Some(Binary(Err(error))), None) => {
-            return Err(invalid_body(format!(
-                "{location}: value: invalid base64: {error}"
-            )));
+            return Err(invalid_body(format!("{location}: value: invalid base64: {error}")));
         }
         (Some(_), Some(_)) => {
             return Err(invalid_body(format!(
@@ -525,19 +447,15 @@ fn decode_value(
         }
     };
     if value.len() > VALUE_BYTES_MAX {
-        let detail = format!(
-            "{location}: value: {} bytes; the limit is {VALUE_BYTES_MAX}",
-            value.len()
-        );
+        let detail =
+            format!("{location}: value: {} bytes; the limit is {VALUE_BYTES_MAX}", value.len());
         return Err(Problem::new(Code::BodyTooLarge, detail));
     }
     Ok(Some(value))
 }
 
 fn parse_ttl_ms(location: &str, text: &str) -> Result<std::num::NonZeroU64, Problem> {
-    let ttl = parameters::parse_duration(text)
-        .ok()
-        .and_then(|ttl| validate_ttl(ttl).ok());
+    let ttl = parameters::parse_duration(text).ok().and_then(|ttl| validate_ttl(ttl).ok());
     ttl.ok_or_else(|| {
         invalid_body(format!(
             "{location}: ttl: expected a duration such as 30s, up to 100 years, got {text:?}"
@@ -564,27 +482,18 @@ mod tests {
                 {"op":"add","key":"n","by":-5}]
         }"#;
         let (txn, keys) = parse(body.as_bytes()).unwrap();
-        let tests: Vec<Predicate> = txn
-            .conditions
-            .into_iter()
-            .map(|condition| condition.predicate)
-            .collect();
+        let tests: Vec<Predicate> =
+            txn.conditions.into_iter().map(|condition| condition.predicate).collect();
         let expected = [
             Predicate::Precondition(Precondition::Exists),
             Predicate::Precondition(Precondition::Revisions(vec![7])),
             Predicate::Precondition(Precondition::Absent),
             Predicate::Value(Bytes::from_static(b"x")),
             Predicate::Version(3),
-            Predicate::Precondition(Precondition::LockHeld {
-                lock: "jobs".into(),
-                token: 17,
-            }),
+            Predicate::Precondition(Precondition::LockHeld { lock: "jobs".into(), token: 17 }),
         ];
         assert_eq!(tests, expected);
-        assert_eq!(
-            (keys.then, keys.or_else.len()),
-            (vec!["a".into(), "b".into(), "n".into()], 3)
-        );
+        assert_eq!((keys.then, keys.or_else.len()), (vec!["a".into(), "b".into(), "n".into()], 3));
         let put = |key: &str, value: &'static [u8], content_type: &str, ttl_ms| TxnOp::Put {
             key: key.into(),
             value: Bytes::from_static(value),
@@ -592,35 +501,15 @@ mod tests {
             ttl_ms: std::num::NonZeroU64::new(ttl_ms),
             session: None,
         };
-        let add = |by| TxnOp::Add {
-            key: "n".into(),
-            by,
-        };
-        assert_eq!(
-            txn.then,
-            [
-                put("a", b"\0\xff", "x/y", 1500),
-                put("b", b"", "", 0),
-                add(1)
-            ]
-        );
-        let expected = [
-            TxnOp::Get { key: "a".into() },
-            TxnOp::Delete { key: "b".into() },
-            add(-5),
-        ];
+        let add = |by| TxnOp::Add { key: "n".into(), by };
+        assert_eq!(txn.then, [put("a", b"\0\xff", "x/y", 1500), put("b", b"", "", 0), add(1)]);
+        let expected = [TxnOp::Get { key: "a".into() }, TxnOp::Delete { key: "b".into() }, add(-5)];
         assert_eq!(txn.or_else, expected);
     }
 
     #[test]
     fn limits_number_of_operations() {
-        let many = format!(
-            r#"{{"then":[{}]}}"#,
-            vec![r#"{"op":"get","key":"k"}"#; 129].join(",")
-        );
-        assert_fails(
-            parse(many.as_bytes()),
-            "then and else: 129 entries; the limit is 128",
-        );
+        let many = format!(r#"{{"then":[{}]}}"#, vec![r#"{"op":"get","key":"k"}"#; 129].join(","));
+        assert_fails(parse(many.as_bytes()), "then and else: 129 entries; the limit is 128");
     }
 }

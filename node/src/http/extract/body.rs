@@ -44,9 +44,8 @@ pub(crate) async fn receive(
             format!("{field}: {bytes} bytes; the limit is {bytes_max}"),
         )
     };
-    let content_length = headers
-        .get(CONTENT_LENGTH)
-        .and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    let content_length =
+        headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     if let Some(content_length) =
         content_length.filter(|content_length| *content_length > bytes_max as u64)
     {
@@ -59,10 +58,9 @@ pub(crate) async fn receive(
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| match error {
             error if error.is::<LengthLimitError>() => too_large("too many"),
-            error if is_caused_by::<BodyTimeout>(&*error) => Problem::new(
-                Code::ClientTimeout,
-                format!("{field}: {error} (http.body_timeout)"),
-            ),
+            error if is_caused_by::<BodyTimeout>(&*error) => {
+                Problem::new(Code::ClientTimeout, format!("{field}: {error} (http.body_timeout)"))
+            }
             error if is_caused_by::<CredentialError>(&*error) => {
                 Problem::new(Code::Unauthenticated, error.to_string())
             }
@@ -72,9 +70,7 @@ pub(crate) async fn receive(
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        caller
-            .grow(&mut reservation, data.len() * BODY_COPIES)
-            .await?;
+        caller.grow(&mut reservation, data.len() * BODY_COPIES).await?;
         chunks.push(data);
     }
     let bytes = chunks.into_bytes();
@@ -91,11 +87,7 @@ pub(crate) fn invalid_body(detail: impl Into<Cow<'static, str>>) -> Problem {
 /// Fails with 400 if a route that takes no body has one. `{}` is accepted, because some clients
 /// always send it.
 pub(crate) async fn reject_body(body: Body) -> Result<(), Problem> {
-    match Limited::new(body, 16)
-        .collect()
-        .await
-        .map(|body| body.to_bytes())
-    {
+    match Limited::new(body, 16).collect().await.map(|body| body.to_bytes()) {
         Ok(bytes) if matches!(bytes.trim_ascii(), b"" | b"{}") => Ok(()),
         _ => Err(invalid_body(
             "body: this route takes no body. Pass its options as query parameters",
@@ -129,12 +121,8 @@ pub(crate) fn check_json_type(headers: &HeaderMap) -> Result<(), Problem> {
     let Some(content_type) = headers.get(CONTENT_TYPE) else {
         return Ok(());
     };
-    let media_type = content_type
-        .as_bytes()
-        .split(|byte| *byte == b';')
-        .next()
-        .unwrap_or_default()
-        .trim_ascii();
+    let media_type =
+        content_type.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
     let is_type = |other: &[u8]| media_type.eq_ignore_ascii_case(other);
     let has_json_suffix =
         media_type.len() >= 5 && media_type[media_type.len() - 5..].eq_ignore_ascii_case(b"+json");
@@ -182,13 +170,10 @@ impl<T: TryFrom<i128>> TryFrom<Number> for JsonInteger<T> {
             clippy::cast_possible_truncation,
             reason = "the number has no fractional part and is in range"
         )]
-        let integer = number
-            .as_i128()
-            .or_else(|| number.as_f64().filter(exact).map(|number| number as i128));
+        let integer =
+            number.as_i128().or_else(|| number.as_f64().filter(exact).map(|number| number as i128));
         let in_range = integer.and_then(|integer| T::try_from(integer).ok());
-        in_range
-            .map(Self)
-            .ok_or_else(|| format!("{number} is not an integer, or is out of range"))
+        in_range.map(Self).ok_or_else(|| format!("{number} is not an integer, or is out of range"))
     }
 }
 
@@ -213,9 +198,7 @@ mod tests {
     #[test]
     fn parses_json_integers() {
         let read = |text: &str| {
-            serde_json::from_str::<JsonInteger<i64>>(text)
-                .ok()
-                .map(|integer| integer.0)
+            serde_json::from_str::<JsonInteger<i64>>(text).ok().map(|integer| integer.0)
         };
         for (text, expected) in [
             ("1", Some(1)),

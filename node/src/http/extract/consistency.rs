@@ -14,10 +14,7 @@ use crate::server::parameters::{Parameters, invalid_parameter};
 /// parses.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ReadQuery {
     /// `linearizable` (the default) reflects every write acknowledged before the read started.
     /// `local` reads the state that this node has applied, which may be stale.
@@ -33,10 +30,7 @@ pub(crate) struct ReadQuery {
 /// OpenAPI description of the parameter that selects a past revision.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameter, which is parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
 pub(crate) struct RevisionQuery {
     /// Read the store exactly as it was at this revision, which must not have been compacted.
     #[param(minimum = 1)]
@@ -55,16 +49,13 @@ impl Consistency {
 
     /// Returns the level that the parameters select, defaulting to linearizable.
     pub(crate) fn from_parameters(parameters: &Parameters) -> Result<Self, Problem> {
-        match (
-            parameters.get("consistency"),
-            parameters.duration("max_staleness")?,
-        ) {
+        match (parameters.get("consistency"), parameters.duration("max_staleness")?) {
             (None, None) | (Some("linearizable"), None) => Ok(Self::Linearizable),
             (None, Some(staleness_max)) => Ok(Self::BoundedStaleness(staleness_max)),
             (Some("local"), None) => Ok(Self::Local),
-            (Some(_), Some(_)) => Err(invalid_parameter(
-                "consistency and max_staleness are mutually exclusive",
-            )),
+            (Some(_), Some(_)) => {
+                Err(invalid_parameter("consistency and max_staleness are mutually exclusive"))
+            }
             (Some(other), None) => Err(invalid_parameter(format!(
                 "consistency: expected linearizable or local, got {other:?}"
             ))),

@@ -54,10 +54,7 @@ impl<S: Sync> FromRequestParts<S> for RequestHead {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        let sent = parts
-            .extensions
-            .get()
-            .map_or_else(Instant::now, |EarliestSendTime(sent)| *sent);
+        let sent = parts.extensions.get().map_or_else(Instant::now, |EarliestSendTime(sent)| *sent);
         Ok(Self {
             uri: std::mem::take(&mut parts.uri),
             headers: std::mem::take(&mut parts.headers),

@@ -123,10 +123,7 @@ pub(crate) struct BoundedList<T, const MAX: usize> {
 
 impl<T, const MAX: usize> Default for BoundedList<T, MAX> {
     fn default() -> Self {
-        Self {
-            items: Vec::new(),
-            count: 0,
-        }
+        Self { items: Vec::new(), count: 0 }
     }
 }
 

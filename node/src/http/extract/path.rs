@@ -11,10 +11,7 @@ use crate::server::parameters::percent_decode;
 
 /// Returns the percent-decoded key that follows `/v1/kv/` in the path.
 pub(crate) fn key(uri: &Uri) -> Result<Cow<'_, str>, Problem> {
-    validate_key(
-        "key",
-        decode_path_suffix("key", Code::InvalidKey, uri, "/v1/kv/")?,
-    )
+    validate_key("key", decode_path_suffix("key", Code::InvalidKey, uri, "/v1/kv/")?)
 }
 
 /// Validates a key or key prefix. It must be at most [`KEY_BYTES_MAX`] bytes long and must not
@@ -46,19 +43,13 @@ pub(crate) fn validate_key<K: Deref<Target = str>>(field: &str, key: K) -> Resul
 
 /// Returns the percent-decoded name that follows `/age/` in the path.
 pub(crate) fn name(uri: &Uri) -> Result<String, Problem> {
-    validate_name(
-        "name",
-        decode_path_suffix("name", Code::InvalidName, uri, "/age/")?.into_owned(),
-    )
+    validate_name("name", decode_path_suffix("name", Code::InvalidName, uri, "/age/")?.into_owned())
 }
 
 /// Returns the percent-decoded lock name that follows `/v1/locks/` or `/v1/elections/` in the path.
 pub(crate) fn lock(uri: &Uri) -> Result<String, Problem> {
-    let prefix = if uri.path().starts_with("/v1/elections/") {
-        "/v1/elections/"
-    } else {
-        "/v1/locks/"
-    };
+    let prefix =
+        if uri.path().starts_with("/v1/elections/") { "/v1/elections/" } else { "/v1/locks/" };
     validate_lock_name(
         "name",
         decode_path_suffix("name", Code::InvalidName, uri, prefix)?.into_owned(),
@@ -81,10 +72,7 @@ pub(crate) fn validate_name(field: &str, name: String) -> Result<String, Problem
     if (1..=NAME_BYTES_MAX).contains(&name.len()) {
         return Ok(name);
     }
-    let detail = format!(
-        "{field}: {} bytes; must be 1 to {NAME_BYTES_MAX}",
-        name.len()
-    );
+    let detail = format!("{field}: {} bytes; must be 1 to {NAME_BYTES_MAX}", name.len());
     Err(Problem::new(Code::InvalidName, detail))
 }
 
@@ -94,11 +82,7 @@ fn decode_path_suffix<'a>(
     uri: &'a Uri,
     prefix: &str,
 ) -> Result<Cow<'a, str>, Problem> {
-    match percent_decode(
-        field,
-        code,
-        uri.path().strip_prefix(prefix).unwrap_or_default(),
-    )? {
+    match percent_decode(field, code, uri.path().strip_prefix(prefix).unwrap_or_default())? {
         text if text.is_empty() => Err(Problem::new(code, format!("{field}: must not be empty"))),
         text => Ok(text),
     }
@@ -114,11 +98,7 @@ mod tests {
 
     fn encoded(text: &str, keep_slashes: bool) -> String {
         let all = utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        if keep_slashes {
-            all.replace("%2F", "/")
-        } else {
-            all
-        }
+        if keep_slashes { all.replace("%2F", "/") } else { all }
     }
 
     proptest! {

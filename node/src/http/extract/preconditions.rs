@@ -201,17 +201,11 @@ fn parse_fence(fence: &HeaderValue) -> Result<Fence, Problem> {
             "If-Fence: expected a percent-encoded lock name and a fencing token, such as jobs/17";
         Problem::new(Code::InvalidHeader, detail)
     };
-    let (name, token) = fence
-        .to_str()
-        .ok()
-        .and_then(|fence| fence.rsplit_once('/'))
-        .ok_or_else(malformed)?;
+    let (name, token) =
+        fence.to_str().ok().and_then(|fence| fence.rsplit_once('/')).ok_or_else(malformed)?;
     let token = parse_digits(token).ok_or_else(malformed)?;
     let name = percent_decode("If-Fence", Code::InvalidHeader, name)?.into_owned();
-    Ok(Fence {
-        lock: validate_lock_name("If-Fence", name)?,
-        token,
-    })
+    Ok(Fence { lock: validate_lock_name("If-Fence", name)?, token })
 }
 
 /// Preconditions of a read.
@@ -269,9 +263,7 @@ fn parse_tags(
             }
             let Some((tag, remainder)) = parse_entity_tag(element) else {
                 let tag = String::from_utf8_lossy(element);
-                return Err(invalid(&format!(
-                    "{tag} is not a quoted entity tag, such as \"5\""
-                )));
+                return Err(invalid(&format!("{tag} is not a quoted entity tag, such as \"5\"")));
             };
             match std::str::from_utf8(tag).ok().and_then(etag_revision) {
                 Some(revision) => tags.push(revision),
@@ -295,19 +287,14 @@ fn parse_tags(
 
 /// Skips the commas and whitespace between list elements. Returns `None` at the end of the list.
 fn skip_separators(text: &[u8]) -> Option<&[u8]> {
-    let start = text
-        .iter()
-        .position(|byte| !matches!(byte, b',' | b' ' | b'\t'))?;
+    let start = text.iter().position(|byte| !matches!(byte, b',' | b' ' | b'\t'))?;
     Some(&text[start..])
 }
 
 /// Parses the entity tag at the start of `text`. Returns the tag and the remaining input. A comma
 /// inside the quotes is part of the tag (RFC 9110, section 8.8.3).
 fn parse_entity_tag(text: &[u8]) -> Option<(&[u8], &[u8])> {
-    let quoted = text
-        .strip_prefix(b"W/")
-        .unwrap_or(text)
-        .strip_prefix(b"\"")?;
+    let quoted = text.strip_prefix(b"W/").unwrap_or(text).strip_prefix(b"\"")?;
     let end = quoted.iter().position(|byte| *byte == b'"')?;
     let (inner, remainder) = (&quoted[..end], quoted[end + 1..].trim_ascii_start());
     let is_tag = inner.iter().all(|byte| *byte > b' ' && *byte != 0x7f);
@@ -321,10 +308,7 @@ mod tests {
     use crate::request::problem::assert_fails;
 
     fn headers(pairs: &[(HeaderName, &str)]) -> HeaderMap {
-        pairs
-            .iter()
-            .map(|(name, value)| (name.clone(), value.parse().unwrap()))
-            .collect()
+        pairs.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect()
     }
 
     #[test]
@@ -335,24 +319,13 @@ mod tests {
         assert_eq!(parse(&[]), []);
         for (name, tags, expected) in [
             (IF_MATCH, r#""5", ,"7" ,"#, Revisions(vec![5, 7])),
-            (
-                IF_MATCH,
-                r#"W/"1", "2-gzip", W/"3-zstd-br", "4--gzip""#,
-                Revisions(vec![1, 2, 3, 4]),
-            ),
-            (
-                IF_NONE_MATCH,
-                r#""5-deflate", W/"6""#,
-                NotRevisions(vec![5, 6]),
-            ),
+            (IF_MATCH, r#"W/"1", "2-gzip", W/"3-zstd-br", "4--gzip""#, Revisions(vec![1, 2, 3, 4])),
+            (IF_NONE_MATCH, r#""5-deflate", W/"6""#, NotRevisions(vec![5, 6])),
             (IF_NONE_MATCH, "*", Absent),
         ] {
             assert_eq!(parse(&[(name, tags)]), [expected], "{tags}");
         }
-        assert_eq!(
-            parse(&[(IF_MATCH, "\"5\""), (IF_MATCH, "\"6\"")]),
-            [Revisions(vec![5, 6])]
-        );
+        assert_eq!(parse(&[(IF_MATCH, "\"5\""), (IF_MATCH, "\"6\"")]), [Revisions(vec![5, 6])]);
         assert_eq!(
             parse(&[(IF_MATCH, "*"), (IF_NONE_MATCH, "\"5\"")]),
             [Exists, NotRevisions(vec![5])]
@@ -367,10 +340,7 @@ mod tests {
                 "does not name a revision",
                 &[r#""05""#, r#""+5""#, r#"W/"5-1a2b""#, r#""a,5", ,"6""#][..],
             ),
-            (
-                "is not a quoted entity tag",
-                &[r#""a, "5""#, r#""5""6""#, "5", "\""],
-            ),
+            ("is not a quoted entity tag", &[r#""a, "5""#, r#""5""6""#, "5", "\""]),
             ("must not be empty", &[""]),
             ("too many entity tags; the limit is 64", &[many.as_str()]),
         ] {

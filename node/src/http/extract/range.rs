@@ -11,10 +11,7 @@ use crate::server::parameters::{first_value, invalid_parameter};
 /// OpenAPI description of the parameters that [`Selection::from_query`] parses, except `key`.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct RangeQuery {
     /// Selects the keys with this prefix, of up to 1,024 bytes. Cannot be combined with `start` or
     /// `end`. By default, all keys are selected.
@@ -40,11 +37,7 @@ impl Selection {
     /// Parses `prefix`, `key`, or `start` and `end`. The permission check and the handler both call
     /// this, so they cannot disagree. The handler must reject unknown and repeated parameters.
     pub(crate) fn from_query(uri: &Uri) -> Result<Self, Problem> {
-        let get = |name| {
-            first_value(uri, name)?
-                .map(|value| validate_key(name, value))
-                .transpose()
-        };
+        let get = |name| first_value(uri, name)?.map(|value| validate_key(name, value)).transpose();
         // An empty prefix restricts nothing.
         let prefix = get("prefix")?.filter(|prefix| !prefix.is_empty());
         let (key, start, end) = (get("key")?, get("start")?, get("end")?);
@@ -67,14 +60,10 @@ impl Selection {
                 ("start and end", KeyRange { start, end })
             }
             (_, Some(_), ..) => {
-                return Err(invalid_parameter(
-                    "key: cannot be combined with prefix, start or end",
-                ));
+                return Err(invalid_parameter("key: cannot be combined with prefix, start or end"));
             }
             (Some(_), None, ..) => {
-                return Err(invalid_parameter(
-                    "prefix: cannot be combined with start or end",
-                ));
+                return Err(invalid_parameter("prefix: cannot be combined with start or end"));
             }
         };
         Ok(Self { range, field })

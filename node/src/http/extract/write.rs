@@ -18,10 +18,7 @@ use crate::server::parameters::parse_digits;
 /// OpenAPI description of the headers that [`WriteOptions`] parses.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(
-    dead_code,
-    reason = "only documents the headers; hearth_raft parses them"
-)]
+#[allow(dead_code, reason = "only documents the headers; hearth_raft parses them")]
 pub(crate) struct WriteHeaders {
     /// Makes the request safe to retry. A repeated request with the same key is applied only once
     /// and returns the original response.
@@ -36,11 +33,7 @@ pub(crate) struct WriteHeaders {
     /// exceeds the time for which responses are cached, the request fails with `outcome_unknown`
     /// and is not applied.
     // openapi-python-client cannot send a nullable integer as a header.
-    #[param(
-        rename = "Idempotency-Key-Age",
-        maximum = 4_294_967_295_u64,
-        nullable = false
-    )]
+    #[param(rename = "Idempotency-Key-Age", maximum = 4_294_967_295_u64, nullable = false)]
     idempotency_key_age: Option<u64>,
     /// Write only if a lock is held with this fencing token: the percent-encoded lock name and the
     /// token, such as `jobs/17`.
@@ -65,10 +58,7 @@ impl WriteOptions {
     /// Parses [`WriteHeaders`], or fails with 400.
     pub(crate) fn new(caller: &Caller, head: &RequestHead) -> Result<Self, Problem> {
         let headers = &head.headers;
-        let context = WriteContext {
-            fences: parse_fences(headers)?,
-            ..caller.write_context()
-        };
+        let context = WriteContext { fences: parse_fences(headers)?, ..caller.write_context() };
         Ok(Self {
             context,
             idempotency_key: parse_idempotency_key(headers)?,
@@ -151,9 +141,7 @@ fn parse_idempotency_key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>, 
     let key = key
         .to_str()
         .map_err(|_| invalid("only visible ASCII characters are allowed, without spaces"))?;
-    key.parse()
-        .map(Some)
-        .map_err(|error: String| invalid(&error))
+    key.parse().map(Some).map_err(|error: String| invalid(&error))
 }
 
 /// Parses `Idempotency-Key-Age`: the time since the client first sent a request with this key.

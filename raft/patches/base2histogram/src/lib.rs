@@ -76,10 +76,7 @@ impl AsciiChart {
 
     /// Discards the histogram.
     #[must_use]
-    #[allow(
-        clippy::needless_pass_by_value,
-        reason = "matches the signature in the original crate"
-    )]
+    #[allow(clippy::needless_pass_by_value, reason = "matches the signature in the original crate")]
     pub fn add<T>(self, _name: impl Into<String>, _histogram: Histogram<T>) -> Self {
         self
     }

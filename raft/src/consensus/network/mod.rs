@@ -76,10 +76,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> Peer {
-        Peer {
-            append_mode: AppendMode::Heartbeats,
-            ..self.new_client(target, node).await
-        }
+        Peer { append_mode: AppendMode::Heartbeats, ..self.new_client(target, node).await }
     }
 }
 
@@ -133,8 +130,7 @@ impl Peer {
         request: &RequestV1<'_>,
         timeout: Duration,
     ) -> Result<ResponseV1, RpcError> {
-        self.call_frame(|id| frame::encode("request", id, request), timeout)
-            .await
+        self.call_frame(|id| frame::encode("request", id, request), timeout).await
     }
 
     /// Sends a request on the control link. The request must be supported by every protocol
@@ -144,13 +140,8 @@ impl Peer {
         encode: impl FnOnce(u64) -> io::Result<Bytes>,
         timeout: Duration,
     ) -> Result<ResponseV1, RpcError> {
-        let link = self
-            .peers
-            .link(Channel::Control, self.target, self.address());
-        let result = match link
-            .call_frame(*PROTOCOL_VERSIONS.start(), encode, timeout)
-            .await
-        {
+        let link = self.peers.link(Channel::Control, self.target, self.address());
+        let result = match link.call_frame(*PROTOCOL_VERSIONS.start(), encode, timeout).await {
             Ok(ResponseV1::Failed(reason)) => Err(network_error(reason)),
             Ok(response) => Ok(response),
             Err(CallError::NotSent(reason) | CallError::UnsupportedByPeer(reason)) => {
@@ -172,15 +163,10 @@ impl Peer {
         timeout: Duration,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         self.peers.record_advertised_commit(request);
-        let (term, prev_index) = (
-            request.vote.leader_id.term,
-            request.prev_log_id.map(|id| id.index),
-        );
+        let (term, prev_index) =
+            (request.vote.leader_id.term, request.prev_log_id.map(|id| id.index));
         let confirmed = self.peers.match_positions.get(self.target);
-        match self
-            .call_frame(|id| RequestV1::encode_append_frame(id, request), timeout)
-            .await?
-        {
+        match self.call_frame(|id| RequestV1::encode_append_frame(id, request), timeout).await? {
             // openraft considers this impossible and would panic.
             ResponseV1::Append(AppendResultV1::Conflict) if request.prev_log_id.is_none() => {
                 Err(network_error(
@@ -210,18 +196,16 @@ impl Peer {
                 }
                 Ok(result.into())
             }
-            other => Err(network_error(format!(
-                "unexpected response to an append request: {other:?}"
-            ))),
+            other => {
+                Err(network_error(format!("unexpected response to an append request: {other:?}")))
+            }
         }
     }
 
     /// Records that the peer's log matches that of the leader of `term` up to `index`.
     fn record_match(&self, term: u64, index: Option<u64>) {
         if let Some(index) = index {
-            self.peers
-                .match_positions
-                .record(self.target, MatchPosition { term, index });
+            self.peers.match_positions.record(self.target, MatchPosition { term, index });
         }
     }
 
@@ -241,9 +225,7 @@ impl Peer {
             confirmed.is_some_and(|confirmed| confirmed.covers(term, index))
         };
         if covers_index(confirmed) {
-            self.peers
-                .registry
-                .record_log_regression(self.target, &self.reachability.member);
+            self.peers.registry.record_log_regression(self.target, &self.reachability.member);
             return Err(unreachable_error(
                 "the peer's log is missing entries that it had acknowledged",
             ));
@@ -266,10 +248,7 @@ impl Peer {
         // openraft requests a vote only once per term, but a link can fail. Retrying is safe
         // because vote requests are idempotent.
         let reply = loop {
-            match self
-                .call(request, deadline.saturating_duration_since(Instant::now()))
-                .await
-            {
+            match self.call(request, deadline.saturating_duration_since(Instant::now())).await {
                 Err(_) if Instant::now() + VOTE_RETRY_DELAY < deadline => {
                     tokio::time::sleep(VOTE_RETRY_DELAY).await
                 }
@@ -281,9 +260,9 @@ impl Peer {
                 check_term(response.vote(), term).map_err(network_error)?;
                 Ok(response.into())
             }
-            other => Err(network_error(format!(
-                "unexpected response to a vote request: {other:?}"
-            ))),
+            other => {
+                Err(network_error(format!("unexpected response to a vote request: {other:?}")))
+            }
         }
     }
 
@@ -293,11 +272,7 @@ impl Peer {
 
     async fn connect(&self, channel: Channel) -> Result<Connection, RpcError> {
         let handshake = self.peers.handshake(channel, self.target);
-        let connected = self
-            .peers
-            .registry
-            .connect(self.address(), &handshake)
-            .await;
+        let connected = self.peers.registry.connect(self.address(), &handshake).await;
         connected.map_err(|error| {
             self.reachability.record_failure(channel, &error);
             unreachable_error(error)
@@ -325,8 +300,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             last_result = Some(result);
         }
         let peer = self.clone();
-        self.heartbeats
-            .spawn(async move { peer.append_empty(&rpc, HEARTBEAT_TIMEOUT).await });
+        self.heartbeats.spawn(async move { peer.append_empty(&rpc, HEARTBEAT_TIMEOUT).await });
         let wait_for_response = async {
             while let Some(result) = self.heartbeats.join_next().await {
                 let is_success = matches!(result, Ok(Ok(_)));
@@ -341,10 +315,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         match last_result {
             Some(Ok(response)) => response,
             Some(Err(error)) => Err(network_error(error)),
-            None => Err(network_error(format!(
-                "{}: no response yet",
-                self.address()
-            ))),
+            None => Err(network_error(format!("{}: no response yet", self.address()))),
         }
     }
 
@@ -363,10 +334,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             return stream_append_sequential(self, input, option);
         }
         let peer: &'s Self = self;
-        let responses = stream::unfold(
-            Some(ReplicationState::new(input)),
-            move |state| async move { state?.next_step(peer).await },
-        );
+        let responses =
+            stream::unfold(Some(ReplicationState::new(input)), move |state| async move {
+                state?.next_step(peer).await
+            });
         let responses: BoxStream<'s, _> = Box::pin(responses);
         Box::pin(std::future::ready(Ok(responses)))
     }
@@ -377,8 +348,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let term = rpc.vote.leader_id.term;
-        self.request_vote(&RequestV1::Vote(rpc.into()), term, option.soft_ttl())
-            .await
+        self.request_vote(&RequestV1::Vote(rpc.into()), term, option.soft_ttl()).await
     }
 
     async fn pre_vote(
@@ -387,8 +357,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let term = rpc.vote.leader_id.term;
-        self.request_vote(&RequestV1::PreVote(rpc.into()), term, option.soft_ttl())
-            .await
+        self.request_vote(&RequestV1::PreVote(rpc.into()), term, option.soft_ttl()).await
     }
 
     async fn full_snapshot(
@@ -404,12 +373,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             )));
         };
         let mut connection =
-            self.connect(Channel::Snapshot)
-                .await
-                .map_err(|error| match error {
-                    RPCError::Unreachable(error) => StreamingError::Unreachable(error),
-                    other => StreamingError::Network(NetworkError::from_string(other)),
-                })?;
+            self.connect(Channel::Snapshot).await.map_err(|error| match error {
+                RPCError::Unreachable(error) => StreamingError::Unreachable(error),
+                other => StreamingError::Network(NetworkError::from_string(other)),
+            })?;
         let term = vote.leader_id.term;
         let last = snapshot.meta.last_log_id.map(|id| id.index);
         tokio::select! {
@@ -451,10 +418,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     /// Retries quickly at first so that a restarted peer is noticed soon, then backs off so that a
     /// dead peer costs little.
     fn backoff(&self) -> Option<Backoff> {
-        let steps = [50, 100, 200]
-            .into_iter()
-            .chain(std::iter::repeat(400))
-            .map(Duration::from_millis);
+        let steps =
+            [50, 100, 200].into_iter().chain(std::iter::repeat(400)).map(Duration::from_millis);
         Some(Backoff::new(steps))
     }
 }
@@ -472,20 +437,15 @@ enum ReplicationState<S> {
 }
 
 /// One response of a replication session, and the session's next state.
-type ReplicationStep<S> = (
-    Result<StreamAppendResult<TypeConfig>, RpcError>,
-    Option<ReplicationState<S>>,
-);
+type ReplicationStep<S> =
+    (Result<StreamAppendResult<TypeConfig>, RpcError>, Option<ReplicationState<S>>);
 
 impl<S> ReplicationState<S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     fn new(input: S) -> Self {
-        Self::Unconnected {
-            input,
-            since: Instant::now(),
-        }
+        Self::Unconnected { input, since: Instant::now() }
     }
 
     /// Returns the next response, or `None` once the input has ended and every request has a
@@ -571,16 +531,8 @@ struct SentAppend {
 impl SentAppend {
     fn new(request: &AppendEntriesRequest<TypeConfig>) -> Self {
         let prev = request.prev_log_id.map(Into::into);
-        let last = request
-            .entries
-            .last()
-            .map(|entry| entry.log_id.into())
-            .or(prev);
-        Self {
-            vote: request.vote.into(),
-            prev,
-            last,
-        }
+        let last = request.entries.last().map(|entry| entry.log_id.into()).or(prev);
+        Self { vote: request.vote.into(), prev, last }
     }
 
     /// Checks that `response` is consistent with the request. openraft trusts responses and commits
@@ -594,9 +546,7 @@ impl SentAppend {
         if is_consistent {
             Ok(())
         } else {
-            Err(io::Error::other(format!(
-                "the response does not match the request: {response:?}"
-            )))
+            Err(io::Error::other(format!("the response does not match the request: {response:?}")))
         }
     }
 }
@@ -617,9 +567,7 @@ impl ReplicationSession {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        let Connection {
-            reader, mut writer, ..
-        } = connection;
+        let Connection { reader, mut writer, .. } = connection;
         let (sent, in_flight) = mpsc::channel(PIPELINE_DEPTH);
         let write = tokio::spawn(async move {
             let mut keepalive = frame::keepalive_interval();
@@ -654,12 +602,7 @@ impl ReplicationSession {
             drop(sent);
             std::future::pending::<()>().await;
         });
-        Self {
-            reader,
-            in_flight,
-            writer: write.abort_handle(),
-            confirmed,
-        }
+        Self { reader, in_flight, writer: write.abort_handle(), confirmed }
     }
 
     /// Returns the response to the oldest in-flight request, or `None` if there is none and no more
@@ -699,9 +642,9 @@ impl ReplicationSession {
                 Ok(Some(result.into()))
             }
             ResponseV1::Failed(reason) => Err(network_error(reason)),
-            other => Err(network_error(format!(
-                "unexpected response to an append request: {other:?}"
-            ))),
+            other => {
+                Err(network_error(format!("unexpected response to an append request: {other:?}")))
+            }
         }
     }
 }

@@ -47,11 +47,7 @@ impl MockFollower {
     }
 
     async fn serve(self, stream: TcpStream) {
-        let local = LocalIdentity {
-            cluster_id: CLUSTER,
-            node_id: 2,
-            name: "n2",
-        };
+        let local = LocalIdentity { cluster_id: CLUSTER, node_id: 2, name: "n2" };
         let registry = PeerRegistry::default();
         let accepted = accept_handshake(stream, &local, &registry).await;
         let mut caller = accepted.unwrap().unwrap();
@@ -96,22 +92,14 @@ impl MockFollower {
 
 /// Returns the log ID that a follower acknowledges after accepting the whole append request.
 fn last_log_id_of(request: &[u8]) -> Option<LogIdV1> {
-    let RequestV1::Append(append) = codec::decode("request", request).unwrap() else {
-        panic!()
-    };
+    let RequestV1::Append(append) = codec::decode("request", request).unwrap() else { panic!() };
     let request = append.into_request().unwrap();
     SentAppend::new(&request).last
 }
 
 fn factory() -> NetworkFactory {
     let metrics = PeerMetrics::register(&prometheus::Registry::new()).unwrap();
-    NetworkFactory(Peers::new(
-        CLUSTER,
-        1,
-        "n1".to_owned(),
-        Arc::default(),
-        metrics,
-    ))
+    NetworkFactory(Peers::new(CLUSTER, 1, "n1".to_owned(), Arc::default(), metrics))
 }
 
 /// Starts a replication session and returns its responses.
@@ -119,9 +107,7 @@ async fn session(
     network: &mut Peer,
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 ) -> BoxStream<'_, Result<StreamAppendResult<TypeConfig>, RpcError>> {
-    NetStreamAppend::stream_append(network, requests, RPCOption::new(TIMEOUT))
-        .await
-        .unwrap()
+    NetStreamAppend::stream_append(network, requests, RPCOption::new(TIMEOUT)).await.unwrap()
 }
 
 fn heartbeat() -> AppendEntriesRequest<TypeConfig> {
@@ -134,22 +120,14 @@ fn heartbeat() -> AppendEntriesRequest<TypeConfig> {
 }
 
 fn entry() -> AppendEntriesRequest<TypeConfig> {
-    let entry = Entry {
-        log_id: LogId::new_term_index(1, 0),
-        payload: Payload::Blank,
-    };
-    AppendEntriesRequest {
-        entries: vec![entry],
-        ..heartbeat()
-    }
+    let entry = Entry { log_id: LogId::new_term_index(1, 0), payload: Payload::Blank };
+    AppendEntriesRequest { entries: vec![entry], ..heartbeat() }
 }
 
 #[tokio::test]
 async fn heartbeats_share_one_control_connection() {
     let follower = MockFollower::default();
-    let mut network = factory()
-        .new_heartbeat_client(2, &follower.start().await)
-        .await;
+    let mut network = factory().new_heartbeat_client(2, &follower.start().await).await;
     for _ in 0..5 {
         let mut responses = session(&mut network, stream::iter([heartbeat()])).await;
         assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
@@ -169,20 +147,11 @@ async fn does_not_send_unsupported_request_to_older_peer() {
     for _ in 0..2 {
         // Stands in for a request of the next protocol version.
         let encode = |id| frame::encode("request", id, &RequestV1::Status);
-        let result = link
-            .call_frame(PROTOCOL_VERSIONS.end() + 1, encode, TIMEOUT)
-            .await;
-        assert!(
-            matches!(result, Err(CallError::UnsupportedByPeer(_))),
-            "{result:?}"
-        );
+        let result = link.call_frame(PROTOCOL_VERSIONS.end() + 1, encode, TIMEOUT).await;
+        assert!(matches!(result, Err(CallError::UnsupportedByPeer(_))), "{result:?}");
         link.call(&RequestV1::Status, TIMEOUT).await.unwrap();
     }
-    assert_eq!(
-        follower.channels(),
-        [Channel::Control],
-        "the connection must stay open"
-    );
+    assert_eq!(follower.channels(), [Channel::Control], "the connection must stay open");
 }
 
 /// Requests that a node did not accept before it shut down can safely be retried on the next
@@ -190,20 +159,10 @@ async fn does_not_send_unsupported_request_to_older_peer() {
 #[tokio::test]
 async fn requests_not_accepted_before_shutdown_count_as_not_sent() {
     for announces_shutdown in [true, false] {
-        let follower = MockFollower {
-            announces_shutdown,
-            ..MockFollower::default()
-        };
+        let follower = MockFollower { announces_shutdown, ..MockFollower::default() };
         let handshake = HandshakeV1::new(Channel::Forward, CLUSTER, 1, "n1", 2);
         let link = Link::new(follower.start().await.peer, handshake, Arc::default());
-        let write = || {
-            link.call(
-                &RequestV1::Write {
-                    command: b"command",
-                },
-                TIMEOUT,
-            )
-        };
+        let write = || link.call(&RequestV1::Write { command: b"command" }, TIMEOUT);
         write().await.unwrap();
         let outcome = futures_util::future::join_all([write(), write(), write()]).await;
         for outcome in outcome {
@@ -226,20 +185,14 @@ async fn replication_session_connects_on_first_entry() {
     {
         let mut responses = session(&mut network, stream::pending()).await;
         let response = tokio::time::timeout(Duration::from_millis(50), responses.next());
-        assert!(
-            response.await.is_err(),
-            "the session must wait for a request"
-        );
+        assert!(response.await.is_err(), "the session must wait for a request");
     }
     assert_eq!(follower.channels(), []);
     {
         let input =
             stream::iter([heartbeat(), entry(), heartbeat(), entry()]).chain(stream::pending());
         let mut responses = session(&mut network, input).await;
-        for expected_channels in [
-            &[Channel::Control][..],
-            &[Channel::Control, Channel::Append],
-        ] {
+        for expected_channels in [&[Channel::Control][..], &[Channel::Control, Channel::Append]] {
             assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
             assert_eq!(follower.channels(), expected_channels);
         }
@@ -275,22 +228,15 @@ async fn empty_sessions_are_rate_limited_and_open_no_connections() {
 
 #[tokio::test]
 async fn rejects_impossible_conflict() {
-    let follower = MockFollower {
-        reports_conflicts: true,
-        ..MockFollower::default()
-    };
+    let follower = MockFollower { reports_conflicts: true, ..MockFollower::default() };
     let member = follower.start().await;
     let factory = &mut factory();
-    for mut network in [
-        factory.new_client(2, &member).await,
-        factory.new_heartbeat_client(2, &member).await,
-    ] {
+    for mut network in
+        [factory.new_client(2, &member).await, factory.new_heartbeat_client(2, &member).await]
+    {
         let mut responses = session(&mut network, stream::iter([heartbeat()])).await;
         let error = responses.next().await.unwrap().unwrap_err().to_string();
-        assert!(
-            error.contains("a conflict for a request without a previous log ID"),
-            "{error}"
-        );
+        assert!(error.contains("a conflict for a request without a previous log ID"), "{error}");
         assert!(responses.next().await.is_none());
     }
 }
@@ -299,30 +245,18 @@ async fn rejects_impossible_conflict() {
 /// panic.
 #[tokio::test]
 async fn rejects_acknowledgement_of_unsent_entries() {
-    let member = MockFollower {
-        reported_index: Some(5),
-        ..MockFollower::default()
-    }
-    .start()
-    .await;
+    let member = MockFollower { reported_index: Some(5), ..MockFollower::default() }.start().await;
     let mut factory = factory();
-    for mut network in [
-        factory.new_client(2, &member).await,
-        factory.new_heartbeat_client(2, &member).await,
-    ] {
+    for mut network in
+        [factory.new_client(2, &member).await, factory.new_heartbeat_client(2, &member).await]
+    {
         let up_to = |index| AppendEntriesRequest {
             prev_log_id: Some(LogId::new_term_index(1, index)),
             ..heartbeat()
         };
-        first_response(&mut network, up_to(5))
-            .await
-            .unwrap()
-            .unwrap();
+        first_response(&mut network, up_to(5)).await.unwrap().unwrap();
         for request in [heartbeat(), up_to(4)] {
-            let error = first_response(&mut network, request)
-                .await
-                .unwrap_err()
-                .to_string();
+            let error = first_response(&mut network, request).await.unwrap_err().to_string();
             assert!(error.contains("does not match the request"), "{error}");
         }
     }
@@ -350,13 +284,8 @@ async fn first_response_within(
 
 #[tokio::test]
 async fn slow_heartbeat_falls_back_to_earlier_response() {
-    let follower = MockFollower {
-        delay: Duration::from_millis(100),
-        ..MockFollower::default()
-    };
-    let mut network = factory()
-        .new_heartbeat_client(2, &follower.start().await)
-        .await;
+    let follower = MockFollower { delay: Duration::from_millis(100), ..MockFollower::default() };
+    let mut network = factory().new_heartbeat_client(2, &follower.start().await).await;
     let until_success = async {
         while let Err(error) =
             first_response_within(Duration::from_millis(20), &mut network, heartbeat()).await
@@ -371,67 +300,34 @@ async fn slow_heartbeat_falls_back_to_earlier_response() {
 /// openraft panic.
 #[tokio::test]
 async fn peer_with_log_regression_is_reported_unreachable() {
-    let follower = MockFollower {
-        reports_conflicts: true,
-        ..MockFollower::default()
-    };
+    let follower = MockFollower { reports_conflicts: true, ..MockFollower::default() };
     let (member, mut factory) = (follower.start().await, factory());
     let mut heartbeats = factory.new_heartbeat_client(2, &member).await;
-    let after_first_entry = || AppendEntriesRequest {
-        prev_log_id: Some(LogId::new_term_index(1, 0)),
-        ..heartbeat()
-    };
+    let after_first_entry =
+        || AppendEntriesRequest { prev_log_id: Some(LogId::new_term_index(1, 0)), ..heartbeat() };
     assert!(
-        first_response(&mut heartbeats, after_first_entry())
-            .await
-            .unwrap()
-            .is_err(),
+        first_response(&mut heartbeats, after_first_entry()).await.unwrap().is_err(),
         "a conflict is valid before anything was acknowledged"
     );
     let mut replication = factory.new_client(2, &member).await;
-    first_response(&mut replication, entry())
-        .await
-        .unwrap()
-        .unwrap();
+    first_response(&mut replication, entry()).await.unwrap().unwrap();
     for network in [&mut heartbeats, &mut replication] {
-        let error = first_response(network, after_first_entry())
-            .await
-            .unwrap_err();
+        let error = first_response(network, after_first_entry()).await.unwrap_err();
         assert!(matches!(error, RPCError::Unreachable(_)), "{error}");
     }
     // In a later term the conflict is valid, because another leader may have truncated the entry.
-    let later = AppendEntriesRequest {
-        vote: Vote::new_committed(3, 1),
-        ..after_first_entry()
-    };
-    assert!(
-        first_response(&mut heartbeats, later)
-            .await
-            .unwrap()
-            .is_err()
-    );
+    let later = AppendEntriesRequest { vote: Vote::new_committed(3, 1), ..after_first_entry() };
+    assert!(first_response(&mut heartbeats, later).await.unwrap().is_err());
 }
 
 /// openraft trusts a follower's acknowledgement, and considers one for unsent entries impossible.
 #[test]
 fn response_must_match_request() {
     let (prev, last) = (LogIdV1 { term: 1, index: 4 }, LogIdV1 { term: 2, index: 5 });
-    let vote = VoteV1 {
-        term: 2,
-        node_id: 1,
-        committed: true,
-    };
-    let sent = SentAppend {
-        vote,
-        prev: Some(prev),
-        last: Some(last),
-    };
+    let vote = VoteV1 { term: 2, node_id: 1, committed: true };
+    let sent = SentAppend { vote, prev: Some(prev), last: Some(last) };
     let higher = |term| StreamAppendV1::HigherVote(VoteV1 { term, ..vote });
-    for valid in [
-        StreamAppendV1::Matched(Some(last)),
-        StreamAppendV1::Conflict(prev),
-        higher(3),
-    ] {
+    for valid in [StreamAppendV1::Matched(Some(last)), StreamAppendV1::Conflict(prev), higher(3)] {
         sent.check(&valid).unwrap();
     }
     let beyond = LogIdV1 { term: 2, index: 6 };

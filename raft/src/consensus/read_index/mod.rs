@@ -110,9 +110,7 @@ impl ReadIndex {
     /// that `vote` names.
     pub(crate) async fn has_quorum_for(&self, vote: VoteV1) -> bool {
         let membership = latest_membership(&self.checker.raft);
-        let others = membership
-            .voter_ids()
-            .filter(|id| *id != self.checker.own_id());
+        let others = membership.voter_ids().filter(|id| *id != self.checker.own_id());
         let held = join_all(others.map(|id| self.checker.query_vote(&membership, id))).await;
         let followers = held
             .into_iter()
@@ -127,10 +125,7 @@ impl ReadIndex {
     /// Returns [`ReadRejectionV1`] if this node is not the leader, or no majority confirmed its
     /// leadership in time.
     pub(crate) async fn request_index(&self) -> Result<u64, ReadRejectionV1> {
-        self.coalesced
-            .request()
-            .await
-            .unwrap_or(Err(ReadRejectionV1::NotLeader(None)))
+        self.coalesced.request().await.unwrap_or(Err(ReadRejectionV1::NotLeader(None)))
     }
 
     /// Like [`ReadIndex::request_index`], but without coalescing, for a caller that already batches
@@ -187,13 +182,9 @@ impl QuorumChecker {
         // one of those fails or is slow.
         let previous = self.last_quorum.lock().clone();
         let is_sufficient = is_quorum(&membership, &(&previous | &votes));
-        let others: Vec<u64> = membership
-            .voter_ids()
-            .filter(|id| *id != self.own_id())
-            .collect();
-        let (first, mut rest): (Vec<u64>, _) = others
-            .into_iter()
-            .partition(|id| !is_sufficient || previous.contains(id));
+        let others: Vec<u64> = membership.voter_ids().filter(|id| *id != self.own_id()).collect();
+        let (first, mut rest): (Vec<u64>, _) =
+            others.into_iter().partition(|id| !is_sufficient || previous.contains(id));
         let query = |id| self.query_vote(&membership, id);
         let mut pending: FuturesUnordered<_> = first.into_iter().map(query).collect();
         let hedge_timer = tokio::time::sleep(HEDGE_DELAY);
@@ -279,9 +270,7 @@ fn commit_index_in_term(metrics: &RaftMetrics<TypeConfig>, vote: VoteV1) -> Opti
 pub(crate) fn is_quorum(membership: &StoredMembership, votes: &BTreeSet<u64>) -> bool {
     let configs = membership.membership().get_joint_config();
     !configs.is_empty()
-        && configs
-            .iter()
-            .all(|voters| voters.intersection(votes).count() * 2 > voters.len())
+        && configs.iter().all(|voters| voters.intersection(votes).count() * 2 > voters.len())
 }
 
 #[cfg(test)]

@@ -6,10 +6,8 @@ use crate::types::member::Member;
 use crate::types::raft::Membership;
 
 fn membership_with_voters(configs: &[&[u64]]) -> StoredMembership {
-    let configs: Vec<BTreeSet<u64>> = configs
-        .iter()
-        .map(|ids| ids.iter().copied().collect())
-        .collect();
+    let configs: Vec<BTreeSet<u64>> =
+        configs.iter().map(|ids| ids.iter().copied().collect()).collect();
     let members: BTreeMap<u64, Member> = (1..=6).map(|id| (id, Member::default())).collect();
     StoredMembership::new(None, Membership::new(configs, members).unwrap())
 }
@@ -40,8 +38,5 @@ fn quorum_requires_majority_of_every_voter_set() {
         );
     }
     // There is no quorum before the cluster is bootstrapped.
-    assert!(!is_quorum(
-        &StoredMembership::default(),
-        &BTreeSet::from([1])
-    ));
+    assert!(!is_quorum(&StoredMembership::default(), &BTreeSet::from([1])));
 }

@@ -118,8 +118,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         let checkpoints = Arc::clone(&self.checkpoints);
         blocking(move || checkpoints.install(*received)).await??;
-        self.handle
-            .replace(&self.watches, |_| State::from_checkpointed(&view))?;
+        self.handle.replace(&self.watches, |_| State::from_checkpointed(&view))?;
         self.handle.with_state(|state| self.metrics.observe(state));
         self.metrics.snapshot_installs.inc();
         Ok(())
@@ -153,9 +152,6 @@ impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
             });
             wakeups.wake();
         }
-        Ok(Snapshot {
-            meta: position.meta(),
-            snapshot: SnapshotData::OnDisk,
-        })
+        Ok(Snapshot { meta: position.meta(), snapshot: SnapshotData::OnDisk })
     }
 }

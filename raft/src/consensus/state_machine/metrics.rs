@@ -62,16 +62,8 @@ impl StateMetrics {
                 "hearth_revision",
                 "The revision that this node has applied. Each write that changes data adds 1.",
             )?,
-            keys: gauge(
-                registry,
-                "hearth_store_keys",
-                "Number of keys in the store.",
-            )?,
-            age_lists: gauge(
-                registry,
-                "hearth_store_names",
-                "Number of age lists in the store.",
-            )?,
+            keys: gauge(registry, "hearth_store_keys", "Number of keys in the store.")?,
+            age_lists: gauge(registry, "hearth_store_names", "Number of age lists in the store.")?,
             bytes: gauge(
                 registry,
                 "hearth_store_bytes",
@@ -106,10 +98,7 @@ impl StateMetrics {
         set(&self.bytes, state.data_bytes);
         set(&self.memory_bytes, state.memory_bytes);
         set(&self.cached_responses, state.cached_responses.len() as u64);
-        set(
-            &self.cached_response_bytes,
-            state.cached_responses.memory_bytes(),
-        );
+        set(&self.cached_response_bytes, state.cached_responses.memory_bytes());
     }
 }
 

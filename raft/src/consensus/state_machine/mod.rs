@@ -155,9 +155,7 @@ impl StateHandle {
     fn publish_memory_usage(&self, state: &State) {
         let (shared, order) = (&self.0, Ordering::Relaxed);
         shared.memory_bytes.store(state.memory_bytes, order);
-        shared
-            .tombstone_bytes
-            .store(state.history.tombstone_bytes, order);
+        shared.tombstone_bytes.store(state.history.tombstone_bytes, order);
     }
 
     /// Returns the number of cached responses and their memory usage in bytes, as of the last
@@ -307,11 +305,7 @@ impl StateHandle {
     pub(crate) async fn view_at_revision(&self, revision: u64) -> View {
         self.request_view();
         // The sender lives in `self`.
-        drop(
-            self.subscribe()
-                .wait_for(|_| self.revision() >= revision)
-                .await,
-        );
+        drop(self.subscribe().wait_for(|_| self.revision() >= revision).await);
         self.view()
     }
 
@@ -339,26 +333,16 @@ impl StateHandle {
     fn store_counters(&self, state: &State) {
         self.0.data_bytes.store(state.data_bytes, Ordering::Relaxed);
         self.publish_memory_usage(state);
-        self.0
-            .cached_responses
-            .store(state.cached_responses.len() as u64, Ordering::Relaxed);
+        self.0.cached_responses.store(state.cached_responses.len() as u64, Ordering::Relaxed);
         self.0
             .cached_response_bytes
             .store(state.cached_responses.memory_bytes(), Ordering::Relaxed);
         self.0.clock_ms.store(state.clock_ms, Ordering::Relaxed);
-        self.0
-            .is_discarded
-            .store(state.is_discarded, Ordering::Relaxed);
-        self.0
-            .next_expiry_ms
-            .store(state.next_expiry_ms(), Ordering::Relaxed);
-        self.0
-            .applied
-            .store(state.applied_index(), Ordering::SeqCst);
+        self.0.is_discarded.store(state.is_discarded, Ordering::Relaxed);
+        self.0.next_expiry_ms.store(state.next_expiry_ms(), Ordering::Relaxed);
+        self.0.applied.store(state.applied_index(), Ordering::SeqCst);
         self.0.revision.store(state.revision(), Ordering::SeqCst);
-        self.0
-            .compacted_revision
-            .store(state.compacted_revision(), Ordering::Relaxed);
+        self.0.compacted_revision.store(state.compacted_revision(), Ordering::Relaxed);
     }
 
     /// Announces the progress of `state` after a change, and publishes a view if one was requested.
@@ -450,9 +434,7 @@ impl StateMachine {
                 let ((commands, bytes), start) = (entry_size(&entry), state.history.log.end());
                 let outcomes = apply_entry(&mut state, entry, &mut self.changes);
                 let outcomes = outcomes.map_err(|error| self.fail(error))?;
-                shared
-                    .applied_commands
-                    .fetch_add(commands as u64, Ordering::Relaxed);
+                shared.applied_commands.fetch_add(commands as u64, Ordering::Relaxed);
                 let bytes = (state.history.log.end() - start).max(bytes as u64);
                 shared.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
                 let mut is_hash_check = false;
@@ -474,12 +456,8 @@ impl StateMachine {
             let rest: Vec<_> = entries.collect();
             batch.extend(rest);
             let applied_entries = count - batch.len();
-            self.metrics
-                .apply_batch_entries
-                .observe(applied_entries as f64);
-            shared
-                .ordinary_writes
-                .store(self.changes.ordinary_writes, Ordering::Relaxed);
+            self.metrics.apply_batch_entries.observe(applied_entries as f64);
+            shared.ordinary_writes.store(self.changes.ordinary_writes, Ordering::Relaxed);
             self.handle.publish_progress(&state);
             self.metrics.observe(&state);
             // Record events after publishing, so that a watcher that receives an event finds the

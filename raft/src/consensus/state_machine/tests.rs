@@ -91,18 +91,11 @@ async fn apply_ops(machine: &mut StateMachine, ops: impl Iterator<Item = (u64, O
         let payload = EntryPayload::Normal(plain(&op).with_clock(index * 1000).into());
         Ok((Entry { log_id, payload }, None))
     });
-    machine
-        .apply(futures_util::stream::iter(entries))
-        .await
-        .unwrap();
+    machine.apply(futures_util::stream::iter(entries)).await.unwrap();
 }
 
 async fn apply_entries(machine: &mut StateMachine, indexes: std::ops::RangeInclusive<u64>) {
-    apply_ops(
-        machine,
-        indexes.map(|index| (index, put(&format!("k{index}"), b"v"))),
-    )
-    .await;
+    apply_ops(machine, indexes.map(|index| (index, put(&format!("k{index}"), b"v")))).await;
 }
 
 async fn checkpoint(machine: &mut StateMachine) -> io::Result<SnapshotMeta> {
@@ -123,9 +116,7 @@ async fn small_commands_with_large_changes_are_applied_in_steps() {
     }]);
     let estimate = write_cost::change_bytes(&rewrite, &machine.handle);
     assert!(estimate >= VALUE_BYTES, "{estimate}");
-    let ops = [put("k", &vec![7; VALUE_BYTES])]
-        .into_iter()
-        .chain(vec![rewrite; 15]);
+    let ops = [put("k", &vec![7; VALUE_BYTES])].into_iter().chain(vec![rewrite; 15]);
     apply_ops(&mut machine, (1..).zip(ops)).await;
     assert_eq!(machine.handle.applied_index(), 16);
     assert!(machine.metrics.apply_batch_entries.get_sample_count() >= 4);
@@ -158,19 +149,10 @@ async fn snapshot_is_last_checkpoint() {
     let checkpoint = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(checkpoint.meta, built);
     assert!(matches!(checkpoint.snapshot, SnapshotData::Outgoing(_)));
-    assert!(
-        second
-            .install_snapshot(&checkpoint.meta, checkpoint.snapshot)
-            .await
-            .is_err()
-    );
+    assert!(second.install_snapshot(&checkpoint.meta, checkpoint.snapshot).await.is_err());
     assert_eq!(second.handle.applied_index(), 4);
 
-    let cause = Divergence {
-        index: 4,
-        local_hash: 1,
-        majority_hash: 2,
-    };
+    let cause = Divergence { index: 4, local_hash: 1, majority_hash: 2 };
     second.handle.quarantine().enter(cause);
     let quarantined = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(quarantined.meta, built);
@@ -210,11 +192,7 @@ async fn frees_overwritten_values() {
     for index in 3..=4 {
         apply_ops(&mut machine, std::iter::once((index, Op::delete("k1")))).await;
     }
-    assert_eq!(
-        record.ref_count(),
-        1,
-        "only this test should hold a reference"
-    );
+    assert_eq!(record.ref_count(), 1, "only this test should hold a reference");
 }
 
 /// Entries replayed at startup were already counted by the previous process.

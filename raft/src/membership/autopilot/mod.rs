@@ -45,17 +45,9 @@ impl Autopilot<'_> {
     fn update_addresses(&self) -> Option<(String, Members)> {
         let members = &self.view.members;
         let next = self.view.with_advertised_addresses(members);
-        let moved = next
-            .all
-            .iter()
-            .filter(|(id, member)| members.all.get(id) != Some(member));
+        let moved = next.all.iter().filter(|(id, member)| members.all.get(id) != Some(member));
         let moved: Vec<String> = moved.map(|(_, member)| member.to_string()).collect();
-        (!moved.is_empty()).then(|| {
-            (
-                format!("update the addresses of {}", moved.join(", ")),
-                next,
-            )
-        })
+        (!moved.is_empty()).then(|| (format!("update the addresses of {}", moved.join(", ")), next))
     }
 
     fn complete_replacement(&self) -> Option<(String, Members)> {
@@ -120,22 +112,14 @@ impl Autopilot<'_> {
         }
         let mut next = self.view.members.clone();
         let standby: Vec<u64> = self.standby_learners().collect();
-        let promotable_max = VOTERS_MAX
-            .saturating_sub(next.voters.len())
-            .min(standby.len());
-        let count = (1..=promotable_max)
-            .rev()
-            .find(|count| (next.voters.len() + count) % 2 == 1)?;
+        let promotable_max = VOTERS_MAX.saturating_sub(next.voters.len()).min(standby.len());
+        let count =
+            (1..=promotable_max).rev().find(|count| (next.voters.len() + count) % 2 == 1)?;
         let promoted = &standby[..count];
         next.voters.extend(promoted);
-        let names: Vec<&str> = promoted
-            .iter()
-            .filter_map(|id| Some(next.all.get(id)?.name.as_str()))
-            .collect();
-        Some((
-            format!("promote {} after catching up", names.join(" and ")),
-            next.clone(),
-        ))
+        let names: Vec<&str> =
+            promoted.iter().filter_map(|id| Some(next.all.get(id)?.name.as_str())).collect();
+        Some((format!("promote {} after catching up", names.join(" and ")), next.clone()))
     }
 }
 

@@ -7,13 +7,7 @@ use crate::transport::handshake::registry::NodeAddresses;
 
 fn next_change(view: &MembershipView, dead: &[u64]) -> Option<(String, Members)> {
     let dead = dead.iter().copied().collect();
-    Autopilot {
-        dead_voters: dead,
-        auto_promote: true,
-        lag_entries_max: 10,
-        view,
-    }
-    .next_change()
+    Autopilot { dead_voters: dead, auto_promote: true, lag_entries_max: 10, view }.next_change()
 }
 
 #[test]
@@ -31,12 +25,7 @@ fn promotion_keeps_voter_count_odd() {
     ];
     for (view, expected) in cases {
         let voters = next_change(&view, &[]).map(|(_, next)| next.voters);
-        assert_eq!(
-            voters,
-            expected.map(|last| (1..=last).collect()),
-            "{:?}",
-            view.members.voters
-        );
+        assert_eq!(voters, expected.map(|last| (1..=last).collect()), "{:?}", view.members.voters);
     }
     let mut learner = make_view(3, 1, &[]);
     learner.members.all.get_mut(&3).unwrap().role = Role::Learner;
@@ -78,10 +67,7 @@ fn replacement_of_voter_becomes_voter_regardless_of_role() {
     let successor = view.members.all.get_mut(&5).unwrap();
     (successor.role, successor.replaces) = (Role::Learner, Some(4));
     let (_, next) = next_change(&view, &[]).unwrap();
-    assert_eq!(
-        (next.voters, next.all[&5].role),
-        (view.members.voters.clone(), Role::Learner)
-    );
+    assert_eq!((next.voters, next.all[&5].role), (view.members.voters.clone(), Role::Learner));
 }
 
 #[test]
@@ -104,25 +90,15 @@ fn removes_dead_voter_only_if_three_voters_remain() {
 /// be stored and the address conflicts.
 fn advertise_addresses(advertised: &[&str]) -> (Vec<String>, Vec<String>) {
     let mut view = make_view(3, 3, &[]);
-    let addresses = |peer: &&str| NodeAddresses {
-        peer: (*peer).to_owned(),
-        http: String::new(),
-    };
+    let addresses = |peer: &&str| NodeAddresses { peer: (*peer).to_owned(), http: String::new() };
     view.advertised_addresses = (1..).zip(advertised.iter().map(addresses)).collect();
     let next = next_change(&view, &[]).map_or_else(|| view.members.clone(), |(_, next)| next);
     assert_eq!(next.voters, view.members.voters);
     let conflicts = view.address_conflicts().into_iter();
-    let conflicts = conflicts.map(
-        |AddressConflict {
-             name,
-             peer,
-             other_name: other,
-         }| format!("{name} at {peer} of {other}"),
-    );
-    (
-        next.all.into_values().map(|member| member.peer).collect(),
-        conflicts.collect(),
-    )
+    let conflicts = conflicts.map(|AddressConflict { name, peer, other_name: other }| {
+        format!("{name} at {peer} of {other}")
+    });
+    (next.all.into_values().map(|member| member.peer).collect(), conflicts.collect())
 }
 
 #[test]
@@ -133,11 +109,7 @@ fn stores_advertised_address_unless_it_conflicts() {
         // Two members swap addresses.
         (["h2:1", "h1:1", "h3:1"], ["h2:1", "h1:1", "h3:1"], &[]),
         // All members were started with n1's configuration.
-        (
-            ["h1:1"; 3],
-            ["h1:1", "h2:1", "h3:1"],
-            &["n2 at h1:1 of n1", "n3 at h1:1 of n1"],
-        ),
+        (["h1:1"; 3], ["h1:1", "h2:1", "h3:1"], &["n2 at h1:1 of n1", "n3 at h1:1 of n1"]),
         (
             ["new:1", "new:1", "h3:1"],
             ["h1:1", "h2:1", "h3:1"],

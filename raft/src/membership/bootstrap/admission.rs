@@ -35,11 +35,7 @@ pub(crate) struct BootstrapAdmission {
 impl BootstrapAdmission {
     pub(crate) fn new(dir: Arc<DataDir>, identity: Identity) -> Self {
         let (pending_members, _) = watch::channel(identity.pending_members.clone());
-        Self {
-            dir,
-            identity: Mutex::new(identity),
-            pending_members,
-        }
+        Self { dir, identity: Mutex::new(identity), pending_members }
     }
 
     /// Handles a bootstrap request from node `name`, which has no identity and uses protocol
@@ -70,31 +66,20 @@ impl BootstrapAdmission {
                 members,
             });
         }
-        let caller_id = identity
-            .initial_members
-            .iter()
-            .find(|(_, member)| member.name == name);
-        let caller_id = caller_id
-            .map(|(id, _)| *id)
-            .filter(|id| *id != identity.node_id);
+        let caller_id = identity.initial_members.iter().find(|(_, member)| member.name == name);
+        let caller_id = caller_id.map(|(id, _)| *id).filter(|id| *id != identity.node_id);
         let Some(caller_id) = caller_id.filter(|_| identity.is_bootstrap_node()) else {
-            return Ok(BootstrapResponseV1::Member {
-                cluster_id: disclosed_cluster_id,
-            });
+            return Ok(BootstrapResponseV1::Member { cluster_id: disclosed_cluster_id });
         };
         // The ID is retired, even if the node was invited earlier. No leader would replicate to it.
         if was_removed(caller_id, applied_membership) {
-            return Ok(BootstrapResponseV1::Lost {
-                cluster_id: disclosed_cluster_id,
-            });
+            return Ok(BootstrapResponseV1::Lost { cluster_id: disclosed_cluster_id });
         }
         if !identity.pending_members.contains(&caller_id) {
             return Ok(if is_invited {
                 BootstrapResponseV1::Admitted { cluster_id }
             } else {
-                BootstrapResponseV1::Lost {
-                    cluster_id: disclosed_cluster_id,
-                }
+                BootstrapResponseV1::Lost { cluster_id: disclosed_cluster_id }
             });
         }
         if feature_level_for_version(version) < identity.feature_level {
@@ -108,14 +93,9 @@ impl BootstrapAdmission {
             return Ok(BootstrapResponseV1::Invited { cluster_id });
         }
         let mut updated_identity = identity.clone();
-        updated_identity
-            .pending_members
-            .retain(|id| *id != caller_id);
-        self.dir
-            .write_identity(&updated_identity)
-            .map_err(io::Error::other)?;
-        self.pending_members
-            .send_replace(updated_identity.pending_members.clone());
+        updated_identity.pending_members.retain(|id| *id != caller_id);
+        self.dir.write_identity(&updated_identity).map_err(io::Error::other)?;
+        self.pending_members.send_replace(updated_identity.pending_members.clone());
         *identity = updated_identity;
         Ok(BootstrapResponseV1::Admitted { cluster_id })
     }
@@ -128,22 +108,15 @@ impl BootstrapAdmission {
             if !identity.is_bootstrap_node() {
                 return;
             }
-            let with_feature_level = |member: &Member| Member {
-                level: identity.feature_level,
-                ..member.clone()
-            };
+            let with_feature_level =
+                |member: &Member| Member { level: identity.feature_level, ..member.clone() };
             identity
                 .initial_members
                 .iter()
                 .map(|(id, member)| (*id, with_feature_level(member)))
                 .collect::<Vec<_>>()
         };
-        self.wait_for_members(
-            &members,
-            &state_handle,
-            members.len() - quorum(members.len()),
-        )
-        .await;
+        self.wait_for_members(&members, &state_handle, members.len() - quorum(members.len())).await;
         // An error means that Raft has stopped because the node is shutting down.
         while let Ok(false) = raft.is_initialized().await {
             let voters: BTreeMap<u64, Member> = members.iter().cloned().collect();
@@ -178,9 +151,8 @@ impl BootstrapAdmission {
                     "some initial members have not joined yet"
                 );
             }
-            is_warning_due = tokio::time::timeout(WAIT_LOG_INTERVAL, pending_changes.changed())
-                .await
-                .is_err();
+            is_warning_due =
+                tokio::time::timeout(WAIT_LOG_INTERVAL, pending_changes.changed()).await.is_err();
         }
     }
 }

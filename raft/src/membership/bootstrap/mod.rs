@@ -171,10 +171,7 @@ impl BootstrapFence {
 
 impl EmptyNode {
     fn node_id(&self) -> u64 {
-        self.members
-            .iter()
-            .find(|(_, member)| member.name == self.name)
-            .map_or(0, |(id, _)| *id)
+        self.members.iter().find(|(_, member)| member.name == self.name).map_or(0, |(id, _)| *id)
     }
 
     /// Durably writes this node's identity as a member of `cluster_id`.
@@ -203,27 +200,17 @@ impl EmptyNode {
         // The ID 0 is reserved to mean no cluster.
         let cluster_id = rand::random::<u128>().max(1);
         let node_id = self.node_id();
-        let others = self
-            .members
-            .iter()
-            .map(|(id, _)| *id)
-            .filter(|id| *id != node_id)
-            .collect();
+        let others = self.members.iter().map(|(id, _)| *id).filter(|id| *id != node_id).collect();
         let identity = self.persist_identity(cluster_id, others, level).await?;
-        tracing::info!(
-            cluster_id = format!("{cluster_id:032x}"),
-            "bootstrapped a new cluster"
-        );
+        tracing::info!(cluster_id = format!("{cluster_id:032x}"), "bootstrapped a new cluster");
         Ok(identity)
     }
 
     /// Polls the other members until enough are up and it is certain that no cluster exists.
     /// Returns the highest feature level that all responding nodes support.
     async fn wait_for_agreement(&self) -> Result<u16, BootstrapError> {
-        let (majority, denials_min) = (
-            quorum(self.members.len()),
-            required_denials(self.members.len()),
-        );
+        let (majority, denials_min) =
+            (quorum(self.members.len()), required_denials(self.members.len()));
         let (started, mut last_warning) = (Instant::now(), Instant::now());
         let is_permitted =
             || !self.policy.is_manual || self.dir.path().join(BOOTSTRAP_FILE).exists();
@@ -290,8 +277,7 @@ impl EmptyNode {
             {
                 Ok(BootstrapResponseV1::Invited { cluster_id }) if cluster_id != 0 => {
                     // An identity that lists its own node as not yet joined is an invitation.
-                    self.persist_identity(cluster_id, vec![self.node_id()], LEVEL_OLDEST)
-                        .await?;
+                    self.persist_identity(cluster_id, vec![self.node_id()], LEVEL_OLDEST).await?;
                     invited_to = Some(cluster_id);
                     continue;
                 }
@@ -301,13 +287,9 @@ impl EmptyNode {
                     if !self.fence.lock().try_join(cluster_id, denials) {
                         continue;
                     }
-                    let identity = self
-                        .persist_identity(cluster_id, Vec::new(), LEVEL_OLDEST)
-                        .await?;
-                    tracing::info!(
-                        cluster_id = format!("{cluster_id:032x}"),
-                        "joined the cluster"
-                    );
+                    let identity =
+                        self.persist_identity(cluster_id, Vec::new(), LEVEL_OLDEST).await?;
+                    tracing::info!(cluster_id = format!("{cluster_id:032x}"), "joined the cluster");
                     return Ok(identity);
                 }
                 Ok(BootstrapResponseV1::Lost { .. }) => {
@@ -336,9 +318,9 @@ impl EmptyNode {
                         bootstrap_node.peer
                     ))
                 }
-                Ok(status) => Some(format!(
-                    "unexpected response from {bootstrap_node}: {status:?}"
-                )),
+                Ok(status) => {
+                    Some(format!("unexpected response from {bootstrap_node}: {status:?}"))
+                }
                 Err(error) => {
                     if let CallError::NoResponse(_) = error {
                         poll_delay = POLL_INTERVAL_AFTER_FAILURE;
@@ -410,10 +392,7 @@ impl EmptyNode {
     }
 
     async fn query_peers(&self) -> Vec<(&Member, Result<(BootstrapResponseV1, u16), CallError>)> {
-        let others = self
-            .members
-            .iter()
-            .filter(|(_, member)| member.name != self.name);
+        let others = self.members.iter().filter(|(_, member)| member.name != self.name);
         join_all(
             others
                 .map(|(_, member)| async move { (member, self.query_status(member, None).await) }),
@@ -427,16 +406,11 @@ impl EmptyNode {
         member: &Member,
         invited_to: Option<u128>,
     ) -> Result<(BootstrapResponseV1, u16), CallError> {
-        let target_id = self
-            .members
-            .iter()
-            .find(|(_, known)| known == member)
-            .map_or(0, |(id, _)| *id);
+        let target_id =
+            self.members.iter().find(|(_, known)| known == member).map_or(0, |(id, _)| *id);
         let handshake = HandshakeV1::new(Channel::Bootstrap, 0, 0, &self.name, target_id);
-        let request = BootstrapRequestV1 {
-            cluster_id: invited_to,
-            members: members_to_wire(&self.members),
-        };
+        let request =
+            BootstrapRequestV1 { cluster_id: invited_to, members: members_to_wire(&self.members) };
         match single_call::call(
             &member.peer,
             &handshake,
@@ -447,9 +421,7 @@ impl EmptyNode {
         {
             (ResponseV1::Bootstrap(response), version) => Ok((response, version)),
             (ResponseV1::Failed(reason), _) => Err(CallError::NoResponse(reason)),
-            (other, _) => Err(CallError::NoResponse(format!(
-                "unexpected response: {other:?}"
-            ))),
+            (other, _) => Err(CallError::NoResponse(format!("unexpected response: {other:?}"))),
         }
     }
 
@@ -476,16 +448,9 @@ impl EmptyNode {
     }
 
     async fn handle_connection(&self, stream: TcpStream) -> io::Result<()> {
-        let local = LocalIdentity {
-            cluster_id: 0,
-            node_id: 0,
-            name: &self.name,
-        };
-        let Some(InboundConnection {
-            mut reader,
-            mut writer,
-            ..
-        }) = accept_handshake(stream, &local, &self.registry).await?
+        let local = LocalIdentity { cluster_id: 0, node_id: 0, name: &self.name };
+        let Some(InboundConnection { mut reader, mut writer, .. }) =
+            accept_handshake(stream, &local, &self.registry).await?
         else {
             return Ok(());
         };
@@ -505,11 +470,7 @@ impl EmptyNode {
             Ok(()) => BootstrapResponseV1::ListMismatch(format_members(&self.members)),
         };
         writer
-            .write_all(&frame::encode(
-                "response",
-                frame.id,
-                &ResponseV1::Bootstrap(response),
-            )?)
+            .write_all(&frame::encode("response", frame.id, &ResponseV1::Bootstrap(response))?)
             .await
     }
 }

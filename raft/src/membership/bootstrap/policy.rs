@@ -78,14 +78,10 @@ pub(crate) fn assign_ids(
     if list.is_empty() {
         return Err(BootstrapError::NotConfigured);
     }
-    let by_name: BTreeMap<&str, &Member> = list
-        .iter()
-        .map(|member| (member.name.as_str(), member))
-        .collect();
+    let by_name: BTreeMap<&str, &Member> =
+        list.iter().map(|member| (member.name.as_str(), member)).collect();
     if by_name.len() != list.len() {
-        return Err(BootstrapError::InvalidMemberList(
-            "a member name is listed twice".to_owned(),
-        ));
+        return Err(BootstrapError::InvalidMemberList("a member name is listed twice".to_owned()));
     }
     if !by_name.contains_key(name) {
         let names = by_name.keys().copied().collect::<Vec<_>>().join(",");
@@ -112,10 +108,7 @@ pub(crate) fn required_denials(members: usize) -> usize {
 }
 
 pub(crate) fn members_to_wire(members: &[(u64, Member)]) -> Vec<(u64, MemberAddressV1)> {
-    members
-        .iter()
-        .map(|(id, member)| (*id, member.clone().into()))
-        .collect()
+    members.iter().map(|(id, member)| (*id, member.clone().into())).collect()
 }
 
 pub(crate) fn format_members(members: &[(u64, Member)]) -> String {

@@ -22,30 +22,14 @@ fn empty_membership() -> StoredMembership {
 
 #[test]
 fn ids_do_not_depend_on_list_order() {
-    let (a, b, c) = (
-        Member::new("a", "h:1"),
-        Member::new("b", "h:2"),
-        Member::new("c", "h:3"),
-    );
+    let (a, b, c) = (Member::new("a", "h:1"), Member::new("b", "h:2"), Member::new("c", "h:3"));
     let expected = vec![(1, a.clone()), (2, b.clone()), (3, c.clone())];
-    assert_eq!(
-        assign_ids("b", &[c.clone(), a.clone(), b.clone()]).unwrap(),
-        expected
-    );
-    assert_eq!(
-        assign_ids("a", &[b.clone(), c.clone(), a.clone()]).unwrap(),
-        expected
-    );
+    assert_eq!(assign_ids("b", &[c.clone(), a.clone(), b.clone()]).unwrap(), expected);
+    assert_eq!(assign_ids("a", &[b.clone(), c.clone(), a.clone()]).unwrap(), expected);
     let error = assign_ids("a", &[]).unwrap_err().to_string();
-    assert!(
-        error.contains("not mounted") && error.contains("--rejoin"),
-        "{error}"
-    );
+    assert!(error.contains("not mounted") && error.contains("--rejoin"), "{error}");
     let error = assign_ids("d", &[a.clone(), b]).unwrap_err().to_string();
-    assert_eq!(
-        error,
-        "initial_cluster: this node (d) is not in the list (a,b)"
-    );
+    assert_eq!(error, "initial_cluster: this node (d) is not in the list (a,b)");
     let error = assign_ids("a", &[a.clone(), a]).unwrap_err().to_string();
     assert_eq!(error, "initial_cluster: a member name is listed twice");
 }
@@ -59,10 +43,7 @@ fn required_denials_overlap_every_majority() {
     for members in 2..100 {
         let others = members - 1;
         let others_in_a_majority = quorum(members) - 1;
-        assert!(
-            required_denials(members) + others_in_a_majority > others,
-            "{members} members"
-        );
+        assert!(required_denials(members) + others_in_a_majority > others, "{members} members");
         assert!(required_denials(members) <= others, "{members} members");
     }
 }
@@ -79,19 +60,13 @@ async fn waiting_node_reports_missing_members() {
     };
     let expected = "first start: waiting for a majority, all 3 nodes must be up; missing=n3 at \
         127.0.0.1:1: Connection refused";
-    assert!(
-        message.starts_with(expected) && !message.contains("n1"),
-        "{message}"
-    );
+    assert!(message.starts_with(expected) && !message.contains("n1"), "{message}");
 
     list.extend([n3.member(), Member::new("n5", "127.0.0.1:5")]);
     list[3].name = "n4".to_owned();
     let five_member_node = n3.empty_node(&list);
     let message = five_member_node.describe_bootstrap_wait(&["n4".to_owned()]);
-    assert_eq!(
-        message,
-        "first start: waiting for a majority, 4 of 5 nodes must be up; missing=n4"
-    );
+    assert_eq!(message, "first start: waiting for a majority, 4 of 5 nodes must be up; missing=n4");
 }
 
 /// A node's disk and address, which persist across simulated restarts.
@@ -104,11 +79,7 @@ struct TestNode {
 impl TestNode {
     async fn new(name: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        Self {
-            name,
-            disk: TempDir::new().unwrap(),
-            listener,
-        }
+        Self { name, disk: TempDir::new().unwrap(), listener }
     }
 
     fn member(&self) -> Member {
@@ -144,11 +115,7 @@ impl TestNode {
     /// Accepts the next bootstrap request. Returns the caller's name, the request and the response
     /// writer.
     async fn accept_request(&self) -> (String, BootstrapRequestV1, PeerWriter) {
-        let local = LocalIdentity {
-            cluster_id: 1,
-            node_id: 1,
-            name: self.name,
-        };
+        let local = LocalIdentity { cluster_id: 1, node_id: 1, name: self.name };
         let registry = PeerRegistry::default();
         loop {
             let (stream, _) = self.listener.accept().await.unwrap();
@@ -201,18 +168,11 @@ async fn respond(mut writer: PeerWriter, response: BootstrapResponseV1) {
 /// Returns the request of a node that is configured with `list` and invited to `cluster_id`.
 fn request(list: &[Member], cluster_id: Option<u128>) -> BootstrapRequestV1 {
     let members = members_to_wire(&assign_ids("n1", list).unwrap());
-    BootstrapRequestV1 {
-        cluster_id,
-        members,
-    }
+    BootstrapRequestV1 { cluster_id, members }
 }
 
 async fn three_nodes() -> ([TestNode; 3], Vec<Member>) {
-    let nodes = [
-        TestNode::new("n1").await,
-        TestNode::new("n2").await,
-        TestNode::new("n3").await,
-    ];
+    let nodes = [TestNode::new("n1").await, TestNode::new("n2").await, TestNode::new("n3").await];
     let list = nodes.iter().map(TestNode::member).collect();
     (nodes, list)
 }
@@ -229,10 +189,7 @@ async fn bootstrapped_cluster() -> ([TestNode; 3], Vec<Member>, u128) {
         },
         early = n3.bootstrap(&list) => panic!("{early:?}"),
     };
-    assert_eq!(
-        (formed.node_id, formed.pending_members.as_slice()),
-        (1, [2, 3].as_slice())
-    );
+    assert_eq!((formed.node_id, formed.pending_members.as_slice()), (1, [2, 3].as_slice()));
     (nodes, list, formed.cluster_id)
 }
 
@@ -244,19 +201,10 @@ async fn rejects_wiped_member_even_after_bootstrap_node_restart() {
     n3.wipe();
     let ((), rejection) = tokio::join!(n1.serve(1), n3.bootstrap(&list));
     let rejection = rejection.unwrap_err().to_string();
-    assert!(
-        rejection.contains("lost its disk") && rejection.contains("--rejoin"),
-        "{rejection}"
-    );
+    assert!(rejection.contains("lost its disk") && rejection.contains("--rejoin"), "{rejection}");
     // A node that never joined can still do so.
     let ((), joined) = tokio::join!(n1.serve(2), n2.bootstrap(&list));
-    assert_eq!(
-        (
-            joined.unwrap().node_id,
-            n1.open().1.unwrap().pending_members
-        ),
-        (2, vec![])
-    );
+    assert_eq!((joined.unwrap().node_id, n1.open().1.unwrap().pending_members), (2, vec![]));
 }
 
 #[tokio::test]
@@ -279,12 +227,7 @@ async fn invited_node_joins_after_crash() {
     // that it never participated.
     let admitted = n1
         .admission()
-        .handle_request(
-            "n2",
-            VERSION,
-            &request(&list, Some(cluster_id)),
-            &empty_membership(),
-        )
+        .handle_request("n2", VERSION, &request(&list, Some(cluster_id)), &empty_membership())
         .unwrap();
     assert_eq!(admitted, BootstrapResponseV1::Admitted { cluster_id });
     assert_eq!(n1.open().1.unwrap().pending_members, [3]);
@@ -299,12 +242,7 @@ async fn admission_fails_unless_it_is_persisted() {
     let ([n1, ..], list, cluster_id) = bootstrapped_cluster().await;
     let admission = n1.admission();
     let handle = |name, invited_to| {
-        admission.handle_request(
-            name,
-            VERSION,
-            &request(&list, invited_to),
-            &empty_membership(),
-        )
+        admission.handle_request(name, VERSION, &request(&list, invited_to), &empty_membership())
     };
     // Block the path of the temporary identity file.
     let blocker = n1.disk.path().join("identity.new");
@@ -334,41 +272,20 @@ async fn node_removed_before_joining_is_rejected() {
     let (invited, uninvited) = (request(&list, Some(cluster_id)), request(&list, None));
     let admission = n1.admission();
     let membership_of = |ids: &[u64]| {
-        let all = ids
-            .iter()
-            .map(|id| (*id, list[0].clone()))
-            .collect::<BTreeMap<_, _>>();
+        let all = ids.iter().map(|id| (*id, list[0].clone())).collect::<BTreeMap<_, _>>();
         let membership = Membership::new(vec![ids.iter().copied().collect()], all).unwrap();
         StoredMembership::new(Some(LogId::new_term_index(1, 1)), membership)
     };
     let (all, without_n3) = (membership_of(&[1, 2, 3]), membership_of(&[1, 2]));
     let respond = |request, membership_of| {
-        admission
-            .handle_request("n3", VERSION, request, membership_of)
-            .unwrap()
+        admission.handle_request("n3", VERSION, request, membership_of).unwrap()
     };
-    assert_eq!(
-        respond(&uninvited, &all),
-        BootstrapResponseV1::Invited { cluster_id }
-    );
-    assert_eq!(
-        respond(&uninvited, &without_n3),
-        BootstrapResponseV1::Lost { cluster_id: 0 }
-    );
-    assert_eq!(
-        respond(&invited, &without_n3),
-        BootstrapResponseV1::Lost { cluster_id }
-    );
+    assert_eq!(respond(&uninvited, &all), BootstrapResponseV1::Invited { cluster_id });
+    assert_eq!(respond(&uninvited, &without_n3), BootstrapResponseV1::Lost { cluster_id: 0 });
+    assert_eq!(respond(&invited, &without_n3), BootstrapResponseV1::Lost { cluster_id });
     // The cluster no longer waits for the removed node.
     let absent = |membership_of| admission::absent_members(&members, &[2, 3], membership_of).len();
-    assert_eq!(
-        (
-            absent(&empty_membership()),
-            absent(&all),
-            absent(&without_n3)
-        ),
-        (2, 2, 1)
-    );
+    assert_eq!((absent(&empty_membership()), absent(&all), absent(&without_n3)), (2, 2, 1));
 }
 
 #[tokio::test]
@@ -386,11 +303,7 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster() {
             () = n2.drop_connections() => unreachable!(),
         }
     };
-    assert!(
-        tokio::time::timeout(POLL_INTERVAL * 10, no_cluster_forms)
-            .await
-            .is_err()
-    );
+    assert!(tokio::time::timeout(POLL_INTERVAL * 10, no_cluster_forms).await.is_err());
     let rejection = tokio::select! {
         rejection = n1.bootstrap(&list) => rejection.unwrap_err().to_string(),
         joined = n3.bootstrap(&list) => panic!("{joined:?}"),
@@ -459,10 +372,8 @@ fn rejects_node_below_feature_level_of_new_cluster() {
     assert_eq!(feature_level_for_version(VERSION), LEVEL_LATEST);
     let disk = tempfile::TempDir::new().unwrap();
     let initial_members = vec![(1, Member::new("n1", "h:1")), (2, Member::new("n2", "h:2"))];
-    let request = BootstrapRequestV1 {
-        cluster_id: None,
-        members: members_to_wire(&initial_members),
-    };
+    let request =
+        BootstrapRequestV1 { cluster_id: None, members: members_to_wire(&initial_members) };
     let level = LEVEL_LATEST + 1;
     let identity = Identity {
         cluster_id: 7,

@@ -60,17 +60,9 @@ impl MembershipManager {
                 let Ok(view) = self.view() else {
                     return JoinResponse::RetryLater("the leader has changed".to_owned());
                 };
-                let members = view
-                    .members
-                    .all
-                    .into_iter()
-                    .map(|(id, member)| (id, member.into()))
-                    .collect();
-                let reservation = ReservationV1 {
-                    cluster_id,
-                    id,
-                    members,
-                };
+                let members =
+                    view.members.all.into_iter().map(|(id, member)| (id, member.into())).collect();
+                let reservation = ReservationV1 { cluster_id, id, members };
                 if is_claimed {
                     JoinResponse::Claimed(reservation)
                 } else {
@@ -107,9 +99,7 @@ impl MembershipManager {
                 "the cluster is at feature level {cluster_level}, but {} supports at most {}",
                 request.name, request.level
             );
-            return Err(ChangeError::LevelTooLow(format!(
-                "{reason}: upgrade it first"
-            )));
+            return Err(ChangeError::LevelTooLow(format!("{reason}: upgrade it first")));
         }
         let undelivered = || self.undelivered_ids.lock();
         let Some(id) = request.reserved_id else {
@@ -120,8 +110,7 @@ impl MembershipManager {
             }
             // Validate first, so that a rejected request does not consume a log entry.
             plan_reservation(&view, request, 0)?;
-            self.check_replaced_member_stopped(&view, request, deadline)
-                .await?;
+            self.check_replaced_member_stopped(&view, request, deadline).await?;
             let id = self.allocate_member_id(deadline).await?;
             let result = self
                 .replicate_membership(
@@ -137,8 +126,7 @@ impl MembershipManager {
             return result.map(|_| (id, false));
         };
         if let Some(next) = plan_claim(&view, request, id)? {
-            self.replicate_membership(change_guard, &view, next, deadline)
-                .await?;
+            self.replicate_membership(change_guard, &view, next, deadline).await?;
             tracing::info!(id, "membership changed: {description}");
         }
         Ok((id, true))
@@ -152,10 +140,7 @@ impl MembershipManager {
         request: &JoinRequest,
         deadline: Instant,
     ) -> Result<(), ChangeError> {
-        let replaced = request
-            .replaces
-            .as_deref()
-            .and_then(|member| view.find_member(member).ok());
+        let replaced = request.replaces.as_deref().and_then(|member| view.find_member(member).ok());
         let Some(id) = replaced.filter(|id| view.members.all[id].name == request.name) else {
             return Ok(());
         };
@@ -189,10 +174,7 @@ fn take_undelivered(
     name: &str,
 ) -> Option<u64> {
     let is_reusable = |id: &u64| {
-        view.members
-            .all
-            .get(id)
-            .is_some_and(|member| member.reserved && member.name == name)
+        view.members.all.get(id).is_some_and(|member| member.reserved && member.name == name)
     };
     let id = undelivered.iter().copied().find(is_reusable);
     undelivered.retain(|other| Some(*other) != id && view.members.all.contains_key(other));
@@ -208,23 +190,13 @@ fn plan_reservation(
     request: &JoinRequest,
     new_id: u64,
 ) -> Result<Members, ChangeError> {
-    let JoinRequest {
-        name,
-        peer,
-        role,
-        replaces,
-        ..
-    } = request;
-    let existing_reservation = view
-        .members
-        .all
-        .iter()
-        .find(|(_, member)| member.reserved && member.name == *name);
+    let JoinRequest { name, peer, role, replaces, .. } = request;
+    let existing_reservation =
+        view.members.all.iter().find(|(_, member)| member.reserved && member.name == *name);
     let Some((id, reserved)) = existing_reservation else {
         // The node's previous incarnation may already have been removed.
-        let replaces = replaces
-            .as_deref()
-            .filter(|old| *old != *name || view.find_member(old).is_ok());
+        let replaces =
+            replaces.as_deref().filter(|old| *old != *name || view.find_member(old).is_ok());
         return view.with_reserved_member(name, peer, *role, replaces, new_id);
     };
     let mut next = view.members.clone();
@@ -247,10 +219,8 @@ fn plan_claim(
     };
     if !reserved.reserved {
         if reserved.peer != request.peer {
-            let reason = format!(
-                "member ID {id} was already claimed by the node at {}",
-                reserved.peer
-            );
+            let reason =
+                format!("member ID {id} was already claimed by the node at {}", reserved.peer);
             return Err(ChangeError::Impossible(reason));
         }
         // The node missed the response and is retrying.
@@ -259,22 +229,9 @@ fn plan_claim(
     view.check_address_unused(&request.peer, &[Some(id), reserved.replaces])?;
     let (peer, http) = (request.peer.clone(), request.http.clone());
     // The node is a permanent learner if either the reservation or its own configuration says so.
-    let role = if request.role == Role::Learner {
-        Role::Learner
-    } else {
-        reserved.role
-    };
+    let role = if request.role == Role::Learner { Role::Learner } else { reserved.role };
     let mut next = view.members.clone();
-    next.all.insert(
-        id,
-        Member {
-            peer,
-            http,
-            role,
-            reserved: false,
-            ..reserved.clone()
-        },
-    );
+    next.all.insert(id, Member { peer, http, role, reserved: false, ..reserved.clone() });
     Ok(Some(next))
 }
 
@@ -310,11 +267,7 @@ impl JoinClient {
     /// Returns [`BootstrapError::JoinRejected`] if the cluster permanently rejects the node, or a
     /// disk error.
     pub(crate) async fn run(self, listener: &TcpListener) -> Result<Identity, BootstrapError> {
-        let local = LocalIdentity {
-            cluster_id: 0,
-            node_id: 0,
-            name: &self.request.name,
-        };
+        let local = LocalIdentity { cluster_id: 0, node_id: 0, name: &self.request.name };
         tokio::select! {
             joined = self.request_until_joined() => joined,
             never = serve_handshakes(listener, &local, &self.registry) => match never {},
@@ -322,10 +275,8 @@ impl JoinClient {
     }
 
     async fn request_until_joined(&self) -> Result<Identity, BootstrapError> {
-        let known_peers = self
-            .reservation
-            .iter()
-            .flat_map(|reservation| &reservation.initial_members);
+        let known_peers =
+            self.reservation.iter().flat_map(|reservation| &reservation.initial_members);
         let known_peers = known_peers
             .filter(|(_, member)| member.name != self.request.name)
             .map(|(_, member)| member.peer.clone());
@@ -337,9 +288,8 @@ impl JoinClient {
         let (mut reservation, mut leader, mut attempt) = (self.reservation.clone(), None, 0);
         let mut last_warning = Instant::now();
         loop {
-            let address = leader
-                .take()
-                .or_else(|| addresses.get(attempt % addresses.len().max(1)).cloned());
+            let address =
+                leader.take().or_else(|| addresses.get(attempt % addresses.len().max(1)).cloned());
             let Some(address) = address else {
                 return Err(BootstrapError::JoinRejected(
                     "no member address is configured. Set join to the peer address of a member"
@@ -430,10 +380,7 @@ impl JoinClient {
     /// Returns whether the leader confirms within `timeout` that the member `identity` has been
     /// removed.
     pub(crate) async fn is_removed(&self, identity: &Identity, timeout: Duration) -> bool {
-        let request = JoinRequest {
-            reserved_id: Some(identity.node_id),
-            ..self.request.clone()
-        };
+        let request = JoinRequest { reserved_id: Some(identity.node_id), ..self.request.clone() };
         // Query all members concurrently, so that one that hangs cannot use up the timeout.
         let mut queries: FuturesUnordered<_> = self
             .addresses
@@ -448,9 +395,7 @@ impl JoinClient {
             }
             false
         };
-        tokio::time::timeout(timeout, first_result)
-            .await
-            .unwrap_or(false)
+        tokio::time::timeout(timeout, first_result).await.unwrap_or(false)
     }
 
     /// Returns whether the leader, reached through the node at `address`, no longer knows the
@@ -470,10 +415,7 @@ impl JoinClient {
         let mut leader = None;
         loop {
             let redirect = leader.take();
-            match self
-                .send_request(redirect.as_deref().unwrap_or(address), request.clone())
-                .await
-            {
+            match self.send_request(redirect.as_deref().unwrap_or(address), request.clone()).await {
                 Ok(JoinResponse::Rejected(rejection)) => {
                     return Some(matches!(rejection, ChangeError::UnknownMember { .. }));
                 }
@@ -495,21 +437,16 @@ impl JoinClient {
         request: JoinRequest,
     ) -> Result<JoinResponse, CallError> {
         let handshake = HandshakeV1::new(Channel::Bootstrap, 0, 0, &self.request.name, 0);
-        match single_call::call(
-            address,
-            &handshake,
-            &self.registry,
-            &RequestV1::Join(request),
-        )
-        .await?
+        match single_call::call(address, &handshake, &self.registry, &RequestV1::Join(request))
+            .await?
         {
             (ResponseV1::Join(response), _) => Ok(response),
             (ResponseV1::Failed(reason), _) => {
                 Err(CallError::NoResponse(format!("{address}: {reason}")))
             }
-            (other, _) => Err(CallError::NoResponse(format!(
-                "{address}: unexpected response: {other:?}"
-            ))),
+            (other, _) => {
+                Err(CallError::NoResponse(format!("{address}: unexpected response: {other:?}")))
+            }
         }
     }
 

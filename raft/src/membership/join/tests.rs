@@ -9,10 +9,7 @@ fn three_voters() -> MembershipView {
 }
 
 fn view_of(members: Members) -> MembershipView {
-    MembershipView {
-        members,
-        ..three_voters()
-    }
+    MembershipView { members, ..three_voters() }
 }
 
 fn join_request(name: &str, reserved_id: Option<u64>) -> JoinRequest {
@@ -34,21 +31,13 @@ fn member_id_is_bound_to_one_disk() {
     let first = plan_reservation(&three_voters(), &join_request("n4", None), 200).unwrap();
     let first = view_of(first);
     let second = plan_reservation(&first, &join_request("n4", None), 201).unwrap();
-    assert_eq!(
-        second.all.keys().copied().collect::<Vec<_>>(),
-        [1, 2, 3, 201]
-    );
+    assert_eq!(second.all.keys().copied().collect::<Vec<_>>(), [1, 2, 3, 201]);
     let second = view_of(second);
     let rejection = plan_claim(&second, &join_request("n4", Some(200)), 200).unwrap_err();
     let rejection = describe_rejection(&rejection, &join_request("n4", Some(200)));
-    assert!(
-        rejection.contains("superseded by another instance of n4"),
-        "{rejection}"
-    );
+    assert!(rejection.contains("superseded by another instance of n4"), "{rejection}");
 
-    let joined = plan_claim(&second, &join_request("n4", Some(201)), 201)
-        .unwrap()
-        .unwrap();
+    let joined = plan_claim(&second, &join_request("n4", Some(201)), 201).unwrap().unwrap();
     assert!(!joined.all[&201].reserved && joined.all[&201].http == "n4:2");
     let joined = view_of(joined);
     assert_eq!(
@@ -56,31 +45,19 @@ fn member_id_is_bound_to_one_disk() {
         Ok(None),
         "a repeated claim must be a no-op"
     );
-    let from_other_address = JoinRequest {
-        peer: "n9:1".to_owned(),
-        ..join_request("n4", Some(201))
-    };
-    let rejection = plan_claim(&joined, &from_other_address, 201)
-        .unwrap_err()
-        .to_string();
-    assert_eq!(
-        rejection,
-        "member ID 201 was already claimed by the node at n4:1"
-    );
-    let rejection = plan_reservation(&joined, &join_request("n4", None), 202)
-        .unwrap_err()
-        .to_string();
-    assert!(
-        rejection.contains("n4 is already a member (ID 201)"),
-        "{rejection}"
-    );
+    let from_other_address =
+        JoinRequest { peer: "n9:1".to_owned(), ..join_request("n4", Some(201)) };
+    let rejection = plan_claim(&joined, &from_other_address, 201).unwrap_err().to_string();
+    assert_eq!(rejection, "member ID 201 was already claimed by the node at n4:1");
+    let rejection =
+        plan_reservation(&joined, &join_request("n4", None), 202).unwrap_err().to_string();
+    assert!(rejection.contains("n4 is already a member (ID 201)"), "{rejection}");
 }
 
 #[test]
 fn manual_reservation_settings_are_kept() {
-    let manual = three_voters()
-        .with_reserved_member("n4", "", Role::Learner, Some("n3"), 200)
-        .unwrap();
+    let manual =
+        three_voters().with_reserved_member("n4", "", Role::Learner, Some("n3"), 200).unwrap();
     let manual = view_of(manual);
     let next = plan_reservation(&manual, &join_request("n4", None), 201).unwrap();
     let reserved = &next.all[&201];
@@ -100,37 +77,24 @@ fn learner_role_from_reservation_or_request_wins() {
         (Role::Learner, Role::Voter, Role::Learner),
         (Role::Learner, Role::Learner, Role::Learner),
     ] {
-        let reserved = three_voters()
-            .with_reserved_member("n4", "", reserved_role, None, 200)
-            .unwrap();
+        let reserved =
+            three_voters().with_reserved_member("n4", "", reserved_role, None, 200).unwrap();
         let reserved = view_of(reserved);
-        let request = JoinRequest {
-            role: requested_role,
-            ..join_request("n4", Some(200))
-        };
+        let request = JoinRequest { role: requested_role, ..join_request("n4", Some(200)) };
         let joined = plan_claim(&reserved, &request, 200).unwrap().unwrap();
-        assert_eq!(
-            joined.all[&200].role, expected,
-            "{reserved_role:?}, {requested_role:?}"
-        );
+        assert_eq!(joined.all[&200].role, expected, "{reserved_role:?}, {requested_role:?}");
     }
 }
 
 #[test]
 fn joins_as_new_member_if_replaced_member_was_removed() {
     let replacing = |old: &str, name: &str| {
-        let request = JoinRequest {
-            replaces: Some(old.to_owned()),
-            ..join_request(name, None)
-        };
+        let request = JoinRequest { replaces: Some(old.to_owned()), ..join_request(name, None) };
         plan_reservation(&three_voters(), &request, 200).map(|next| next.all[&200].replaces)
     };
     assert_eq!(replacing("n3", "n3"), Ok(Some(3)));
     assert_eq!(replacing("n4", "n4"), Ok(None));
-    assert!(matches!(
-        replacing("n4", "n5"),
-        Err(ChangeError::UnknownMember { .. })
-    ));
+    assert!(matches!(replacing("n4", "n5"), Err(ChangeError::UnknownMember { .. })));
 }
 
 /// Covers a reservation whose outcome the leader reported as unknown.

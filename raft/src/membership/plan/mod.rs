@@ -61,10 +61,8 @@ impl Members {
     /// Returns whether another member has the same peer address as `member`, whose ID is `id`. The
     /// member that it replaces is ignored.
     fn shares_address(&self, id: u64, member: &Member) -> bool {
-        let mut others = self
-            .all
-            .iter()
-            .filter(|(other, _)| **other != id && Some(**other) != member.replaces);
+        let mut others =
+            self.all.iter().filter(|(other, _)| **other != id && Some(**other) != member.replaces);
         others.any(|(_, other)| other.peer == member.peer)
     }
 }
@@ -73,15 +71,8 @@ impl From<&Membership> for Members {
     /// For a joint configuration, uses the target voter set.
     fn from(membership: &Membership) -> Self {
         Self {
-            voters: membership
-                .get_joint_config()
-                .last()
-                .cloned()
-                .unwrap_or_default(),
-            all: membership
-                .nodes()
-                .map(|(id, member)| (*id, member.clone()))
-                .collect(),
+            voters: membership.get_joint_config().last().cloned().unwrap_or_default(),
+            all: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
         }
     }
 }
@@ -136,13 +127,10 @@ impl MembershipView {
     pub(super) fn find_member(&self, member: &str) -> Result<u64, ChangeError> {
         let all = &self.members.all;
         let by_name = all.iter().filter(|(_, known)| known.name == member);
-        let by_name = by_name
-            .min_by_key(|(id, known)| (known.replaces.is_some(), **id))
-            .map(|(id, _)| *id);
+        let by_name =
+            by_name.min_by_key(|(id, known)| (known.replaces.is_some(), **id)).map(|(id, _)| *id);
         let by_id = || member.parse().ok().filter(|id| all.contains_key(id));
-        by_name
-            .or_else(by_id)
-            .ok_or_else(|| self.unknown_member_error(member))
+        by_name.or_else(by_id).ok_or_else(|| self.unknown_member_error(member))
     }
 
     /// Builds the error for an unknown `member`.
@@ -155,10 +143,7 @@ impl MembershipView {
     }
 
     pub(super) fn member_name(&self, id: u64) -> String {
-        self.members
-            .all
-            .get(&id)
-            .map_or_else(|| format!("node {id}"), |member| member.name.clone())
+        self.members.all.get(&id).map_or_else(|| format!("node {id}"), |member| member.name.clone())
     }
 
     /// Plans `request`. If it adds a member, that member gets the ID `new_id`.
@@ -174,12 +159,7 @@ impl MembershipView {
     ) -> Result<ChangePlan, ChangeError> {
         let mut next = self.members.clone();
         match &request.change {
-            Change::Add {
-                name,
-                peer,
-                role,
-                replaces,
-            } => {
+            Change::Add { name, peer, role, replaces } => {
                 // A new member does not vote yet, so the voter checks do not apply.
                 let replaces = replaces.as_deref();
                 return self
@@ -196,9 +176,7 @@ impl MembershipView {
                     )));
                 }
                 if target.reserved || !self.reachable.contains(&id) {
-                    return Err(ChangeError::Unreachable {
-                        member: target.name.clone(),
-                    });
+                    return Err(ChangeError::Unreachable { member: target.name.clone() });
                 }
                 if !self.has_caught_up(id, lag_max) {
                     let lag_entries = self.lag_entries.get(&id).copied().unwrap_or(u64::MAX);
@@ -259,15 +237,11 @@ impl MembershipView {
                 }
             }
             Change::Transfer { to } => {
-                return self
-                    .plan_transfer(to.as_deref())
-                    .map(ChangePlan::TransferLeadership);
+                return self.plan_transfer(to.as_deref()).map(ChangePlan::TransferLeadership);
             }
             Change::Upgrade => {
                 self.check_upgrade(request)?;
-                next.all
-                    .values_mut()
-                    .for_each(|member| member.level = LEVEL_LATEST);
+                next.all.values_mut().for_each(|member| member.level = LEVEL_LATEST);
             }
         }
         if next == self.members {
@@ -296,17 +270,14 @@ impl MembershipView {
         let mut next = self.members.clone();
         let replaces = replaces.map(|old| self.find_member(old)).transpose()?;
         // Drop any earlier replacement for the same member that is still pending.
-        next.all
-            .retain(|_, member| replaces.is_none() || member.replaces != replaces);
+        next.all.retain(|_, member| replaces.is_none() || member.replaces != replaces);
         check_name(name)?;
         if next.all.len() >= MEMBERS_MAX {
             let reason = format!("the cluster already has the maximum of {MEMBERS_MAX} members");
             return Err(ChangeError::Impossible(reason));
         }
-        let same_name = next
-            .all
-            .iter()
-            .find(|(id, known)| known.name == name && Some(**id) != replaces);
+        let same_name =
+            next.all.iter().find(|(id, known)| known.name == name && Some(**id) != replaces);
         if let Some((id, member)) = same_name {
             let is_standby = !member.reserved && !next.voters.contains(id);
             if let Some(old) = replaces
@@ -319,26 +290,19 @@ impl MembershipView {
                      `hearth cluster promote {name}`, then `hearth cluster remove {old}`"
                 )));
             }
-            return Err(ChangeError::NameTaken {
-                name: name.to_owned(),
-                id: *id,
-            });
+            return Err(ChangeError::NameTaken { name: name.to_owned(), id: *id });
         }
         // Members are addressed by name or by ID, so a name equal to another member's ID would be
         // ambiguous. A node that rejoins under its previous name adds no new ambiguity.
-        let keeps_name = replaces
-            .and_then(|old| next.all.get(&old))
-            .is_some_and(|old| old.name == name);
+        let keeps_name =
+            replaces.and_then(|old| next.all.get(&old)).is_some_and(|old| old.name == name);
         let by_id = name.parse().ok().and_then(|id: u64| next.all.get(&id));
         if let Some(owner) = by_id.filter(|_| !keeps_name) {
             let reason = format!(
                 "{name} is ambiguous because it is also the ID of member {}. Choose another name",
                 owner.name
             );
-            return Err(ChangeError::Invalid {
-                field: "name".to_owned(),
-                reason,
-            });
+            return Err(ChangeError::Invalid { field: "name".to_owned(), reason });
         }
         if !peer.is_empty() {
             check_address("peer", peer)?;
@@ -391,27 +355,21 @@ impl MembershipView {
     pub(super) fn address_conflicts(&self) -> Vec<AddressConflict> {
         let next = self.with_advertised_addresses(&self.members);
         let advertises = |id: &u64, peer: &str| {
-            self.advertised_addresses
-                .get(id)
-                .is_some_and(|addresses| addresses.peer == peer)
+            self.advertised_addresses.get(id).is_some_and(|addresses| addresses.peer == peer)
         };
         let conflicts =
-            self.advertised_addresses
-                .iter()
-                .filter_map(|(id, NodeAddresses { peer, .. })| {
-                    let member = next
-                        .all
-                        .get(id)
-                        .filter(|member| !member.reserved && member.peer != *peer)?;
-                    let mut others = next.all.iter().filter(|(other, _)| *other != id);
-                    let (_, other) =
-                        others.find(|(id, other)| other.peer == *peer || advertises(id, peer))?;
-                    Some(AddressConflict {
-                        name: member.name.clone(),
-                        peer: peer.clone(),
-                        other_name: other.name.clone(),
-                    })
-                });
+            self.advertised_addresses.iter().filter_map(|(id, NodeAddresses { peer, .. })| {
+                let member =
+                    next.all.get(id).filter(|member| !member.reserved && member.peer != *peer)?;
+                let mut others = next.all.iter().filter(|(other, _)| *other != id);
+                let (_, other) =
+                    others.find(|(id, other)| other.peer == *peer || advertises(id, peer))?;
+                Some(AddressConflict {
+                    name: member.name.clone(),
+                    peer: peer.clone(),
+                    other_name: other.name.clone(),
+                })
+            });
         conflicts.collect()
     }
 
@@ -425,9 +383,7 @@ impl MembershipView {
             return Ok(());
         }
         if voters.is_empty() {
-            return Err(ChangeError::Impossible(
-                "cannot remove or demote the last voter".into(),
-            ));
+            return Err(ChangeError::Impossible("cannot remove or demote the last voter".into()));
         }
         let (before, after) = (
             fault_tolerance(&self.members.voters, &self.reachable),
@@ -435,21 +391,15 @@ impl MembershipView {
         );
         let count = |n: usize| n as u64;
         if before < 0 || after < 0 {
-            let voters_without_quorum = if before < 0 {
-                &self.members.voters
-            } else {
-                voters
-            };
+            let voters_without_quorum = if before < 0 { &self.members.voters } else { voters };
             return Err(ChangeError::NoQuorum {
                 reachable: count(voters_without_quorum.intersection(&self.reachable).count()),
                 voters: count(voters_without_quorum.len()),
                 quorum: count(quorum(voters_without_quorum.len())),
             });
         }
-        let down: Vec<String> = voters
-            .difference(&self.reachable)
-            .map(|id| self.member_name(*id))
-            .collect();
+        let down: Vec<String> =
+            voters.difference(&self.reachable).map(|id| self.member_name(*id)).collect();
         let (risk, explanation) = if !down.is_empty() && voters.len() < self.members.voters.len() {
             let down = down.join(", ");
             let explanation = format!(
@@ -485,9 +435,7 @@ impl MembershipView {
         let id = self.find_member(to)?;
         let name = self.member_name(id);
         if id == self.leader {
-            return Err(ChangeError::NoEffect(format!(
-                "{name} is already the leader"
-            )));
+            return Err(ChangeError::NoEffect(format!("{name} is already the leader")));
         }
         if !self.members.voters.contains(&id) {
             return Err(ChangeError::Impossible(format!(
@@ -511,11 +459,8 @@ impl MembershipView {
         // downgrade.
         let blocks_upgrade =
             |id: &u64| self.outdated_members.contains(id) || !self.reachable.contains(id);
-        let blocking = self
-            .members
-            .all
-            .iter()
-            .filter(|(id, member)| !member.reserved && blocks_upgrade(id));
+        let blocking =
+            self.members.all.iter().filter(|(id, member)| !member.reserved && blocks_upgrade(id));
         let blocking: Vec<&str> = blocking.map(|(_, member)| member.name.as_str()).collect();
         if !blocking.is_empty() {
             let blocking = blocking.join(", ");
@@ -529,10 +474,7 @@ impl MembershipView {
                 "at feature level {LEVEL_LATEST}, no member can be downgraded to the previous \
                  release"
             );
-            return Err(ChangeError::Risky {
-                risk: Risk::Downgrade,
-                explanation,
-            });
+            return Err(ChangeError::Risky { risk: Risk::Downgrade, explanation });
         }
         Ok(())
     }
@@ -543,11 +485,7 @@ impl MembershipView {
         address: &str,
         except: &[Option<u64>],
     ) -> Result<(), ChangeError> {
-        let mut others = self
-            .members
-            .all
-            .iter()
-            .filter(|(id, _)| !except.contains(&Some(**id)));
+        let mut others = self.members.all.iter().filter(|(id, _)| !except.contains(&Some(**id)));
         match others.find(|(_, member)| member.peer == address) {
             Some((_, owner)) => Err(ChangeError::AddressTaken {
                 address: address.to_owned(),
@@ -574,10 +512,7 @@ fn check_name(name: &str) -> Result<(), ChangeError> {
     }
     let reason =
         format!("{name:?} must consist of 1 to 64 letters, digits, dots, dashes and underscores");
-    Err(ChangeError::Invalid {
-        field: "name".to_owned(),
-        reason,
-    })
+    Err(ChangeError::Invalid { field: "name".to_owned(), reason })
 }
 
 fn check_address(field: &str, address: &str) -> Result<(), ChangeError> {
@@ -592,10 +527,7 @@ fn check_address(field: &str, address: &str) -> Result<(), ChangeError> {
         return Ok(());
     }
     let reason = format!("{address:?} is not HOST:PORT (an IPv6 address goes in brackets)");
-    Err(ChangeError::Invalid {
-        field: field.to_owned(),
-        reason,
-    })
+    Err(ChangeError::Invalid { field: field.to_owned(), reason })
 }
 
 #[cfg(test)]

@@ -5,10 +5,8 @@ use super::*;
 /// Builds a view of members n1, n2, …, led by n1. The first `voters` are voters, and those in
 /// `down` are unreachable.
 pub(in crate::membership) fn make_view(members: u64, voters: u64, down: &[u64]) -> MembershipView {
-    let member = |id| Member {
-        level: LEVEL_LATEST,
-        ..Member::new(format!("n{id}"), format!("h{id}:1"))
-    };
+    let member =
+        |id| Member { level: LEVEL_LATEST, ..Member::new(format!("n{id}"), format!("h{id}:1")) };
     MembershipView {
         leader: 1,
         membership_log_id: None,
@@ -24,19 +22,12 @@ pub(in crate::membership) fn make_view(members: u64, voters: u64, down: &[u64]) 
 }
 
 fn request(change: Change) -> ChangeRequest {
-    ChangeRequest {
-        change,
-        accepted: None,
-        mode: crate::types::member_change::ChangeMode::Apply,
-    }
+    ChangeRequest { change, accepted: None, mode: crate::types::member_change::ChangeMode::Apply }
 }
 
 /// Plans `change` and describes the resulting voters or the rejection.
 fn outcome_accepting(view: &MembershipView, change: Change, accepted: Option<Risk>) -> String {
-    let request = ChangeRequest {
-        accepted,
-        ..request(change)
-    };
+    let request = ChangeRequest { accepted, ..request(change) };
     match view.plan(&request, 200, 10) {
         Ok(ChangePlan::Reconfigure(next)) => format!("{:?} of {}", next.voters, next.all.len()),
         Ok(ChangePlan::ReconfigureAfterTransfer(next)) => {
@@ -53,27 +44,19 @@ fn plan_outcome(view: &MembershipView, change: Change) -> String {
 }
 
 fn remove(member: &str) -> Change {
-    Change::Remove {
-        member: member.to_owned(),
-    }
+    Change::Remove { member: member.to_owned() }
 }
 
 fn promote(member: &str) -> Change {
-    Change::Promote {
-        member: member.to_owned(),
-    }
+    Change::Promote { member: member.to_owned() }
 }
 
 fn demote(member: &str) -> Change {
-    Change::Demote {
-        member: member.to_owned(),
-    }
+    Change::Demote { member: member.to_owned() }
 }
 
 fn transfer(member: &str) -> Change {
-    Change::Transfer {
-        to: Some(member.to_owned()),
-    }
+    Change::Transfer { to: Some(member.to_owned()) }
 }
 
 #[test]
@@ -93,53 +76,21 @@ fn plans_or_rejects_voter_changes() {
         ),
         (make_view(5, 5, &[]), remove("5"), "{1, 2, 3, 4} of 4"),
         (make_view(5, 5, &[5]), remove("n4"), "risk quorum"),
-        (
-            make_view(5, 5, &[]),
-            remove("n1"),
-            "after transfer, {2, 3, 4, 5} of 4",
-        ),
-        (
-            make_view(1, 1, &[]),
-            remove("n1"),
-            "cannot remove or demote the last voter",
-        ),
+        (make_view(5, 5, &[]), remove("n1"), "after transfer, {2, 3, 4, 5} of 4"),
+        (make_view(1, 1, &[]), remove("n1"), "cannot remove or demote the last voter"),
         (make_view(4, 3, &[4]), remove("n4"), "{1, 2, 3} of 3"),
-        (
-            make_view(3, 3, &[]),
-            remove("n9"),
-            "member n9 not found; the members are n1, n2, n3",
-        ),
+        (make_view(3, 3, &[]), remove("n9"), "member n9 not found; the members are n1, n2, n3"),
         (make_view(2, 1, &[]), promote("n2"), "risk even-voters"),
         (make_view(4, 3, &[]), promote("n4"), "{1, 2, 3, 4} of 4"),
-        (
-            make_view(4, 3, &[4]),
-            promote("n4"),
-            "n4 is not reachable from the leader",
-        ),
+        (make_view(4, 3, &[4]), promote("n4"), "n4 is not reachable from the leader"),
         (make_view(3, 3, &[]), promote("n3"), "n3 is already a voter"),
         (make_view(4, 4, &[]), demote("n4"), "{1, 2, 3} of 4"),
         (make_view(4, 3, &[]), demote("n4"), "n4 is not a voter"),
         (make_view(3, 3, &[]), transfer("n2"), "leader Some(2)"),
-        (
-            make_view(3, 3, &[]),
-            transfer("n1"),
-            "n1 is already the leader",
-        ),
-        (
-            make_view(4, 3, &[]),
-            transfer("n4"),
-            "n4 is not a voter, so it cannot become the leader",
-        ),
-        (
-            make_view(3, 3, &[2]),
-            transfer("n2"),
-            "n2 is not reachable from the leader",
-        ),
-        (
-            make_view(3, 3, &[]),
-            Change::Transfer { to: None },
-            "leader None",
-        ),
+        (make_view(3, 3, &[]), transfer("n1"), "n1 is already the leader"),
+        (make_view(4, 3, &[]), transfer("n4"), "n4 is not a voter, so it cannot become the leader"),
+        (make_view(3, 3, &[2]), transfer("n2"), "n2 is not reachable from the leader"),
+        (make_view(3, 3, &[]), Change::Transfer { to: None }, "leader None"),
         (
             make_view(1, 1, &[]),
             Change::Transfer { to: None },
@@ -159,30 +110,10 @@ fn plans_or_rejects_voter_changes() {
 #[test]
 fn only_the_matching_risk_permits_a_change() {
     let cases = [
-        (
-            make_view(3, 3, &[]),
-            remove("n3"),
-            Risk::EvenVoters,
-            "{1, 2} of 2",
-        ),
-        (
-            make_view(3, 3, &[]),
-            remove("n3"),
-            Risk::Quorum,
-            "risk even-voters",
-        ),
-        (
-            make_view(5, 5, &[5]),
-            remove("n4"),
-            Risk::Quorum,
-            "{1, 2, 3, 5} of 4",
-        ),
-        (
-            make_view(2, 1, &[]),
-            promote("n2"),
-            Risk::EvenVoters,
-            "{1, 2} of 2",
-        ),
+        (make_view(3, 3, &[]), remove("n3"), Risk::EvenVoters, "{1, 2} of 2"),
+        (make_view(3, 3, &[]), remove("n3"), Risk::Quorum, "risk even-voters"),
+        (make_view(5, 5, &[5]), remove("n4"), Risk::Quorum, "{1, 2, 3, 5} of 4"),
+        (make_view(2, 1, &[]), promote("n2"), Risk::EvenVoters, "{1, 2} of 2"),
     ];
     for (view, change, risk, expected) in cases {
         assert_eq!(outcome_accepting(&view, change, Some(risk)), expected);
@@ -205,12 +136,7 @@ fn rejects_promotion_of_lagging_learner() {
 
 fn add(name: &str, peer: &str, replaces: Option<&str>) -> Change {
     let replaces = replaces.map(ToOwned::to_owned);
-    Change::Add {
-        name: name.to_owned(),
-        peer: peer.to_owned(),
-        role: Role::Voter,
-        replaces,
-    }
+    Change::Add { name: name.to_owned(), peer: peer.to_owned(), role: Role::Voter, replaces }
 }
 
 #[test]
@@ -224,22 +150,13 @@ fn add_requires_valid_unused_name_and_address() {
             add("n3", "", None),
             "n3 is already a member (ID 3). If it lost its disk, start it once with --rejoin",
         ),
-        (
-            add("n4", "h3:1", None),
-            "address h3:1 is already used by member n3",
-        ),
-        (
-            add("n4", "h4", None),
-            "peer: \"h4\" is not HOST:PORT (an IPv6 address goes in brackets)",
-        ),
+        (add("n4", "h3:1", None), "address h3:1 is already used by member n3"),
+        (add("n4", "h4", None), "peer: \"h4\" is not HOST:PORT (an IPv6 address goes in brackets)"),
         (
             add("n 4", "", None),
             "name: \"n 4\" must consist of 1 to 64 letters, digits, dots, dashes and underscores",
         ),
-        (
-            add("n4", "", Some("n9")),
-            "member n9 not found; the members are n1, n2, n3",
-        ),
+        (add("n4", "", Some("n9")), "member n9 not found; the members are n1, n2, n3"),
         (
             add("2", "", None),
             "name: 2 is ambiguous because it is also the ID of member n2. Choose another name",
@@ -251,11 +168,7 @@ fn add_requires_valid_unused_name_and_address() {
         (add("4", "", None), "{1, 2, 3} of 4"),
     ];
     for (change, expected) in cases {
-        assert_eq!(
-            plan_outcome(&make_view(3, 3, &[]), change.clone()),
-            expected,
-            "{change}"
-        );
+        assert_eq!(plan_outcome(&make_view(3, 3, &[]), change.clone()), expected, "{change}");
     }
     let full = make_view(MEMBERS_MAX as u64, 3, &[]);
     let outcome = plan_outcome(&full, add("n99", "", None));
@@ -269,10 +182,7 @@ fn member_with_numeric_name_can_replace_itself() {
     for (id, member) in &mut numbered.members.all {
         member.name = (id - 1).to_string();
     }
-    assert_eq!(
-        plan_outcome(&numbered, add("1", "", Some("1"))),
-        "{1, 2, 3} of 4"
-    );
+    assert_eq!(plan_outcome(&numbered, add("1", "", Some("1"))), "{1, 2, 3} of 4");
     let outcome = plan_outcome(&numbered, add("3", "", None));
     assert_eq!(
         outcome,
@@ -284,12 +194,8 @@ fn member_with_numeric_name_can_replace_itself() {
 fn second_replacement_supersedes_first() {
     let mut view = make_view(3, 3, &[]);
     for id in [200, 201] {
-        let planned = view
-            .plan(&request(add("n3", "", Some("n3"))), id, 10)
-            .unwrap();
-        let ChangePlan::Reconfigure(next) = planned else {
-            panic!("{planned:?}")
-        };
+        let planned = view.plan(&request(add("n3", "", Some("n3"))), id, 10).unwrap();
+        let ChangePlan::Reconfigure(next) = planned else { panic!("{planned:?}") };
         assert_eq!(next.all.keys().copied().collect::<Vec<_>>(), [1, 2, 3, id]);
         let member = &next.all[&id];
         assert!(member.reserved && member.replaces == Some(3) && member.level == LEVEL_LATEST);
@@ -305,10 +211,7 @@ fn second_replacement_supersedes_first() {
 #[test]
 fn raises_feature_level_only_if_all_members_support_it() {
     let mut view = make_view(3, 3, &[]);
-    view.members
-        .all
-        .values_mut()
-        .for_each(|member| member.level = LEVEL_LATEST - 1);
+    view.members.all.values_mut().for_each(|member| member.level = LEVEL_LATEST - 1);
     assert_eq!(plan_outcome(&view, Change::Upgrade), "risk no-downgrade");
     view.outdated_members.insert(2);
     let outcome = outcome_accepting(&view, Change::Upgrade, Some(Risk::Downgrade));
@@ -318,21 +221,12 @@ fn raises_feature_level_only_if_all_members_support_it() {
     view.outdated_members.clear();
     // n2 supported the latest level, but may have been stopped for a downgrade.
     view.reachable.remove(&2);
-    assert_eq!(
-        outcome_accepting(&view, Change::Upgrade, Some(Risk::Downgrade)),
-        expected
-    );
+    assert_eq!(outcome_accepting(&view, Change::Upgrade, Some(Risk::Downgrade)), expected);
     // If n2 never returns, removing it unblocks the upgrade.
     assert_eq!(plan_outcome(&view, remove("n2")), "{1, 3} of 2");
     view.reachable.insert(2);
-    assert_eq!(
-        outcome_accepting(&view, Change::Upgrade, Some(Risk::Downgrade)),
-        "{1, 2, 3} of 3"
-    );
-    let upgrade = ChangeRequest {
-        accepted: Some(Risk::Downgrade),
-        ..request(Change::Upgrade)
-    };
+    assert_eq!(outcome_accepting(&view, Change::Upgrade, Some(Risk::Downgrade)), "{1, 2, 3} of 3");
+    let upgrade = ChangeRequest { accepted: Some(Risk::Downgrade), ..request(Change::Upgrade) };
     let Ok(ChangePlan::Reconfigure(next)) = view.plan(&upgrade, 200, 10) else {
         panic!("not planned")
     };
@@ -350,10 +244,7 @@ fn manual_address_update_must_not_contradict_advertised_address() {
     };
     let unreachable_view = make_view(3, 3, &[3]);
     let mut reachable_view = make_view(3, 3, &[]);
-    let addresses = NodeAddresses {
-        peer: "h3:1".to_owned(),
-        http: "h3:8080".to_owned(),
-    };
+    let addresses = NodeAddresses { peer: "h3:1".to_owned(), http: "h3:8080".to_owned() };
     reachable_view.advertised_addresses.insert(3, addresses);
     let (applied, rejected) = (
         "{1, 2, 3} of 3",
@@ -376,15 +267,8 @@ fn manual_address_update_must_not_contradict_advertised_address() {
         assert_eq!(plan_outcome(view, change.clone()), expected, "{change:?}");
     }
     // If n3 runs with a copy of n1's configuration, its advertised address is ignored.
-    reachable_view.advertised_addresses.insert(
-        3,
-        NodeAddresses {
-            peer: "h1:1".to_owned(),
-            http: "h3:8080".to_owned(),
-        },
-    );
-    assert_eq!(
-        plan_outcome(&reachable_view, update(Some("h9:1"), None)),
-        applied
-    );
+    reachable_view
+        .advertised_addresses
+        .insert(3, NodeAddresses { peer: "h1:1".to_owned(), http: "h3:8080".to_owned() });
+    assert_eq!(plan_outcome(&reachable_view, update(Some("h9:1"), None)), applied);
 }

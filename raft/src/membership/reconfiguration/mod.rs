@@ -102,9 +102,7 @@ impl MembershipManager {
         deadline: Instant,
     ) -> Result<ChangeOutcome, ChangeError> {
         let lag_max = self.options.promote_lag_entries;
-        let change_guard = self
-            .lock_changes(&request.change.to_string(), deadline)
-            .await?;
+        let change_guard = self.lock_changes(&request.change.to_string(), deadline).await?;
         let view = match request.change {
             // A new member does not vote yet, so reachability is irrelevant. The member that it
             // replaces may also never respond again.
@@ -132,27 +130,17 @@ impl MembershipManager {
         }
         match plan {
             ChangePlan::Reconfigure(next) => {
-                outcome.log_index = Some(
-                    self.replicate_membership(change_guard, &view, next, deadline)
-                        .await?,
-                );
+                outcome.log_index =
+                    Some(self.replicate_membership(change_guard, &view, next, deadline).await?);
             }
             ChangePlan::TransferLeadership(to) => {
-                let leader = self
-                    .transfer_leadership(&view, to, &BTreeSet::new(), deadline)
-                    .await?;
+                let leader =
+                    self.transfer_leadership(&view, to, &BTreeSet::new(), deadline).await?;
                 outcome.leader_after = view.member_name(leader);
             }
             ChangePlan::ReconfigureAfterTransfer(next) => {
-                let leaving = view
-                    .members
-                    .voters
-                    .difference(&next.voters)
-                    .copied()
-                    .collect();
-                let leader = self
-                    .transfer_leadership(&view, None, &leaving, deadline)
-                    .await?;
+                let leaving = view.members.voters.difference(&next.voters).copied().collect();
+                let leader = self.transfer_leadership(&view, None, &leaving, deadline).await?;
                 return Err(ChangeError::NotLeader(Some(leader)));
             }
         }
@@ -215,18 +203,13 @@ impl MembershipManager {
         let metrics = self.raft.metrics().borrow_watched().clone();
         // A leader that has removed itself remains leader briefly, and openraft panics if it
         // receives another change.
-        let is_voter = metrics
-            .membership_config
-            .membership()
-            .voter_ids()
-            .any(|id| id == metrics.id);
+        let is_voter =
+            metrics.membership_config.membership().voter_ids().any(|id| id == metrics.id);
         if metrics.state != ServerState::Leader
             || metrics.current_leader != Some(metrics.id)
             || !is_voter
         {
-            let leader = metrics
-                .current_leader
-                .filter(|leader| *leader != metrics.id);
+            let leader = metrics.current_leader.filter(|leader| *leader != metrics.id);
             return Err(ChangeError::NotLeader(leader));
         }
         let last_log_index = metrics.last_log_index.unwrap_or(0);
@@ -265,16 +248,10 @@ impl MembershipManager {
         let started = Instant::now();
         // Leave time for the change itself, however long the election timeouts are.
         let wait_deadline = started
-            + self
-                .reachability_timeout
-                .min(deadline.saturating_duration_since(started) / 2);
+            + self.reachability_timeout.min(deadline.saturating_duration_since(started) / 2);
         loop {
             let view = self.view_with_timeout(started.elapsed())?;
-            let mut expected = view
-                .members
-                .all
-                .iter()
-                .filter(|(_, member)| !member.reserved);
+            let mut expected = view.members.all.iter().filter(|(_, member)| !member.reserved);
             if expected.all(|(id, _)| view.reachable.contains(id))
                 || Instant::now() >= wait_deadline
             {
@@ -305,9 +282,8 @@ impl MembershipManager {
     ) -> Result<u64, ChangeError> {
         let (changes, retain) = to_raft_changes(&view.members, next);
         // The plan is only valid for the membership that it was based on.
-        let precondition = Precondition::LastMembershipLogId {
-            last_membership_log_id: view.membership_log_id,
-        };
+        let precondition =
+            Precondition::LastMembershipLogId { last_membership_log_id: view.membership_log_id };
         let raft = self.raft.clone();
         let task = tokio::spawn(async move {
             let _change_guard = change_guard;
@@ -346,11 +322,8 @@ impl MembershipManager {
         let has_other_leader = |metrics: &RaftMetrics<TypeConfig>| {
             metrics.current_leader.is_some_and(|id| id != own_id)
         };
-        let changed = self
-            .raft
-            .wait(Some(timeout))
-            .metrics(has_other_leader, "another leader")
-            .await;
+        let changed =
+            self.raft.wait(Some(timeout)).metrics(has_other_leader, "another leader").await;
         changed.ok().and_then(|metrics| metrics.current_leader)
     }
 
@@ -377,10 +350,7 @@ impl MembershipManager {
         let mut candidates: Vec<u64> = view.members.voters.difference(leaving).copied().collect();
         candidates.retain(|id| *id != view.leader && view.reachable.contains(id));
         candidates.sort_by_key(|id| {
-            (
-                Some(*id) != to,
-                view.lag_entries.get(id).copied().unwrap_or(u64::MAX),
-            )
+            (Some(*id) != to, view.lag_entries.get(id).copied().unwrap_or(u64::MAX))
         });
         let mut was_attempted = false;
         for candidate in &candidates {
@@ -400,9 +370,7 @@ impl MembershipManager {
                     "{} cannot become leader: its data differs from the majority's",
                     view.member_name(*candidate)
                 ))),
-                Err(_) => Some(ChangeError::Unreachable {
-                    member: view.member_name(*candidate),
-                }),
+                Err(_) => Some(ChangeError::Unreachable { member: view.member_name(*candidate) }),
             };
             match rejection {
                 Some(rejection) if Some(*candidate) == to => return Err(rejection),
@@ -417,19 +385,12 @@ impl MembershipManager {
             }
         }
         if !was_attempted {
-            return Err(ChangeError::Impossible(
-                "no other voter can become leader".to_owned(),
-            ));
+            return Err(ChangeError::Impossible("no other voter can become leader".to_owned()));
         }
         // A candidate may still be persisting its vote.
-        match self
-            .wait_for_new_leader(deadline.saturating_duration_since(Instant::now()))
-            .await
-        {
+        match self.wait_for_new_leader(deadline.saturating_duration_since(Instant::now())).await {
             Some(leader) => check_target(leader),
-            None => Err(ChangeError::OutcomeUnknown(
-                "no other voter took over in time".to_owned(),
-            )),
+            None => Err(ChangeError::OutcomeUnknown("no other voter took over in time".to_owned())),
         }
     }
 
@@ -480,9 +441,8 @@ impl MembershipManager {
     async fn probe_membership(&self, last_probed_id: u64) -> u64 {
         let (membership, own_id) = (self.membership(), *self.raft.node_id());
         let others = || membership.nodes().filter(|(id, _)| **id != own_id);
-        let Some((id, member)) = others()
-            .find(|(id, _)| **id > last_probed_id)
-            .or_else(|| others().next())
+        let Some((id, member)) =
+            others().find(|(id, _)| **id > last_probed_id).or_else(|| others().next())
         else {
             return 0;
         };
@@ -533,16 +493,8 @@ impl MembershipManager {
         if !next.voters.contains(&view.leader) {
             // Let the next leader make the change, which avoids an election. Exclude voters that
             // are also being replaced.
-            let leaving = view
-                .members
-                .all
-                .values()
-                .filter_map(|member| member.replaces)
-                .collect();
-            match self
-                .transfer_leadership(view, None, &leaving, deadline)
-                .await
-            {
+            let leaving = view.members.all.values().filter_map(|member| member.replaces).collect();
+            match self.transfer_leadership(view, None, &leaving, deadline).await {
                 Ok(leader) => {
                     tracing::info!(
                         leader,
@@ -555,26 +507,14 @@ impl MembershipManager {
                 Err(error) => return Err(error),
             }
         }
-        let index = self
-            .replicate_membership(change_guard, view, next, deadline)
-            .await?;
+        let index = self.replicate_membership(change_guard, view, next, deadline).await?;
         tracing::info!(index, "membership changed: {description}");
         Ok(())
     }
 
     fn warn_about_address_conflicts(&self, view: &MembershipView) {
-        for AddressConflict {
-            name,
-            peer,
-            other_name: other,
-        } in view.address_conflicts()
-        {
-            if self
-                .peers
-                .registry
-                .log_throttle
-                .should_log(format!("{name} at {peer}"))
-            {
+        for AddressConflict { name, peer, other_name: other } in view.address_conflicts() {
+            if self.peers.registry.log_throttle.should_log(format!("{name} at {peer}")) {
                 tracing::warn!(
                     "{name} advertises {peer}, which is the address of {other}. Correct \
                      peer_advertise on {name} and restart it"
@@ -588,10 +528,7 @@ impl MembershipManager {
     fn advertised_addresses(&self, reachable_ids: &BTreeSet<u64>) -> BTreeMap<u64, NodeAddresses> {
         let (own_id, registry) = (*self.raft.node_id(), &self.peers.registry);
         let own = registry.node_info();
-        let own = NodeAddresses {
-            peer: own.peer,
-            http: own.http,
-        };
+        let own = NodeAddresses { peer: own.peer, http: own.http };
         let own = (!own.peer.is_empty()).then_some((own_id, own));
         let others = reachable_ids.iter().filter(|id| **id != own_id);
         others
@@ -602,16 +539,9 @@ impl MembershipManager {
 
     /// Returns the peer address of member `id`.
     pub(crate) fn peer_address(&self, id: u64) -> Option<String> {
-        let advertised = self
-            .peers
-            .registry
-            .advertised_addresses(id)
-            .map(|addresses| addresses.peer);
-        advertised.or_else(|| {
-            self.membership()
-                .get_node(&id)
-                .map(|member| member.peer.clone())
-        })
+        let advertised =
+            self.peers.registry.advertised_addresses(id).map(|addresses| addresses.peer);
+        advertised.or_else(|| self.membership().get_node(&id).map(|member| member.peer.clone()))
     }
 
     fn membership(&self) -> Membership {
@@ -629,10 +559,7 @@ impl MembershipManager {
     /// it knows.
     pub(crate) fn removal_reason(&self) -> Option<String> {
         let stored = latest_membership(&self.raft);
-        let (id, index) = (
-            *self.raft.node_id(),
-            stored.log_id().map_or(0, |id| id.index),
-        );
+        let (id, index) = (*self.raft.node_id(), stored.log_id().map_or(0, |id| id.index));
         // While catching up, a node replays memberships from before it joined.
         let has_joined = index > id.saturating_sub(ADDED_MEMBER_ID_MIN);
         if has_joined && stored.nodes().next().is_some() && stored.get_node(&id).is_none() {
@@ -642,10 +569,7 @@ impl MembershipManager {
         if rejecting_peers.is_empty() {
             None
         } else {
-            Some(format!(
-                "rejected as a non-member by {}",
-                rejecting_peers.join(", ")
-            ))
+            Some(format!("rejected as a non-member by {}", rejecting_peers.join(", ")))
         }
     }
 }
@@ -674,33 +598,21 @@ fn to_raft_changes(old: &Members, next: Members) -> (ChangeMembers<u64, Member>,
     let retain = leaving.is_empty();
     let mut all = next.all;
     all.extend(leaving);
-    let changes = vec![
-        ChangeMembers::ReplaceAllNodes(all),
-        ChangeMembers::ReplaceAllVoters(next.voters),
-    ];
+    let changes =
+        vec![ChangeMembers::ReplaceAllNodes(all), ChangeMembers::ReplaceAllVoters(next.voters)];
     (ChangeMembers::Batch(changes), retain)
 }
 
 /// Marks a departing voter with the voter role, which distinguishes it from a demoted one with the
 /// learner role.
 fn mark_departing((id, member): (u64, Member)) -> (u64, Member) {
-    (
-        id,
-        Member {
-            role: Role::Voter,
-            ..member
-        },
-    )
+    (id, Member { role: Role::Voter, ..member })
 }
 
 /// Returns the membership that results from completing a joint configuration.
 fn resolve_joint(membership: &Membership) -> Members {
     let mut members = Members::from(membership);
-    let old_voters = membership
-        .get_joint_config()
-        .first()
-        .cloned()
-        .unwrap_or_default();
+    let old_voters = membership.get_joint_config().first().cloned().unwrap_or_default();
     let voters = members.voters.clone();
     members.all.retain(|id, member| {
         voters.contains(id) || !old_voters.contains(id) || member.role == Role::Learner

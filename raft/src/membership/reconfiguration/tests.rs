@@ -5,18 +5,13 @@ use super::*;
 
 fn members(voters: &[u64], all: &[u64]) -> Members {
     let member = |id: &u64| (*id, Member::new(format!("n{id}"), format!("h{id}:1")));
-    Members {
-        voters: voters.iter().copied().collect(),
-        all: all.iter().map(member).collect(),
-    }
+    Members { voters: voters.iter().copied().collect(), all: all.iter().map(member).collect() }
 }
 
 /// Returns the joint configuration for the transition from `old` to `next`.
 fn joint(old: &Members, next: &Members) -> Membership {
     let (changes, _) = to_raft_changes(old, next.clone());
-    let ChangeMembers::Batch(steps) = changes else {
-        panic!("{changes:?}")
-    };
+    let ChangeMembers::Batch(steps) = changes else { panic!("{changes:?}") };
     let Some(ChangeMembers::ReplaceAllNodes(all)) = steps.first().cloned() else {
         panic!("{steps:?}")
     };

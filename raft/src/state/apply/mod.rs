@@ -74,8 +74,7 @@ impl State {
 
     fn mark_applied(&mut self, log_id: LogId) {
         self.last_applied = Some(log_id);
-        self.dirty
-            .enforce_limit(self.keys.len() + self.ages.len() + self.cached_responses.len());
+        self.dirty.enforce_limit(self.keys.len() + self.ages.len() + self.cached_responses.len());
     }
 
     /// Checks a command's principal, idempotency key, fences and quota, in this order, and applies
@@ -86,13 +85,8 @@ impl State {
         changes: &mut Changes,
         command: &Command,
     ) -> io::Result<CommittedWrite> {
-        let DecodedCommand {
-            clock_ms,
-            data_bytes_max,
-            mut context,
-            idempotency,
-            op,
-        } = command.decode()?;
+        let DecodedCommand { clock_ms, data_bytes_max, mut context, idempotency, op } =
+            command.decode()?;
         self.clock_ms = self.clock_ms.max(clock_ms);
         changes.ordinary_writes += u64::from(!context.bulk);
         if let Some(principal) = &context.principal
@@ -143,11 +137,7 @@ impl State {
 
     /// Returns the outcome of the command that was just applied.
     pub(super) fn outcome(&self, reply: Reply) -> CommittedWrite {
-        CommittedWrite {
-            revision: self.revision,
-            reply,
-            replayed: false,
-        }
+        CommittedWrite { revision: self.revision, reply, replayed: false }
     }
 
     /// Applies `op` unless it grows the data beyond the quota.
@@ -182,10 +172,7 @@ impl State {
             Ok(reply) => reply,
             Err(reply) => {
                 // The touched keys stay dirty: checkpointing an unchanged key is harmless.
-                *self = Self {
-                    dirty: std::mem::take(&mut self.dirty),
-                    ..before
-                };
+                *self = Self { dirty: std::mem::take(&mut self.dirty), ..before };
                 changes.roll_back();
                 reply
             }
@@ -201,13 +188,7 @@ impl State {
     ) -> Reply {
         let principal = context.principal.as_ref();
         match op {
-            Op::Put {
-                key,
-                value,
-                content_type,
-                expiry,
-                only_if,
-            } => {
+            Op::Put { key, value, content_type, expiry, only_if } => {
                 if let Err(failed) = self.check_key(&key, &only_if) {
                     return failed;
                 }
@@ -215,9 +196,7 @@ impl State {
                 created.map_or_else(Reply::SessionFailed, |created| Reply::Written { created })
             }
             Op::Delete { key, only_if } => match self.check_key(&key, &only_if) {
-                Ok(()) => Reply::Deleted {
-                    existed: self.remove(changes, &key, Removal::Deleted),
-                },
+                Ok(()) => Reply::Deleted { existed: self.remove(changes, &key, Removal::Deleted) },
                 Err(failed) => failed,
             },
             Op::DeletePrefix { prefix } => self.delete_prefix(changes, &prefix),
@@ -230,12 +209,9 @@ impl State {
                 }
             }
             Op::Txn(txn) => self.apply_txn(changes, &txn, TxnBudget::new(context.read_bytes_max)),
-            Op::Import {
-                revision_min,
-                revision_max,
-                puts,
-                deletes,
-            } => self.import(changes, revision_min, revision_max, puts, &deletes),
+            Op::Import { revision_min, revision_max, puts, deletes } => {
+                self.import(changes, revision_min, revision_max, puts, &deletes)
+            }
             Op::Expire { keys_max } => self.expire(changes, keys_max),
             Op::HashCheck => self.expire(changes, 0),
             // The ID may be that of another principal's ended session, which would seem alive again.
@@ -244,11 +220,7 @@ impl State {
             {
                 Reply::SessionFailed(SessionError::IdTaken)
             }
-            Op::OpenSession {
-                id,
-                ttl_ms,
-                metadata,
-            } => {
+            Op::OpenSession { id, ttl_ms, metadata } => {
                 let owner = principal.map_or("", |principal| &principal.name);
                 self.open_session(changes, id, owner, ttl_ms, &metadata)
             }
@@ -256,49 +228,27 @@ impl State {
                 self.expire_session(changes, created_revision)
             }
             Op::EndSession { session, expired } => self.end_session(changes, session, expired),
-            Op::AcquireLock {
-                lock,
-                session,
-                permits,
-                value,
-                wait,
-            } => {
-                let token_id = principal
-                    .and_then(|principal| principal.token_id.as_deref())
-                    .unwrap_or("");
-                let request = LockRequest {
-                    session,
-                    permits,
-                    value: &value,
-                    token_id,
-                };
+            Op::AcquireLock { lock, session, permits, value, wait } => {
+                let token_id =
+                    principal.and_then(|principal| principal.token_id.as_deref()).unwrap_or("");
+                let request = LockRequest { session, permits, value: &value, token_id };
                 self.acquire_lock(changes, &lock, request, wait)
                     .unwrap_or_else(Reply::SessionFailed)
             }
             Op::ReleaseLock { lock, session } => self.release_lock(changes, &lock, session),
-            Op::CancelWait {
-                lock,
-                session,
-                revision,
-            } => self.cancel_wait(changes, &lock, session, revision),
+            Op::CancelWait { lock, session, revision } => {
+                self.cancel_wait(changes, &lock, session, revision)
+            }
             Op::Add { key, by, only_if } => {
                 if let Err(failed) = self.check_key(&key, &only_if) {
                     return failed;
                 }
-                let rejected = |reason| Reply::TxnFailed {
-                    succeeded: true,
-                    operation: 0,
-                    reason,
-                };
-                self.add_to_counter(changes, &key, by)
-                    .map_or_else(rejected, Reply::Added)
+                let rejected = |reason| Reply::TxnFailed { succeeded: true, operation: 0, reason };
+                self.add_to_counter(changes, &key, by).map_or_else(rejected, Reply::Added)
             }
-            Op::CreateToken {
-                id,
-                name,
-                ttl_ms,
-                data,
-            } => self.create_token(changes, &id, &name, ttl_ms, &data),
+            Op::CreateToken { id, name, ttl_ms, data } => {
+                self.create_token(changes, &id, &name, ttl_ms, &data)
+            }
             Op::RevokeToken { name_or_id } => self.revoke_token(changes, &name_or_id),
             Op::Compact { revision } => self.compact(revision),
         }
@@ -396,10 +346,7 @@ impl State {
     ) -> bool {
         self.upsert(changes, key, value, |old| {
             let old_content_type = old.map(|old| &old.content_type);
-            (
-                reuse_content_type(content_type, old_content_type),
-                expires_at_ms,
-            )
+            (reuse_content_type(content_type, old_content_type), expires_at_ms)
         })
     }
 
@@ -495,20 +442,13 @@ impl State {
 
     fn delete_prefix(&mut self, changes: &mut Changes, prefix: &[u8]) -> Reply {
         if self.count_prefix(prefix, PREFIX_KEYS_MAX + 1) > PREFIX_KEYS_MAX {
-            return Reply::PrefixTooLarge {
-                keys_max: PREFIX_KEYS_MAX as u64,
-            };
+            return Reply::PrefixTooLarge { keys_max: PREFIX_KEYS_MAX as u64 };
         }
-        let keys: Vec<Key> = self
-            .scan_prefix(prefix)
-            .map(|(key, _)| key.clone())
-            .collect();
+        let keys: Vec<Key> = self.scan_prefix(prefix).map(|(key, _)| key.clone()).collect();
         for key in &keys {
             self.remove(changes, key, Removal::Deleted);
         }
-        Reply::PrefixDeleted {
-            keys: keys.len() as u64,
-        }
+        Reply::PrefixDeleted { keys: keys.len() as u64 }
     }
 
     fn append_age(&mut self, changes: &mut Changes, name: String, age: u8) -> Reply {
@@ -531,21 +471,15 @@ impl State {
         let hash = hash::of_age(hash::list_seed(&name, revision), 0, age);
         self.hash = self.hash.wrapping_add(hash);
         self.dirty.mark_age_list(&name, None);
-        self.ages
-            .insert(name.into(), AgeList::new(age, revision, hash));
+        self.ages.insert(name.into(), AgeList::new(age, revision, hash));
         Reply::Written { created: true }
     }
 
     /// Removes up to `keys_max` expired keys, half from each end of the expiry order, so that a
     /// backlog of old expired keys does not delay a key that has just expired.
     fn expire(&mut self, changes: &mut Changes, keys_max: u32) -> Reply {
-        let oldest = self
-            .expired_keys(self.clock_ms)
-            .take(keys_max.div_ceil(2) as usize);
-        let newest = self
-            .expired_keys(self.clock_ms)
-            .rev()
-            .take(keys_max as usize / 2);
+        let oldest = self.expired_keys(self.clock_ms).take(keys_max.div_ceil(2) as usize);
+        let newest = self.expired_keys(self.clock_ms).rev().take(keys_max as usize / 2);
         let expired: BTreeSet<_> = oldest.chain(newest).collect();
         let keys: Vec<Key> = expired.into_iter().map(|(_, key)| key.clone()).collect();
         for key in &keys {
@@ -553,9 +487,7 @@ impl State {
         }
         debug_assert!(keys.len() <= keys_max as usize);
         self.evict_expired_responses(EXPIRED_RESPONSES_MAX);
-        Reply::Expired {
-            keys: keys.len() as u64,
-        }
+        Reply::Expired { keys: keys.len() as u64 }
     }
 
     /// Returns the keys that have expired at `clock_ms`, earliest expiry first.
@@ -564,8 +496,7 @@ impl State {
         clock_ms: u64,
     ) -> impl DoubleEndedIterator<Item = &(NonZeroU64, Key)> {
         let clock_ms = clock_ms.min(EXPIRY_TIME_MS_MAX.get());
-        self.expiries
-            .range(..(NonZeroU64::MIN.saturating_add(clock_ms), Key::default()))
+        self.expiries.range(..(NonZeroU64::MIN.saturating_add(clock_ms), Key::default()))
     }
 
     /// Returns the next time at which [`Op::Expire`] has work to do, measured by
@@ -580,34 +511,25 @@ impl State {
             .cached_responses
             .oldest_expires_at_ms()
             .map(|at| at.saturating_add(RESPONSE_EXPIRY_GRACE_MS));
-        key_expiry
-            .into_iter()
-            .chain(response_expiry)
-            .min()
-            .unwrap_or(u64::MAX)
+        key_expiry.into_iter().chain(response_expiry).min().unwrap_or(u64::MAX)
     }
 
     /// Returns the number of bytes by which `op` would change [`State::data_bytes`]. For a
     /// transaction, this is an estimate.
     pub(crate) fn growth_bytes(&self, op: &Op) -> i64 {
         match op {
-            Op::Put {
-                key,
-                value,
-                content_type,
-                ..
-            } => self.put_size_delta(key, value.len(), content_type),
+            Op::Put { key, value, content_type, .. } => {
+                self.put_size_delta(key, value.len(), content_type)
+            }
             Op::Add { key, .. } => self.add_size_delta(key),
             Op::AgeAppend { name, .. } if self.ages.contains_key(name.as_str()) => 1,
             Op::AgeAppend { name, .. } => saturating_i64(name.len() + 1),
             Op::Txn(txn) => self.txn_size_delta(txn),
             Op::Import { puts, deletes, .. } => {
-                let puts = puts
-                    .iter()
-                    .map(|put| self.put_size_delta(&put.key, put.value.len(), ""));
-                let deleted = deletes
-                    .iter()
-                    .filter_map(|key| Some(record_bytes(key, self.get(key)?)));
+                let puts =
+                    puts.iter().map(|put| self.put_size_delta(&put.key, put.value.len(), ""));
+                let deleted =
+                    deletes.iter().filter_map(|key| Some(record_bytes(key, self.get(key)?)));
                 puts.sum::<i64>().saturating_sub_unsigned(deleted.sum())
             }
             _ => internal_value_bytes(op, Some(self))
@@ -619,12 +541,10 @@ impl State {
     pub(crate) fn writes_value(&self, op: &Op) -> bool {
         match op {
             Op::Put { .. } | Op::Add { .. } | Op::AgeAppend { .. } => true,
-            Op::Txn(txn) => self.expected_ops(txn).into_iter().any(|op| {
-                matches!(
-                    op,
-                    TxnOp::Put { .. } | TxnOp::Set { .. } | TxnOp::Add { .. }
-                )
-            }),
+            Op::Txn(txn) => self
+                .expected_ops(txn)
+                .into_iter()
+                .any(|op| matches!(op, TxnOp::Put { .. } | TxnOp::Set { .. } | TxnOp::Add { .. })),
             Op::Import { puts, .. } => !puts.is_empty(),
             _ => internal_value_bytes(op, None).is_some(),
         }
@@ -642,9 +562,8 @@ impl State {
         current: Option<u64>,
         only_if: &[Precondition],
     ) -> Result<(), Reply> {
-        let failed = only_if
-            .iter()
-            .find(|precondition| !self.precondition_holds(precondition, current));
+        let failed =
+            only_if.iter().find(|precondition| !self.precondition_holds(precondition, current));
         match failed {
             None => Ok(()),
             Some(Precondition::LockHeld { .. }) => Err(Reply::SessionFailed(SessionError::NotHeld)),
@@ -658,9 +577,7 @@ impl State {
         precondition: &Precondition,
         current: Option<u64>,
     ) -> bool {
-        precondition.holds(current, |lock, token| {
-            self.holds_lock(lock, token) == Some(true)
-        })
+        precondition.holds(current, |lock, token| self.holds_lock(lock, token) == Some(true))
     }
 }
 

@@ -16,9 +16,7 @@ fn append_once(state: &mut State, clock_ms: u64, key: &str) -> CommittedWrite {
 
 #[test]
 fn oversized_prefix_delete_removes_nothing() {
-    let delete_prefix = |prefix: &str| Op::DeletePrefix {
-        prefix: prefix.into(),
-    };
+    let delete_prefix = |prefix: &str| Op::DeletePrefix { prefix: prefix.into() };
 
     let mut state = State::default();
     let count = PREFIX_KEYS_MAX as u64;
@@ -26,10 +24,7 @@ fn oversized_prefix_delete_removes_nothing() {
         apply(&mut state, index, put(&format!("many/{index}"), b""));
     }
     let too_large = Reply::PrefixTooLarge { keys_max: count };
-    assert_eq!(
-        apply(&mut state, count + 2, delete_prefix("many/")),
-        too_large
-    );
+    assert_eq!(apply(&mut state, count + 2, delete_prefix("many/")), too_large);
     assert_eq!(state.keys.len(), PREFIX_KEYS_MAX + 1);
     apply(&mut state, count + 3, Op::delete("many/1"));
     assert_eq!(
@@ -44,10 +39,7 @@ fn oversized_prefix_delete_removes_nothing() {
 fn growth_estimate_counts_only_last_put_of_key() {
     let state = state_after([put("large", &[0; 1000])]);
     let growth = |then| state.growth_bytes(&txn_of(then));
-    let (smaller, new) = (
-        growth(vec![txn_put("large", "v")]),
-        growth(vec![txn_put("new", "v")]),
-    );
+    let (smaller, new) = (growth(vec![txn_put("large", "v")]), growth(vec![txn_put("new", "v")]));
     assert!(smaller < -900 && new > 0, "{smaller} and {new}");
     let several = vec![
         txn_put("large", "1"),
@@ -61,12 +53,7 @@ fn growth_estimate_counts_only_last_put_of_key() {
 #[test]
 fn deletes_do_not_count_as_value_writes() {
     let state = state_after([put("k", b"1")]);
-    let absent = || {
-        vec![condition(
-            "k",
-            Predicate::Precondition(Precondition::Absent),
-        )]
-    };
+    let absent = || vec![condition("k", Predicate::Precondition(Precondition::Absent))];
     let delete = || vec![txn_delete("k"), txn_get("k")];
     for (op, expected) in [
         (put("k", b""), true),
@@ -94,31 +81,16 @@ fn failed_operation_rolls_back_transaction() {
     for (number, by, reason) in cases {
         let mut state = state_after([put("n", number.as_bytes()), put("b", b"x")]);
         let before = state.clone();
-        let then = vec![
-            txn_put("a", "1"),
-            txn_delete("b"),
-            txn_add("n", by),
-            txn_put("z", "1"),
-        ];
+        let then = vec![txn_put("a", "1"), txn_delete("b"), txn_add("n", by), txn_put("z", "1")];
         let rejected = txn_failed(2, reason);
         assert_eq!(apply(&mut state, 3, txn_of(then)), rejected, "{number:?}");
-        assert_eq!(
-            (state.hash, state.data_bytes),
-            (before.hash, before.data_bytes)
-        );
+        assert_eq!((state.hash, state.data_bytes), (before.hash, before.data_bytes));
         assert!(state.keys.iter().eq(before.keys.iter()));
         assert_eq!(state.revision(), before.revision());
     }
-    for (number, by, sum) in [
-        ("-5", 5, 0),
-        ("9223372036854775806", 1, i64::MAX),
-        ("+07", 1, 8),
-    ] {
+    for (number, by, sum) in [("-5", 5, 0), ("9223372036854775806", 1, i64::MAX), ("+07", 1, 8)] {
         let mut state = state_after([put("n", number.as_bytes())]);
-        let expected = TxnReply {
-            succeeded: true,
-            results: vec![TxnResult::Added(sum)],
-        };
+        let expected = TxnReply { succeeded: true, results: vec![TxnResult::Added(sum)] };
         let reply = apply(&mut state, 2, txn_of([txn_add("n", by)]));
         assert_eq!(reply, Reply::Txn(Box::new(expected)));
     }
@@ -134,9 +106,7 @@ fn limits_transaction_read_size() {
     let rejected = txn_failed(4, reason);
     assert_eq!(apply(&mut state, 3, reads(5)), rejected);
     // A response that is cached for retries has a separate limit.
-    let reason = TxnError::ResultTooLarge {
-        bytes_max: 16 << 10,
-    };
+    let reason = TxnError::ResultTooLarge { bytes_max: 16 << 10 };
     let cached = apply_when(&mut state, 0, idempotent(&reads(1), "key", 1000)).reply;
     assert_eq!(cached, txn_failed(0, reason));
 }
@@ -175,15 +145,8 @@ fn keys_expire_by_command_timestamp() {
         ttl_ms: NonZeroU64::new(50),
         session: None,
     };
-    apply_when(
-        &mut state,
-        10_000,
-        plain(&txn_of([counter, txn_add("n", 1)])),
-    );
-    assert_eq!(
-        state.get("n").unwrap().expires_at_ms,
-        NonZeroU64::new(10_051)
-    );
+    apply_when(&mut state, 10_000, plain(&txn_of([counter, txn_add("n", 1)])));
+    assert_eq!(state.get("n").unwrap().expires_at_ms, NonZeroU64::new(10_051));
     assert_eq!(state.expiries.len(), 1);
 }
 
@@ -201,35 +164,19 @@ fn responses_stay_cached_for_full_window() {
         let retried = append_once(&mut state, 1999, &format!("key-{number}"));
         assert_eq!((retried.replayed, retried.revision), (true, number));
     }
-    assert_eq!(
-        (
-            state.ages.get("n").unwrap().len(),
-            state.cached_responses.len()
-        ),
-        (2000, 2000)
-    );
+    assert_eq!((state.ages.get("n").unwrap().len(), state.cached_responses.len()), (2000, 2000));
     let bytes = state.cached_responses.memory_bytes();
     assert!((2000 * 100..2000 * 120).contains(&bytes), "{bytes}");
     expire(&mut state, 20_000, 1);
     expire(&mut state, 20_000, 1);
-    assert_eq!(
-        (
-            state.cached_responses.len(),
-            state.cached_responses.memory_bytes()
-        ),
-        (0, 0)
-    );
+    assert_eq!((state.cached_responses.len(), state.cached_responses.memory_bytes()), (0, 0));
 }
 
 #[test]
 fn cached_responses_expire_in_insertion_order() {
     let mut state = State::default();
     let cached_keys = |state: &State| {
-        state
-            .cached_responses
-            .iter()
-            .map(|entry| entry.key().to_owned())
-            .collect::<Vec<_>>()
+        state.cached_responses.iter().map(|entry| entry.key().to_owned()).collect::<Vec<_>>()
     };
     for (index, key) in (1..).zip(["c", "a", "d", "b"]) {
         append_once(&mut state, 1000 + index, key);
@@ -314,20 +261,12 @@ fn records_each_key_change_once() {
         (1, put_if(Precondition::Exists), &["k: v"]),
         (1, age("n", 3), &[]),
         (1, Op::delete("gone"), &[]),
-        (
-            1,
-            repeated,
-            &["a: t new", "a: t", "a: Deleted", "c: 1 new", "c: 2"],
-        ),
+        (1, repeated, &["a: t new", "a: t", "a: Deleted", "c: 1 new", "c: 2"]),
         (1, failing, &[]),
         (1, put_with_ttl("e2", 20), &["e2: v new"]),
         (1, put_with_ttl("e1", 10), &["e1: v new"]),
         // Keys are removed in order of expiry time.
-        (
-            100,
-            Op::Expire { keys_max: 9 },
-            &["e1: Expired", "e2: Expired"],
-        ),
+        (100, Op::Expire { keys_max: 9 }, &["e1: Expired", "e2: Expired"]),
         (100, put("c/1", b"1"), &["c/1: 1 new"]),
         (100, delete_prefix.clone(), &["c: Deleted", "c/1: Deleted"]),
         (100, delete_prefix, &[]),
@@ -354,11 +293,7 @@ fn tracks_next_expiry_time() {
     apply_when(&mut state, 1300, plain(&Op::delete("later")));
     assert_eq!(state.next_expiry_ms(), u64::MAX);
     // The response is cached for one second.
-    apply_when(
-        &mut state,
-        2000,
-        idempotent(&put_with("k", Expiry::Never, vec![]), "key", 1000),
-    );
+    apply_when(&mut state, 2000, idempotent(&put_with("k", Expiry::Never, vec![]), "key", 1000));
     assert_eq!(state.next_expiry_ms(), 3000 + RESPONSE_EXPIRY_GRACE_MS);
     expire(&mut state, 3000 + RESPONSE_EXPIRY_GRACE_MS, 10);
     assert_eq!(state.next_expiry_ms(), u64::MAX);
@@ -377,29 +312,16 @@ fn expiry_backlog_does_not_delay_later_key() {
 
 #[test]
 fn commands_cannot_exceed_quota() {
-    let state = state_after([
-        put("n", b"9"),
-        put("old", b"0123456789"),
-        Op::open_session(None, 1000),
-    ]);
+    let state =
+        state_after([put("n", b"9"), put("old", b"0123456789"), Op::open_session(None, 1000)]);
 
     for (op, fits) in [
         (put("old", b"01234567890"), false),
         (age("n", 1), false),
         (acquire("l", 3, 1), false),
+        (Op::Add { key: "n".into(), by: 1, only_if: vec![] }, false),
         (
-            Op::Add {
-                key: "n".into(),
-                by: 1,
-                only_if: vec![],
-            },
-            false,
-        ),
-        (
-            txn_of([
-                txn_put("old", ""),
-                txn_put("new", "longer than the space that was freed"),
-            ]),
+            txn_of([txn_put("old", ""), txn_put("new", "longer than the space that was freed")]),
             false,
         ),
         (txn_of([txn_put("new", "x"), txn_delete("old")]), true),
@@ -409,22 +331,10 @@ fn commands_cannot_exceed_quota() {
         // The second quota was lowered below the size of the data.
         for quota in [state.data_bytes, 1] {
             let mut after = state.clone();
-            let reply = apply_when(
-                &mut after,
-                0,
-                idempotent(&op, "key", 1000).with_quota(quota),
-            )
-            .reply;
-            assert_eq!(
-                reply != Reply::Rejected(Rejection::QuotaExceeded(quota)),
-                fits,
-                "{op:?}"
-            );
-            assert_eq!(
-                after.hash != state.hash,
-                fits,
-                "a rejection is not cached: {op:?}"
-            );
+            let reply =
+                apply_when(&mut after, 0, idempotent(&op, "key", 1000).with_quota(quota)).reply;
+            assert_eq!(reply != Reply::Rejected(Rejection::QuotaExceeded(quota)), fits, "{op:?}");
+            assert_eq!(after.hash != state.hash, fits, "a rejection is not cached: {op:?}");
             assert!(after.data_bytes <= state.data_bytes);
         }
     }

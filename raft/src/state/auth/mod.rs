@@ -35,17 +35,8 @@ pub struct StoredToken<'a> {
 
 impl<'a> StoredToken<'a> {
     fn decode(id: &'a str, record: &'a Record) -> Self {
-        let Row {
-            number,
-            label: name,
-            data,
-        } = Row::decode(record);
-        Self {
-            id,
-            name,
-            expires_at_ms: (number != u64::MAX).then_some(number),
-            data,
-        }
+        let Row { number, label: name, data } = Row::decode(record);
+        Self { id, name, expires_at_ms: (number != u64::MAX).then_some(number), data }
     }
 
     /// Returns whether the token has expired at `clock_ms`.
@@ -89,10 +80,7 @@ impl State {
         if let Some(id) = &principal.token_id {
             self.check_token(id, self.clock_ms)?;
         }
-        let mut sessions = op
-            .session_ids()
-            .into_iter()
-            .filter_map(|id| self.session(id));
+        let mut sessions = op.session_ids().into_iter().filter_map(|id| self.session(id));
         match sessions.find(|session| !principal.may_use_session_of(session.owner)) {
             Some(session) => Err(Rejection::ForeignSession(session.id)),
             None => Ok(()),
@@ -107,27 +95,19 @@ impl State {
         ttl_ms: Option<NonZeroU64>,
         data: &[u8],
     ) -> Reply {
-        if self
-            .tokens()
-            .any(|token| token.name == name && !token.has_expired(self.clock_ms))
-        {
+        if self.tokens().any(|token| token.name == name && !token.has_expired(self.clock_ms)) {
             return Reply::Rejected(Rejection::TokenNameTaken);
         }
         if self.tokens().count() >= TOKENS_MAX {
-            let expired = self
-                .tokens()
-                .filter(|token| token.has_expired(self.clock_ms));
+            let expired = self.tokens().filter(|token| token.has_expired(self.clock_ms));
             let Some(oldest) = expired.min_by_key(|token| token.expires_at_ms) else {
                 return Reply::Rejected(Rejection::TooManyTokens(TOKENS_MAX as u64));
             };
             self.remove(changes, &token_key(oldest.id), Removal::Expired);
         }
         let expires_at_ms = ttl_ms.map(|ttl_ms| ttl_ms.saturating_add(self.clock_ms));
-        let row = Row {
-            number: expires_at_ms.map_or(u64::MAX, NonZeroU64::get),
-            label: name,
-            data,
-        };
+        let row =
+            Row { number: expires_at_ms.map_or(u64::MAX, NonZeroU64::get), label: name, data };
         let retain_until_ms = expires_at_ms
             .map(|at_ms| EXPIRY_TIME_MS_MAX.min(at_ms.saturating_add(EXPIRED_RETENTION_MS)));
         let created =
@@ -137,16 +117,13 @@ impl State {
 
     pub(super) fn revoke_token(&mut self, changes: &mut Changes, name_or_id: &str) -> Reply {
         // Expired tokens may share the name.
-        let matching = self
-            .tokens()
-            .filter(|token| token.name == name_or_id || token.id == name_or_id);
+        let matching =
+            self.tokens().filter(|token| token.name == name_or_id || token.id == name_or_id);
         let keys: Vec<Key> = matching.map(|token| token_key(token.id)).collect();
         for key in &keys {
             self.remove(changes, key, Removal::Deleted);
         }
-        Reply::Deleted {
-            existed: !keys.is_empty(),
-        }
+        Reply::Deleted { existed: !keys.is_empty() }
     }
 }
 

@@ -7,38 +7,19 @@ use crate::command::Command;
 use crate::command::op::TxnOp;
 use crate::state::tests::*;
 
-const OPEN_SESSION: Op = Op::OpenSession {
-    id: None,
-    ttl_ms: 1000,
-    metadata: Bytes::new(),
-};
+const OPEN_SESSION: Op = Op::OpenSession { id: None, ttl_ms: 1000, metadata: Bytes::new() };
 
 fn apply_as(state: &mut State, name: &str, op: &Op) -> Reply {
-    apply_when(
-        state,
-        0,
-        Command::encode_with_context(&principal_context(name), op).unwrap(),
-    )
-    .reply
+    apply_when(state, 0, Command::encode_with_context(&principal_context(name), op).unwrap()).reply
 }
 
 fn state_with_tokens() -> State {
-    state_after([
-        create_token("a", 0),
-        create_token("b", 0),
-        create_token("short", 5000),
-    ])
+    state_after([create_token("a", 0), create_token("b", 0), create_token("short", 5000)])
 }
 
 /// Revokes the token `b` and lets `short` expire.
 fn invalidate_tokens(state: &mut State) {
-    apply_as(
-        state,
-        "a",
-        &Op::RevokeToken {
-            name_or_id: "b".into(),
-        },
-    );
+    apply_as(state, "a", &Op::RevokeToken { name_or_id: "b".into() });
     apply_when(state, 10_000, plain(&Op::Expire { keys_max: 9 }));
 }
 
@@ -53,23 +34,13 @@ fn invalid_token_cannot_write_or_replay() {
         apply_when(state, 0, command).reply
     };
     for name in ["a", "b", "short"] {
-        assert_eq!(
-            write(&mut state, name),
-            CREATED,
-            "keys are scoped to principals"
-        );
+        assert_eq!(write(&mut state, name), CREATED, "keys are scoped to principals");
     }
     invalidate_tokens(&mut state);
     let hash = state.hash;
-    for (name, rejection) in [
-        ("b", Rejection::TokenRevoked),
-        ("short", Rejection::TokenExpired),
-    ] {
+    for (name, rejection) in [("b", Rejection::TokenRevoked), ("short", Rejection::TokenExpired)] {
         assert_eq!(write(&mut state, name), Reply::Rejected(rejection));
-        assert_eq!(
-            apply_as(&mut state, name, &create_token("new", 0)),
-            Reply::Rejected(rejection)
-        );
+        assert_eq!(apply_as(&mut state, name, &create_token("new", 0)), Reply::Rejected(rejection));
     }
     assert_eq!(state.hash, hash);
 }
@@ -90,20 +61,14 @@ fn restricted_principal_can_use_only_own_sessions() {
         attach("k", session),
         txn(vec![], vec![], vec![attach_in_txn]),
         acquire("l", session, 1),
-        Op::ReleaseLock {
-            lock: "l".into(),
-            session,
-        },
+        Op::ReleaseLock { lock: "l".into(), session },
         Op::end_session(session),
     ] {
         assert_eq!(
             apply_as(&mut state, "b", &op),
             Reply::Rejected(Rejection::ForeignSession(session))
         );
-        assert!(
-            !matches!(apply_as(&mut state, "a", &op), Reply::Rejected(_)),
-            "{op:?}"
-        );
+        assert!(!matches!(apply_as(&mut state, "a", &op), Reply::Rejected(_)), "{op:?}");
     }
 }
 
@@ -117,21 +82,11 @@ fn revocation_drops_lock_waiters_but_keeps_holders() {
         session
     });
     let queue = |state: &State| -> Vec<_> {
-        state
-            .lock_entries("l")
-            .map(|entry| (entry.request.session, entry.granted))
-            .collect()
+        state.lock_entries("l").map(|entry| (entry.request.session, entry.granted)).collect()
     };
     invalidate_tokens(&mut state);
     assert_eq!(queue(&state)[0], (sessions[0], true));
-    apply(
-        &mut state,
-        99,
-        Op::EndSession {
-            session: sessions[0],
-            expired: true,
-        },
-    );
+    apply(&mut state, 99, Op::EndSession { session: sessions[0], expired: true });
     assert_eq!(queue(&state), [(sessions[3], true)]);
 }
 
@@ -160,18 +115,12 @@ fn expired_tokens_release_name_and_capacity() {
         ttl_ms: None,
         data: Bytes::new(),
     };
-    assert_eq!(
-        apply(&mut state, 2000, create("7")),
-        Reply::Rejected(Rejection::TokenNameTaken)
-    );
+    assert_eq!(apply(&mut state, 2000, create("7")), Reply::Rejected(Rejection::TokenNameTaken));
     assert_eq!(
         apply(&mut state, 2001, create("x")),
         Reply::Rejected(Rejection::TooManyTokens(1000))
     );
     assert_eq!(apply(&mut state, 9000, create("7")), CREATED);
     assert!(state.tokens().count() == TOKENS_MAX && state.token("0").is_none());
-    assert_eq!(
-        state.check_token("7", state.clock_ms),
-        Err(Rejection::TokenExpired)
-    );
+    assert_eq!(state.check_token("7", state.clock_ms), Err(Rejection::TokenExpired));
 }

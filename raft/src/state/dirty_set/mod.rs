@@ -52,10 +52,7 @@ pub(crate) struct CheckpointedList {
 /// tracking disabled.
 impl Clone for DirtySet {
     fn clone(&self) -> Self {
-        Self {
-            abandoned: true,
-            ..Self::default()
-        }
+        Self { abandoned: true, ..Self::default() }
     }
 }
 
@@ -63,11 +60,7 @@ impl DirtySet {
     /// Creates an empty set that tracks changes after the entry `since`, which ended at
     /// `since_revision`.
     pub(crate) fn tracking_since(since: Option<LogId>, since_revision: u64) -> Self {
-        Self {
-            since,
-            since_revision,
-            ..Self::default()
-        }
+        Self { since, since_revision, ..Self::default() }
     }
 
     /// Returns whether an item last written at `revision` is already dirty, or tracking was
@@ -126,11 +119,7 @@ impl DirtySet {
     /// Abandons tracking if the set exceeds the limit for a state with `item_count` items.
     pub(crate) fn enforce_limit(&mut self, item_count: usize) {
         if self.len() > DIRTY_RECORDS_MAX.max(item_count) {
-            *self = Self {
-                since: self.since,
-                abandoned: true,
-                ..Self::default()
-            };
+            *self = Self { since: self.since, abandoned: true, ..Self::default() };
         }
     }
 

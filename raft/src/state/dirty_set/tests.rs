@@ -21,17 +21,12 @@ fn checkpoint_captures_all_changes() {
     for round in 0..40 {
         for _ in 0..rng.random_range(0..60) {
             index += 1;
-            let (key, name) = (
-                format!("k{}", rng.random_range(0..20)),
-                format!("n{}", index % 3),
-            );
+            let (key, name) = (format!("k{}", rng.random_range(0..20)), format!("n{}", index % 3));
             let value = vec![7; [0, 10, 512, 513, 9000, 20_000][rng.random_range(0..6)]];
             let op = match rng.random_range(0..20) {
                 0..8 => put(&key, &value),
                 8..12 => Op::delete(key),
-                12 => Op::DeletePrefix {
-                    prefix: "k1".into(),
-                },
+                12 => Op::DeletePrefix { prefix: "k1".into() },
                 13..18 => age(&name, 9),
                 18 => Op::age_delete(name),
                 _ => {
@@ -77,11 +72,7 @@ fn overwritten_item_is_recorded_once() {
         apply(&mut state, index, age("n", 2));
     }
     assert_eq!(state.dirty.len(), 2);
-    assert_eq!(
-        state.clone().dirty.len(),
-        0,
-        "a view must not track changes"
-    );
+    assert_eq!(state.clone().dirty.len(), 0, "a view must not track changes");
     assert_eq!(state.freeze().dirty.len(), 2);
     assert_eq!(state.dirty.len(), 0);
 }

@@ -100,15 +100,12 @@ impl Metadata {
     /// Returns the key's expiry time, measured by [`State::clock_ms`], or `None` if the key has no
     /// TTL or is attached to a session.
     pub fn expires_at_ms(&self) -> Option<u64> {
-        self.expires_at_ms
-            .filter(|expiry| *expiry <= EXPIRY_TIME_MS_MAX)
-            .map(NonZeroU64::get)
+        self.expires_at_ms.filter(|expiry| *expiry <= EXPIRY_TIME_MS_MAX).map(NonZeroU64::get)
     }
 
     /// Returns the remaining TTL at `clock_ms`, in milliseconds.
     pub fn expires_in_ms(&self, clock_ms: u64) -> Option<u64> {
-        self.expires_at_ms()
-            .map(|at_ms| at_ms.saturating_sub(clock_ms))
+        self.expires_at_ms().map(|at_ms| at_ms.saturating_sub(clock_ms))
     }
 }
 
@@ -119,11 +116,7 @@ fn session_key(id: u64) -> Key {
 /// Returns the session that a record holds, or `None` if `key` is not the key of a session.
 fn decode_session<'a>(key: &[u8], record: &'a Record) -> Option<Session<'a>> {
     let id = str::from_utf8(key.strip_prefix(SESSION_PREFIX.as_bytes())?).ok()?;
-    let Row {
-        number: ttl_ms,
-        label: owner,
-        data: metadata,
-    } = Row::decode(record);
+    let Row { number: ttl_ms, label: owner, data: metadata } = Row::decode(record);
     Some(Session {
         id: u64::from_str_radix(id, 16).ok()?,
         created_revision: record.created_revision,
@@ -181,12 +174,8 @@ impl State {
         session: u64,
         start: &str,
     ) -> impl Iterator<Item = &'a Key> + use<'a> {
-        let range = self
-            .expiries
-            .range((session_expiry(session), Key::from(start))..);
-        range
-            .take_while(move |(expiry, _)| *expiry == session_expiry(session))
-            .map(|(_, key)| key)
+        let range = self.expiries.range((session_expiry(session), Key::from(start))..);
+        range.take_while(move |(expiry, _)| *expiry == session_expiry(session)).map(|(_, key)| key)
     }
 
     /// Sets a key, attaches it to `session`, and returns whether the key is new.
@@ -198,20 +187,10 @@ impl State {
         content_type: &str,
         session: u64,
     ) -> Result<bool, SessionError> {
-        if self
-            .keys
-            .get(&key)
-            .is_none_or(|record| record.session() != Some(session))
-        {
+        if self.keys.get(&key).is_none_or(|record| record.session() != Some(session)) {
             self.check_session_capacity(session)?;
         }
-        Ok(self.put_with_expiry(
-            changes,
-            key,
-            value,
-            content_type,
-            Some(session_expiry(session)),
-        ))
+        Ok(self.put_with_expiry(changes, key, value, content_type, Some(session_expiry(session))))
     }
 
     /// Checks that one more key can be attached to a session.
@@ -220,9 +199,7 @@ impl State {
             return Err(SessionError::NoSession);
         }
         if self.attached_key_count(session) >= SESSION_KEYS_MAX {
-            return Err(SessionError::SessionFull {
-                keys_max: SESSION_KEYS_MAX as u64,
-            });
+            return Err(SessionError::SessionFull { keys_max: SESSION_KEYS_MAX as u64 });
         }
         Ok(())
     }
@@ -248,15 +225,8 @@ impl State {
             changes.begin_revision(changes.revision() + 1);
         }
         let id = id.unwrap_or(changes.revision());
-        let value = Row {
-            number: ttl_ms,
-            label: owner,
-            data: metadata,
-        }
-        .encode();
-        Reply::Written {
-            created: self.put_with_expiry(changes, session_key(id), &value, "", None),
-        }
+        let value = Row { number: ttl_ms, label: owner, data: metadata }.encode();
+        Reply::Written { created: self.put_with_expiry(changes, session_key(id), &value, "", None) }
     }
 
     /// Ends the session opened at `created_revision`, but not a later one with the same ID.
@@ -274,11 +244,7 @@ impl State {
         expired: bool,
     ) -> Reply {
         let removal = || {
-            if expired {
-                Removal::Expired
-            } else {
-                Removal::Deleted
-            }
+            if expired { Removal::Expired } else { Removal::Deleted }
         };
         let existed = self.remove(changes, &session_key(session), removal());
         let keys: Vec<Key> = self.attached_keys(session).cloned().collect();

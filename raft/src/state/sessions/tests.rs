@@ -7,17 +7,7 @@ use crate::state::tests::*;
 
 fn open_session(state: &mut State) -> u64 {
     let metadata = Bytes::from_static(b"{}");
-    assert_eq!(
-        apply_next(
-            state,
-            Op::OpenSession {
-                id: None,
-                ttl_ms: 5000,
-                metadata
-            }
-        ),
-        CREATED
-    );
+    assert_eq!(apply_next(state, Op::OpenSession { id: None, ttl_ms: 5000, metadata }), CREATED);
     state.revision()
 }
 
@@ -35,17 +25,11 @@ fn open_with_id(id: u64) -> Op {
 }
 
 fn expire_session(session: u64) -> Op {
-    Op::EndSession {
-        session,
-        expired: true,
-    }
+    Op::EndSession { session, expired: true }
 }
 
 fn granted(token: u64) -> Reply {
-    Reply::Lock {
-        token,
-        granted: true,
-    }
+    Reply::Lock { token, granted: true }
 }
 
 /// Returns whether each of the fencing tokens 5 to 8 holds the lock `l`.
@@ -68,11 +52,7 @@ fn attached_keys_are_removed_with_session() {
     apply_next(&mut state, put("d", b"stays"));
     let record = state.get("a").unwrap();
     assert_eq!(
-        (
-            record.session(),
-            record.expires_at_ms(),
-            record.expires_in_ms(0)
-        ),
+        (record.session(), record.expires_at_ms(), record.expires_in_ms(0)),
         (Some(first), None, None)
     );
     assert_eq!(
@@ -98,26 +78,12 @@ fn attached_keys_are_removed_with_session() {
         assert_eq!((event.id.revision(), &event.change), (8, &Change::Expired));
     }
     assert!(state.get("c").is_some() && state.get("d").is_some());
-    assert_eq!(
-        state
-            .sessions_after(0)
-            .map(|session| session.id)
-            .collect::<Vec<_>>(),
-        [second]
-    );
-    assert_eq!(
-        apply_next(&mut state, expire_session(first)),
-        Reply::Deleted { existed: false }
-    );
+    assert_eq!(state.sessions_after(0).map(|session| session.id).collect::<Vec<_>>(), [second]);
+    assert_eq!(apply_next(&mut state, expire_session(first)), Reply::Deleted { existed: false });
     apply_next(&mut state, expire_session(second));
     apply_next(&mut state, Op::delete("d"));
     assert_eq!(
-        (
-            state.keys.len(),
-            state.expiries.len(),
-            state.data_bytes,
-            state.hash
-        ),
+        (state.keys.len(), state.expiries.len(), state.data_bytes, state.hash),
         (0, 0, 0, 0)
     );
 }
@@ -198,10 +164,7 @@ fn generated_id_skips_chosen_ids() {
         let sessions = state.sessions_created_after(revision);
         sessions.map(|session| session.id).collect()
     };
-    assert_eq!(
-        (ids(0), ids(1), ids(5)),
-        (vec![4, 3, 5], vec![3, 5], vec![])
-    );
+    assert_eq!((ids(0), ids(1), ids(5)), (vec![4, 3, 5], vec![3, 5], vec![]));
 }
 
 #[test]
@@ -223,15 +186,9 @@ fn stale_expiry_does_not_end_session_with_reused_id() {
 #[test]
 fn grants_lock_in_fifo_order() {
     let mut state = state_with_sessions(4);
-    let queued = |token, ahead| Reply::Lock {
-        token,
-        granted: ahead == 0,
-    };
+    let queued = |token, ahead| Reply::Lock { token, granted: ahead == 0 };
     for (ahead, session) in (0..).zip(1..=4) {
-        assert_eq!(
-            apply_next(&mut state, acquire("l", session, 1)),
-            queued(5 + ahead, ahead)
-        );
+        assert_eq!(apply_next(&mut state, acquire("l", session, 1)), queued(5 + ahead, ahead));
     }
     // A different lock whose name has the same prefix.
     assert_eq!(apply_next(&mut state, acquire("l2", 1, 1)), queued(9, 0));
@@ -241,25 +198,15 @@ fn grants_lock_in_fifo_order() {
         "a repeated request keeps its queue position"
     );
     assert_eq!(holders(&state), [true, false, false, false]);
-    let cancel = |revision| Op::CancelWait {
-        lock: "l".into(),
-        session: 2,
-        revision,
-    };
+    let cancel = |revision| Op::CancelWait { lock: "l".into(), session: 2, revision };
     assert_eq!(apply_next(&mut state, acquire("l", 2, 1)), queued(6, 1));
     assert_eq!(
         apply_next(&mut state, cancel(6)),
         queued(6, 1),
         "a newer request supersedes the cancellation"
     );
-    assert_eq!(
-        apply_next(&mut state, cancel(11)),
-        Reply::Deleted { existed: true }
-    );
-    assert_eq!(
-        apply_next(&mut state, cancel(11)),
-        Reply::Deleted { existed: false }
-    );
+    assert_eq!(apply_next(&mut state, cancel(11)), Reply::Deleted { existed: true });
+    assert_eq!(apply_next(&mut state, cancel(11)), Reply::Deleted { existed: false });
     apply_next(&mut state, expire_session(1));
     assert_eq!(holders(&state), [false, false, true, false]);
     assert_eq!(
@@ -268,10 +215,7 @@ fn grants_lock_in_fifo_order() {
         "a waiter that cancelled rejoins at the back"
     );
     assert_eq!(
-        state
-            .lock_entries("l")
-            .map(|entry| entry.request.session)
-            .collect::<Vec<_>>(),
+        state.lock_entries("l").map(|entry| entry.request.session).collect::<Vec<_>>(),
         [3, 4, 2]
     );
     assert_eq!(state.lock_entries("l2").count(), 0);
@@ -291,10 +235,7 @@ fn holder_can_update_value() {
     assert_eq!(apply_next(&mut state, announce(b"n1")), granted(2));
     assert_eq!(apply_next(&mut state, announce(b"n1:8080")), granted(2));
     assert_eq!(
-        state
-            .lock_entries("leader")
-            .map(|entry| entry.request.value)
-            .collect::<Vec<_>>(),
+        state.lock_entries("leader").map(|entry| entry.request.value).collect::<Vec<_>>(),
         [b"n1:8080"]
     );
 }
@@ -304,10 +245,7 @@ fn rejects_write_with_stale_fencing_token() {
     let mut state = state_with_sessions(2);
     apply_next(&mut state, acquire("l", 1, 1));
     apply_next(&mut state, acquire("l", 2, 1));
-    let held = |token| Precondition::LockHeld {
-        lock: "l".into(),
-        token,
-    };
+    let held = |token| Precondition::LockHeld { lock: "l".into(), token };
     let fenced = |token| put_with("k", Expiry::Never, vec![held(token)]);
     assert_eq!(apply_next(&mut state, fenced(3)), CREATED);
     assert_eq!(
@@ -316,10 +254,7 @@ fn rejects_write_with_stale_fencing_token() {
         "the session is still waiting for the lock"
     );
     apply_next(&mut state, expire_session(1));
-    assert_eq!(
-        apply_next(&mut state, fenced(3)),
-        Reply::SessionFailed(SessionError::NotHeld)
-    );
+    assert_eq!(apply_next(&mut state, fenced(3)), Reply::SessionFailed(SessionError::NotHeld));
     assert_eq!(apply_next(&mut state, fenced(4)), UPDATED);
     let txn = |token| {
         let conditions = vec![condition("l", Predicate::Precondition(held(token)))];
@@ -354,21 +289,11 @@ fn cancellation_never_releases_granted_lock() {
     let mut state = state_with_sessions(2);
     apply_next(&mut state, acquire("l", 1, 1));
     apply_next(&mut state, acquire("l", 2, 1));
-    apply_next(
-        &mut state,
-        Op::ReleaseLock {
-            lock: "l".into(),
-            session: 1,
-        },
-    );
+    apply_next(&mut state, Op::ReleaseLock { lock: "l".into(), session: 1 });
     // A duplicate of the request arrives after the grant.
     apply_next(&mut state, acquire("l", 2, 1));
     for revision in 4..=6 {
-        let cancel = Op::CancelWait {
-            lock: "l".into(),
-            session: 2,
-            revision,
-        };
+        let cancel = Op::CancelWait { lock: "l".into(), session: 2, revision };
         assert_eq!(apply_next(&mut state, cancel), granted(4));
     }
 }

@@ -51,8 +51,7 @@ impl Disk {
             for mut rewrite in rewrites {
                 let output = rewrite.copy_live_values(&self.directory).unwrap();
                 let (log, values) = (&state.history.log, state.stored_values());
-                log.check_rewrite(&rewrite, output.as_ref(), revision, values)
-                    .unwrap();
+                log.check_rewrite(&rewrite, output.as_ref(), revision, values).unwrap();
                 for file in rewrite.input_files() {
                     file.mark_obsolete();
                 }

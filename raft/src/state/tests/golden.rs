@@ -38,11 +38,7 @@ fn full_txn() -> Op {
         ttl_ms: NonZeroU64::new(258),
         session: None,
     };
-    txn(
-        conditions,
-        vec![put, txn_delete("a")],
-        vec![txn_get("a"), txn_add("a", -258)],
-    )
+    txn(conditions, vec![put, txn_delete("a")], vec![txn_get("a"), txn_add("a", -258)])
 }
 
 /// Returns a transaction with every kind of comparison, set and range operation.
@@ -54,12 +50,7 @@ fn range_txn() -> Txn {
         (Operator::Less, Operand::Session(-1)),
         (Operator::Equal, Operand::Value(Bytes::from_static(b"v"))),
     ];
-    let sort_keys = [
-        SortKey::Key,
-        SortKey::Version,
-        SortKey::CreatedRevision,
-        SortKey::Revision,
-    ];
+    let sort_keys = [SortKey::Key, SortKey::Version, SortKey::CreatedRevision, SortKey::Revision];
     let query = |sort_by| {
         TxnOp::Range(RangeQuery {
             revision: Some(258),
@@ -86,13 +77,7 @@ fn range_txn() -> Txn {
 }
 
 fn typed_put(expiry: Expiry, only_if: Vec<Precondition>) -> Op {
-    Op::Put {
-        key: "a".into(),
-        value: "v".into(),
-        content_type: "t".into(),
-        expiry,
-        only_if,
-    }
+    Op::Put { key: "a".into(), value: "v".into(), content_type: "t".into(), expiry, only_if }
 }
 
 /// Returns an operation for each wire layout, with its name in the golden file.
@@ -102,64 +87,28 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
         ("delete", Op::delete("a")),
         ("age append", age("n", 9)),
         ("age delete", Op::age_delete("n")),
-        (
-            "put with",
-            typed_put(Expiry::new(None, NonZeroU64::new(258)), all_preconditions()),
-        ),
-        (
-            "delete if",
-            Op::Delete {
-                key: "a".into(),
-                only_if: all_preconditions(),
-            },
-        ),
+        ("put with", typed_put(Expiry::new(None, NonZeroU64::new(258)), all_preconditions())),
+        ("delete if", Op::Delete { key: "a".into(), only_if: all_preconditions() }),
         ("delete prefix", Op::DeletePrefix { prefix: "a".into() }),
         ("txn", full_txn()),
         ("txn with ranges", Op::Txn(range_txn())),
-        (
-            "import",
-            import(258, vec![entry("a", b"v", 3, Some(4))], &["b"]),
-        ),
+        ("import", import(258, vec![entry("a", b"v", 3, Some(4))], &["b"])),
         ("expire", Op::Expire { keys_max: 258 }),
-        (
-            "age delete if",
-            Op::AgeDelete {
-                name: "n".into(),
-                only_if: all_preconditions(),
-            },
-        ),
+        ("age delete if", Op::AgeDelete { name: "n".into(), only_if: all_preconditions() }),
         (
             "put in session",
             typed_put(
                 Expiry::Session(258),
-                vec![Precondition::LockHeld {
-                    lock: "l".into(),
-                    token: 258,
-                }],
+                vec![Precondition::LockHeld { lock: "l".into(), token: 258 }],
             ),
         ),
         (
             "open session",
-            Op::OpenSession {
-                id: None,
-                ttl_ms: 1000,
-                metadata: Bytes::from_static(b"{}"),
-            },
+            Op::OpenSession { id: None, ttl_ms: 1000, metadata: Bytes::from_static(b"{}") },
         ),
-        (
-            "end session",
-            Op::EndSession {
-                session: 258,
-                expired: true,
-            },
-        ),
+        ("end session", Op::EndSession { session: 258, expired: true }),
         ("open session with ID", Op::open_session(Some(258), 1000)),
-        (
-            "expire session",
-            Op::ExpireSession {
-                created_revision: 258,
-            },
-        ),
+        ("expire session", Op::ExpireSession { created_revision: 258 }),
         (
             "acquire lock",
             Op::AcquireLock {
@@ -170,49 +119,14 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
                 wait: true,
             },
         ),
-        (
-            "release lock",
-            Op::ReleaseLock {
-                lock: "l".into(),
-                session: 258,
-            },
-        ),
-        (
-            "cancel wait",
-            Op::CancelWait {
-                lock: "l".into(),
-                session: 258,
-                revision: 259,
-            },
-        ),
-        (
-            "add",
-            Op::Add {
-                key: "a".into(),
-                by: -258,
-                only_if: all_preconditions(),
-            },
-        ),
+        ("release lock", Op::ReleaseLock { lock: "l".into(), session: 258 }),
+        ("cancel wait", Op::CancelWait { lock: "l".into(), session: 258, revision: 259 }),
+        ("add", Op::Add { key: "a".into(), by: -258, only_if: all_preconditions() }),
         ("create token", create_token("t", 258)),
-        (
-            "revoke token",
-            Op::RevokeToken {
-                name_or_id: "t".into(),
-            },
-        ),
+        ("revoke token", Op::RevokeToken { name_or_id: "t".into() }),
         ("compact", Op::Compact { revision: 258 }),
-        (
-            "put keeping expiry",
-            typed_put(Expiry::Keep, vec![Precondition::Exists]),
-        ),
-        (
-            "txn with version",
-            txn(
-                vec![condition("a", Predicate::Version(258))],
-                vec![],
-                vec![],
-            ),
-        ),
+        ("put keeping expiry", typed_put(Expiry::Keep, vec![Precondition::Exists])),
+        ("txn with version", txn(vec![condition("a", Predicate::Version(258))], vec![], vec![])),
     ]
 }
 
@@ -226,19 +140,13 @@ fn golden_bytes_on_disk() {
 
     let key = "k".parse().unwrap();
     let context = WriteContext {
-        fences: vec![Fence {
-            lock: "l".into(),
-            token: 258,
-        }],
+        fences: vec![Fence { lock: "l".into(), token: 258 }],
         ..principal_context("t")
     };
     let idempotent =
         Command::encode_idempotent(&context, &put("a", b"v"), &key, Duration::from_millis(258))
             .unwrap();
-    add_case(
-        "command idempotent",
-        idempotent.with_clock(258).bytes().to_vec(),
-    );
+    add_case("command idempotent", idempotent.with_clock(258).bytes().to_vec());
     for (name, op) in sample_ops() {
         // No wildcard arm: a new operation fails to compile here, as a reminder to add it to
         // `sample_ops`.
@@ -250,50 +158,24 @@ fn golden_bytes_on_disk() {
             Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
             Op::Expire { .. } | Op::HashCheck => {}
         }
-        add_case(
-            &format!("command {name}"),
-            plain(&op).with_clock(258).bytes().to_vec(),
-        );
+        add_case(&format!("command {name}"), plain(&op).with_clock(258).bytes().to_vec());
     }
     let mut later = state.clone();
     later.membership = Arc::new(StoredMembership::new(state.last_applied, full_membership()));
-    add_case(
-        "membership",
-        membership_codec::encode(later.membership.membership()).unwrap(),
-    );
-    add_case(
-        "meta row",
-        encode_v2("meta row", &MetaV3::from(&later)).unwrap(),
-    );
+    add_case("membership", membership_codec::encode(later.membership.membership()).unwrap());
+    add_case("meta row", encode_v2("meta row", &MetaV3::from(&later)).unwrap());
 
-    let response = CachedResponse {
-        fingerprint: 1,
-        revision: 2,
-        expires_at_ms: 3,
-        reply: CREATED,
-    };
+    let response = CachedResponse { fingerprint: 1, revision: 2, expires_at_ms: 3, reply: CREATED };
     add_case(
         "cached response row",
         encode_v2("cached response row", &CachedResponseV2::from(response)).unwrap(),
     );
     let entries = vec![entry("a", b"v", 3, None)];
     let results = [
-        TxnResult::Set {
-            previous: entries.first().cloned(),
-        },
-        TxnResult::RangeDeleted {
-            keys: 4,
-            previous: entries.clone(),
-        },
-        TxnResult::Range(RangeResult {
-            entries,
-            has_more: true,
-            count: 5,
-        }),
-        TxnResult::Txn(TxnReply {
-            succeeded: true,
-            results: vec![TxnResult::PastRange],
-        }),
+        TxnResult::Set { previous: entries.first().cloned() },
+        TxnResult::RangeDeleted { keys: 4, previous: entries.clone() },
+        TxnResult::Range(RangeResult { entries, has_more: true, count: 5 }),
+        TxnResult::Txn(TxnReply { succeeded: true, results: vec![TxnResult::PastRange] }),
     ];
     let errors = [
         TxnError::KeyNotFound,
@@ -301,10 +183,7 @@ fn golden_bytes_on_disk() {
         TxnError::FutureRevision,
         TxnError::TooManyKeys { keys_max: 6 },
     ];
-    add_case(
-        "range results",
-        encode_v2("results", &(results, errors)).unwrap(),
-    );
+    add_case("range results", encode_v2("results", &(results, errors)).unwrap());
     for (name, key) in [("inline record row", "a/b"), ("stored record row", "large")] {
         let record = RecordV1::from(state.get(key).unwrap());
         add_case(name, encode_v2("record row", &record).unwrap());

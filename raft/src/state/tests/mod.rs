@@ -60,10 +60,7 @@ pub(crate) fn apply_at(
     clock_ms: u64,
     command: Command,
 ) -> CommittedWrite {
-    let (log_id, command) = (
-        LogId::new_term_index(1, index),
-        command.with_clock(clock_ms),
-    );
+    let (log_id, command) = (LogId::new_term_index(1, index), command.with_clock(clock_ms));
     let outcome = state.apply_command(log_id, &command, &mut Changes::default());
     outcome.unwrap()
 }
@@ -111,15 +108,8 @@ pub(crate) fn open_checkpoints(dir: &Path) -> (Checkpoints, View) {
 /// Returns the context of a restricted principal whose token has `name` as both its name and its
 /// ID.
 pub(crate) fn principal_context(name: &str) -> WriteContext {
-    let principal = Principal {
-        name: name.into(),
-        token_id: Some(name.into()),
-        restricted: true,
-    };
-    WriteContext {
-        principal: Some(principal),
-        ..WriteContext::default()
-    }
+    let principal = Principal { name: name.into(), token_id: Some(name.into()), restricted: true };
+    WriteContext { principal: Some(principal), ..WriteContext::default() }
 }
 
 /// Returns an operation that creates the token used by [`principal_context`]. If `ttl_ms` is 0, the
@@ -145,13 +135,7 @@ pub(crate) fn put(key: &str, value: &[u8]) -> Op {
 
 /// Returns a put of the value `v` without a media type.
 pub(crate) fn put_with(key: &str, expiry: Expiry, only_if: Vec<Precondition>) -> Op {
-    Op::Put {
-        key: key.into(),
-        value: "v".into(),
-        content_type: String::new(),
-        expiry,
-        only_if,
-    }
+    Op::Put { key: key.into(), value: "v".into(), content_type: String::new(), expiry, only_if }
 }
 
 pub(crate) fn put_with_ttl(key: &str, ttl_ms: u64) -> Op {
@@ -164,20 +148,11 @@ pub(crate) fn attach(key: &str, session: u64) -> Op {
 
 /// Returns a request that waits for the lock.
 pub(crate) fn acquire(lock: &str, session: u64, permits: u32) -> Op {
-    Op::AcquireLock {
-        lock: lock.into(),
-        session,
-        permits,
-        value: Bytes::new(),
-        wait: true,
-    }
+    Op::AcquireLock { lock: lock.into(), session, permits, value: Bytes::new(), wait: true }
 }
 
 pub(crate) fn condition(key: &str, predicate: Predicate) -> Condition {
-    Condition {
-        key: key.into(),
-        predicate,
-    }
+    Condition { key: key.into(), predicate }
 }
 
 pub(crate) fn txn_get(key: &str) -> TxnOp {
@@ -189,27 +164,16 @@ pub(crate) fn txn_delete(key: &str) -> TxnOp {
 }
 
 pub(crate) fn txn_add(key: &str, by: i64) -> TxnOp {
-    TxnOp::Add {
-        key: key.into(),
-        by,
-    }
+    TxnOp::Add { key: key.into(), by }
 }
 
 pub(crate) fn txn(conditions: Vec<Condition>, then: Vec<TxnOp>, or_else: Vec<TxnOp>) -> Op {
-    Op::Txn(Txn {
-        conditions,
-        then,
-        or_else,
-    })
+    Op::Txn(Txn { conditions, then, or_else })
 }
 
 /// Returns the reply to a transaction that fails at this operation of `then`.
 pub(crate) fn txn_failed(operation: u32, reason: TxnError) -> Reply {
-    Reply::TxnFailed {
-        succeeded: true,
-        operation,
-        reason,
-    }
+    Reply::TxnFailed { succeeded: true, operation, reason }
 }
 
 pub(crate) fn txn_put(key: impl Into<Key>, value: impl AsRef<[u8]>) -> TxnOp {
@@ -228,10 +192,7 @@ pub(crate) fn txn_of(then: impl IntoIterator<Item = TxnOp>) -> Op {
 }
 
 pub(crate) fn age(name: &str, age: u8) -> Op {
-    Op::AgeAppend {
-        name: name.into(),
-        age,
-    }
+    Op::AgeAppend { name: name.into(), age }
 }
 
 /// Returns a small state with every kind of content, at log index 7 and revision 6. The value of
@@ -264,14 +225,8 @@ pub(crate) fn dump_state(state: &State) -> Vec<String> {
         state.hash
     )];
     for (key, record) in &state.keys {
-        let Metadata {
-            content_type,
-            revision,
-            created_revision,
-            version,
-            expires_at_ms,
-            ..
-        } = &**record;
+        let Metadata { content_type, revision, created_revision, version, expires_at_ms, .. } =
+            &**record;
         let value = value_of(state, key);
         let (len, checksum) = (value.len(), crc32fast::hash(&value));
         lines.push(format!(
@@ -293,12 +248,7 @@ pub(crate) fn dump_state(state: &State) -> Vec<String> {
         state.sessions, state.cached_responses.key_usage, state.cached_responses.byte_usage
     ));
     lines.extend(state.expiries.iter().map(|expiry| format!("{expiry:?}")));
-    lines.extend(
-        state
-            .cached_responses
-            .iter()
-            .map(|entry| format!("{entry:?}")),
-    );
+    lines.extend(state.cached_responses.iter().map(|entry| format!("{entry:?}")));
     lines
 }
 

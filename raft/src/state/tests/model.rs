@@ -95,11 +95,7 @@ impl Model {
                 reply
             }
         };
-        CommittedWrite {
-            revision: self.revision,
-            reply,
-            replayed: false,
-        }
+        CommittedWrite { revision: self.revision, reply, replayed: false }
     }
 
     /// Applies `op`, and advances the revision if it changed any data.
@@ -114,8 +110,7 @@ impl Model {
     }
 
     fn evict_expired(&mut self) {
-        self.cached_replies
-            .retain(|entry| entry.expires_at_ms > self.clock_ms);
+        self.cached_replies.retain(|entry| entry.expires_at_ms > self.clock_ms);
     }
 
     fn apply_op(&mut self, revision: u64, op: &Op, bytes_max: u64) -> Reply {
@@ -123,13 +118,7 @@ impl Model {
             return rejection;
         }
         match op {
-            Op::Put {
-                key,
-                value,
-                content_type,
-                expiry,
-                ..
-            } => {
+            Op::Put { key, value, content_type, expiry, .. } => {
                 let old = self.keys.get(key).cloned();
 
                 if matches!(expiry, Expiry::Session(id) if !self.sessions.contains_key(id)) {
@@ -146,32 +135,24 @@ impl Model {
                 }
                 Reply::Written { created }
             }
-            Op::Delete { key, .. } => Reply::Deleted {
-                existed: self.keys.remove(key).is_some(),
-            },
+            Op::Delete { key, .. } => Reply::Deleted { existed: self.keys.remove(key).is_some() },
             Op::DeletePrefix { prefix } => {
                 let before = self.keys.len();
                 self.keys.retain(|key, _| !key.starts_with(prefix));
-                Reply::PrefixDeleted {
-                    keys: (before - self.keys.len()) as u64,
-                }
+                Reply::PrefixDeleted { keys: (before - self.keys.len()) as u64 }
             }
             Op::AgeAppend { name, age } => {
                 self.age_revisions.insert(name.clone(), revision);
                 let list = self.ages.entry(name.clone()).or_default();
                 list.push(*age);
-                Reply::Written {
-                    created: list.len() == 1,
-                }
+                Reply::Written { created: list.len() == 1 }
             }
-            Op::AgeDelete { name, .. } => Reply::Deleted {
-                existed: self.ages.remove(name).is_some(),
-            },
+            Op::AgeDelete { name, .. } => {
+                Reply::Deleted { existed: self.ages.remove(name).is_some() }
+            }
             Op::Txn(txn) => self.apply_txn(revision, txn, bytes_max),
             Op::Expire { keys_max } => self.expire(*keys_max as usize),
-            Op::OpenSession {
-                id: None, ttl_ms, ..
-            } => {
+            Op::OpenSession { id: None, ttl_ms, .. } => {
                 self.sessions.insert(revision, *ttl_ms);
                 Reply::Written { created: true }
             }
@@ -180,17 +161,11 @@ impl Model {
                 self.locks
                     .values_mut()
                     .for_each(|queue| queue.retain(|entry| entry.session != *session));
-                Reply::Deleted {
-                    existed: self.sessions.remove(session).is_some(),
-                }
+                Reply::Deleted { existed: self.sessions.remove(session).is_some() }
             }
-            Op::AcquireLock {
-                lock,
-                session,
-                permits,
-                value,
-                wait,
-            } => self.acquire_lock(revision, lock, *session, *permits, value, *wait),
+            Op::AcquireLock { lock, session, permits, value, wait } => {
+                self.acquire_lock(revision, lock, *session, *permits, value, *wait)
+            }
             Op::ReleaseLock { lock, session } | Op::CancelWait { lock, session, .. } => {
                 let queue = self.locks.entry(lock.clone()).or_default();
                 let Some(index) = queue.iter().position(|entry| entry.session == *session) else {
@@ -200,10 +175,7 @@ impl Model {
                 if matches!(op, Op::CancelWait { revision, .. }
                     if granted || *revision != queue[index].revision)
                 {
-                    return Reply::Lock {
-                        token: queue[index].token,
-                        granted,
-                    };
+                    return Reply::Lock { token: queue[index].token, granted };
                 }
                 queue.remove(index);
                 Reply::Deleted { existed: true }
@@ -211,17 +183,13 @@ impl Model {
             Op::Add { key, by, .. } => self
                 .add(revision, key, *by)
                 .map_or_else(|reason| txn_failed(0, reason), Reply::Added),
-            &Op::Compact {
-                revision: requested,
-            } if requested > self.revision => {
+            &Op::Compact { revision: requested } if requested > self.revision => {
                 let current = self.revision;
                 Reply::Rejected(Rejection::FutureRevision { requested, current })
             }
             Op::Compact { revision } => {
                 self.compacted_revision = self.compacted_revision.max(*revision);
-                Reply::Compacted {
-                    revision: self.compacted_revision,
-                }
+                Reply::Compacted { revision: self.compacted_revision }
             }
             Op::OpenSession { .. }
             | Op::ExpireSession { .. }
@@ -249,9 +217,7 @@ impl Model {
             self.keys.remove(key);
         }
         self.evict_expired();
-        Reply::Expired {
-            keys: expired.len() as u64,
-        }
+        Reply::Expired { keys: expired.len() as u64 }
     }
 
     /// Returns the reply for the first failed precondition, if any.
@@ -260,19 +226,17 @@ impl Model {
             Op::Put { key, only_if, .. }
             | Op::Delete { key, only_if }
             | Op::Add { key, only_if, .. } => (only_if, self.keys.get(key).map(|v| v.revision)),
-            Op::AgeDelete { name, only_if } => (
-                only_if,
-                self.ages.get(name).map(|_| self.age_revisions[name]),
-            ),
+            Op::AgeDelete { name, only_if } => {
+                (only_if, self.ages.get(name).map(|_| self.age_revisions[name]))
+            }
             _ => return None,
         };
-        only_if
-            .iter()
-            .find(|precondition| !self.precondition_holds(precondition, current))
-            .map(|failed| match failed {
+        only_if.iter().find(|precondition| !self.precondition_holds(precondition, current)).map(
+            |failed| match failed {
                 Precondition::LockHeld { .. } => Reply::SessionFailed(SessionError::NotHeld),
                 _ => Reply::PreconditionFailed { current },
-            })
+            },
+        )
     }
 
     fn precondition_holds(&self, precondition: &Precondition, current: Option<u64>) -> bool {
@@ -287,9 +251,8 @@ impl Model {
             }
             (Precondition::LockHeld { lock, token }, _) => {
                 let queue = self.locks.get(lock).map_or(&[][..], Vec::as_slice);
-                let holders = queue
-                    .iter()
-                    .take(queue.first().map_or(0, |first| first.permits as usize));
+                let holders =
+                    queue.iter().take(queue.first().map_or(0, |first| first.permits as usize));
                 holders.into_iter().any(|entry| entry.token == *token)
             }
         }
@@ -310,18 +273,10 @@ impl Model {
         }
         let queue = self.locks.entry(lock.to_owned()).or_default();
         if let Some(first) = queue.first().filter(|first| first.permits != permits) {
-            return rejected(SessionError::PermitsMismatch {
-                permits: first.permits,
-            });
+            return rejected(SessionError::PermitsMismatch { permits: first.permits });
         }
         let position = queue.iter().position(|entry| entry.session == session);
-        let entry = |token| QueueEntry {
-            token,
-            session,
-            permits,
-            value: value.to_vec(),
-            revision,
-        };
+        let entry = |token| QueueEntry { token, session, permits, value: value.to_vec(), revision };
         match position {
             Some(position) => {
                 let token = queue[position].token;
@@ -334,10 +289,7 @@ impl Model {
             None if queue.len() >= permits as usize && !wait => rejected(SessionError::LockTaken),
             None => {
                 queue.push(entry(revision));
-                Reply::Lock {
-                    token: revision,
-                    granted: queue.len() <= permits as usize,
-                }
+                Reply::Lock { token: revision, granted: queue.len() <= permits as usize }
             }
         }
     }
@@ -391,11 +343,7 @@ impl Model {
                 Ok(result) => results.push(result),
                 Err(reason) => {
                     *self = before;
-                    return Reply::TxnFailed {
-                        succeeded,
-                        operation,
-                        reason,
-                    };
+                    return Reply::TxnFailed { succeeded, operation, reason };
                 }
             }
         }
@@ -404,13 +352,7 @@ impl Model {
 
     fn apply_txn_op(&mut self, revision: u64, op: &TxnOp) -> Result<TxnResult, TxnError> {
         Ok(match op {
-            TxnOp::Put {
-                key,
-                value,
-                content_type,
-                ttl_ms,
-                session,
-            } => {
+            TxnOp::Put { key, value, content_type, ttl_ms, session } => {
                 if let Some(id) = session.filter(|id| !self.sessions.contains_key(id)) {
                     return Err(TxnError::Session(id, SessionError::NoSession));
                 }
@@ -418,9 +360,9 @@ impl Model {
                 self.keys.get_mut(key).unwrap().session = *session;
                 TxnResult::Put { created }
             }
-            TxnOp::Delete { key } => TxnResult::Deleted {
-                existed: self.keys.remove(key).is_some(),
-            },
+            TxnOp::Delete { key } => {
+                TxnResult::Deleted { existed: self.keys.remove(key).is_some() }
+            }
             TxnOp::Get { key } => TxnResult::Get(self.keys.get(key).map(|v| TxnValue {
                 value: v.bytes.clone().into(),
                 content_type: v.content_type.clone(),
@@ -436,19 +378,11 @@ impl Model {
 
     fn add(&mut self, revision: u64, key: &Key, by: i64) -> Result<i64, TxnError> {
         let old = self.keys.get(key).cloned();
-        let text = old
-            .as_ref()
-            .map_or("0", |v| str::from_utf8(&v.bytes).unwrap());
+        let text = old.as_ref().map_or("0", |v| str::from_utf8(&v.bytes).unwrap());
         let number: i64 = text.parse().map_err(|_| TxnError::NotAnInteger)?;
         let sum = number.checked_add(by).ok_or(TxnError::Overflow)?;
         let content_type = old.as_ref().map_or("text/plain", |v| &v.content_type);
-        self.put(
-            revision,
-            key,
-            sum.to_string().as_bytes(),
-            content_type,
-            None,
-        );
+        self.put(revision, key, sum.to_string().as_bytes(), content_type, None);
         let new = self.keys.get_mut(key).unwrap();
         (new.expires_at_ms, new.session) =
             old.map_or((None, None), |v| (v.expires_at_ms, v.session));
@@ -480,39 +414,21 @@ impl Model {
             .map(|(name, list)| (name.to_string(), list.iter().collect()))
             .collect();
         assert_eq!(ages, self.ages);
-        let sessions: BTreeMap<u64, u64> = state
-            .sessions_after(0)
-            .map(|session| (session.id, session.ttl_ms))
-            .collect();
+        let sessions: BTreeMap<u64, u64> =
+            state.sessions_after(0).map(|session| (session.id, session.ttl_ms)).collect();
         assert_eq!(sessions, self.sessions);
         for (lock, expected) in &self.locks {
             let queue = state.lock_entries(lock).enumerate().map(|(index, entry)| {
                 let LockEntry {
                     token,
                     granted,
-                    request:
-                        LockRequest {
-                            session,
-                            permits,
-                            value,
-                            ..
-                        },
+                    request: LockRequest { session, permits, value, .. },
                     ..
                 } = entry;
                 assert_eq!(granted, index < permits as usize);
                 // The revision matters only while the entry waits.
-                let revision = if granted {
-                    expected[index].revision
-                } else {
-                    entry.revision
-                };
-                QueueEntry {
-                    token,
-                    session,
-                    permits,
-                    value: value.to_vec(),
-                    revision,
-                }
+                let revision = if granted { expected[index].revision } else { entry.revision };
+                QueueEntry { token, session, permits, value: value.to_vec(), revision }
             });
             assert_eq!(&queue.collect::<Vec<_>>(), expected, "{lock}");
         }
@@ -542,26 +458,15 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
     let index_of = |number: u64, len: usize| usize::try_from(number).unwrap() % len;
     let pick_session = |number: &mut u64| {
         let known = model.sessions.len().max(1);
-        *number = model
-            .sessions
-            .keys()
-            .nth(index_of(*number, known))
-            .copied()
-            .unwrap_or(*number);
+        *number = model.sessions.keys().nth(index_of(*number, known)).copied().unwrap_or(*number);
     };
     match &mut op {
-        Op::Put {
-            expiry: Expiry::Session(session),
-            only_if,
-            ..
-        } => {
+        Op::Put { expiry: Expiry::Session(session), only_if, .. } => {
             pick_session(session);
             for precondition in only_if {
                 if let Precondition::LockHeld { lock, token } = precondition
-                    && let Some(entry) = model
-                        .locks
-                        .get(lock)
-                        .and_then(|queue| queue.get(index_of(*token, 3)))
+                    && let Some(entry) =
+                        model.locks.get(lock).and_then(|queue| queue.get(index_of(*token, 3)))
                 {
                     *token = entry.token;
                 }
@@ -572,27 +477,15 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
         | Op::ReleaseLock { session, .. } => {
             pick_session(session);
         }
-        Op::CancelWait {
-            lock,
-            session,
-            revision,
-        } => {
+        Op::CancelWait { lock, session, revision } => {
             pick_session(session);
-            let entry = model
-                .locks
-                .get(lock)
-                .into_iter()
-                .flatten()
-                .find(|entry| entry.session == *session);
+            let entry =
+                model.locks.get(lock).into_iter().flatten().find(|entry| entry.session == *session);
             *revision += entry.map_or(0, |entry| entry.revision);
         }
         Op::Txn(txn) => {
             for op in &mut txn.then {
-                if let TxnOp::Put {
-                    session: Some(session),
-                    ..
-                } = op
-                {
+                if let TxnOp::Put { session: Some(session), .. } = op {
                     pick_session(session);
                 }
             }
@@ -606,11 +499,7 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
 /// state through its items or a checkpoint.
 #[derive(Debug, Clone)]
 enum Step {
-    Apply {
-        op: Op,
-        idempotency_key: Option<String>,
-        clock_ms: i64,
-    },
+    Apply { op: Op, idempotency_key: Option<String>, clock_ms: i64 },
     Rebuild,
     Checkpoint,
 }
@@ -660,20 +549,15 @@ fn lock() -> impl Strategy<Value = String> {
 
 fn txn_op() -> impl Strategy<Value = TxnOp> {
     prop_oneof![
-        (
-            key(),
-            value(),
-            content_type(),
-            ttl(),
-            prop::option::weighted(0.3, 0..40u64)
-        )
-            .prop_map(|(key, value, content_type, ttl_ms, session)| TxnOp::Put {
+        (key(), value(), content_type(), ttl(), prop::option::weighted(0.3, 0..40u64)).prop_map(
+            |(key, value, content_type, ttl_ms, session)| TxnOp::Put {
                 key,
                 value,
                 content_type,
                 ttl_ms,
                 session: session.filter(|_| ttl_ms.is_none())
-            }),
+            }
+        ),
         key().prop_map(|key| TxnOp::Delete { key }),
         key().prop_map(|key| TxnOp::Get { key }),
         (key(), -9..9i64).prop_map(|(key, by)| TxnOp::Add { key, by }),
@@ -686,10 +570,7 @@ fn condition() -> impl Strategy<Value = Condition> {
         value().prop_map(Predicate::Value),
         (0..3u64).prop_map(Predicate::Version),
     ];
-    (key(), test).prop_map(|(key, test)| Condition {
-        key,
-        predicate: test,
-    })
+    (key(), test).prop_map(|(key, test)| Condition { key, predicate: test })
 }
 
 fn put_op(
@@ -751,10 +632,8 @@ fn session_op() -> impl Strategy<Value = Op> {
 }
 
 fn apply_step() -> impl Strategy<Value = Step> {
-    let idempotency_key = prop::option::weighted(
-        0.4,
-        prop::sample::select(vec!["k1", "k2", "k3", "k4", "k5"]),
-    );
+    let idempotency_key =
+        prop::option::weighted(0.4, prop::sample::select(vec!["k1", "k2", "k3", "k4", "k5"]));
     (op(), idempotency_key, -200..500i64).prop_map(|(op, idempotency_key, clock_ms)| Step::Apply {
         op,
         idempotency_key: idempotency_key.map(String::from),
@@ -774,11 +653,7 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
     let mut sent: BTreeMap<String, Op> = BTreeMap::new();
     for step in steps {
         match step {
-            Step::Apply {
-                op,
-                idempotency_key: key,
-                clock_ms: clock_offset_ms,
-            } => {
+            Step::Apply { op, idempotency_key: key, clock_ms: clock_offset_ms } => {
                 index += 1;
                 clock_ms = u64::try_from(clock_ms.cast_signed() + clock_offset_ms).unwrap();
                 let op = with_valid_ids(op, &model);
@@ -803,10 +678,7 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
                 let restored = rebuild(&state);
                 assert_eq!(dump_state(&restored), dump_state(&state));
                 // The checkpoint is unchanged, so keep the dirty set.
-                state = State {
-                    dirty: std::mem::take(&mut state.dirty),
-                    ..restored
-                };
+                state = State { dirty: std::mem::take(&mut state.dirty), ..restored };
             }
             Step::Checkpoint => {
                 let expected = dump_state(&state);
@@ -818,15 +690,9 @@ fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> State) {
 }
 
 fn config(cases: u32) -> ProptestConfig {
-    let cases = std::env::var("PROPTEST_CASES")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(cases);
-    ProptestConfig {
-        cases,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    }
+    let cases =
+        std::env::var("PROPTEST_CASES").ok().and_then(|text| text.parse().ok()).unwrap_or(cases);
+    ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() }
 }
 
 proptest! {

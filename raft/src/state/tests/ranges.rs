@@ -29,35 +29,21 @@ pub(super) fn set(key: &str, value: Option<&[u8]>, session: Attachment) -> TxnOp
 }
 
 pub(super) fn delete_range(range: KeyRange, return_previous: bool) -> TxnOp {
-    TxnOp::DeleteRange {
-        range,
-        return_previous,
-    }
+    TxnOp::DeleteRange { range, return_previous }
 }
 
 pub(super) fn compare(range: KeyRange, operator: Operator, operand: Operand) -> Condition {
     let KeyRange { start: key, end } = range;
-    let predicate = Predicate::Compare(Comparison {
-        end,
-        operator,
-        operand,
-    });
+    let predicate = Predicate::Compare(Comparison { end, operator, operand });
     Condition { key, predicate }
 }
 
 fn read(range: KeyRange, revision: Option<u64>) -> TxnOp {
-    TxnOp::Range(RangeQuery {
-        revision,
-        ..RangeQuery::new(range)
-    })
+    TxnOp::Range(RangeQuery { revision, ..RangeQuery::new(range) })
 }
 
 fn nested(conditions: Vec<Condition>, then: Vec<TxnOp>, or_else: Vec<TxnOp>) -> TxnOp {
-    TxnOp::Txn(Txn {
-        conditions,
-        then,
-        or_else,
-    })
+    TxnOp::Txn(Txn { conditions, then, or_else })
 }
 
 /// Returns a state at revision 5 in which `a` has version 2, `b` has a value on disk, and `c` is
@@ -111,14 +97,8 @@ fn comparisons_hold_for_every_key() {
         (all().before("c"), Less, value(b"3"), true),
         (all().after("c").before("a"), Equal, Version(0), true),
     ] {
-        let txn = Txn {
-            conditions: vec![compare(range, operator, operand)],
-            ..Txn::default()
-        };
-        let reply = TxnReply {
-            succeeded: expected,
-            results: Vec::new(),
-        };
+        let txn = Txn { conditions: vec![compare(range, operator, operand)], ..Txn::default() };
+        let reply = TxnReply { succeeded: expected, results: Vec::new() };
         let read = state.read_txn(&txn, TxnBudget::new(0)).unwrap();
         assert_eq!(read, Reply::Txn(Box::new(reply)), "{txn:?}");
         assert_eq!(apply_next(&mut state.clone(), Op::Txn(txn)), read);
@@ -153,16 +133,10 @@ fn nested_conditions_see_the_initial_state() {
             succeeded: true,
             results: vec![TxnResult::RangeDeleted { keys: 1, previous }],
         }),
-        TxnResult::RangeDeleted {
-            keys: 3,
-            previous: Vec::new(),
-        },
+        TxnResult::RangeDeleted { keys: 3, previous: Vec::new() },
     ];
     assert_eq!(results(apply_next(&mut state, txn_of(ops))), expected);
-    assert_eq!(
-        (state.revision(), state.keys.len(), state.session_count()),
-        (6, 1, 1)
-    );
+    assert_eq!((state.revision(), state.keys.len(), state.session_count()), (6, 1, 1));
 }
 
 #[test]
@@ -193,56 +167,32 @@ fn failed_transaction_changes_nothing() {
     let disk = Disk::new();
     let mut state = sample(&disk);
     apply_next(&mut state, Op::Compact { revision: 2 });
-    let (write, at) = (
-        || txn_put("a", "new"),
-        |revision| read(KeyRange::all(), Some(revision)),
-    );
+    let (write, at) = (|| txn_put("a", "new"), |revision| read(KeyRange::all(), Some(revision)));
     let keep = |key| set(key, None, Attachment::Session(7));
     let too_large = TxnError::ResultTooLarge { bytes_max: 600 };
-    let context = WriteContext {
-        read_bytes_max: 600,
-        ..WriteContext::default()
-    };
+    let context = WriteContext { read_bytes_max: 600, ..WriteContext::default() };
     for (ops, operation, reason) in [
-        (
-            vec![write(), at(3), at(5), at(6)],
-            3,
-            TxnError::FutureRevision,
-        ),
+        (vec![write(), at(3), at(5), at(6)], 3, TxnError::FutureRevision),
         (vec![write(), at(2)], 1, TxnError::Compacted),
         (vec![at(2), keep("absent")], 1, TxnError::KeyNotFound),
         (
-            vec![
-                at(6),
-                nested(vec![], vec![write(), write(), keep("b")], vec![]),
-            ],
+            vec![at(6), nested(vec![], vec![write(), write(), keep("b")], vec![])],
             1,
             TxnError::Session(7, SessionError::NoSession),
         ),
         (
-            vec![
-                delete_range(KeyRange::all(), false),
-                set("a", None, Attachment::Detached),
-            ],
+            vec![delete_range(KeyRange::all(), false), set("a", None, Attachment::Detached)],
             1,
             TxnError::KeyNotFound,
         ),
         (vec![write(), read(KeyRange::all(), None)], 1, too_large),
-        (
-            vec![delete_range(KeyRange::all(), true), write()],
-            0,
-            too_large,
-        ),
+        (vec![delete_range(KeyRange::all(), true), write()], 0, too_large),
     ] {
         let (op, before) = (txn_of(ops), dump_state(&state));
         let command = Command::encode_with_context(&context, &op).unwrap();
         let (index, clock_ms) = (state.applied_index(), state.clock_ms);
         let failed = txn_failed(operation, reason);
-        assert_eq!(
-            apply_at(&mut state, index, clock_ms, command).reply,
-            failed,
-            "{op:?}"
-        );
+        assert_eq!(apply_at(&mut state, index, clock_ms, command).reply, failed, "{op:?}");
         assert_eq!(dump_state(&state), before, "{op:?}");
     }
 }
@@ -251,10 +201,7 @@ fn failed_transaction_changes_nothing() {
 fn limits_apply_to_all_operations_together() {
     let small = (0..PREFIX_KEYS_MAX / 100).map(|number| txn_put(format!("k{number}"), ""));
     let mut state = state_after([txn_of(small), put("large", &vec![0; VALUE_BYTES_MAX])]);
-    let count = TxnOp::Range(RangeQuery {
-        limit: 0,
-        ..RangeQuery::new(KeyRange::prefix("k"))
-    });
+    let count = TxnOp::Range(RangeQuery { limit: 0, ..RangeQuery::new(KeyRange::prefix("k")) });
     let keys_max = PREFIX_KEYS_MAX as u64;
     for (op, repeats_max, reason) in [
         (count, 100, TxnError::TooManyKeys { keys_max }),
@@ -273,11 +220,7 @@ fn limits_apply_to_all_operations_together() {
 
 #[test]
 fn validation_bounds_depth_and_size() {
-    let check = |ops| {
-        plain(&txn_of(ops))
-            .check()
-            .map_err(|error| error.to_string())
-    };
+    let check = |ops| plain(&txn_of(ops)).check().map_err(|error| error.to_string());
     let nest = |depth| (0..depth).fold(Vec::new(), |then, _| vec![nested(vec![], then, vec![])]);
     let error = check(nest(TXN_DEPTH_MAX + 1)).unwrap_err();
     assert!(error.contains("nested more than 16 levels"), "{error}");
@@ -296,12 +239,7 @@ fn validation_bounds_depth_and_size() {
     );
 
     let decode_results = |depth| {
-        let nest = |results, _| {
-            vec![TxnResult::Txn(TxnReply {
-                succeeded: true,
-                results,
-            })]
-        };
+        let nest = |results, _| vec![TxnResult::Txn(TxnReply { succeeded: true, results })];
         let bytes = encode_v2("results", &(0..depth).fold(Vec::new(), nest)).unwrap();
         decode_v2::<Vec<TxnResult>>("results", &bytes)
     };
@@ -311,50 +249,31 @@ fn validation_bounds_depth_and_size() {
 
 fn any_query() -> impl Strategy<Value = RangeQuery> {
     use SortKey::{CreatedRevision, Key, Revision, Version};
-    let revisions = || {
-        prop_oneof![
-            Just(0..=u64::MAX),
-            (0..8u64, 4..20u64).prop_map(|(min, max)| min..=max)
-        ]
-    };
+    let revisions =
+        || prop_oneof![Just(0..=u64::MAX), (0..8u64, 4..20u64).prop_map(|(min, max)| min..=max)];
     let range = prop_oneof![
         Just(KeyRange::all()),
         "[a-h]".prop_map(KeyRange::single),
         ("[a-d]", "[c-h]").prop_map(|(low, high)| KeyRange::all().after(low).before(high)),
     ];
     let sort_by = prop::sample::select(vec![Key, Version, CreatedRevision, Revision]);
-    (
-        range,
-        0..9usize,
-        sort_by,
-        any::<(bool, bool)>(),
-        revisions(),
-        revisions(),
+    (range, 0..9usize, sort_by, any::<(bool, bool)>(), revisions(), revisions()).prop_map(
+        |(range, limit, sort_by, (reverse, keys_only), revisions, created_revisions)| RangeQuery {
+            range,
+            revision: None,
+            limit,
+            sort_by,
+            reverse,
+            revisions,
+            created_revisions,
+            keys_only,
+        },
     )
-        .prop_map(
-            |(range, limit, sort_by, (reverse, keys_only), revisions, created_revisions)| {
-                RangeQuery {
-                    range,
-                    revision: None,
-                    limit,
-                    sort_by,
-                    reverse,
-                    revisions,
-                    created_revisions,
-                    keys_only,
-                }
-            },
-        )
 }
 
 /// Returns all entries that pass the filters of `query` in its order, and the count.
 fn sorted_entries(state: &State, query: &RangeQuery) -> (Vec<KeyValue>, u64) {
-    let in_range = || {
-        state
-            .keys
-            .iter()
-            .filter(|(key, _)| query.range.contains(key))
-    };
+    let in_range = || state.keys.iter().filter(|(key, _)| query.range.contains(key));
     let mut entries: Vec<KeyValue> = in_range()
         .filter(|(_, record)| query.revisions.contains(&record.revision))
         .filter(|(_, record)| query.created_revisions.contains(&record.created_revision))

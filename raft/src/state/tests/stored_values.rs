@@ -8,11 +8,7 @@ use crate::command::reply::TxnResult;
 /// Returns a transaction that sets `equal` if `k` has `value`, and `different` otherwise.
 fn compare(value: &[u8]) -> Op {
     let is_equal = condition("k", Predicate::Value(Bytes::copy_from_slice(value)));
-    txn(
-        vec![is_equal],
-        vec![txn_put("equal", "")],
-        vec![txn_put("different", "")],
-    )
+    txn(vec![is_equal], vec![txn_put("equal", "")], vec![txn_put("different", "")])
 }
 
 /// Returns two values with the same length and XXH3 hash. XXH3 multiplies the halves of each word,
@@ -96,10 +92,9 @@ fn rollback_leaves_nothing_in_value_log() {
         let outcome = state.apply_command(log_id, command, &mut changes).unwrap();
         (outcome.revision, outcome.reply, changes.events.len())
     };
-    for (command, reply) in [
-        (plain(&failing), failed),
-        (over_quota, Reply::Rejected(Rejection::QuotaExceeded(1000))),
-    ] {
+    for (command, reply) in
+        [(plain(&failing), failed), (over_quota, Reply::Rejected(Rejection::QuotaExceeded(1000)))]
+    {
         assert_eq!(apply(&mut state, &command), (2, reply, 0));
         let after = (state.history.log.end(), state.hash, state.stored_bytes);
         assert_eq!((after, state.history.deletions.len()), (before, 0));

@@ -24,10 +24,7 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
     let throttle_control = ThrottleControl::default();
     let buffered = io::BufWriter::with_capacity(
         CHUNK_BYTES,
-        ThrottledWriter {
-            out,
-            throttle: Throttle::new(&throttle_control),
-        },
+        ThrottledWriter { out, throttle: Throttle::new(&throttle_control) },
     );
     let mut writer = ItemWriter::new(buffered, StreamKind::Backup)?;
     writer.put(&ItemV2::meta(&State {
@@ -44,9 +41,7 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
         let value = match record.inline_value() {
             Some(value) => value,
             None => {
-                stored = state
-                    .pin_record(&key.into(), record)
-                    .read_or_fetch(&state.history.log)?;
+                stored = state.pin_record(&key.into(), record).read_or_fetch(&state.history.log)?;
                 &stored[..]
             }
         };

@@ -184,21 +184,14 @@ impl Backup {
             omitted_keys: 0,
             omitted: Vec::new(),
         };
-        Self {
-            header,
-            view,
-            omits_damaged: false,
-        }
+        Self { header, view, omits_damaged: false }
     }
 
     /// Makes [`Backup::write`] leave out the keys whose values no member can read, instead of
     /// failing. It then reads all values twice. The keys are logged and listed in the written header.
     #[must_use]
     pub fn omitting_damaged(self, omits_damaged: bool) -> Self {
-        Self {
-            omits_damaged,
-            ..self
-        }
+        Self { omits_damaged, ..self }
     }
 
     /// Returns the header and the state without the keys whose values are unreadable. Meanwhile
@@ -289,9 +282,7 @@ impl Backup {
         };
         out.write_all(format!("{}\n", serde_json::to_string(&header)?).as_bytes())?;
         contents::write(&state, &mut out)?;
-        let ChecksumStream {
-            inner: out, hasher, ..
-        } = out;
+        let ChecksumStream { inner: out, hasher, .. } = out;
         out.write_all(checksum_line(&hasher).as_bytes())?;
         out.flush()
     }
@@ -312,10 +303,7 @@ impl BackupReader<File> {
     /// # Errors
     /// See [`BackupReader::new`].
     pub fn open(path: &Path) -> Result<Self, BackupError> {
-        Self::new(
-            File::open(path).map_err(io_error_for(path))?,
-            path.display().to_string(),
-        )
+        Self::new(File::open(path).map_err(io_error_for(path))?, path.display().to_string())
     }
 }
 
@@ -326,9 +314,7 @@ impl<R: Read> BackupReader<R> {
     /// Fails if the input cannot be read, is not a backup, or has another format.
     pub fn new(input: R, source: String) -> Result<Self, BackupError> {
         let mut input = ChecksumStream::new(BufReader::with_capacity(1 << 18, input));
-        let first_line = input
-            .read_line()
-            .map_err(|error| input.classify_error(&source, error))?;
+        let first_line = input.read_line().map_err(|error| input.classify_error(&source, error))?;
         let format = str::from_utf8(&first_line)
             .ok()
             .and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
@@ -336,22 +322,13 @@ impl<R: Read> BackupReader<R> {
             Some(FORMAT) => {}
             Some(1) => return Err(BackupError::RetiredFormat { path: source }),
             Some(found) => {
-                return Err(BackupError::UnsupportedFormat {
-                    path: source,
-                    found,
-                });
+                return Err(BackupError::UnsupportedFormat { path: source, found });
             }
             None => return Err(BackupError::NotABackup { path: source }),
         }
-        let header = input
-            .read_line()
-            .and_then(|line| Ok(serde_json::from_slice(&line)?));
+        let header = input.read_line().and_then(|line| Ok(serde_json::from_slice(&line)?));
         let header = header.map_err(|error| input.classify_error(&source, error))?;
-        Ok(Self {
-            source,
-            header,
-            input,
-        })
+        Ok(Self { source, header, input })
     }
 
     /// Returns whether the source is a regular file, as opposed to a pipe or a download.
@@ -391,9 +368,7 @@ impl<R: Read> BackupReader<R> {
         self,
         read_items: impl FnOnce(&mut ChecksumStream<BufReader<R>>) -> io::Result<T>,
     ) -> Result<T, BackupError> {
-        let Self {
-            source, mut input, ..
-        } = self;
+        let Self { source, mut input, .. } = self;
         let result = read_items(&mut input).and_then(|items| {
             let (expected, mut found) = (checksum_line(&input.hasher), [0; CHECKSUM_LINE_BYTES]);
             input.read_exact(&mut found)?;
@@ -416,20 +391,14 @@ struct ChecksumStream<T> {
 
 impl<T> ChecksumStream<T> {
     fn new(inner: T) -> Self {
-        Self {
-            inner,
-            hasher: Xxh3::new(),
-            is_at_end: false,
-        }
+        Self { inner, hasher: Xxh3::new(), is_at_end: false }
     }
 }
 
 impl<R: BufRead> ChecksumStream<R> {
     fn read_line(&mut self) -> io::Result<Vec<u8>> {
         let mut line = Vec::new();
-        (&mut self.inner)
-            .take(LINE_BYTES_MAX)
-            .read_until(b'\n', &mut line)?;
+        (&mut self.inner).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
         self.hasher.update(&line);
         self.is_at_end = !line.ends_with(b"\n") && (line.len() as u64) < LINE_BYTES_MAX;
         Ok(line)
@@ -440,14 +409,10 @@ impl<R: BufRead> ChecksumStream<R> {
         let path = source.to_owned();
         match error.kind() {
             _ if self.is_at_end => BackupError::Truncated { path },
-            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => BackupError::Damaged {
-                path,
-                reason: error.to_string(),
-            },
-            _ => BackupError::Io {
-                path,
-                source: error,
-            },
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                BackupError::Damaged { path, reason: error.to_string() }
+            }
+            _ => BackupError::Io { path, source: error },
         }
     }
 }
@@ -541,10 +506,7 @@ mod tests {
         let (state, header) = read(&path, &bytes).unwrap();
         let original = sample_state();
         assert_eq!(header, sample().header);
-        assert_eq!(
-            (state.hash, state.last_applied),
-            (original.hash, original.last_applied)
-        );
+        assert_eq!((state.hash, state.last_applied), (original.hash, original.last_applied));
         assert_eq!(state.revision(), original.revision());
         let records = |state: &State| -> Vec<_> {
             let describe = |(key, record): (&Key, &Record)| {
@@ -554,10 +516,7 @@ mod tests {
             state.keys.iter().map(describe).collect()
         };
         assert_eq!(records(&state), records(&original));
-        assert_eq!(
-            state.cached_responses.len(),
-            original.cached_responses.len()
-        );
+        assert_eq!(state.cached_responses.len(), original.cached_responses.len());
         BackupReader::open(&path).unwrap().verify().unwrap();
     }
 
@@ -581,9 +540,7 @@ mod tests {
                 "bit flip at {offset} was not detected by read"
             );
             assert!(
-                BackupReader::open(&path)
-                    .and_then(BackupReader::verify)
-                    .is_err(),
+                BackupReader::open(&path).and_then(BackupReader::verify).is_err(),
                 "bit flip at {offset} was not detected by check"
             );
         }
@@ -599,10 +556,7 @@ mod tests {
         for (bytes, fragment) in [
             (&b""[..], "is not a Hearth backup"),
             (b"\xff\x00\x12", "is not a Hearth backup"),
-            (
-                &newer,
-                "has backup format 7, but this release supports only formats up to 2",
-            ),
+            (&newer, "has backup format 7, but this release supports only formats up to 2"),
             (&older, "Restore it with Hearth 0.2.0"),
             (&good[..good.len() - 1], "is truncated"),
             (&good[..good.len() / 2], "is truncated"),
@@ -611,10 +565,7 @@ mod tests {
             (&[&good[..], b"x"].concat(), "is damaged: its checksum"),
         ] {
             let error = read(&path, bytes).unwrap_err().to_string();
-            assert!(
-                error.contains(fragment) && error.contains(path.to_str().unwrap()),
-                "{error}"
-            );
+            assert!(error.contains(fragment) && error.contains(path.to_str().unwrap()), "{error}");
         }
     }
 
@@ -627,14 +578,7 @@ mod tests {
         assert_eq!(reader.header, sample().header);
         reader.verify().unwrap();
         let invalid_path = dir.path().join("b").join("c");
-        assert!(
-            sample()
-                .save(invalid_path)
-                .await
-                .unwrap_err()
-                .to_string()
-                .contains("b/c.part")
-        );
+        assert!(sample().save(invalid_path).await.unwrap_err().to_string().contains("b/c.part"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -284,10 +284,7 @@ fn sync_files(dir: &Path) -> io::Result<Vec<FileV1>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let (path, name) = (
-            entry.path(),
-            entry.file_name().to_string_lossy().into_owned(),
-        );
+        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
         File::open(&path)?.sync_all()?;
         if entry.file_type()?.is_dir() {
             // Rows and keys are kept short precisely to prevent this.
@@ -346,9 +343,7 @@ pub(super) fn read(
 }
 
 fn verify_files(dir: &Path, files: &[FileV1]) -> io::Result<()> {
-    files
-        .iter()
-        .try_for_each(|file| verify_file(&dir.join(&file.name), (file.bytes, file.hash)))
+    files.iter().try_for_each(|file| verify_file(&dir.join(&file.name), (file.bytes, file.hash)))
 }
 
 /// Copies a base to a temporary directory beside it.
@@ -387,9 +382,7 @@ fn read_unverified(path: &Path, visit: impl FnMut(ItemV2<'_>) -> io::Result<()>)
     // sled 0.34.7 panics if the fsync in its destructor fails. The caller discards what it has read.
     catch_unwind(AssertUnwindSafe(|| read_items(path, visit))).unwrap_or_else(|_| {
         let path = path.display();
-        Err(io::Error::other(format!(
-            "{path}: sled failed to close the directory. Check the disk"
-        )))
+        Err(io::Error::other(format!("{path}: sled failed to close the directory. Check the disk")))
     })
 }
 

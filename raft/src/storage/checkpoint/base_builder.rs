@@ -70,9 +70,7 @@ impl<'a> BaseBuilder<'a> {
     /// Returns whether the current base is full, so that the next item at a new position starts
     /// another base.
     pub(super) fn is_full(&self) -> bool {
-        self.writer
-            .as_ref()
-            .is_some_and(|(_, writer)| writer.bytes_written() >= self.base_bytes)
+        self.writer.as_ref().is_some_and(|(_, writer)| writer.bytes_written() >= self.base_bytes)
     }
 
     /// Finishes the last base and makes it durable.
@@ -92,12 +90,7 @@ impl<'a> BaseBuilder<'a> {
             None => (0, Vec::new()),
         };
         let from = std::mem::replace(&mut self.range_start, self.last_position.clone());
-        self.staged.bases.push(BaseV1 {
-            from,
-            journal: 0,
-            number,
-            files,
-        });
+        self.staged.bases.push(BaseV1 { from, journal: 0, number, files });
         Ok(())
     }
 }
@@ -121,8 +114,7 @@ impl ItemSink for BaseBuilder<'_> {
             None => {
                 let number = self.directories.next_number.fetch_add(1, Ordering::Relaxed);
                 let path = base::path(self.directories.dir, number);
-                self.writer
-                    .insert((number, BaseWriter::create(path, self.throttle_control)?))
+                self.writer.insert((number, BaseWriter::create(path, self.throttle_control)?))
             }
         };
         writer.put(item)
@@ -143,12 +135,8 @@ impl StagedBases {
         throttle_control: &ThrottleControl,
         state: &State,
     ) -> io::Result<Self> {
-        let mut builder = BaseBuilder::new(
-            directories,
-            throttle_control,
-            items::START,
-            state.index_bytes(),
-        );
+        let mut builder =
+            BaseBuilder::new(directories, throttle_control, items::START, state.index_bytes());
         for entry in items::entries(state, items::START) {
             entry.write_to(&mut builder)?;
         }
@@ -157,13 +145,7 @@ impl StagedBases {
 
     /// Returns the manifest entries of the bases, marked as including `journal`.
     pub(super) fn manifest_entries(&self, journal: u64) -> Vec<BaseV1> {
-        self.bases
-            .iter()
-            .map(|base| BaseV1 {
-                journal,
-                ..base.clone()
-            })
-            .collect()
+        self.bases.iter().map(|base| BaseV1 { journal, ..base.clone() }).collect()
     }
 
     /// Keeps the directories, now that the manifest references them.

@@ -30,10 +30,7 @@ impl Checkpoints {
         if !*is_open {
             return Err(io::Error::other("the store is closed"));
         }
-        Ok(Commit {
-            checkpoints: self,
-            is_open,
-        })
+        Ok(Commit { checkpoints: self, is_open })
     }
 }
 
@@ -51,19 +48,10 @@ impl Commit<'_> {
         value_files: Vec<Arc<ValueFile>>,
         keep_new_files: impl FnOnce(),
     ) -> io::Result<()> {
-        let Self {
-            checkpoints,
-            is_open,
-        } = self;
+        let Self { checkpoints, is_open } = self;
         let (dir, old) = (&checkpoints.dir, checkpoints.live());
-        assert!(
-            manifest.journal >= old.manifest.journal,
-            "journal numbers must not be reused"
-        );
-        assert!(
-            !position.is_discarded,
-            "a placeholder must not become a checkpoint"
-        );
+        assert!(manifest.journal >= old.manifest.journal, "journal numbers must not be reused");
+        assert!(!position.is_discarded, "a placeholder must not become a checkpoint");
         let new = LiveFiles::new(
             &checkpoints.value_directory,
             manifest,

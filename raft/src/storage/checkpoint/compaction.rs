@@ -61,23 +61,17 @@ impl CompactionSource {
         let mut remaining = Arc::unwrap_or_clone(view);
         // Bases hold no values, and waiting for space must not delay the deletion of their files.
         remaining.history = History::default();
-        Self {
-            index_bytes: remaining.index_bytes(),
-            remaining_state: remaining,
-            journal,
-        }
+        Self { index_bytes: remaining.index_bytes(), remaining_state: remaining, journal }
     }
 
     fn remove_written(&mut self, written: &mut Vec<(ItemKindV1, Key)>) {
         for (kind, name) in written.drain(..) {
             match kind {
                 ItemKindV1::Key => self.remaining_state.discard_key(&name),
-                ItemKindV1::Ages => self
-                    .remaining_state
-                    .remove_age_list(&name.to_string_lossy()),
-                ItemKindV1::CachedResponse => self
-                    .remaining_state
-                    .remove_cached_response(&name.to_string_lossy()),
+                ItemKindV1::Ages => self.remaining_state.remove_age_list(&name.to_string_lossy()),
+                ItemKindV1::CachedResponse => {
+                    self.remaining_state.remove_cached_response(&name.to_string_lossy())
+                }
             }
         }
     }
@@ -89,19 +83,13 @@ impl LiveFiles {
         let index_bytes = self.position.index_bytes.max(INDEX_BYTES_MIN);
         let weight = |bytes: u64| u128::from(bytes.max(index_bytes / JOURNAL_WEIGHT_DIVISOR));
         let lag = |journal: u64| -> u128 {
-            let journals = self
-                .manifest
-                .journals
-                .iter()
-                .filter(|other| other.number > journal);
+            let journals = self.manifest.journals.iter().filter(|other| other.number > journal);
             multiplier * journals.map(|journal| weight(journal.bytes)).sum::<u128>()
         };
         let bases = &self.manifest.bases;
         let bytes: u128 = bases.iter().map(|base| u128::from(base.bytes())).sum();
-        let weighted_lag: u128 = bases
-            .iter()
-            .map(|base| u128::from(base.bytes()) * lag(base.journal))
-            .sum();
+        let weighted_lag: u128 =
+            bases.iter().map(|base| u128::from(base.bytes()) * lag(base.journal)).sum();
         let index_bytes = u128::from(index_bytes);
         lag(0) > index_bytes / 2 || weighted_lag > index_bytes / 4 * bytes
     }
@@ -146,9 +134,7 @@ impl Checkpoints {
         let mut newest = None;
         loop {
             let input = self.compaction_input.lock().take();
-            newest = input
-                .map(|(view, journal)| CompactionSource::new(view, journal))
-                .or(newest);
+            newest = input.map(|(view, journal)| CompactionSource::new(view, journal)).or(newest);
             let Some(source) = &mut newest else {
                 return Ok(());
             };
@@ -192,11 +178,7 @@ impl Checkpoints {
     /// Compacts the base with the highest lag. Returns `false` if there is none or the node is
     /// shutting down. `source` must not be reused after that, or after an error.
     pub(super) fn compact_base(&self, source: &mut CompactionSource) -> io::Result<bool> {
-        let CompactionSource {
-            index_bytes,
-            journal,
-            ..
-        } = *source;
+        let CompactionSource { index_bytes, journal, .. } = *source;
         let (from, mut until) = {
             let live = self.live();
             let manifest = &live.manifest;
@@ -210,20 +192,13 @@ impl Checkpoints {
             (oldest.from.clone(), written.map(|base| base.from.clone()))
         };
         let from = (from.0, &*from.1);
-        let mut builder = BaseBuilder::new(
-            self.directories(),
-            &self.throttle_control,
-            from,
-            index_bytes,
-        );
+        let mut builder =
+            BaseBuilder::new(self.directories(), &self.throttle_control, from, index_bytes);
         let mut written = Vec::with_capacity(BATCH_ITEMS);
         loop {
             for entry in items::entries(&source.remaining_state, from).take(BATCH_ITEMS) {
                 let (kind, name) = entry.position();
-                if until
-                    .as_ref()
-                    .is_some_and(|until| (kind, name) >= (until.0, &*until.1))
-                {
+                if until.as_ref().is_some_and(|until| (kind, name) >= (until.0, &*until.1)) {
                     break;
                 }
                 if builder.is_full() {
@@ -247,11 +222,7 @@ impl Checkpoints {
         };
         let live = self.live();
         // Abort if a snapshot was installed in the meantime.
-        if live
-            .manifest
-            .base_containing(from)
-            .is_none_or(|base| base.journal >= journal)
-        {
+        if live.manifest.base_containing(from).is_none_or(|base| base.journal >= journal) {
             return Ok(false);
         }
         let mut manifest = live.manifest.clone();

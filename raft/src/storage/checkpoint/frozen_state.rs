@@ -17,10 +17,7 @@ impl State {
         self.history.log.seal();
         let next = DirtySet::tracking_since(self.last_applied, self.revision);
         let dirty = std::mem::replace(&mut self.dirty, next);
-        FrozenState {
-            view: Arc::new(self.clone()),
-            dirty,
-        }
+        FrozenState { view: Arc::new(self.clone()), dirty }
     }
 }
 
@@ -42,16 +39,7 @@ impl FrozenState {
     /// # Errors
     /// Propagates errors from `sink`.
     pub(crate) fn write_changes(&mut self, sink: &mut impl ItemSink) -> io::Result<()> {
-        let Self {
-            view,
-            dirty:
-                DirtySet {
-                    keys,
-                    age_lists,
-                    cached_responses,
-                    ..
-                },
-        } = self;
+        let Self { view, dirty: DirtySet { keys, age_lists, cached_responses, .. } } = self;
         keys.sort_unstable();
         keys.dedup();
         // The sort is stable, so deduplication keeps the earliest record for each name.

@@ -103,8 +103,7 @@ impl PendingSync {
             drop(RemoveOnDrop::new(self.path));
             return Err(error);
         }
-        self.complete_path
-            .map_or(Ok(()), |complete| fs::rename(&self.path, complete))
+        self.complete_path.map_or(Ok(()), |complete| fs::rename(&self.path, complete))
     }
 }
 
@@ -134,9 +133,7 @@ impl IncomingSnapshot {
         let mut syncs = Vec::new();
         while !bytes.is_empty() {
             let Some(current) = &mut self.current else {
-                return Err(invalid_data(
-                    "the snapshot is longer than its manifest states",
-                ));
+                return Err(invalid_data("the snapshot is longer than its manifest states"));
             };
             let room = usize::try_from(current.id.bytes - current.written).unwrap_or(usize::MAX);
             let part;
@@ -190,14 +187,8 @@ impl IncomingSnapshot {
                 0 => 0,
                 _ => hash_rest(&mut file, &mut hasher)?,
             };
-            self.current = Some(PartialFile {
-                index,
-                id,
-                file: Arc::new(file),
-                hasher,
-                written,
-                unsynced: 0,
-            });
+            self.current =
+                Some(PartialFile { index, id, file: Arc::new(file), hasher, written, unsynced: 0 });
         }
     }
 }
@@ -253,10 +244,7 @@ impl Checkpoints {
             if !file.is_suspect() {
                 let ValueFileV1 { hash, bytes, .. } = file.descriptor();
                 // Without the link, the file is transferred. Unneeded links are removed below.
-                drop(fs::hard_link(
-                    file.path(),
-                    ContentId { hash, bytes }.complete_path(&dir),
-                ));
+                drop(fs::hard_link(file.path(), ContentId { hash, bytes }.complete_path(&dir)));
             }
         }
         let (offsets, missing) = keep_reusable_files(&dir, &manifest)?;
@@ -273,14 +261,8 @@ impl Checkpoints {
         }
         let index = manifest.meta.last_applied.map_or(0, |id| id.index);
         fs::write(dir.join(INDEX_FILE), index.to_le_bytes())?;
-        let mut incoming = IncomingSnapshot {
-            dir,
-            manifest,
-            offsets,
-            missing,
-            current: None,
-            reservation,
-        };
+        let mut incoming =
+            IncomingSnapshot { dir, manifest, offsets, missing, current: None, reservation };
         let mut syncs = Vec::new();
         incoming.advance(&mut syncs)?;
         syncs.into_iter().try_for_each(PendingSync::run)?;
@@ -293,10 +275,8 @@ impl Checkpoints {
     /// # Errors
     /// Returns `InvalidData` if the manifest is invalid, and any file system error.
     pub(crate) fn fits_only_in_place(&self, manifest: &[u8]) -> io::Result<bool> {
-        let (total, free) = (
-            total_bytes(&ManifestV3::parse(manifest)?)?,
-            free_disk_bytes(&self.dir)?,
-        );
+        let (total, free) =
+            (total_bytes(&ManifestV3::parse(manifest)?)?, free_disk_bytes(&self.dir)?);
         let available = free.saturating_add(discard::directory_bytes(&self.dir)?);
         Ok(!self.last_position().is_discarded
             && total.saturating_add(SPACE_RESERVE_BYTES) > free
@@ -318,13 +298,8 @@ impl Checkpoints {
         drop(self.begin_commit()?);
         let (dir, mut manifest) = (RemoveOnDrop::new(incoming.dir), incoming.manifest);
         let staged = self.move_to_local_numbers(dir.path(), &mut manifest)?;
-        let state = load::load(
-            &self.dir,
-            dir.path(),
-            &self.value_directory,
-            &manifest,
-            ValueLog::open,
-        )?;
+        let state =
+            load::load(&self.dir, dir.path(), &self.value_directory, &manifest, ValueLog::open)?;
         Ok(ReceivedSnapshot {
             view: Arc::new(state),
             manifest,

@@ -66,12 +66,7 @@ impl LiveFiles {
                 (path, file)
             })
             .collect();
-        Self {
-            manifest,
-            position,
-            value_files,
-            index_files,
-        }
+        Self { manifest, position, value_files, index_files }
     }
 
     /// Marks the bases and journals that `next` does not list as obsolete.

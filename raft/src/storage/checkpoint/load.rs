@@ -34,23 +34,17 @@ pub(crate) fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)>
     let is_damage =
         |it: &io::Error| !matches!(it.kind(), OutOfMemory | PermissionDenied | Unsupported);
     let values = ValueDirectory::new(dir, cache_bytes)?;
-    let state = load(
-        dir,
-        dir,
-        &values,
-        &manifest,
-        |values, files, end, compacted| {
-            let open = || ValueLog::open(values, files, end, compacted);
-            // One failed read is not damage.
-            let opened = open().or_else(|_| open());
-            is_damaged = opened.as_ref().is_err_and(is_damage);
-            if is_damaged {
-                ValueLog::salvage(values, files, end, compacted, is_damage)
-            } else {
-                opened
-            }
-        },
-    )?;
+    let state = load(dir, dir, &values, &manifest, |values, files, end, compacted| {
+        let open = || ValueLog::open(values, files, end, compacted);
+        // One failed read is not damage.
+        let opened = open().or_else(|_| open());
+        is_damaged = opened.as_ref().is_err_and(is_damage);
+        if is_damaged {
+            ValueLog::salvage(values, files, end, compacted, is_damage)
+        } else {
+            opened
+        }
+    })?;
     Ok((state, is_damaged))
 }
 
@@ -60,21 +54,14 @@ pub(crate) fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)>
 /// # Errors
 /// See [`salvage`]. A failed read is an error here, because the file would be deleted.
 pub(crate) fn rebuild(dir: &Path, cache_bytes: u64) -> io::Result<BTreeSet<u64>> {
-    let (mut manifest, values) = (
-        ManifestV3::read(dir)?,
-        ValueDirectory::new(dir, cache_bytes)?,
-    );
+    let (mut manifest, values) = (ManifestV3::read(dir)?, ValueDirectory::new(dir, cache_bytes)?);
     // A new file must not take the name of a missing one.
     let old: BTreeSet<u64> = manifest.value_files.iter().map(|it| it.number).collect();
     while old.last().is_some_and(|last| values.allocate() < *last) {}
     let is_damage = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
-    let state = load(
-        dir,
-        dir,
-        &values,
-        &manifest,
-        |values, files, end, compacted| ValueLog::salvage(values, files, end, compacted, is_damage),
-    )?;
+    let state = load(dir, dir, &values, &manifest, |values, files, end, compacted| {
+        ValueLog::salvage(values, files, end, compacted, is_damage)
+    })?;
     let revisions = (state.compacted_revision(), state.revision());
     let log = &state.history.log;
     manifest.value_files = log.rebuild(&values, revisions, state.stored_values())?;
@@ -104,9 +91,7 @@ pub(super) fn load(
     let mut builder = load_bases(dir, &manifest.bases)?;
     for journal in &manifest.journals {
         let replayed = journal::read(journal_dir, journal, |item| {
-            let base = item
-                .position()
-                .and_then(|position| manifest.base_containing(position));
+            let base = item.position().and_then(|position| manifest.base_containing(position));
             if base.is_some_and(|base| base.journal < journal.number) {
                 builder.apply_change(item)
             } else {
@@ -116,21 +101,15 @@ pub(super) fn load(
         replayed.map_err(|error| with_path(&journal::path(journal_dir, journal.number), error))?;
     }
     let meta = &manifest.meta;
-    let (log, deletions) = open_value_log(
-        values,
-        &manifest.value_files,
-        meta.value_log_end,
-        meta.compacted_revision,
-    )?;
+    let (log, deletions) =
+        open_value_log(values, &manifest.value_files, meta.value_log_end, meta.compacted_revision)?;
     builder
         .finish(meta, History::open(log, meta.compacted_revision, deletions))
         .map_err(|error| with_path(&manifest::path(dir), error))
 }
 
 fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<StateBuilder> {
-    let threads = thread::available_parallelism()
-        .map_or(1, NonZero::get)
-        .min(bases.len());
+    let threads = thread::available_parallelism().map_or(1, NonZero::get).min(bases.len());
     // Keep the channel small, because loaded bases take memory while they wait to be merged.
     let (next, (sender, receiver)) = (AtomicUsize::new(0), mpsc::sync_channel(1));
     let worker = |sender: mpsc::SyncSender<_>| {

@@ -104,13 +104,7 @@ impl BaseV1 {
 impl ManifestV3 {
     /// Creates the manifest of `bases` that all include `journal`, without value files.
     pub(super) fn of_bases(journal: u64, meta: MetaV3, bases: Vec<BaseV1>) -> Self {
-        Self {
-            journal,
-            meta,
-            bases,
-            journals: Vec::new(),
-            value_files: Vec::new(),
-        }
+        Self { journal, meta, bases, journals: Vec::new(), value_files: Vec::new() }
     }
 
     /// Reads the manifest in `dir`.
@@ -204,9 +198,7 @@ impl ManifestV3 {
 
     /// Returns the base whose range contains `position`.
     pub(super) fn base_containing(&self, position: Position<'_>) -> Option<&BaseV1> {
-        let next = self
-            .bases
-            .partition_point(|base| base.range_start() <= position);
+        let next = self.bases.partition_point(|base| base.range_start() <= position);
         self.bases.get(next.checked_sub(1)?)
     }
 
@@ -227,18 +219,9 @@ impl ManifestV3 {
         let mut replaced: Vec<BaseV1> = self.bases.splice(first..next, [new]).collect();
         // The remainder of the last replaced base stays live, unless its range ends at `until`.
         if let (Some(until), Some(last)) = (until, replaced.pop())
-            && self
-                .bases
-                .get(first + 1)
-                .is_none_or(|base| base.from != until)
+            && self.bases.get(first + 1).is_none_or(|base| base.from != until)
         {
-            self.bases.insert(
-                first + 1,
-                BaseV1 {
-                    from: until,
-                    ..last
-                },
-            );
+            self.bases.insert(first + 1, BaseV1 { from: until, ..last });
         }
         let oldest = self.oldest_journal();
         self.journals.retain(|journal| journal.number > oldest);

@@ -189,13 +189,8 @@ impl Checkpoints {
         let next_base = remove_leftovers(dir, &manifest)?;
         let position = Arc::new(CheckpointPosition::from(&state));
         let value_files = state.history.log.files();
-        let live = LiveFiles::new(
-            &value_directory,
-            manifest,
-            Arc::clone(&position),
-            value_files,
-            None,
-        );
+        let live =
+            LiveFiles::new(&value_directory, manifest, Arc::clone(&position), value_files, None);
         let checkpoints = Self {
             dir: dir.to_owned(),
             value_directory,
@@ -315,8 +310,7 @@ impl Checkpoints {
             match written {
                 Ok(()) => {
                     garbage.mark_obsolete();
-                    self.duration_seconds
-                        .observe(started.elapsed().as_secs_f64());
+                    self.duration_seconds.observe(started.elapsed().as_secs_f64());
                 }
                 Err(error) if is_disk_full_error(&error) => {
                     // Deletes free no space until a checkpoint includes them. A large checkpoint
@@ -355,8 +349,7 @@ impl Checkpoints {
              writing a full checkpoint"
         );
         // Do not take the remaining space from the log only to give up.
-        self.value_directory
-            .check_space(frozen.view.index_bytes())?;
+        self.value_directory.check_space(frozen.view.index_bytes())?;
         self.write_bases(&frozen.view, new_files)
     }
 
@@ -385,20 +378,15 @@ impl Checkpoints {
         let mut manifest = live.manifest.clone();
         manifest.journal = number;
         manifest.meta = (&*frozen.view).into();
-        manifest.journals.push(JournalV1 {
-            number,
-            bytes,
-            hash,
-        });
+        manifest.journals.push(JournalV1 { number, bytes, hash });
         let position = Arc::new(CheckpointPosition::from(&*frozen.view));
         let value_files = live.value_files.iter().cloned().chain(new_files).collect();
         commit.replace_manifest(manifest, position, value_files, || file.persist())?;
         self.record_written();
         self.record_index_size(number);
         // Always drop the previous view, because it keeps overwritten values in memory.
-        *self.compaction_input.lock() = self
-            .needs_compaction()
-            .then(|| (Arc::clone(&frozen.view), number));
+        *self.compaction_input.lock() =
+            self.needs_compaction().then(|| (Arc::clone(&frozen.view), number));
         Ok(())
     }
 
@@ -490,10 +478,7 @@ impl Checkpoints {
     }
 
     fn directories(&self) -> DirectoryAllocator<'_> {
-        DirectoryAllocator {
-            dir: &self.dir,
-            next_number: &self.next_base,
-        }
+        DirectoryAllocator { dir: &self.dir, next_number: &self.next_base }
     }
 
     /// Pauses before a write is repeated on a full disk. Returns `false` if the node shuts down.
@@ -534,8 +519,7 @@ impl Checkpoints {
             tracing::info!("disk space is available again; the checkpoint was written");
         }
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-        self.written_unix_seconds
-            .set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+        self.written_unix_seconds.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
     }
 }
 
@@ -545,10 +529,7 @@ impl Checkpoints {
 /// # Errors
 /// Returns any sled or file system error.
 pub(crate) fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
-    let directories = DirectoryAllocator {
-        dir,
-        next_number: &AtomicU32::new(1),
-    };
+    let directories = DirectoryAllocator { dir, next_number: &AtomicU32::new(1) };
     // Nothing else is running in this process yet, so do not throttle.
     let throttle_control = ThrottleControl::default();
     throttle_control.disable();
@@ -565,11 +546,7 @@ pub(crate) fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
 
 /// Removes files left by a crash, and returns the next unused base number.
 fn remove_leftovers(dir: &Path, manifest: &ManifestV3) -> io::Result<u32> {
-    let value_files: HashSet<u64> = manifest
-        .value_files
-        .iter()
-        .map(|file| file.number)
-        .collect();
+    let value_files: HashSet<u64> = manifest.value_files.iter().map(|file| file.number).collect();
     let mut next_base = 1;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

@@ -47,11 +47,7 @@ pub(super) fn all_files(manifest: &ManifestV3) -> Vec<(ContentId, ManifestEntry)
     }
     for (base, listed) in manifest.bases.iter().enumerate() {
         for (file, listed) in listed.files.iter().enumerate() {
-            add(
-                listed.hash,
-                listed.bytes,
-                ManifestEntry::Base { base, file },
-            );
+            add(listed.hash, listed.bytes, ManifestEntry::Base { base, file });
         }
     }
     for (index, journal) in manifest.journals.iter().enumerate() {
@@ -131,11 +127,7 @@ impl PinnedCheckpoint {
                     (file.path().to_owned(), Some(Arc::clone(file)))
                 }
             };
-            OutgoingFile {
-                id,
-                path,
-                value_file,
-            }
+            OutgoingFile { id, path, value_file }
         });
         OutgoingFiles {
             files: files.collect(),
@@ -197,11 +189,7 @@ impl OutgoingFiles {
         let file = self.file(index)?;
         let expected = (file.id.bytes, file.id.hash);
         let verified = hash_file(&file.path).and_then(|found| {
-            if found == expected {
-                Ok(())
-            } else {
-                Err(invalid_data(MANIFEST_MISMATCH))
-            }
+            if found == expected { Ok(()) } else { Err(invalid_data(MANIFEST_MISMATCH)) }
         });
         verified.map_err(|error| self.handle_read_error(file, error))
     }

@@ -45,9 +45,6 @@ impl CheckpointPosition {
 
     /// Returns the metadata of a snapshot at this position.
     pub(crate) fn meta(&self) -> SnapshotMeta {
-        SnapshotMeta {
-            last_log_id: self.last_applied,
-            last_membership: (*self.membership).clone(),
-        }
+        SnapshotMeta { last_log_id: self.last_applied, last_membership: (*self.membership).clone() }
     }
 }

@@ -66,9 +66,7 @@ pub(crate) fn is_corrupt(dir: &Path) -> io::Result<bool> {
 pub(crate) fn has_intact_index(dir: &Path) -> bool {
     ManifestV3::read(dir).is_ok_and(|manifest| {
         let files = index_files(dir, &manifest);
-        files
-            .iter()
-            .all(|(path, expected)| verify_file(path, *expected).is_ok())
+        files.iter().all(|(path, expected)| verify_file(path, *expected).is_ok())
     })
 }
 

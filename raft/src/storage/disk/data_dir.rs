@@ -186,10 +186,7 @@ pub enum DataDirError {
 impl DataDirError {
     /// Returns a function that attributes an I/O error to `path`.
     pub(super) fn io_in(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
-        move |source| Self::Io {
-            path: path.display().to_string(),
-            source,
-        }
+        move |source| Self::Io { path: path.display().to_string(), source }
     }
 }
 
@@ -235,11 +232,7 @@ impl DataDir {
             return Ok(identity);
         }
         for entry in entries {
-            let name = entry
-                .map_err(io_error)?
-                .file_name()
-                .to_string_lossy()
-                .into_owned();
+            let name = entry.map_err(io_error)?.file_name().to_string_lossy().into_owned();
             if !is_system_entry(&name) && name != BOOTSTRAP_FILE {
                 return Err(DataDirError::NotEmpty {
                     path: path.display().to_string(),
@@ -280,18 +273,13 @@ impl DataDir {
             Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?)
         })
         .map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => DataDirError::InUse {
-                path: path.display().to_string(),
-            },
+            io::ErrorKind::WouldBlock => DataDirError::InUse { path: path.display().to_string() },
             _ => DataDirError::io_in(&lock_path)(error),
         })?;
         // Make the lock file durable before anything else is created. Without it, the directory
         // would not be recognized as Hearth's.
         sync_directory(path).map_err(DataDirError::io_in(path))?;
-        Ok(Self {
-            path: path.to_owned(),
-            lock,
-        })
+        Ok(Self { path: path.to_owned(), lock })
     }
 
     /// Writes `identity`, durably and atomically.
@@ -307,9 +295,7 @@ impl DataDir {
             }
             Ok(())
         };
-        Ballast::new(&self.path)
-            .retry_if_full(write)
-            .map_err(DataDirError::io_in(&path))
+        Ballast::new(&self.path).retry_if_full(write).map_err(DataDirError::io_in(&path))
     }
 
     /// Rewrites the identity file and its copy if they differ, or the copy is missing. Returns
@@ -318,10 +304,7 @@ impl DataDir {
         self: &Arc<Self>,
         identity: &Identity,
     ) -> Result<bool, DataDirError> {
-        let (copy, file) = (
-            read_identity_copy(&self.path),
-            self.path.join(IDENTITY_FILE),
-        );
+        let (copy, file) = (read_identity_copy(&self.path), self.path.join(IDENTITY_FILE));
         let is_equal = copy.as_deref().map(str::as_bytes) == fs::read(file).ok().as_deref();
         if is_equal || !identity.pending_members.is_empty() {
             return Ok(false);
@@ -479,9 +462,7 @@ impl Identity {
 
     /// Returns whether this is the bootstrap node, which admits the other initial members.
     pub(crate) fn is_bootstrap_node(&self) -> bool {
-        self.initial_members
-            .first()
-            .is_some_and(|(id, _)| *id == self.node_id)
+        self.initial_members.first().is_some_and(|(id, _)| *id == self.node_id)
     }
 
     /// Returns whether this node joined an existing cluster or is a reserved member of one.
@@ -542,10 +523,7 @@ impl Identity {
 
 /// Creates `path` and its missing ancestors, accessible only to the owner.
 fn create_private_dir(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Syncs the ancestors of `dir`, some of which may have been created for it by this start or by an
@@ -597,21 +575,15 @@ fn read_identity_json(dir: &Path) -> io::Result<String> {
 
 pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError> {
     let path = dir.join(IDENTITY_FILE);
-    let damaged = |reason| DataDirError::IdentityCorrupt {
-        path: path.display().to_string(),
-        reason,
-    };
+    let damaged =
+        |reason| DataDirError::IdentityCorrupt { path: path.display().to_string(), reason };
     match read_identity_json(dir) {
         Ok(json) => match Identity::from_json(&json).map_err(damaged)? {
             // Reported separately from corruption, because `--rejoin` would move corrupt data
             // aside.
-            Identity {
-                feature_level: found @ ..LEVEL_OLDEST,
-                ..
-            } => Err(DataDirError::FormatTooOld {
-                path: dir.display().to_string(),
-                found,
-            }),
+            Identity { feature_level: found @ ..LEVEL_OLDEST, .. } => {
+                Err(DataDirError::FormatTooOld { path: dir.display().to_string(), found })
+            }
             identity => Ok(Some(identity)),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -671,14 +643,9 @@ mod tests {
             )
         );
         assert_eq!(Identity::from_json(&json).unwrap(), identity());
-        let newer = Identity {
-            feature_level: LEVEL_LATEST + 1,
-            ..identity()
-        };
+        let newer = Identity { feature_level: LEVEL_LATEST + 1, ..identity() };
         assert!(
-            Identity::from_json(&newer.to_json())
-                .unwrap_err()
-                .contains("a newer Hearth wrote it")
+            Identity::from_json(&newer.to_json()).unwrap_err().contains("a newer Hearth wrote it")
         );
     }
 
@@ -717,17 +684,11 @@ mod tests {
         let dir = TempDir::new().unwrap();
         fs::write(dir.path().join("notes.txt"), "mine").unwrap();
         assert_refused(dir.path(), "n1", "is not empty (found \"notes.txt\")");
-        let names: Vec<_> = fs::read_dir(dir.path())
-            .unwrap()
-            .map(|e| e.unwrap().file_name())
-            .collect();
+        let names: Vec<_> =
+            fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
         assert_eq!(names, ["notes.txt"]);
 
-        assert_refused(
-            &dir.path().join("notes.txt"),
-            "n1",
-            "notes.txt: Not a directory",
-        );
+        assert_refused(&dir.path().join("notes.txt"), "n1", "notes.txt: Not a directory");
     }
 
     #[test]
@@ -779,13 +740,7 @@ mod tests {
 
     #[test]
     fn corrupt_identity_is_not_replaced() {
-        let cases: [&[u8]; 5] = [
-            b"",
-            b"{}",
-            b"{\"format\":9}",
-            b"null",
-            b"{\"name\":\"\xee1\"}",
-        ];
+        let cases: [&[u8]; 5] = [b"", b"{}", b"{\"format\":9}", b"null", b"{\"name\":\"\xee1\"}"];
         for content in cases {
             let dir = TempDir::new().unwrap();
             fs::write(dir.path().join(IDENTITY_FILE), content).unwrap();

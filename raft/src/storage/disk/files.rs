@@ -66,11 +66,7 @@ pub(crate) fn with_path(path: &Path, error: io::Error) -> io::Error {
         kind => kind,
     };
     let (text, path) = (error.to_string(), path.display().to_string());
-    if text.contains(&path) {
-        error
-    } else {
-        io::Error::new(kind, format!("{path}: {text}"))
-    }
+    if text.contains(&path) { error } else { io::Error::new(kind, format!("{path}: {text}")) }
 }
 
 /// Guard that removes a file or directory on drop.

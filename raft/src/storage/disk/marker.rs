@@ -45,17 +45,11 @@ pub(crate) fn read<const N: usize>(path: &Path, magic: &[u8; 8]) -> io::Result<O
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => {
-            return Err(io::Error::new(
-                error.kind(),
-                format!("{}: {error}", path.display()),
-            ));
+            return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
         }
     };
     parse(&bytes, magic).map(Some).ok_or_else(|| {
-        corrupt_file_error(
-            path,
-            "the file is corrupt, or another version of Hearth wrote it",
-        )
+        corrupt_file_error(path, "the file is corrupt, or another version of Hearth wrote it")
     })
 }
 
@@ -88,17 +82,11 @@ mod tests {
         write(&path, MAGIC, [3, 258]).unwrap();
         assert_eq!(read(&path, MAGIC).unwrap(), Some([3, 258]));
         let good = fs::read(&path).unwrap();
-        assert_eq!(
-            good[..24],
-            *b"HEARTH?\x01\x03\0\0\0\0\0\0\0\x02\x01\0\0\0\0\0\0"
-        );
+        assert_eq!(good[..24], *b"HEARTH?\x01\x03\0\0\0\0\0\0\0\x02\x01\0\0\0\0\0\0");
         assert_eq!(good[24..], crc32fast::hash(&good[..24]).to_le_bytes());
         assert!(read::<2>(&path, b"HEARTH!\x01").is_err());
         let error = read::<2>(dir.path(), MAGIC).unwrap_err().to_string();
-        assert!(
-            error.starts_with(&dir.path().display().to_string()),
-            "{error}"
-        );
+        assert!(error.starts_with(&dir.path().display().to_string()), "{error}");
         assert!(read::<1>(&path, MAGIC).is_err());
         for offset in 0..good.len() {
             let mut flipped = good.clone();
@@ -107,10 +95,7 @@ mod tests {
                 fs::write(&path, bytes).unwrap();
                 let error = read::<2>(&path, MAGIC).unwrap_err();
                 assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-                assert!(
-                    error.to_string().contains("marker: the file is corrupt"),
-                    "{error}"
-                );
+                assert!(error.to_string().contains("marker: the file is corrupt"), "{error}");
             }
         }
     }

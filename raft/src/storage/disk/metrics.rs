@@ -21,7 +21,6 @@ impl DiskGauges {
     }
 
     pub(crate) fn observe(&self, free_bytes: u64) {
-        self.free_bytes
-            .set(i64::try_from(free_bytes).unwrap_or(i64::MAX));
+        self.free_bytes.set(i64::try_from(free_bytes).unwrap_or(i64::MAX));
     }
 }

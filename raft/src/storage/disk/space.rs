@@ -70,11 +70,8 @@ impl Ballast {
         if fs::metadata(&self.0).is_ok_and(|found| found.len() == BALLAST_BYTES) {
             return Ok(());
         }
-        let file: File = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&self.0)?;
+        let file: File =
+            OpenOptions::new().write(true).create(true).truncate(false).open(&self.0)?;
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, BALLAST_BYTES)?;
         Ok(())
     }
@@ -132,12 +129,7 @@ impl DiskMonitor {
     /// Fails if the free space cannot be read or the ballast cannot be deleted.
     pub(crate) fn new(dir: &Path, free_min: u64) -> io::Result<Arc<Self>> {
         let ballast = Ballast::new(dir);
-        let disk = Self {
-            dir: dir.to_owned(),
-            ballast,
-            free_min,
-            free_bytes: AtomicU64::new(0),
-        };
+        let disk = Self { dir: dir.to_owned(), ballast, free_min, free_bytes: AtomicU64::new(0) };
         disk.refresh()?;
         if disk.free_bytes() < BALLAST_BYTES && disk.ballast.release()? {
             disk.refresh()?;
@@ -152,10 +144,7 @@ impl DiskMonitor {
 
     /// Returns the free space as of the last check, with the configured minimum.
     pub(crate) fn space(&self) -> DiskSpace {
-        DiskSpace {
-            free_bytes: self.free_bytes(),
-            free_min: self.free_min,
-        }
+        DiskSpace { free_bytes: self.free_bytes(), free_min: self.free_min }
     }
 
     /// See [`DiskSpace::is_low`].
@@ -227,10 +216,7 @@ mod tests {
         assert!(low.is_low() && low.space().is_critical());
         let half = DiskMonitor::new(dir.path(), low.free_bytes() / 2 * 3).unwrap();
         assert!(half.is_low() && !half.space().is_critical());
-        assert!(
-            ballast.exists(),
-            "the ballast is released only if startup would fail otherwise"
-        );
+        assert!(ballast.exists(), "the ballast is released only if startup would fail otherwise");
     }
 
     #[test]
@@ -245,12 +231,7 @@ mod tests {
         assert!(ballast.retry_if_full(&mut full).is_err());
         ballast.reserve().unwrap();
         // Simulate a ballast that a power loss left incomplete.
-        OpenOptions::new()
-            .write(true)
-            .open(&ballast.0)
-            .unwrap()
-            .set_len(7)
-            .unwrap();
+        OpenOptions::new().write(true).open(&ballast.0).unwrap().set_len(7).unwrap();
         ballast.reserve().unwrap();
         assert_eq!(fs::metadata(&ballast.0).unwrap().len(), BALLAST_BYTES);
         assert!(ballast.retry_if_full(&mut full).is_err());

@@ -83,10 +83,7 @@ impl StagingDir {
             .to_string()
             .replace(['-', ':'], "");
         sync_directory(&self.path)?;
-        fs::rename(
-            &self.path,
-            self.dir.path().join(format!("{NEW_PREFIX}{time}")),
-        )?;
+        fs::rename(&self.path, self.dir.path().join(format!("{NEW_PREFIX}{time}")))?;
         sync_directory(self.dir.path())?;
         complete_pending(self.dir.path())?;
         let aside = self.dir.path().join(format!("{ASIDE_PREFIX}{time}"));
@@ -138,9 +135,7 @@ pub(crate) fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirE
     if dir.join(IDENTITY_FILE).try_exists().map_err(io_error)? {
         remove_if_exists(&staging_path).map_err(io_error)
     } else {
-        Err(DataDirError::IncompleteRestore {
-            path: dir.display().to_string(),
-        })
+        Err(DataDirError::IncompleteRestore { path: dir.display().to_string() })
     }
 }
 
@@ -153,9 +148,8 @@ fn find_pending(dir: &Path) -> io::Result<Option<(PathBuf, String)>> {
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if let Some(time) = name
-            .strip_prefix(NEW_PREFIX)
-            .or_else(|| name.strip_prefix(PLACING_PREFIX))
+        if let Some(time) =
+            name.strip_prefix(NEW_PREFIX).or_else(|| name.strip_prefix(PLACING_PREFIX))
         {
             return Ok(Some((entry.path(), time.to_owned())));
         }
@@ -235,11 +229,7 @@ mod tests {
     #[track_caller]
     fn assert_node_files(dir: &Path, content: &str) {
         for file in NODE_FILES {
-            assert_eq!(
-                fs::read_to_string(dir.join(file)).unwrap(),
-                content,
-                "{file}"
-            );
+            assert_eq!(fs::read_to_string(dir.join(file)).unwrap(), content, "{file}");
         }
     }
 
@@ -256,20 +246,11 @@ mod tests {
         let aside = staging.commit().unwrap().unwrap();
         assert_node_files(dir.path(), "new");
         assert_node_files(&aside, "old");
-        let mut remaining: Vec<_> = fs::read_dir(dir.path())
-            .unwrap()
-            .map(|e| e.unwrap().file_name())
-            .collect();
+        let mut remaining: Vec<_> =
+            fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
         remaining.retain(|name| !NODE_FILES.contains(&name.to_str().unwrap()));
         remaining.sort();
-        assert_eq!(
-            remaining,
-            [
-                "LOCK",
-                aside.file_name().unwrap().to_str().unwrap(),
-                "backup"
-            ]
-        );
+        assert_eq!(remaining, ["LOCK", aside.file_name().unwrap().to_str().unwrap(), "backup"]);
     }
 
     /// A replacement that crashes after any rename is completed on restart. A crash before the
@@ -291,10 +272,7 @@ mod tests {
             for file in NODE_FILES.iter().take(renames_done) {
                 fs::rename(dir.join(file), aside.join(file)).unwrap();
             }
-            for file in NODE_FILES
-                .iter()
-                .rev()
-                .take(renames_done.saturating_sub(NODE_FILES.len()))
+            for file in NODE_FILES.iter().rev().take(renames_done.saturating_sub(NODE_FILES.len()))
             {
                 fs::rename(new.join(file), dir.join(file)).unwrap();
             }
@@ -307,9 +285,7 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let staging_path = dir.path().join(STAGING_DIR);
         fs::create_dir(&staging_path).unwrap();
-        let error = recover_interrupted_replacement(dir.path())
-            .unwrap_err()
-            .to_string();
+        let error = recover_interrupted_replacement(dir.path()).unwrap_err().to_string();
         assert!(error.contains("was not completed"), "{error}");
         write_node_files(dir.path(), "old");
         recover_interrupted_replacement(dir.path()).unwrap();

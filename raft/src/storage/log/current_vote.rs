@@ -12,11 +12,7 @@ pub(crate) struct CurrentVote(Mutex<VoteV1>);
 impl CurrentVote {
     /// Wraps `vote`. `None` is represented as a vote for node 0 in term 0.
     pub(crate) fn new(vote: Option<VoteV1>) -> Self {
-        Self(Mutex::new(vote.unwrap_or(VoteV1 {
-            term: 0,
-            node_id: 0,
-            committed: false,
-        })))
+        Self(Mutex::new(vote.unwrap_or(VoteV1 { term: 0, node_id: 0, committed: false })))
     }
 
     pub(crate) fn set(&self, vote: VoteV1) {

@@ -37,10 +37,7 @@ impl Slot {
     }
 
     fn position(self) -> Position {
-        Position {
-            segment: self.segment,
-            offset: u64::from(self.offset),
-        }
+        Position { segment: self.segment, offset: u64::from(self.offset) }
     }
 }
 
@@ -74,10 +71,7 @@ impl EntryIndex {
             cache: VecDeque::new(),
             cache_bytes: 0,
             cache_bytes_max,
-            written_end: Position {
-                segment: 0,
-                offset: 0,
-            },
+            written_end: Position { segment: 0, offset: 0 },
         }
     }
 
@@ -92,10 +86,7 @@ impl EntryIndex {
     }
 
     pub(super) fn last_log_id(&self) -> Option<LogIdV1> {
-        self.slots.back().map(|slot| LogIdV1 {
-            term: slot.term,
-            index: self.next_index() - 1,
-        })
+        self.slots.back().map(|slot| LogIdV1 { term: slot.term, index: self.next_index() - 1 })
     }
 
     /// Removes all entries. The next entry will have the index `first`.
@@ -124,12 +115,7 @@ impl EntryIndex {
         }
         let offset = u32::try_from(position.offset).map_err(io::Error::other)?;
         let term = LogIdV1::from(entry.log_id).term;
-        self.slots.push_back(Slot {
-            term,
-            segment: position.segment,
-            offset,
-            len,
-        });
+        self.slots.push_back(Slot { term, segment: position.segment, offset, len });
         self.cache_bytes += payload_size_bytes(&entry.payload);
         self.cache.push_back(entry);
         self.evict_over_budget();
@@ -142,11 +128,7 @@ impl EntryIndex {
         let retained_count =
             usize::try_from(index.saturating_sub(self.first_index)).unwrap_or(usize::MAX);
         self.slots.truncate(retained_count);
-        while self
-            .cache
-            .back()
-            .is_some_and(|entry| entry.log_id.index >= index)
-        {
+        while self.cache.back().is_some_and(|entry| entry.log_id.index >= index) {
             self.evict_one(VecDeque::pop_back);
         }
         self.first_index = self.first_index.min(index);
@@ -159,11 +141,7 @@ impl EntryIndex {
         let purged =
             usize::try_from((index + 1).saturating_sub(self.first_index)).unwrap_or(usize::MAX);
         self.slots.drain(..purged.min(self.slots.len()));
-        while self
-            .cache
-            .front()
-            .is_some_and(|entry| entry.log_id.index <= index)
-        {
+        while self.cache.front().is_some_and(|entry| entry.log_id.index <= index) {
             self.evict_one(VecDeque::pop_front);
         }
         self.first_index = self.first_index.max(index + 1);
@@ -180,9 +158,7 @@ impl EntryIndex {
     /// Returns the index of the first entry that starts at or after `position`, or the next index
     /// if there is none.
     pub(super) fn first_index_from(&self, position: Position) -> u64 {
-        let before = self
-            .slots
-            .partition_point(|slot| slot.position() < position);
+        let before = self.slots.partition_point(|slot| slot.position() < position);
         self.first_index + before as u64
     }
 
@@ -215,10 +191,7 @@ impl EntryIndex {
         debug_assert!(self.cache.len() <= self.slots.len());
         debug_assert!(!self.cache.is_empty() || self.cache_bytes == 0);
         if let (Some(oldest), Some(newest)) = (self.cache.front(), self.cache.back()) {
-            debug_assert_eq!(
-                oldest.log_id.index,
-                self.next_index() - self.cache.len() as u64
-            );
+            debug_assert_eq!(oldest.log_id.index, self.next_index() - self.cache.len() as u64);
             debug_assert_eq!(newest.log_id.index, self.next_index() - 1);
         }
     }
@@ -294,15 +267,8 @@ impl EntryLookup {
         {
             batch.slots.push(slot);
         } else {
-            let file = segments
-                .iter()
-                .find(|segment| segment.number == slot.segment)
-                .cloned();
-            self.on_disk.push(ReadBatch {
-                segment: file,
-                first_index: index,
-                slots: vec![slot],
-            });
+            let file = segments.iter().find(|segment| segment.number == slot.segment).cloned();
+            self.on_disk.push(ReadBatch { segment: file, first_index: index, slots: vec![slot] });
         }
     }
 

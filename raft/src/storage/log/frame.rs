@@ -50,11 +50,7 @@ fn sector_remaining(offset: u64) -> u64 {
 /// sector tags.
 pub(super) fn end_offset(offset: u64, len: u64) -> u64 {
     let skip_tag = |offset: u64| {
-        if offset.is_multiple_of(SECTOR_BYTES) {
-            offset + 1
-        } else {
-            offset
-        }
+        if offset.is_multiple_of(SECTOR_BYTES) { offset + 1 } else { offset }
     };
     if len == 0 {
         return offset;
@@ -84,9 +80,7 @@ pub(super) fn strip_tags(offset: u64, mut bytes: &[u8], out: &mut Vec<u8>) -> Re
             }
             (offset, bytes) = (offset + 1, rest);
         }
-        let len = bytes
-            .len()
-            .min(usize::try_from(sector_remaining(offset)).unwrap_or(usize::MAX));
+        let len = bytes.len().min(usize::try_from(sector_remaining(offset)).unwrap_or(usize::MAX));
         let (chunk, rest) = bytes.split_at(len);
         out.extend_from_slice(chunk);
         (offset, bytes) = (offset + len as u64, rest);
@@ -116,24 +110,7 @@ impl Header {
     /// Decodes a header, or returns `None` if `bytes` is not a valid header for a file with this
     /// salt.
     pub(super) fn decode(bytes: &[u8; HEADER_BYTES], salt: u32) -> Option<Self> {
-        let [
-            format,
-            n0,
-            n1,
-            n2,
-            n3,
-            n4,
-            n5,
-            n6,
-            e0,
-            e1,
-            e2,
-            e3,
-            c0,
-            c1,
-            c2,
-            c3,
-        ] = *bytes;
+        let [format, n0, n1, n2, n3, n4, n5, n6, e0, e1, e2, e3, c0, c1, c2, c3] = *bytes;
         let is_valid = format == FORMAT_V1
             && u32::from_le_bytes([c0, c1, c2, c3]) == checksum(salt, &bytes[..12]);
         is_valid.then(|| Self {
@@ -166,11 +143,7 @@ impl Frame {
         buffer.clear();
         buffer.extend_from_slice(preamble);
         buffer.resize(preamble.len() + HEADER_BYTES, 0);
-        Self {
-            offset,
-            bytes: buffer,
-            header_offset: preamble.len(),
-        }
+        Self { offset, bytes: buffer, header_offset: preamble.len() }
     }
 
     /// Returns the file offset at which the next record will start.
@@ -186,9 +159,7 @@ impl Frame {
                 self.bytes.push(TAG);
                 continue;
             }
-            let len = data
-                .len()
-                .min(usize::try_from(sector_remaining(end)).unwrap_or(usize::MAX));
+            let len = data.len().min(usize::try_from(sector_remaining(end)).unwrap_or(usize::MAX));
             let (chunk, rest) = data.split_at(len);
             self.bytes.extend_from_slice(chunk);
             data = rest;
@@ -202,11 +173,7 @@ impl Frame {
     pub(super) fn seal(&mut self, number: u64, salt: u32) -> io::Result<()> {
         let extent_bytes = u32::try_from(self.bytes.len() - self.header_offset)
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "log: frame exceeds 4 GiB"))?;
-        let header = Header {
-            number,
-            extent_bytes,
-        }
-        .encode(salt);
+        let header = Header { number, extent_bytes }.encode(salt);
         self.bytes[self.header_offset..self.header_offset + HEADER_BYTES].copy_from_slice(&header);
         Ok(())
     }
@@ -218,10 +185,7 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let header = Header {
-            number: 0x0102,
-            extent_bytes: 0x0304,
-        };
+        let header = Header { number: 0x0102, extent_bytes: 0x0304 };
         let bytes = header.encode(7);
         assert_eq!(bytes[..12], [1, 2, 1, 0, 0, 0, 0, 0, 4, 3, 0, 0]);
         assert_eq!(bytes[12..], checksum(7, &bytes[..12]).to_le_bytes());
@@ -237,24 +201,17 @@ mod tests {
     /// Covers lengths around the sector size, starting at every aligned offset within a sector.
     #[test]
     fn round_trips_data_and_tags_each_sector() {
-        let data: Vec<u8> = (0..3000u32)
-            .map(|offset| u8::try_from(offset % 251).unwrap())
-            .collect();
+        let data: Vec<u8> =
+            (0..3000u32).map(|offset| u8::try_from(offset % 251).unwrap()).collect();
         for start in (0..SECTOR_BYTES).step_by(16) {
-            for len in [
-                0, 1, 15, 16, 480, 495, 496, 497, 511, 512, 513, 1022, 1023, 1024, 3000,
-            ] {
+            for len in [0, 1, 15, 16, 480, 495, 496, 497, 511, 512, 513, 1022, 1023, 1024, 3000] {
                 let mut frame = Frame::new(start, &[], Vec::new());
                 let offset = frame.end();
                 for chunk in data[..len].chunks(97) {
                     frame.append(chunk);
                 }
                 let end = frame.end();
-                assert_eq!(
-                    end,
-                    end_offset(offset, len as u64),
-                    "{len} bytes at {offset}"
-                );
+                assert_eq!(end, end_offset(offset, len as u64), "{len} bytes at {offset}");
                 let mut out = Vec::new();
                 strip_tags(offset, &frame.bytes[HEADER_BYTES..], &mut out).unwrap();
                 assert_eq!(out, data[..len]);

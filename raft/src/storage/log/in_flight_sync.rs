@@ -18,10 +18,7 @@ pub(crate) struct InFlightSync {
 
 impl Default for InFlightSync {
     fn default() -> Self {
-        Self {
-            created: Instant::now(),
-            started_ns: AtomicU64::new(0),
-        }
+        Self { created: Instant::now(), started_ns: AtomicU64::new(0) }
     }
 }
 
@@ -31,21 +28,14 @@ impl InFlightSync {
         let started = Instant::now();
         let ns = u64::try_from(started.duration_since(self.created).as_nanos()).unwrap_or(u64::MAX);
         self.started_ns.store(ns.max(1), Ordering::Relaxed);
-        SyncGuard {
-            in_flight_sync: Arc::clone(self),
-            started,
-        }
+        SyncGuard { in_flight_sync: Arc::clone(self), started }
     }
 
     /// Returns how long the current sync has been in flight, if there is one.
     pub(crate) fn elapsed(&self) -> Option<Duration> {
         match self.started_ns.load(Ordering::Relaxed) {
             0 => None,
-            ns => Some(
-                self.created
-                    .elapsed()
-                    .saturating_sub(Duration::from_nanos(ns)),
-            ),
+            ns => Some(self.created.elapsed().saturating_sub(Duration::from_nanos(ns))),
         }
     }
 }
@@ -79,18 +69,12 @@ pub(crate) struct StallDetector {
 
 impl StallDetector {
     pub(crate) fn new(in_flight_sync: Arc<InFlightSync>, timeout: Duration) -> Self {
-        Self {
-            in_flight_sync,
-            apply_blocked_ms: Arc::default(),
-            timeout,
-        }
+        Self { in_flight_sync, apply_blocked_ms: Arc::default(), timeout }
     }
 
     /// Returns how long the log has been blocked, if that exceeds the timeout.
     pub(crate) fn stalled_for(&self) -> Option<Duration> {
-        self.in_flight_sync
-            .elapsed()
-            .filter(|elapsed| *elapsed > self.timeout)
+        self.in_flight_sync.elapsed().filter(|elapsed| *elapsed > self.timeout)
     }
 
     /// Records for how long committed entries have been waiting without any being applied.

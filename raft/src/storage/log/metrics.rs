@@ -30,7 +30,6 @@ impl LogGauges {
     }
 
     pub(crate) fn observe(&self, disk_bytes: u64) {
-        self.bytes
-            .set(i64::try_from(disk_bytes).unwrap_or(i64::MAX));
+        self.bytes.set(i64::try_from(disk_bytes).unwrap_or(i64::MAX));
     }
 }

@@ -111,11 +111,7 @@ pub struct LogOptions {
 
 impl Default for LogOptions {
     fn default() -> Self {
-        Self {
-            segment_bytes: 32 << 20,
-            cache_bytes_max: 8 << 20,
-            read_bytes_max: 1 << 20,
-        }
+        Self { segment_bytes: 32 << 20, cache_bytes_max: 8 << 20, read_bytes_max: 1 << 20 }
     }
 }
 
@@ -177,19 +173,15 @@ impl LogStore {
         // distinguishes the two cases.
         let files = segment::list_files(dir)?;
         let newest = files.keys().next_back().copied().unwrap_or(1);
-        let is_uninitialized = files.values().try_fold(true, |all, path| {
-            Ok::<_, io::Error>(all && is_all_zeros(path)?)
-        })?;
+        let is_uninitialized = files
+            .values()
+            .try_fold(true, |all, path| Ok::<_, io::Error>(all && is_all_zeros(path)?))?;
         if is_uninitialized {
             let segment = Segment::create(dir, 1)?;
             write_exact(&segment.file, &state::initial_frame()?.bytes, 0)?;
         }
         segment::sync_all(dir)?;
-        SegmentMarker {
-            segment: newest,
-            durable_end: 0,
-        }
-        .write(&marker_path)
+        SegmentMarker { segment: newest, durable_end: 0 }.write(&marker_path)
     }
 
     /// Opens the log in `dir`, discarding a torn last write.
@@ -211,11 +203,7 @@ impl LogStore {
         segment::sync_all(dir)?;
         let segment = recovered.newest_segment.clone();
         // The marker may still point to the previous segment, and its offset is stale.
-        SegmentMarker {
-            segment: segment.number,
-            durable_end: segment.end,
-        }
-        .write(&marker_path)?;
+        SegmentMarker { segment: segment.number, durable_end: segment.end }.write(&marker_path)?;
 
         let buckets =
             prometheus::exponential_buckets(0.000_05, 2.0, 18).map_err(io::Error::other)?;
@@ -237,20 +225,9 @@ impl LogStore {
             current_vote,
         });
         let ballast = Ballast::new(dir.parent().unwrap_or(dir));
-        let writer = Writer {
-            dir: dir.to_owned(),
-            marker_path,
-            segment,
-            ballast,
-        };
+        let writer = Writer { dir: dir.to_owned(), marker_path, segment, ballast };
         let writer = writer.spawn(Arc::clone(&shared))?;
-        Ok(Self {
-            shared: Arc::new(LogStoreInner {
-                shared,
-                writer,
-                _lock: lock,
-            }),
-        })
+        Ok(Self { shared: Arc::new(LogStoreInner { shared, writer, _lock: lock }) })
     }
 
     /// Returns whether nothing has ever been written to the log.
@@ -271,12 +248,7 @@ impl LogStore {
 
     /// Returns the size of the log on disk, in bytes.
     pub fn disk_bytes(&self) -> u64 {
-        self.shared
-            .lock()
-            .segments
-            .iter()
-            .map(|segment| segment.file_len)
-            .sum()
+        self.shared.lock().segments.iter().map(|segment| segment.file_len).sum()
     }
 
     /// Returns the index up to which the log must be purged for the remaining written entries to
@@ -287,15 +259,10 @@ impl LogStore {
         let oldest_retained = wal.segments.iter().rev().find_map(|segment| {
             let offset = segment.end.checked_sub(remaining);
             remaining = remaining.saturating_sub(segment.end);
-            Some(Position {
-                segment: segment.number,
-                offset: offset?,
-            })
+            Some(Position { segment: segment.number, offset: offset? })
         });
         oldest_retained
-            .map_or(wal.entries.first_index(), |position| {
-                wal.entries.first_index_from(position)
-            })
+            .map_or(wal.entries.first_index(), |position| wal.entries.first_index_from(position))
             .saturating_sub(1)
     }
 
@@ -326,11 +293,7 @@ impl LogStore {
 
     /// Returns the error that permanently stopped writes, if any.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.shared
-            .lock()
-            .check_not_failed()
-            .err()
-            .map(|error| error.to_string())
+        self.shared.lock().check_not_failed().err().map(|error| error.to_string())
     }
 
     /// Returns the tracker of in-flight fdatasync calls.
@@ -354,10 +317,7 @@ impl LogStore {
             wal.add_waiter(Waiter::Signal(done));
             Ok(())
         })?;
-        durable
-            .await
-            .map_err(|_| io::Error::other("the log writer stopped"))
-            .flatten()
+        durable.await.map_err(|_| io::Error::other("the log writer stopped")).flatten()
     }
 
     /// Reads the entries with `from <= index < to`, up to `bytes_max` bytes but at least one entry.
@@ -490,9 +450,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         self.shared.update(|wal| {
-            entries
-                .into_iter()
-                .try_for_each(|entry| wal.append(entry))?;
+            entries.into_iter().try_for_each(|entry| wal.append(entry))?;
             wal.add_waiter(Waiter::Raft(callback));
             Ok(())
         })

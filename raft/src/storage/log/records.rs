@@ -143,9 +143,7 @@ pub(crate) fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
     if u64::from(len) > BODY_BYTES_MAX {
         return Err(record_too_large(len as usize));
     }
-    let body = rest
-        .get(..len as usize)
-        .ok_or_else(|| invalid_data("truncated record body"))?;
+    let body = rest.get(..len as usize).ok_or_else(|| invalid_data("truncated record body"))?;
     if u32::from_le_bytes([c0, c1, c2, c3]) != checksum(&header[..5], [body, &[]]) {
         return Err(invalid_data("record checksum mismatch"));
     }
@@ -183,10 +181,7 @@ fn decode_entry(body: &[u8]) -> io::Result<Entry> {
         bytes.copy_from_slice(&numbers[at..at + 8]);
         u64::from_le_bytes(bytes)
     };
-    let id = LogIdV1 {
-        term: read_u64(0),
-        index: read_u64(8),
-    };
+    let id = LogIdV1 { term: read_u64(0), index: read_u64(8) };
     Ok(Entry {
         log_id: id.into(),
         payload: payload_from_parts(*kind, Bytes::copy_from_slice(payload))?,
@@ -216,9 +211,7 @@ mod tests {
     fn encoded_bytes(put: impl FnOnce(&mut Frame) -> io::Result<()>) -> Vec<u8> {
         let mut frame = Frame::new(0, &[], Vec::new());
         put(&mut frame).unwrap();
-        frame
-            .bytes
-            .split_off(crate::storage::log::frame::HEADER_BYTES)
+        frame.bytes.split_off(crate::storage::log::frame::HEADER_BYTES)
     }
 
     fn encode(record: &Record) -> Vec<u8> {
@@ -233,26 +226,12 @@ mod tests {
     }
 
     fn sample_records() -> [(&'static str, Record); 8] {
-        let id = LogIdV1 {
-            term: 2,
-            index: 256,
-        };
-        let vote = VoteV1 {
-            term: 2,
-            node_id: 3,
-            committed: true,
-        };
-        let prior_state = PriorStateV1 {
-            vote: Some(vote),
-            committed: Some(id),
-            purged: None,
-            last: Some(id),
-        };
+        let id = LogIdV1 { term: 2, index: 256 };
+        let vote = VoteV1 { term: 2, node_id: 3, committed: true };
+        let prior_state =
+            PriorStateV1 { vote: Some(vote), committed: Some(id), purged: None, last: Some(id) };
         let command = Command::encode(&age("n", 9)).unwrap();
-        let member = Member {
-            level: 6,
-            ..Member::new("a", "b")
-        };
+        let member = Member { level: 6, ..Member::new("a", "b") };
         let membership = Membership::new(vec![[1].into()], BTreeMap::from([(1, member)])).unwrap();
         let entry = |index, payload| {
             let log_id = LogId::new_term_index(2, index);
@@ -261,14 +240,8 @@ mod tests {
         [
             ("prior state", Record::PriorState(prior_state)),
             ("entry blank", entry(255, EntryPayload::Blank)),
-            (
-                "entry command",
-                entry(256, EntryPayload::Normal(command.into())),
-            ),
-            (
-                "entry membership",
-                entry(257, EntryPayload::Membership(membership)),
-            ),
+            ("entry command", entry(256, EntryPayload::Normal(command.into()))),
+            ("entry membership", entry(257, EntryPayload::Membership(membership))),
             ("vote", Record::Vote(vote)),
             ("committed", Record::Committed(id)),
             ("truncated", Record::Truncated(7)),
@@ -303,11 +276,9 @@ mod tests {
 
     #[test]
     fn reports_records_written_by_newer_version() {
-        for (kind, message) in [
-            (99, "kind 99"),
-            (VOTE, "vote: format 9"),
-            (ENTRY, "entry: format 9"),
-        ] {
+        for (kind, message) in
+            [(99, "kind 99"), (VOTE, "vote: format 9"), (ENTRY, "entry: format 9")]
+        {
             let body = [9; ENTRY_HEADER_BYTES];
             let bytes = encoded_bytes(|frame| put_record(frame, kind, [&body, &[]]).map(drop));
             let error = read(&bytes).unwrap_err().to_string();

@@ -45,10 +45,7 @@ pub(super) fn recover(
     cache_bytes_max: u64,
 ) -> io::Result<RecoveredLog> {
     let Some(newest) = SegmentMarker::read(marker_path)? else {
-        return Err(invalid_data(format!(
-            "{} is missing",
-            marker_path.display()
-        )));
+        return Err(invalid_data(format!("{} is missing", marker_path.display())));
     };
     let (files, last_segment_number) = list_segments(dir, newest.segment)?;
     // Segments before a gap were purged, but a crash undid their deletion. If they were not purged,
@@ -70,11 +67,7 @@ pub(super) fn recover(
             continue;
         }
         let mut segment = Segment::open(*number, path.clone())?;
-        let durable_end = if *number == newest.segment {
-            newest.durable_end
-        } else {
-            0
-        };
+        let durable_end = if *number == newest.segment { newest.durable_end } else { 0 };
         if segment.file_len < durable_end {
             let file_bytes = segment.file_len;
             return Err(segment.corruption_error(
@@ -103,18 +96,11 @@ pub(super) fn recover(
         salt = scan.salt;
         segment.end = scan.end;
         last_frame_offset = scan.last_frame_offset;
-        torn = scan
-            .torn_end
-            .map(|torn_end| (segment.clone(), scan.end, torn_end));
+        torn = scan.torn_end.map(|torn_end| (segment.clone(), scan.end, torn_end));
         segments.push_back(segment);
     }
     let first = replay.entries.first_index();
-    if replay
-        .hard_state
-        .purged
-        .map_or(0, |purged| purged.index + 1)
-        < first
-    {
+    if replay.hard_state.purged.map_or(0, |purged| purged.index + 1) < first {
         let purged = replay.hard_state.purged.map(|purged| purged.index);
         return Err(invalid_data(format!(
             "a segment is missing: entries up to index {} were not found, but the last purged \
@@ -137,10 +123,7 @@ pub(super) fn recover(
         fs::remove_file(path)?;
     }
     let mut entries = replay.entries;
-    entries.set_written(Position {
-        segment: newest.number,
-        offset: newest.end,
-    });
+    entries.set_written(Position { segment: newest.number, offset: newest.end });
     Ok(RecoveredLog {
         hard_state: replay.hard_state,
         entries,
@@ -213,10 +196,7 @@ fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
     let mut offset = from;
     while offset < to {
         let len = (to - offset).min(ZEROS.len() as u64);
-        file.write_all_at(
-            &ZEROS[..usize::try_from(len).unwrap_or(ZEROS.len())],
-            offset,
-        )?;
+        file.write_all_at(&ZEROS[..usize::try_from(len).unwrap_or(ZEROS.len())], offset)?;
         offset += len;
     }
     Ok(())
@@ -248,16 +228,8 @@ struct SegmentScan {
 impl Replay {
     fn new(cache_bytes_max: u64, offset_max: u64) -> Self {
         let mut entries = EntryIndex::new(cache_bytes_max);
-        entries.set_written(Position {
-            segment: u32::MAX,
-            offset: u64::MAX,
-        });
-        Self {
-            hard_state: HardState::default(),
-            entries,
-            last_frame_number: None,
-            offset_max,
-        }
+        entries.set_written(Position { segment: u32::MAX, offset: u64::MAX });
+        Self { hard_state: HardState::default(), entries, last_frame_number: None, offset_max }
     }
 
     /// Replays `segment`. Only the newest segment may end in a torn frame.
@@ -348,20 +320,13 @@ impl Replay {
             bytes.clear();
             bytes.resize(body_len, 0);
             read_or_zero_fill(&mut reader, &mut bytes)?;
-            let position = Position {
-                segment: segment.number,
-                offset: frame_offset + HEADER_BYTES as u64,
-            };
+            let position =
+                Position { segment: segment.number, offset: frame_offset + HEADER_BYTES as u64 };
             let frame_end = position.offset + body_len as u64;
             match decode_frame(segment, position, &bytes) {
                 Ok(records) => self.apply(segment, is_empty, records)?,
                 Err(corruption) if is_newest => {
-                    break Some(check_torn_frame(
-                        segment,
-                        frame_offset,
-                        frame_end,
-                        corruption,
-                    )?);
+                    break Some(check_torn_frame(segment, frame_offset, frame_end, corruption)?);
                 }
                 Err(corruption) => return Err(corruption),
             }
@@ -371,13 +336,7 @@ impl Replay {
             }
             (end, is_empty) = (frame_end, false);
         };
-        Ok(SegmentScan {
-            salt,
-            last_frame_offset,
-            end,
-            is_empty,
-            torn_end,
-        })
+        Ok(SegmentScan { salt, last_frame_offset, end, is_empty, torn_end })
     }
 
     /// Applies the records of one frame. `is_first_frame` is true for the first frame of a segment.
@@ -388,12 +347,7 @@ impl Replay {
         records: Vec<LocatedRecord>,
     ) -> io::Result<()> {
         let mut at_segment_start = is_first_frame;
-        for LocatedRecord {
-            record,
-            position,
-            len,
-        } in records
-        {
+        for LocatedRecord { record, position, len } in records {
             if at_segment_start != matches!(record, Record::PriorState(_)) {
                 return Err(segment.corruption_error(
                     position.offset,
@@ -427,20 +381,12 @@ impl Replay {
     /// Handles the first record of a segment. Initializes the state from it if this is the oldest
     /// segment, and otherwise checks it against the state replayed so far.
     fn begin_segment(&mut self, prior_state: PriorStateV1) -> Result<(), String> {
-        let PriorStateV1 {
-            vote,
-            committed,
-            purged,
-            last,
-        } = prior_state;
+        let PriorStateV1 { vote, committed, purged, last } = prior_state;
         let next_index = last.map_or(0, |last| last.index + 1);
         if self.last_frame_number.is_none() {
             self.entries.reset(next_index);
-        } else if (
-            self.hard_state.vote,
-            self.hard_state.purged,
-            self.entries.next_index(),
-        ) != (vote, purged, next_index)
+        } else if (self.hard_state.vote, self.hard_state.purged, self.entries.next_index())
+            != (vote, purged, next_index)
         {
             return Err(format!(
                 "segment state mismatch: the preceding segments end with {:?} and next index {}, \
@@ -449,11 +395,7 @@ impl Replay {
                 self.entries.next_index()
             ));
         }
-        self.hard_state = HardState {
-            vote,
-            committed,
-            purged,
-        };
+        self.hard_state = HardState { vote, committed, purged };
         Ok(())
     }
 }
@@ -478,10 +420,8 @@ fn decode_frame(
     let mut located = Vec::new();
     let mut at = 0;
     while at < untagged.len() {
-        let position = Position {
-            offset: frame::end_offset(position.offset, at as u64),
-            ..position
-        };
+        let position =
+            Position { offset: frame::end_offset(position.offset, at as u64), ..position };
         let (record, len) = records::read(&untagged[at..])
             .map_err(|error| segment.annotate_error(position.offset, &error))?;
         located.push(LocatedRecord {
@@ -517,10 +457,7 @@ pub(super) fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
     while let Some(shorter) = bytes.strip_suffix(&[0; SECTOR_LEN]) {
         bytes = shorter;
     }
-    bytes
-        .iter()
-        .rposition(|byte| *byte != 0)
-        .map_or(0, |last| last + 1)
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 /// Checks the data after the last frame when there is no header at `offset`. The data must be
@@ -538,9 +475,8 @@ fn check_headerless_tail(
     let written_end = offset + rest.len() as u64;
     // A shorter tail is only a partial header.
     if rest.len() >= HEADER_BYTES {
-        let first = usize::try_from(SECTOR_BYTES - offset % SECTOR_BYTES)
-            .unwrap_or(0)
-            .min(rest.len());
+        let first =
+            usize::try_from(SECTOR_BYTES - offset % SECTOR_BYTES).unwrap_or(0).min(rest.len());
         let (first_sector, sectors) = rest.split_at(first);
         let torn = first_sector.iter().all(|byte| *byte == 0)
             && sectors
@@ -554,10 +490,7 @@ fn check_headerless_tail(
     }
     // A crash can only tear the last frame. If another frame follows, a durable frame was lost.
     let has_later_frame = rest.windows(HEADER_BYTES).step_by(16).any(|bytes| {
-        let header = bytes
-            .try_into()
-            .ok()
-            .and_then(|bytes| Header::decode(bytes, expected.salt));
+        let header = bytes.try_into().ok().and_then(|bytes| Header::decode(bytes, expected.salt));
         header.is_some_and(|header| header.number >= expected.number)
     });
     if has_later_frame {
@@ -581,9 +514,7 @@ fn check_torn_frame(
     while start < end {
         let sector_end = ((start / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
         let tail_index = |offset: u64| {
-            usize::try_from(offset - frame_start)
-                .unwrap_or(usize::MAX)
-                .min(rest.len())
+            usize::try_from(offset - frame_start).unwrap_or(usize::MAX).min(rest.len())
         };
         let sector = &rest[tail_index(start)..tail_index(sector_end)];
         if sector.iter().all(|byte| *byte == 0) || segment.file_len < sector_end {
@@ -594,11 +525,7 @@ fn check_torn_frame(
         start = sector_end;
     }
     // If no sector is missing, or if data follows the frame, it was durable and is now corrupt.
-    if has_missing_sector && written_end <= end {
-        Ok(written_end)
-    } else {
-        Err(corruption)
-    }
+    if has_missing_sector && written_end <= end { Ok(written_end) } else { Err(corruption) }
 }
 
 /// Fills `bytes` from `reader`, padding with zeros past the end of the file.

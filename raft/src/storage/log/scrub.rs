@@ -22,9 +22,7 @@ impl LogStore {
                 let reason = format!("{} is missing", marker_path.display());
                 return Err(io::Error::new(io::ErrorKind::NotFound, reason));
             }
-            segments
-                .iter()
-                .try_for_each(|segment| self.scrub_segment(segment).map(|()| pause()))
+            segments.iter().try_for_each(|segment| self.scrub_segment(segment).map(|()| pause()))
         };
         match verify().or_else(|_| verify()) {
             Ok(()) => Ok(None),
@@ -73,7 +71,6 @@ impl LogStore {
     /// # Errors
     /// Fails if the log has failed.
     pub(crate) async fn remove_purged_segments(&self) -> io::Result<()> {
-        self.update_and_sync(|wal| wal.hard_state.purged.map_or(Ok(()), |id| wal.purge(id)))
-            .await
+        self.update_and_sync(|wal| wal.hard_state.purged.map_or(Ok(()), |id| wal.purge(id))).await
     }
 }

@@ -47,10 +47,7 @@ impl Preamble {
         let number = |at: usize| {
             u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
         };
-        let preamble = Self {
-            number: number(8),
-            salt: number(12),
-        };
+        let preamble = Self { number: number(8), salt: number(12) };
         (preamble.encode() == *bytes).then_some(preamble)
     }
 }
@@ -75,12 +72,7 @@ impl Segment {
         // A file left by an earlier attempt is safe to truncate, because the marker does not
         // reference it.
         let mut options = OpenOptions::new();
-        let file = options
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&path);
+        let file = options.read(true).write(true).create(true).truncate(true).open(&path);
         let file = file.map_err(|error| {
             io::Error::new(error.kind(), format!("{}: {error}", path.display()))
         })?;
@@ -130,10 +122,7 @@ impl Segment {
 
     /// Adds the segment path and `offset` to `error`.
     pub(super) fn annotate_error(&self, offset: u64, error: &io::Error) -> io::Error {
-        io::Error::new(
-            error.kind(),
-            format!("{} at offset {offset}: {error}", self.path.display()),
-        )
+        io::Error::new(error.kind(), format!("{} at offset {offset}: {error}", self.path.display()))
     }
 
     pub(super) fn corruption_error(&self, offset: u64, reason: &str) -> io::Error {
@@ -150,9 +139,7 @@ pub(super) fn list_files(dir: &Path) -> io::Result<BTreeMap<u32, PathBuf>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
         let entry_path = entry?.path();
-        let number = entry_path
-            .file_stem()
-            .and_then(|stem| stem.to_str()?.parse().ok());
+        let number = entry_path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
         if let Some(number) = number
             && entry_path == path(dir, number)
         {
@@ -178,10 +165,8 @@ pub(crate) fn write_exact(file: &File, bytes: &[u8], offset: u64) -> io::Result<
         return Ok(());
     }
     file.write_at(&bytes[written..], offset + written as u64)?;
-    let reason = format!(
-        "short write of {} bytes at offset {offset}: wrote only {written}",
-        bytes.len()
-    );
+    let reason =
+        format!("short write of {} bytes at offset {offset}: wrote only {written}", bytes.len());
     Err(io::Error::new(io::ErrorKind::WriteZero, reason))
 }
 
@@ -191,10 +176,7 @@ mod tests {
 
     #[test]
     fn preamble_matches_golden_bytes() {
-        let preamble = Preamble {
-            number: 258,
-            salt: 7,
-        };
+        let preamble = Preamble { number: 258, salt: 7 };
         let good = preamble.encode();
         assert_eq!(good[..16], *b"HEARTHW\x01\x02\x01\0\0\x07\0\0\0");
         assert_eq!(good[16..20], crc32fast::hash(&good[..16]).to_le_bytes());
@@ -205,14 +187,9 @@ mod tests {
     #[test]
     fn lists_only_segment_files() {
         let dir = tempfile::TempDir::new().unwrap();
-        for name in [
-            "00000002.wal",
-            "00000010.wal",
-            "2.wal",
-            "00000003.new",
-            "x.wal",
-            "100000000.wal",
-        ] {
+        for name in
+            ["00000002.wal", "00000010.wal", "2.wal", "00000003.new", "x.wal", "100000000.wal"]
+        {
             fs::write(dir.path().join(name), "").unwrap();
         }
         let numbers: Vec<u32> = list_files(dir.path()).unwrap().into_keys().collect();

@@ -24,10 +24,7 @@ impl SegmentMarker {
             return Ok(None);
         };
         let segment = u32::try_from(segment).map_err(|error| corrupt_file_error(path, error))?;
-        Ok(Some(Self {
-            segment,
-            durable_end,
-        }))
+        Ok(Some(Self { segment, durable_end }))
     }
 
     /// Writes the marker durably. Blocks on disk I/O.

@@ -58,22 +58,12 @@ pub(super) struct WriteGroup {
 
 impl WriteGroup {
     fn new(segment: u32, salt: u32, frame: Frame) -> Self {
-        Self {
-            segment,
-            salt,
-            frame,
-            waiters: Vec::new(),
-            last_index: None,
-            purge_index: None,
-        }
+        Self { segment, salt, frame, waiters: Vec::new(), last_index: None, purge_index: None }
     }
 
     /// Returns the current end position of the group's frame.
     pub(super) fn end(&self) -> Position {
-        Position {
-            segment: self.segment,
-            offset: self.frame.end(),
-        }
+        Position { segment: self.segment, offset: self.frame.end() }
     }
 }
 
@@ -117,10 +107,7 @@ impl Wal {
             salt,
             last_frame_number,
         } = recovered;
-        let end = Position {
-            segment: newest.number,
-            offset: newest.end,
-        };
+        let end = Position { segment: newest.number, offset: newest.end };
         let prior = prior_state(&hard_state, &entries);
         let open = next_group(end, salt, segment_bytes, &prior, Vec::new())?;
         Ok(Self {
@@ -211,11 +198,7 @@ impl Wal {
             if !is_flush_requested && !is_final_flush {
                 return Ok(None);
             }
-            if let Some(committed) = self
-                .hard_state
-                .committed
-                .filter(|_| self.is_committed_dirty)
-            {
+            if let Some(committed) = self.hard_state.committed.filter(|_| self.is_committed_dirty) {
                 records::put_committed(&mut self.open_group.frame, &committed)?;
                 self.is_committed_dirty = false;
             }
@@ -232,9 +215,7 @@ impl Wal {
     /// Removes and returns the waiters of all groups that have not been handed to the writer.
     pub(super) fn take_waiters(&mut self) -> Vec<Waiter> {
         let groups = self.closed_groups.iter_mut().chain([&mut self.open_group]);
-        groups
-            .flat_map(|group| std::mem::take(&mut group.waiters))
-            .collect()
+        groups.flat_map(|group| std::mem::take(&mut group.waiters)).collect()
     }
 
     /// Keeps a frame's buffer for reuse.
@@ -248,8 +229,7 @@ impl Wal {
     pub(super) fn close_segment(&mut self) -> io::Result<()> {
         let prior = prior_state(&self.hard_state, &self.entries);
         let next = first_group(self.open_group.segment + 1, &prior, Vec::new())?;
-        self.closed_groups
-            .push_back(std::mem::replace(&mut self.open_group, next));
+        self.closed_groups.push_back(std::mem::replace(&mut self.open_group, next));
         Ok(())
     }
 
@@ -273,24 +253,14 @@ impl Wal {
                 >= (self.open_group.segment, self.open_group.frame.end()),
             "log frames must not overlap"
         );
-        self.closed_groups
-            .push_back(std::mem::replace(&mut self.open_group, next));
+        self.closed_groups.push_back(std::mem::replace(&mut self.open_group, next));
         Ok(())
     }
 }
 
 fn prior_state(hard_state: &HardState, entries: &EntryIndex) -> PriorStateV1 {
-    let HardState {
-        vote,
-        committed,
-        purged,
-    } = *hard_state;
-    PriorStateV1 {
-        vote,
-        committed,
-        purged,
-        last: entries.last_log_id().or(purged),
-    }
+    let HardState { vote, committed, purged } = *hard_state;
+    PriorStateV1 { vote, committed, purged, last: entries.last_log_id().or(purged) }
 }
 
 /// Creates the group that follows position `end`, in the same segment or in the next one.
@@ -305,19 +275,12 @@ fn next_group(
     if offset >= segment_bytes {
         return first_group(end.segment + 1, prior, buffer);
     }
-    Ok(WriteGroup::new(
-        end.segment,
-        salt,
-        Frame::new(offset, &[], buffer),
-    ))
+    Ok(WriteGroup::new(end.segment, salt, Frame::new(offset, &[], buffer)))
 }
 
 /// Creates the first group of a segment.
 fn first_group(segment: u32, prior: &PriorStateV1, buffer: Vec<u8>) -> io::Result<WriteGroup> {
-    let preamble = Preamble {
-        number: segment,
-        salt: rand::random(),
-    };
+    let preamble = Preamble { number: segment, salt: rand::random() };
     let mut frame = Frame::new(0, &preamble.encode(), buffer);
     records::put_prior_state(&mut frame, prior)?;
     Ok(WriteGroup::new(segment, preamble.salt, frame))

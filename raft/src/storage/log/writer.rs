@@ -65,10 +65,7 @@ impl Writer {
                 }
                 Ok(None) => {
                     wal.is_writer_idle = true;
-                    wal = shared
-                        .work_available
-                        .wait(wal)
-                        .unwrap_or_else(PoisonError::into_inner);
+                    wal = shared.work_available.wait(wal).unwrap_or_else(PoisonError::into_inner);
                     wal.is_writer_idle = false;
                     continue;
                 }
@@ -106,10 +103,7 @@ impl Writer {
         let mut purged_segments = Vec::new();
         {
             let mut wal = shared.lock();
-            debug_assert_eq!(
-                (end.segment, end.offset),
-                (self.segment.number, self.segment.end)
-            );
+            debug_assert_eq!((end.segment, end.offset), (self.segment.number, self.segment.end));
             wal.entries.set_written(end);
             self.segment.last_index = self.segment.last_index.max(group.last_index);
             match wal.segments.back_mut() {
@@ -169,20 +163,14 @@ impl Writer {
             // Sync the directory entry and the marker before reporting anything in the new segment
             // as durable.
             File::open(&self.dir)?.sync_all()?;
-            let marker = SegmentMarker {
-                segment: group.segment,
-                durable_end: group.frame.end(),
-            };
+            let marker = SegmentMarker { segment: group.segment, durable_end: group.frame.end() };
             self.retry_while_disk_full(shared, |writer| marker.write(&writer.marker_path))
         });
         result.map_err(|error| self.segment.annotate_error(group.frame.offset, &error))
     }
 
     fn append(&mut self, group: &WriteGroup, shared: &SharedLog) -> io::Result<()> {
-        assert!(
-            group.frame.offset >= self.segment.end,
-            "a frame must not overwrite a durable one"
-        );
+        assert!(group.frame.offset >= self.segment.end, "a frame must not overwrite a durable one");
         let end = group.frame.end();
         if end > self.segment.file_len {
             // Preallocate first so that the frame write cannot run out of space. A failed frame

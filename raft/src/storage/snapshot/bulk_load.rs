@@ -24,10 +24,7 @@ pub(super) struct BulkLoader<K, V> {
 
 impl<K, V> Default for BulkLoader<K, V> {
     fn default() -> Self {
-        Self {
-            deferred: VecDeque::with_capacity(DEFERRED_KEYS + 1),
-            defer_next: false,
-        }
+        Self { deferred: VecDeque::with_capacity(DEFERRED_KEYS + 1), defer_next: false }
     }
 }
 
@@ -112,10 +109,7 @@ mod tests {
                 loader.insert(&mut map, key, key);
             }
             loader.flush(&mut map);
-            assert!(
-                map.into_iter().eq((0..keys).map(|key| (key, key))),
-                "{keys} keys"
-            );
+            assert!(map.into_iter().eq((0..keys).map(|key| (key, key))), "{keys} keys");
         }
     }
 }

@@ -27,9 +27,7 @@ pub(crate) fn encoded_len(body: &[u8]) -> u64 {
 /// Returns `InvalidData` with the offset if the frame is corrupt, too long or truncated.
 pub(crate) fn read(input: &mut impl Read, offset: u64, body: &mut Vec<u8>) -> io::Result<u32> {
     let mut header = [0; 8];
-    input
-        .read_exact(&mut header)
-        .map_err(|error| map_eof(offset, error))?;
+    input.read_exact(&mut header).map_err(|error| map_eof(offset, error))?;
     let [l0, l1, l2, l3, c0, c1, c2, c3] = header;
     let len = u32::from_le_bytes([l0, l1, l2, l3]);
     if u64::from(len) > RECORD_BYTES_MAX {
@@ -39,9 +37,7 @@ pub(crate) fn read(input: &mut impl Read, offset: u64, body: &mut Vec<u8>) -> io
         ));
     }
     body.resize(len as usize, 0);
-    input
-        .read_exact(body)
-        .map_err(|error| map_eof(offset, error))?;
+    input.read_exact(body).map_err(|error| map_eof(offset, error))?;
     let checksum = u32::from_le_bytes([c0, c1, c2, c3]);
     if crc32fast::hash(body) != checksum {
         return Err(corruption_error(offset, "checksum does not match"));
@@ -60,8 +56,5 @@ pub(crate) fn map_eof(offset: u64, error: io::Error) -> io::Error {
 
 /// Returns an error that reports corruption at `offset`.
 pub(crate) fn corruption_error(offset: u64, reason: impl std::fmt::Display) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("offset {offset}: {reason}"),
-    )
+    io::Error::new(io::ErrorKind::InvalidData, format!("offset {offset}: {reason}"))
 }

@@ -75,35 +75,15 @@ pub(crate) struct CachedResponseV2 {
 
 impl From<CachedResponse> for CachedResponseV2 {
     fn from(response: CachedResponse) -> Self {
-        let CachedResponse {
-            fingerprint,
-            revision,
-            expires_at_ms,
-            reply,
-        } = response;
-        Self {
-            fingerprint,
-            revision,
-            expires_at_ms,
-            reply,
-        }
+        let CachedResponse { fingerprint, revision, expires_at_ms, reply } = response;
+        Self { fingerprint, revision, expires_at_ms, reply }
     }
 }
 
 impl From<CachedResponseV2> for CachedResponse {
     fn from(response: CachedResponseV2) -> Self {
-        let CachedResponseV2 {
-            fingerprint,
-            revision,
-            expires_at_ms,
-            reply,
-        } = response;
-        Self {
-            fingerprint,
-            revision,
-            expires_at_ms,
-            reply,
-        }
+        let CachedResponseV2 { fingerprint, revision, expires_at_ms, reply } = response;
+        Self { fingerprint, revision, expires_at_ms, reply }
     }
 }
 
@@ -140,10 +120,7 @@ pub(crate) enum ItemV2<'a> {
         ages: &'a [u8],
     },
     /// A response cached under an idempotency key.
-    CachedResponse {
-        key: &'a str,
-        response: CachedResponseV2,
-    },
+    CachedResponse { key: &'a str, response: CachedResponseV2 },
     /// The key was removed. Appears only in journals.
     KeyRemoved {
         #[serde(with = "serde_bytes")]
@@ -228,14 +205,11 @@ pub(crate) fn entries<'a>(
         Ordering::Greater => (Bound::Included(""), Bound::Excluded("")),
     };
     let ages = state.ages.range::<_, str>(range(ItemKindV1::Ages));
-    let responses = state
-        .cached_responses
-        .range(range(ItemKindV1::CachedResponse));
+    let responses = state.cached_responses.range(range(ItemKindV1::CachedResponse));
     let keys = keys.into_iter().flatten();
     let keys = keys.map(|(key, record)| StateEntry::Key(key, record));
     let ages = ages.map(|(name, list)| StateEntry::Ages(name, list));
-    keys.chain(ages)
-        .chain(responses.map(StateEntry::CachedResponse))
+    keys.chain(ages).chain(responses.map(StateEntry::CachedResponse))
 }
 
 impl<'a> StateEntry<'a> {
@@ -253,10 +227,7 @@ impl<'a> StateEntry<'a> {
     /// Propagates errors from `sink`.
     pub(crate) fn write_to(&self, sink: &mut impl ItemSink) -> io::Result<()> {
         match *self {
-            Self::Key(key, record) => sink.put(&ItemV2::Key {
-                key,
-                record: record.into(),
-            }),
+            Self::Key(key, record) => sink.put(&ItemV2::Key { key, record: record.into() }),
             Self::Ages(name, list) => write_ages(name, list, 0, sink),
             Self::CachedResponse(entry) => sink.put(&ItemV2::CachedResponse {
                 key: entry.key(),
@@ -283,12 +254,7 @@ pub(crate) fn write_ages(
         if chunk.is_empty() {
             return Ok(());
         }
-        sink.put(&ItemV2::Ages {
-            name,
-            revision,
-            created_revision,
-            ages: &chunk,
-        })?;
+        sink.put(&ItemV2::Ages { name, revision, created_revision, ages: &chunk })?;
     }
 }
 
@@ -322,12 +288,7 @@ impl<W: Write> ItemWriter<W> {
     /// Starts a stream by writing its magic bytes.
     pub(crate) fn new(mut out: W, kind: StreamKind) -> io::Result<Self> {
         out.write_all(kind.magic())?;
-        Ok(Self {
-            out,
-            item_count: 0,
-            checksum: crc32fast::Hasher::new(),
-            body: Vec::new(),
-        })
+        Ok(Self { out, item_count: 0, checksum: crc32fast::Hasher::new(), body: Vec::new() })
     }
 
     /// Writes the `End` item and returns the underlying writer without flushing it.
@@ -366,9 +327,7 @@ impl<R: Read> ItemReader<R> {
     /// See [`ItemReader::next_item`].
     pub(crate) fn new(mut input: R, kind: StreamKind) -> io::Result<Self> {
         let mut magic = [0; 8];
-        input
-            .read_exact(&mut magic)
-            .map_err(|error| frames::map_eof(0, error))?;
+        input.read_exact(&mut magic).map_err(|error| frames::map_eof(0, error))?;
         if &magic != kind.magic() {
             return Err(frames::corruption_error(
                 0,
@@ -377,13 +336,7 @@ impl<R: Read> ItemReader<R> {
             ));
         }
         let (offset, checksum) = (magic.len() as u64, crc32fast::Hasher::new());
-        Ok(Self {
-            input,
-            offset,
-            item_count: 0,
-            checksum,
-            body: Vec::new(),
-        })
+        Ok(Self { input, offset, item_count: 0, checksum, body: Vec::new() })
     }
 
     /// Reads the metadata, which is the first item.
@@ -405,16 +358,10 @@ impl<R: Read> ItemReader<R> {
     /// Returns `InvalidData`, with the offset, if the stream is corrupt or truncated. Propagates
     /// errors from the underlying reader.
     pub(crate) fn next_item(&mut self) -> io::Result<Option<ItemV2<'_>>> {
-        let (offset, items, checksum) = (
-            self.offset,
-            self.item_count,
-            self.checksum.clone().finalize(),
-        );
+        let (offset, items, checksum) =
+            (self.offset, self.item_count, self.checksum.clone().finalize());
         match self.read()? {
-            ItemV2::End {
-                items: expected_items,
-                checksum: expected_checksum,
-            } => {
+            ItemV2::End { items: expected_items, checksum: expected_checksum } => {
                 if (expected_items, expected_checksum) == (items, checksum) {
                     Ok(None)
                 } else {

@@ -71,10 +71,7 @@ impl StateBuilder {
     /// Appends a range that was restored separately. Its keys, age lists and cached responses must
     /// all sort after the existing ones.
     pub(crate) fn append(&mut self, range: RestoredRange) {
-        let RestoredRange {
-            keys,
-            rest: Self { state: other, .. },
-        } = range;
+        let RestoredRange { keys, rest: Self { state: other, .. } } = range;
         for (key, record) in keys {
             self.keys.insert(&mut self.state.keys, key, record);
         }
@@ -99,14 +96,8 @@ impl StateBuilder {
                 let record = record.to_record(key, &mut self.last_content_type);
                 self.state.restore_key(key, record);
             }
-            ItemV2::Ages {
-                name,
-                revision,
-                created_revision,
-                ages,
-            } => {
-                self.state
-                    .restore_ages(name, created_revision, revision, ages);
+            ItemV2::Ages { name, revision, created_revision, ages } => {
+                self.state.restore_ages(name, created_revision, revision, ages);
             }
             ItemV2::CachedResponse { key, response } => {
                 self.state.remove_cached_response(key);
@@ -116,9 +107,7 @@ impl StateBuilder {
             ItemV2::AgesRemoved { name } => self.state.remove_age_list(name),
             ItemV2::CachedResponseRemoved { key } => self.state.remove_cached_response(key),
             ItemV2::KeyWithValue { .. } | ItemV2::Meta(_) | ItemV2::End { .. } => {
-                return Err(invalid_data(
-                    "expected a change, found another kind of item",
-                ));
+                return Err(invalid_data("expected a change, found another kind of item"));
             }
         }
         Ok(())
@@ -190,11 +179,7 @@ impl State {
     /// Restores a chunk of ages. Appends to the existing list if it has the same creation revision,
     /// and replaces it otherwise.
     fn restore_ages(&mut self, name: &str, created_revision: u64, revision: u64, ages: &[u8]) {
-        if self
-            .ages
-            .get(name)
-            .is_some_and(|list| list.created_revision() != created_revision)
-        {
+        if self.ages.get(name).is_some_and(|list| list.created_revision() != created_revision) {
             self.remove_age_list(name);
         }
         let mut list = self.ages.remove(name).unwrap_or_else(|| {

@@ -20,21 +20,16 @@ impl Store {
     where
         F: Future<Output = Result<Bytes, String>> + Send + 'static,
     {
-        self.admin_dispatcher
-            .register_node_handler(Box::new(move |topic, payload| {
-                Box::pin(handler(topic, payload))
-            }));
+        self.admin_dispatcher.register_node_handler(Box::new(move |topic, payload| {
+            Box::pin(handler(topic, payload))
+        }));
     }
 
     /// Returns the IDs and names of all members from this node's local membership, without
     /// contacting any peer.
     pub fn member_names(&self) -> Vec<(u64, String)> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        metrics
-            .membership_config
-            .nodes()
-            .map(|(id, member)| (*id, member.name.clone()))
-            .collect()
+        metrics.membership_config.nodes().map(|(id, member)| (*id, member.name.clone())).collect()
     }
 
     /// Like [`Store::member_names`], with the whole member record and whether the member votes.
@@ -42,10 +37,7 @@ impl Store {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let is_voter = |id| membership.voter_ids().any(|voter| voter == id);
-        membership
-            .nodes()
-            .map(|(id, member)| (*id, member.clone(), is_voter(*id)))
-            .collect()
+        membership.nodes().map(|(id, member)| (*id, member.clone(), is_voter(*id))).collect()
     }
 
     /// Returns the report that this node gives to other members.
@@ -100,9 +92,7 @@ impl Store {
                 .membership_config
                 .get_node(&id)
                 .ok_or("the node is not a cluster member")?;
-            self.router
-                .query(id, member, topic, &payload, timeout)
-                .await
+            self.router.query(id, member, topic, &payload, timeout).await
         };
         tokio::time::timeout(timeout, response)
             .await

@@ -28,10 +28,8 @@ impl Store {
         key: &IdempotencyKey,
         elapsed: Duration,
     ) -> Result<CommittedWrite, WriteError> {
-        let (window, request_timeout) = (
-            self.options.idempotency_window,
-            self.options.request_timeout,
-        );
+        let (window, request_timeout) =
+            (self.options.idempotency_window, self.options.request_timeout);
         let remaining = remaining_retry_time(window, elapsed, request_timeout);
         if remaining.is_zero() {
             let reason = format!(
@@ -41,8 +39,7 @@ impl Store {
             return Err(WriteError::OutcomeUnknown { reason });
         }
         let encode = || Command::encode_idempotent(context, op, key, window);
-        self.submit(encode, Delivery::Idempotent, request_timeout.min(remaining))
-            .await
+        self.submit(encode, Delivery::Idempotent, request_timeout.min(remaining)).await
     }
 
     /// Returns whether [`Store::write_idempotent`] still accepts a write that was first sent
@@ -62,9 +59,7 @@ impl Store {
 /// **Known limitation.** If the window is shorter than two request timeouts, the safety margin is
 /// only half the window.
 fn remaining_retry_time(window: Duration, age: Duration, request_timeout: Duration) -> Duration {
-    window
-        .saturating_sub(request_timeout.min(window / 2))
-        .saturating_sub(age)
+    window.saturating_sub(request_timeout.min(window / 2)).saturating_sub(age)
 }
 
 #[cfg(test)]

@@ -52,8 +52,7 @@ impl Store {
     pub async fn range(&self, view: View, request: RangeRequest) -> Result<RangePage, ReadError> {
         let is_current = check_revision(&view, request.revision, view.compacted_revision())?;
         let is_quick = is_current && !request.count;
-        self.scan(is_quick, move || range::read_page(&view, &request))
-            .await
+        self.scan(is_quick, move || range::read_page(&view, &request)).await
     }
 
     /// Runs `query` on `view`. The page always has a count. It ends with the entry at which its
@@ -72,10 +71,7 @@ impl Store {
         let is_current = check_revision(&view, query.revision, view.oldest_complete_revision())?;
         let is_quick = is_current
             && (query.range.is_single() || view.range(&query.range).nth(QUICK_KEYS_MAX).is_none());
-        self.scan(is_quick, move || {
-            range::read_query(&view, &query, bytes_max)
-        })
-        .await
+        self.scan(is_quick, move || range::read_query(&view, &query, bytes_max)).await
     }
 
     /// Runs a [read-only](Txn::is_read_only) transaction on `view`, without a log entry. It can
@@ -100,11 +96,7 @@ impl Store {
         is_quick: bool,
         read: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, ReadError> {
-        let result = if is_quick {
-            read()
-        } else {
-            self.scans.run(read).await
-        };
+        let result = if is_quick { read() } else { self.scans.run(read).await };
         result.map_err(read_error)
     }
 }
@@ -120,16 +112,10 @@ fn check_revision(view: &View, revision: Option<u64>, oldest: u64) -> Result<boo
     // The leader compacts lost history, but only if it has lost some itself.
     let oldest = revision.map_or(oldest, |_| oldest.max(view.history.log.lost_revision()));
     match revision.unwrap_or(newest) {
-        requested if requested < oldest => Err(ReadError::Compacted {
-            requested,
-            oldest,
-            newest,
-        }),
-        requested if requested > newest => Err(ReadError::FutureRevision {
-            requested,
-            oldest: oldest.max(1),
-            newest,
-        }),
+        requested if requested < oldest => Err(ReadError::Compacted { requested, oldest, newest }),
+        requested if requested > newest => {
+            Err(ReadError::FutureRevision { requested, oldest: oldest.max(1), newest })
+        }
         requested => Ok(requested == newest),
     }
 }

@@ -46,15 +46,11 @@ impl Store {
                 self.router.wait_before_retry().await;
             }
         };
-        let response = tokio::time::timeout(self.options.request_timeout, attempts)
-            .await
-            .ok()
-            .flatten();
+        let response =
+            tokio::time::timeout(self.options.request_timeout, attempts).await.ok().flatten();
         response.ok_or_else(|| match self.membership.removal_reason() {
             Some(reason) => ReadError::Removed(reason),
-            None => ReadError::NoLeader {
-                waited: started.elapsed(),
-            },
+            None => ReadError::NoLeader { waited: started.elapsed() },
         })
     }
 }

@@ -13,12 +13,7 @@ impl Store {
     /// # Errors
     /// Fails like [`Store::write`] if there is no leader.
     pub async fn verify(&self) -> Result<Verification, WriteError> {
-        let stopped = || WriteError::NoLeader {
-            waited: Duration::ZERO,
-        };
-        self.verifier
-            .request()
-            .await
-            .unwrap_or_else(|| Err(stopped()))
+        let stopped = || WriteError::NoLeader { waited: Duration::ZERO };
+        self.verifier.request().await.unwrap_or_else(|| Err(stopped()))
     }
 }

@@ -22,8 +22,7 @@ impl Store {
         after: Option<EventId>,
     ) -> Result<Watcher, WatchError> {
         let view = self.view_for_watch().await?;
-        self.view_at_least(view, after.map_or(0, EventId::revision))
-            .await?;
+        self.view_at_least(view, after.map_or(0, EventId::revision)).await?;
         self.open_watcher(range, after)
     }
 
@@ -54,8 +53,7 @@ impl Store {
         if let Some(reason) = self.membership.removal_reason() {
             return Err(ReadError::Removed(reason));
         }
-        self.bounded_staleness_view(self.options.election_timeout_max)
-            .await
+        self.bounded_staleness_view(self.options.election_timeout_max).await
     }
 
     fn open_watcher(&self, range: KeyRange, after: Option<EventId>) -> Result<Watcher, WatchError> {

@@ -80,9 +80,7 @@ impl CapacityMonitor {
             });
             let voter_sets = config.membership().get_joint_config().iter();
             self.capacity.update(Reports {
-                voter_sets: voter_sets
-                    .map(|set| set.iter().copied().collect())
-                    .collect(),
+                voter_sets: voter_sets.map(|set| set.iter().copied().collect()).collect(),
                 members: received.iter().map(|(id, (_, it))| (*id, *it)).collect(),
             });
             let applied_index = self.reporter.state.applied_index();
@@ -119,9 +117,7 @@ impl CapacityMonitor {
     }
 
     async fn watch_own_capacity(&self) {
-        let StatusReporter {
-            raft, state, disk, ..
-        } = &*self.reporter;
+        let StatusReporter { raft, state, disk, .. } = &*self.reporter;
         let mut tick = tokio::time::interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Durations are counted in checks, so that a pause of the process is not a stall.
@@ -139,11 +135,7 @@ impl CapacityMonitor {
             let applied = state.applied_index();
             let previous = std::mem::replace(&mut last_applied, applied);
             let count = |duration, condition| {
-                if condition {
-                    duration + CHECK_INTERVAL
-                } else {
-                    Duration::ZERO
-                }
+                if condition { duration + CHECK_INTERVAL } else { Duration::ZERO }
             };
             let is_behind = committed.is_some_and(|id| id.index > applied);
             blocked_for = count(blocked_for, is_behind && applied == previous);

@@ -84,10 +84,7 @@ pub(crate) async fn run(
 fn current_anchor(clock: &Clock) -> Option<ClockAnchor> {
     // Read the cluster clock first. Any delay between the two reads then makes the clock late after
     // a restart, never early.
-    Some(ClockAnchor {
-        clock_ms: clock.now_ms()?,
-        wall_ms: wall_clock_ms(),
-    })
+    Some(ClockAnchor { clock_ms: clock.now_ms()?, wall_ms: wall_clock_ms() })
 }
 
 async fn write_anchors(anchor: ClockAnchor, data_dir: PathBuf) -> std::io::Result<()> {
@@ -102,23 +99,10 @@ async fn write_anchors(anchor: ClockAnchor, data_dir: PathBuf) -> std::io::Resul
 
 /// Queries the other voters for the cluster clock. Returns `false` if it is still unknown.
 async fn initialize_clock(router: &LeaderRouter, state: &StateHandle, clock: &Clock) -> bool {
-    let membership = Arc::clone(
-        &router
-            .raft
-            .server_metrics()
-            .borrow_watched()
-            .membership_config,
-    );
-    let others = membership
-        .membership()
-        .voter_ids()
-        .filter(|id| id != router.raft.node_id());
-    let voters = others.filter_map(|id| {
-        membership
-            .membership()
-            .get_node(&id)
-            .map(|member| (id, member))
-    });
+    let membership = Arc::clone(&router.raft.server_metrics().borrow_watched().membership_config);
+    let others = membership.membership().voter_ids().filter(|id| id != router.raft.node_id());
+    let voters =
+        others.filter_map(|id| membership.membership().get_node(&id).map(|member| (id, member)));
     let samples = join_all(voters.map(|(id, member)| query_clock(router, id, member))).await;
     let samples: Vec<ClockSample> = samples.into_iter().flatten().collect();
     if clock.adopt_highest(&samples) {
@@ -144,18 +128,13 @@ async fn initialize_clock(router: &LeaderRouter, state: &StateHandle, clock: &Cl
 
 async fn query_clock(router: &LeaderRouter, id: u64, member: &Member) -> Option<ClockSample> {
     let handshake = router.peers.handshake(Channel::Control, id);
-    let response = single_call::call(
-        &member.peer,
-        &handshake,
-        &router.peers.registry,
-        &RequestV1::Clock,
-    );
+    let response =
+        single_call::call(&member.peer, &handshake, &router.peers.registry, &RequestV1::Clock);
     let response = tokio::time::timeout(CLOCK_REQUEST_TIMEOUT, response).await;
     match response {
-        Ok(Ok((ResponseV1::Clock(clock), _))) => Some(ClockSample {
-            clock,
-            received_at: BootTime::now(),
-        }),
+        Ok(Ok((ResponseV1::Clock(clock), _))) => {
+            Some(ClockSample { clock, received_at: BootTime::now() })
+        }
         other => {
             tracing::debug!(
                 %member,

@@ -103,12 +103,7 @@ impl FailureDetector {
         router: Arc<LeaderRouter>,
         elections: Arc<ElectionGate>,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            raft,
-            router,
-            elections,
-            detected: watch::Sender::new(None),
-        })
+        Arc::new(Self { raft, router, elections, detected: watch::Sender::new(None) })
     }
 
     /// Monitors the current leader for as long as the store is open.
@@ -192,10 +187,7 @@ impl FailureDetector {
 
     /// Waits for several heartbeat intervals and returns whether the leader was silent throughout.
     async fn is_leader_silent(&self) -> bool {
-        let last_heard = || {
-            self.raft
-                .with_raft_state(|state| state.vote_last_modified())
-        };
+        let last_heard = || self.raft.with_raft_state(|state| state.vote_last_modified());
         let before = last_heard().await;
         let heartbeat = Duration::from_millis(self.raft.config().heartbeat_interval);
         sleep(RECONNECT_DELAY.max(3 * heartbeat)).await;
@@ -204,11 +196,7 @@ impl FailureDetector {
 
     async fn connect(&self, id: u64, member: &Member) -> Result<Connection, ConnectError> {
         let handshake = self.router.peers.handshake(Channel::Control, id);
-        self.router
-            .peers
-            .registry
-            .connect(&member.peer, &handshake)
-            .await
+        self.router.peers.registry.connect(&member.peer, &handshake).await
     }
 
     /// Returns a new connection to the leader if its process is still alive.
@@ -240,11 +228,7 @@ impl FailureDetector {
         loop {
             self.attempt_failover(dead.leader, member).await;
             sleep(CAMPAIGN_RETRY_DELAY).await;
-            if self
-                .probe(dead.leader.id, member, dead.process)
-                .await
-                .is_some()
-            {
+            if self.probe(dead.leader.id, member, dead.process).await.is_some() {
                 return;
             }
         }
@@ -256,10 +240,7 @@ impl FailureDetector {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
-        let Some(own_rank) = self
-            .local_rank()
-            .await
-            .filter(|_| voters.contains(&metrics.id))
+        let Some(own_rank) = self.local_rank().await.filter(|_| voters.contains(&metrics.id))
         else {
             return;
         };
@@ -271,13 +252,7 @@ impl FailureDetector {
             .filter(|(id, _)| voters.contains(id) && **id != metrics.id && **id != leader.id);
         let mut pending: FuturesUnordered<_> = others
             .map(|(id, other)| {
-                self.router.query(
-                    *id,
-                    other,
-                    LEADER_FAILURE_TOPIC,
-                    &request,
-                    AGREEMENT_TIMEOUT,
-                )
+                self.router.query(*id, other, LEADER_FAILURE_TOPIC, &request, AGREEMENT_TIMEOUT)
             })
             .collect();
         let (mut ranks, mut deadline) = (vec![own_rank], Instant::now() + AGREEMENT_TIMEOUT);
@@ -312,17 +287,11 @@ impl FailureDetector {
             return Err("this node has not detected a leader failure".to_owned());
         }
         let rank = self.local_rank().await.ok_or("the node is stopping")?;
-        serde_json::to_vec(&rank)
-            .map(Bytes::from)
-            .map_err(|error| error.to_string())
+        serde_json::to_vec(&rank).map(Bytes::from).map_err(|error| error.to_string())
     }
 
     async fn local_rank(&self) -> Option<CandidateRank> {
-        let last = self
-            .raft
-            .with_raft_state(|state| state.log_ids.last().copied())
-            .await
-            .ok()?;
+        let last = self.raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok()?;
         let last = last.map(|id| (id.committed_leader_id().term, id.index));
         Some(CandidateRank {
             may_campaign: self.elections.may_campaign(),
@@ -367,11 +336,7 @@ fn is_different_process(known: Option<ProcessV1>, current: Option<ProcessV1>) ->
 
 /// Keeps the connection open until it ends, and returns whether the peer closed it.
 async fn wait_for_close(connection: Connection) -> bool {
-    let Connection {
-        mut reader,
-        mut writer,
-        ..
-    } = connection;
+    let Connection { mut reader, mut writer, .. } = connection;
     let mut keepalive = frame::keepalive_interval();
     loop {
         tokio::select! {
@@ -403,10 +368,7 @@ fn is_not_listening(error: &ConnectError) -> bool {
 
 fn is_closed_by_peer(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-    matches!(
-        error.kind(),
-        BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof
-    )
+    matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
 }
 
 #[cfg(test)]
@@ -415,11 +377,7 @@ mod tests {
 
     #[test]
     fn newest_log_wins_and_lowest_id_breaks_ties() {
-        let rank = |may_campaign, last, id| CandidateRank {
-            may_campaign,
-            last,
-            id: Reverse(id),
-        };
+        let rank = |may_campaign, last, id| CandidateRank { may_campaign, last, id: Reverse(id) };
         let ranks = [
             rank(true, Some((2, 9)), 3),
             rank(true, Some((3, 5)), 2),
@@ -429,10 +387,7 @@ mod tests {
         ];
         assert_eq!(ranks.iter().max(), Some(&ranks[2]));
         let sent = serde_json::to_vec(&ranks[2]).unwrap();
-        assert_eq!(
-            serde_json::from_slice::<CandidateRank>(&sent).unwrap(),
-            ranks[2]
-        );
+        assert_eq!(serde_json::from_slice::<CandidateRank>(&sent).unwrap(), ranks[2]);
     }
 
     #[test]

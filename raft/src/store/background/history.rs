@@ -72,11 +72,8 @@ pub(crate) async fn compact(
         let low_disk_bytes_max = capacity.low_disk_history_bytes_max();
         let is_disk_low = low_disk_bytes_max.is_some();
         let bytes_max = limits.bytes_max.min(low_disk_bytes_max.unwrap_or(u64::MAX));
-        let retention = if is_disk_low {
-            limits.retention.min(LOW_DISK_RETENTION)
-        } else {
-            limits.retention
-        };
+        let retention =
+            if is_disk_low { limits.retention.min(LOW_DISK_RETENTION) } else { limits.retention };
         let (history, current) =
             state.with_state(|state| (state.history.clone(), state.revision()));
         let compacted_revision = history.compacted_revision;
@@ -129,11 +126,7 @@ pub(crate) async fn compact(
 fn size_limit(history: &History, memory_bytes_max: u64) -> u64 {
     let segments = history.log.segments().iter();
     let lists = segments.map(|segment| segment.replaced_list_bytes(history.compacted_revision));
-    if lists.sum::<u64>() > memory_bytes_max {
-        history.bytes() / 2
-    } else {
-        u64::MAX
-    }
+    if lists.sum::<u64>() > memory_bytes_max { history.bytes() / 2 } else { u64::MAX }
 }
 
 /// Returns how many tombstones of the current average size fit in `memory_bytes_max`.
@@ -156,16 +149,11 @@ fn revision_by_size(history: &History, bytes_max: u64) -> u64 {
 /// Returns the revision that leaves half of `deletions_max`, or 0 if the limit is not exceeded.
 fn revision_by_deletions(history: &History, deletions_max: usize) -> u64 {
     let revisions = history.deletions.keys().map(|(_, revision)| *revision);
-    let mut retained: Vec<u64> = revisions
-        .filter(|revision| *revision > history.compacted_revision)
-        .collect();
+    let mut retained: Vec<u64> =
+        revisions.filter(|revision| *revision > history.compacted_revision).collect();
     match retained.len() {
         count if count <= deletions_max => 0,
-        count => {
-            *retained
-                .select_nth_unstable(count - deletions_max / 2 - 1)
-                .1
-        }
+        count => *retained.select_nth_unstable(count - deletions_max / 2 - 1).1,
     }
 }
 
@@ -316,9 +304,7 @@ impl GarbageCollector {
             file.inspect(|file| file.mark_obsolete());
             return Ok(false);
         }
-        let replaced = self
-            .checkpoints
-            .replace_value_files(&rewrite.input_files(), file.cloned());
+        let replaced = self.checkpoints.replace_value_files(&rewrite.input_files(), file.cloned());
         match replaced {
             Ok(true) => {}
             // After any other error, the manifest on disk may list the new file.

@@ -32,9 +32,7 @@ pub(crate) async fn run(
             clock.advance_to(state.clock_ms());
         }
         while leadership.borrow().is_leader && has_expired_keys(&state, &clock) {
-            let Ok(command) = Command::encode(&Op::Expire {
-                keys_max: EXPIRE_KEYS_MAX,
-            }) else {
+            let Ok(command) = Command::encode(&Op::Expire { keys_max: EXPIRE_KEYS_MAX }) else {
                 break;
             };
             if let Err(rejection) = proposer.propose(command).await {
@@ -47,7 +45,5 @@ pub(crate) async fn run(
 }
 
 fn has_expired_keys(state: &StateHandle, clock: &Clock) -> bool {
-    clock
-        .now_ms()
-        .is_some_and(|now_ms| state.next_expiry_ms() <= now_ms)
+    clock.now_ms().is_some_and(|now_ms| state.next_expiry_ms() <= now_ms)
 }

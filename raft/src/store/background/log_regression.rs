@@ -70,9 +70,6 @@ mod tests {
         check_marker(dir.path()).unwrap();
         marker::write(&dir.path().join(LOG_REGRESSION_FILE), MAGIC, [3]).unwrap();
         let message = check_marker(dir.path()).unwrap_err().to_string();
-        assert!(
-            message.contains("member with ID 3") && message.contains("--rejoin"),
-            "{message}"
-        );
+        assert!(message.contains("member with ID 3") && message.contains("--rejoin"), "{message}");
     }
 }

@@ -110,20 +110,14 @@ pub(super) async fn wait_for_catch_up(
     else {
         return;
     };
-    let Some(covered) = wait_for_metrics(raft, |metrics| {
-        is_committed_through(metrics, initial.last_log_index)
-    })
-    .await
+    let Some(covered) =
+        wait_for_metrics(raft, |metrics| is_committed_through(metrics, initial.last_log_index))
+            .await
     else {
         return;
     };
     let target = covered.cluster_committed.map_or(0, |id| id.index);
-    if state
-        .subscribe()
-        .wait_for(|index| *index >= target)
-        .await
-        .is_ok()
-    {
+    if state.subscribe().wait_for(|index| *index >= target).await.is_ok() {
         caught_up.send_replace(true);
     }
 }
@@ -141,11 +135,7 @@ async fn wait_for_metrics(
 ) -> Option<RaftMetrics<TypeConfig>> {
     loop {
         // Wait with a timeout, because the metrics stop changing when Raft fails.
-        match raft
-            .wait(Some(READ_INDEX_TIMEOUT))
-            .metrics(&predicate, "catching up")
-            .await
-        {
+        match raft.wait(Some(READ_INDEX_TIMEOUT)).metrics(&predicate, "catching up").await {
             Ok(metrics) => return Some(metrics),
             Err(WaitError::ShuttingDown) => return None,
             Err(WaitError::Timeout(..)) => {}
@@ -198,17 +188,11 @@ pub(super) async fn purge_log(
         let snapshot_index = (capacity.snapshot_needed_after()).map(|last| last.saturating_add(1));
         let metrics = raft.metrics().borrow_watched().clone();
         let is_reachable = |id: &u64| {
-            let last_ack = metrics
-                .heartbeat
-                .as_ref()
-                .and_then(|acks| acks.get(id).cloned().flatten());
+            let last_ack =
+                metrics.heartbeat.as_ref().and_then(|acks| acks.get(id).cloned().flatten());
             last_ack.is_some_and(|at| at.into_inner().elapsed() < CATCHING_UP_SILENCE_MAX)
         };
-        let followers = metrics
-            .replication
-            .iter()
-            .flatten()
-            .filter(|(id, _)| is_reachable(id));
+        let followers = metrics.replication.iter().flatten().filter(|(id, _)| is_reachable(id));
         let retention = LogRetention {
             unneeded_index: log.purge_index_for_size(keep_bytes),
             slowest_match_index: followers
@@ -239,9 +223,7 @@ struct LogRetention {
 impl LogRetention {
     /// Returns the last index that may be purged once `checkpoint` is durable.
     fn purgeable_index(&self, checkpoint: u64) -> u64 {
-        let unneeded = self
-            .unneeded_index
-            .min(self.slowest_match_index.unwrap_or(u64::MAX));
+        let unneeded = self.unneeded_index.min(self.slowest_match_index.unwrap_or(u64::MAX));
         unneeded.max(self.over_limit_index).min(checkpoint)
     }
 }
@@ -339,14 +321,7 @@ struct CheckpointSchedule {
 impl CheckpointSchedule {
     /// Counts from zero, so that the log replayed at startup counts towards the first checkpoint.
     fn new(started: Instant) -> Self {
-        Self {
-            requested: ApplyProgress {
-                index: 0,
-                commands: 0,
-                bytes: 0,
-                at: started,
-            },
-        }
+        Self { requested: ApplyProgress { index: 0, commands: 0, bytes: 0, at: started } }
     }
 
     /// Returns whether to request a checkpoint now. `durable` is the log index of the last one.
@@ -403,18 +378,12 @@ mod tests {
             is_committed_through(&metrics, tail)
         };
         assert!(!covered(Some(9), Some(9), Some(8)));
-        assert!(
-            covered(Some(9), Some(20), Some(9)),
-            "later entries may still be uncommitted"
-        );
+        assert!(covered(Some(9), Some(20), Some(9)), "later entries may still be uncommitted");
         assert!(
             !covered(Some(9), Some(8), Some(7)) && covered(Some(9), Some(8), Some(8)),
             "the log was truncated"
         );
-        assert!(
-            covered(None, Some(5), Some(1)),
-            "the log was empty at startup"
-        );
+        assert!(covered(None, Some(5), Some(1)), "the log was empty at startup");
     }
 
     /// Otherwise, the node would keep running and claim to be the leader indefinitely.
@@ -448,12 +417,8 @@ mod tests {
         let (_sender, metrics) =
             TypeConfig::watch_channel(RaftMetrics::<TypeConfig>::new_initial(1));
         let (failure_sender, failure) = watch::channel(None);
-        monitor_raft_failure(
-            metrics,
-            || Some("the disk is broken".to_owned()),
-            failure_sender,
-        )
-        .await;
+        monitor_raft_failure(metrics, || Some("the disk is broken".to_owned()), failure_sender)
+            .await;
         assert_eq!(failure.borrow().as_deref(), Some("the disk is broken"));
     }
 
@@ -485,11 +450,8 @@ mod tests {
 
     #[test]
     fn repeats_checkpoint_request_until_durable() {
-        let limits = CheckpointLimits {
-            commands: 30,
-            bytes: 1000,
-            interval: Duration::from_secs(60),
-        };
+        let limits =
+            CheckpointLimits { commands: 30, bytes: 1000, interval: Duration::from_secs(60) };
         let started = Instant::now();
         // Each entry holds three commands.
         let progress = |index, bytes, seconds| ApplyProgress {
@@ -514,30 +476,16 @@ mod tests {
         );
         assert!(!should_request(20, 19, 1200, 4));
         assert!(!should_request(20, 19, 1200, 62));
-        assert!(
-            should_request(20, 19, 1200, 63),
-            "enough time has passed since the last request"
-        );
+        assert!(should_request(20, 19, 1200, 63), "enough time has passed since the last request");
         assert!(!should_request(20, 20, 1200, 200));
-        assert!(
-            !should_request(20, 30, 1200, 200),
-            "a snapshot is being installed"
-        );
+        assert!(!should_request(20, 30, 1200, 200), "a snapshot is being installed");
 
-        let schedule = CheckpointSchedule {
-            requested: progress(20, 0, 0),
-        };
+        let schedule = CheckpointSchedule { requested: progress(20, 0, 0) };
         let is_next_due = |applied, durable, seconds| {
             schedule.is_next_due(progress(applied, 0, seconds), durable, limits)
         };
-        assert!(
-            !is_next_due(29, 10, 1),
-            "the next checkpoint is not due yet"
-        );
+        assert!(!is_next_due(29, 10, 1), "the next checkpoint is not due yet");
         assert!(is_next_due(30, 10, 1) && is_next_due(21, 10, 60));
-        assert!(
-            !is_next_due(30, 20, 60),
-            "the requested checkpoint is durable"
-        );
+        assert!(!is_next_due(30, 20, 60), "the requested checkpoint is durable");
     }
 }

@@ -49,9 +49,7 @@ pub(crate) struct Repairer {
 impl Repairer {
     /// Runs until the manifest cannot be written, and then sends the reason, which stops the node.
     pub(crate) async fn run(self: Arc<Self>, failure: watch::Sender<Option<String>>) {
-        let GarbageCollector {
-            state, checkpoints, ..
-        } = &*self.collector;
+        let GarbageCollector { state, checkpoints, .. } = &*self.collector;
         let (mut failed, mut lost_requested_at) = (BTreeSet::new(), tokio::time::Instant::now());
         let started_at = lost_requested_at;
         loop {
@@ -189,9 +187,7 @@ impl Repairer {
         }
         let (values, lost_values) = (fetched_count, lost.len());
         output.file().inspect(|file| file.clear_suspicion(lost));
-        let is_replaced = self
-            .collector
-            .replace(&Rewrite::of(segment), Some(output))?;
+        let is_replaced = self.collector.replace(&Rewrite::of(segment), Some(output))?;
         if is_replaced {
             tracing::warn!(%path, values, lost_values, "replaced a damaged value file; check the disk");
             let is_repaired = values > 0 || lost_values == 0;
@@ -292,10 +288,8 @@ pub(super) fn live_values(view: &State, revision: u64, segment: &Segment) -> Vec
     });
     let replaced = view.history.log.replaced_values(revision);
     let replaced = replaced.filter(|(_, value)| is_inside(value));
-    let replaced = replaced.map(|(revision, value)| LiveValue {
-        value,
-        owner: Owner::Revision(revision),
-    });
+    let replaced =
+        replaced.map(|(revision, value)| LiveValue { value, owner: Owner::Revision(revision) });
     let mut values: Vec<_> = current.chain(replaced).collect();
     values.sort_unstable_by_key(|live| live.value.address);
     values

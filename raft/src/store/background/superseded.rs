@@ -39,11 +39,8 @@ pub(crate) async fn run(
     failure_sender: watch::Sender<Option<String>>,
 ) {
     // A cluster that an operator created explicitly is meant to replace the old one.
-    let is_unattended = if identity.is_restored() {
-        policy.restores_backup
-    } else {
-        !policy.is_manual
-    };
+    let is_unattended =
+        if identity.is_restored() { policy.restores_backup } else { !policy.is_manual };
     if !is_unattended || identity.initial_members.len() > 1 {
         return;
     }
@@ -68,8 +65,5 @@ pub(crate) async fn run(
 }
 
 fn superseded_error(data_dir: &Path, caller: String) -> OpenError {
-    OpenError::Superseded {
-        marker: data_dir.join(SUPERSEDED_FILE).display().to_string(),
-        caller,
-    }
+    OpenError::Superseded { marker: data_dir.join(SUPERSEDED_FILE).display().to_string(), caller }
 }

@@ -37,9 +37,7 @@ impl RpcServer {
         } else if index < Some(index_min) {
             let requested = self.raft.trigger().snapshot().await;
             requested.map_err(io::Error::other)?;
-            ResponseV1::Failed(format!(
-                "its checkpoint has not reached log index {index_min}"
-            ))
+            ResponseV1::Failed(format!("its checkpoint has not reached log index {index_min}"))
         } else {
             ResponseV1::CurrentVote(vote)
         };

@@ -112,12 +112,7 @@ pub(crate) async fn serve(listener: TcpListener, service: Arc<RpcServer>) {
             && let Some(oldest) = unidentified.pop_front()
         {
             oldest.task.abort();
-            if service
-                .peers
-                .registry
-                .log_throttle
-                .should_log("unidentified peers".to_owned())
-            {
+            if service.peers.registry.log_throttle.should_log("unidentified peers".to_owned()) {
                 tracing::warn!(
                     connections_max = UNIDENTIFIED_CONNECTIONS_MAX,
                     "too many unidentified connections on the peer port; closing the oldest"
@@ -172,10 +167,8 @@ impl RpcServer {
             return Ok(());
         };
         // An authenticated caller must never be evicted in favor of an unauthenticated one.
-        is_member.store(
-            registry.security().is_some_and(PeerSecurity::is_required),
-            Ordering::Relaxed,
-        );
+        is_member
+            .store(registry.security().is_some_and(PeerSecurity::is_required), Ordering::Relaxed);
         if caller.handshake.channel == Channel::Bootstrap {
             return self.serve_empty_node(caller).await;
         }
@@ -191,9 +184,7 @@ impl RpcServer {
                         &rejection,
                     );
                 }
-                return caller
-                    .send_admission(&AdmissionV1::Rejected(rejection))
-                    .await;
+                return caller.send_admission(&AdmissionV1::Rejected(rejection)).await;
             }
         };
         is_member.store(true, Ordering::Relaxed);
@@ -229,64 +220,36 @@ impl RpcServer {
             newer.map(|newer| Member::new(caller.handshake.from_name.clone(), newer.peer.clone()))
         };
         let Some(member) = self.member(id).or_else(newcomer) else {
-            return Ok(Err(HandshakeRejection::NotMember {
-                name: local.name.clone(),
-            }));
+            return Ok(Err(HandshakeRejection::NotMember { name: local.name.clone() }));
         };
         // The caller may have a valid certificate but claim another member's ID.
         if !caller.peer_identity.allows_name(&member.name) {
-            return Ok(Err(HandshakeRejection::CertificateMismatch {
-                name: member.name,
-            }));
+            return Ok(Err(HandshakeRejection::CertificateMismatch { name: member.name }));
         }
         if id == local.node_id {
-            return Ok(Err(HandshakeRejection::DuplicateProcess {
-                address: member.peer,
-            }));
+            return Ok(Err(HandshakeRejection::DuplicateProcess { address: member.peer }));
         }
         // The probe finds out which process listens at the address, and requests no admission.
-        let probe = HandshakeV1::new(
-            Channel::Control,
-            local.cluster_id,
-            local.node_id,
-            &local.name,
-            id,
-        );
-        self.peers
-            .registry
-            .admit(id, &member, &node_info, &probe)
-            .await
+        let probe =
+            HandshakeV1::new(Channel::Control, local.cluster_id, local.node_id, &local.name, id);
+        self.peers.registry.admit(id, &member, &node_info, &probe).await
     }
 
     /// Returns whether `id` is a member. Called for every message from a leader.
     fn is_member(&self, id: u64) -> bool {
-        let replicated = Arc::clone(
-            &self
-                .raft
-                .server_metrics()
-                .borrow_watched()
-                .membership_config,
-        );
+        let replicated = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
         replicated.get_node(&id).is_some() || self.member(id).is_some()
     }
 
     /// Looks up member `id` in the replicated membership, or in the initial members if there is
     /// none yet.
     fn member(&self, id: u64) -> Option<Member> {
-        let replicated = Arc::clone(
-            &self
-                .raft
-                .server_metrics()
-                .borrow_watched()
-                .membership_config,
-        );
+        let replicated = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
         match replicated.nodes().next() {
             Some(_) => replicated.get_node(&id).cloned(),
             None => {
                 let mut initial = self.identity.initial_members.iter();
-                initial
-                    .find(|(initial, _)| *initial == id)
-                    .map(|(_, member)| member.clone())
+                initial.find(|(initial, _)| *initial == id).map(|(_, member)| member.clone())
             }
         }
     }
@@ -321,9 +284,7 @@ impl RpcServer {
         {
             return Ok(());
         }
-        Err(invalid_data(format!(
-            "node {from} is not a member, and another node is the leader"
-        )))
+        Err(invalid_data(format!("node {from} is not a member, and another node is the leader")))
     }
 
     /// Returns whether a leader other than `from` has been active within the leader stickiness
@@ -333,22 +294,17 @@ impl RpcServer {
         let metrics = self.raft.metrics().borrow_watched().clone();
         // A leader's own vote is never refreshed, and a sole voter receives no acknowledgements, so
         // check both cases separately.
-        let is_acknowledged = metrics
-            .last_quorum_acked
-            .is_some_and(|at| at.into_inner().elapsed() <= stickiness);
-        let is_sole_voter = metrics
-            .membership_config
-            .membership()
-            .voter_ids()
-            .all(|id| id == metrics.id);
+        let is_acknowledged =
+            metrics.last_quorum_acked.is_some_and(|at| at.into_inner().elapsed() <= stickiness);
+        let is_sole_voter =
+            metrics.membership_config.membership().voter_ids().all(|id| id == metrics.id);
         if is_acknowledged || (metrics.state == ServerState::Leader && is_sole_voter) {
             return true;
         }
         let heard = self.raft.with_raft_state(move |state| {
             let vote = state.vote_ref();
-            let is_recent = state
-                .vote_last_modified()
-                .is_some_and(|heard| heard.elapsed() <= stickiness);
+            let is_recent =
+                state.vote_last_modified().is_some_and(|heard| heard.elapsed() <= stickiness);
             vote.committed && vote.leader_id.voted_for != from && is_recent
         });
         heard.await.unwrap_or(true)
@@ -381,11 +337,7 @@ impl RpcServer {
     /// `Stopped` response. The peer retries any later writes on the next leader.
     async fn serve_writes(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
         let version = caller.handshake.negotiated_version();
-        let InboundConnection {
-            mut reader,
-            mut writer,
-            ..
-        } = caller;
+        let InboundConnection { mut reader, mut writer, .. } = caller;
         let mut stopping = self.stopping.subscribe();
         let shutdown = stopping.clone();
         // Bounded by the in-flight budget, because each response holds its permit until it is
@@ -402,9 +354,7 @@ impl RpcServer {
                 batch.clear();
             }
             if *shutdown.borrow() {
-                writer
-                    .write_all(&frame::encode("response", 0, &ResponseV1::Stopped)?)
-                    .await?;
+                writer.write_all(&frame::encode("response", 0, &ResponseV1::Stopped)?).await?;
             }
             io::Result::Ok(())
         };
@@ -420,15 +370,11 @@ impl RpcServer {
                 let Some(frame) = frame else { break };
                 let (command, request) = match codec::decode("request", &frame.body)? {
                     RequestV1::Write { command } => (command, None),
-                    RequestV1::WriteTraced {
-                        command,
-                        trace_id,
-                        span_id,
-                    } => (command, Some(TraceContext { trace_id, span_id })),
+                    RequestV1::WriteTraced { command, trace_id, span_id } => {
+                        (command, Some(TraceContext { trace_id, span_id }))
+                    }
                     _ => {
-                        return Err(invalid_data(
-                            "unexpected request type on the forward channel",
-                        ));
+                        return Err(invalid_data("unexpected request type on the forward channel"));
                     }
                 };
                 let permit = budget.acquire(&frame).await?;
@@ -460,10 +406,7 @@ impl RpcServer {
     /// Serves concurrent requests on the control channel, responding to each as it completes.
     async fn serve_control(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
         let InboundConnection {
-            handshake: HandshakeV1 { from, .. },
-            mut reader,
-            mut writer,
-            ..
+            handshake: HandshakeV1 { from, .. }, mut reader, mut writer, ..
         } = caller;
         let (responses, mut queue) = mpsc::channel::<Bytes>(QUEUED_RESPONSES_MAX);
         let write = async move {
@@ -480,11 +423,7 @@ impl RpcServer {
             while let Some(frame) = reader.next_frame().await? {
                 if let Some(response) = self.try_handle_inline(from, &frame)? {
                     // If the write half has failed, this half ends with it.
-                    drop(
-                        responses
-                            .send(frame::encode("response", frame.id, &response)?)
-                            .await,
-                    );
+                    drop(responses.send(frame::encode("response", frame.id, &response)?).await);
                     continue;
                 }
                 let permit = budget.acquire(&frame).await?;
@@ -513,125 +452,98 @@ impl RpcServer {
     /// Handles requests on the read path inline, without spawning a task, if no other node has to
     /// be contacted.
     fn try_handle_inline(&self, from: u64, frame: &Frame) -> io::Result<Option<ResponseV1>> {
-        Ok(
-            match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
-                RequestV1::CurrentVote => {
-                    Some(ResponseV1::CurrentVote(self.read_index.current_vote()))
-                }
-                RequestV1::ReadIndex { sender_vote } => self
-                    .read_index
-                    .index_for_follower_vote(from, sender_vote)
-                    .map(|index| ResponseV1::ReadIndex(Ok(index))),
-                _ => None,
-            },
-        )
+        Ok(match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
+            RequestV1::CurrentVote => Some(ResponseV1::CurrentVote(self.read_index.current_vote())),
+            RequestV1::ReadIndex { sender_vote } => self
+                .read_index
+                .index_for_follower_vote(from, sender_vote)
+                .map(|index| ResponseV1::ReadIndex(Ok(index))),
+            _ => None,
+        })
     }
 
     async fn handle_request(&self, from: u64, frame: Frame) -> io::Result<ResponseV1> {
         let raft = &self.raft;
-        Ok(
-            match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
-                RequestV1::Vote(request) => {
-                    self.check_candidate(from, request.vote()).await?;
-                    ResponseV1::Vote(
-                        raft.vote(request.into())
-                            .await
-                            .map_err(io::Error::other)?
-                            .into(),
-                    )
+        Ok(match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
+            RequestV1::Vote(request) => {
+                self.check_candidate(from, request.vote()).await?;
+                ResponseV1::Vote(raft.vote(request.into()).await.map_err(io::Error::other)?.into())
+            }
+            RequestV1::PreVote(request) => {
+                self.check_candidate(from, request.vote()).await?;
+                ResponseV1::Vote(
+                    raft.pre_vote(request.into()).await.map_err(io::Error::other)?.into(),
+                )
+            }
+            RequestV1::Append(append) => {
+                self.check_leader(from, append.vote()).await?;
+                let request = append.into_request()?;
+                ResponseV1::Append(
+                    raft.append_entries(request).await.map_err(io::Error::other)?.into(),
+                )
+            }
+            RequestV1::TransferLeader { from: vote, to, last_log_id } => {
+                self.check_leader(from, vote).await?;
+                if let Some(cause) = self.state.quarantine().cause() {
+                    return Err(io::Error::other(format!(
+                        "this node cannot become the leader: {cause}"
+                    )));
                 }
-                RequestV1::PreVote(request) => {
-                    self.check_candidate(from, request.vote()).await?;
-                    ResponseV1::Vote(
-                        raft.pre_vote(request.into())
-                            .await
-                            .map_err(io::Error::other)?
-                            .into(),
-                    )
+                if self.state.is_discarded() {
+                    return Err(io::Error::other(
+                        "this node cannot become the leader: it awaits a snapshot",
+                    ));
                 }
-                RequestV1::Append(append) => {
-                    self.check_leader(from, append.vote()).await?;
-                    let request = append.into_request()?;
-                    ResponseV1::Append(
-                        raft.append_entries(request)
-                            .await
-                            .map_err(io::Error::other)?
-                            .into(),
-                    )
-                }
-                RequestV1::TransferLeader {
-                    from: vote,
-                    to,
-                    last_log_id,
-                } => {
-                    self.check_leader(from, vote).await?;
-                    if let Some(cause) = self.state.quarantine().cause() {
-                        return Err(io::Error::other(format!(
-                            "this node cannot become the leader: {cause}"
-                        )));
-                    }
-                    if self.state.is_discarded() {
-                        return Err(io::Error::other(
-                            "this node cannot become the leader: it awaits a snapshot",
-                        ));
-                    }
-                    raft.handle_transfer_leader(transfer_leader_request(vote, to, last_log_id))
-                        .await
-                        .map_err(io::Error::other)?
-                        .map_err(io::Error::other)?;
-                    ResponseV1::TransferLeader
-                }
-                RequestV1::ReadIndex { .. } => {
-                    ResponseV1::ReadIndex(self.read_index.request_index().await)
-                }
-                RequestV1::CurrentVote => ResponseV1::CurrentVote(self.read_index.current_vote()),
-                RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
-                RequestV1::Capacity => ResponseV1::Capacity(self.status.capacity()),
-                RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
-                RequestV1::Change(request) => ResponseV1::Change(
-                    self.membership
-                        .execute(&request, Instant::now() + CHANGE_TIMEOUT)
-                        .await,
-                ),
-                RequestV1::StateHash { index } => {
-                    ResponseV1::StateHash(state_hash(&self.state, index))
-                }
-                RequestV1::StateDiffers { index, agreed } => {
-                    quarantine_if_diverged(&self.state, index, agreed.into())
-                        .map_err(io::Error::other)?;
-                    ResponseV1::StateDiffers
-                }
-                RequestV1::RenewSessions { sender_vote, ids } => ResponseV1::RenewSessions(
-                    self.sessions.renew(&ids, Some((from, sender_vote))).await,
-                ),
-                RequestV1::SessionTimeLeft { id } => match self.sessions.time_left(id).await {
-                    Some(left) => ResponseV1::SessionTimeLeft(left.ms()),
-                    None => ResponseV1::Failed("this node is not the leader".to_owned()),
-                },
-                RequestV1::Bootstrap(_)
-                | RequestV1::Admin { .. }
-                | RequestV1::Write { .. }
-                | RequestV1::WriteTraced { .. }
-                | RequestV1::Join(_)
-                | RequestV1::FetchCheckpoint { .. }
-                | RequestV1::SnapshotBegin { .. }
-                | RequestV1::SnapshotManifest { .. }
-                | RequestV1::SnapshotChunk { .. }
-                | RequestV1::SnapshotEnd => ResponseV1::Failed(
-                    "bootstrap, write, snapshot and admin requests must use their own channels"
-                        .to_owned(),
-                ),
+                raft.handle_transfer_leader(transfer_leader_request(vote, to, last_log_id))
+                    .await
+                    .map_err(io::Error::other)?
+                    .map_err(io::Error::other)?;
+                ResponseV1::TransferLeader
+            }
+            RequestV1::ReadIndex { .. } => {
+                ResponseV1::ReadIndex(self.read_index.request_index().await)
+            }
+            RequestV1::CurrentVote => ResponseV1::CurrentVote(self.read_index.current_vote()),
+            RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
+            RequestV1::Capacity => ResponseV1::Capacity(self.status.capacity()),
+            RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
+            RequestV1::Change(request) => ResponseV1::Change(
+                self.membership.execute(&request, Instant::now() + CHANGE_TIMEOUT).await,
+            ),
+            RequestV1::StateHash { index } => ResponseV1::StateHash(state_hash(&self.state, index)),
+            RequestV1::StateDiffers { index, agreed } => {
+                quarantine_if_diverged(&self.state, index, agreed.into())
+                    .map_err(io::Error::other)?;
+                ResponseV1::StateDiffers
+            }
+            RequestV1::RenewSessions { sender_vote, ids } => ResponseV1::RenewSessions(
+                self.sessions.renew(&ids, Some((from, sender_vote))).await,
+            ),
+            RequestV1::SessionTimeLeft { id } => match self.sessions.time_left(id).await {
+                Some(left) => ResponseV1::SessionTimeLeft(left.ms()),
+                None => ResponseV1::Failed("this node is not the leader".to_owned()),
             },
-        )
+            RequestV1::Bootstrap(_)
+            | RequestV1::Admin { .. }
+            | RequestV1::Write { .. }
+            | RequestV1::WriteTraced { .. }
+            | RequestV1::Join(_)
+            | RequestV1::FetchCheckpoint { .. }
+            | RequestV1::SnapshotBegin { .. }
+            | RequestV1::SnapshotManifest { .. }
+            | RequestV1::SnapshotChunk { .. }
+            | RequestV1::SnapshotEnd => ResponseV1::Failed(
+                "bootstrap, write, snapshot and admin requests must use their own channels"
+                    .to_owned(),
+            ),
+        })
     }
 
     /// Serves one bootstrap or join request from a node that has no identity.
     async fn serve_empty_node(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
         let version = caller.handshake.negotiated_version();
         let InboundConnection {
-            handshake: HandshakeV1 {
-                from_name: name, ..
-            },
+            handshake: HandshakeV1 { from_name: name, .. },
             mut reader,
             mut writer,
             peer_identity: proof,
@@ -651,25 +563,18 @@ impl RpcServer {
                 }
                 let deadline = Instant::now() + JOIN_TIMEOUT;
                 let reply = ResponseV1::Join(
-                    self.membership
-                        .handle_join(self.identity.cluster_id, join, deadline)
-                        .await,
+                    self.membership.handle_join(self.identity.cluster_id, join, deadline).await,
                 );
-                return writer
-                    .write_all(&frame::encode("response", frame.id, &reply)?)
-                    .await;
+                return writer.write_all(&frame::encode("response", frame.id, &reply)?).await;
             }
             _ => {
-                return Err(invalid_data(
-                    "unexpected request type on the bootstrap channel",
-                ));
+                return Err(invalid_data("unexpected request type on the bootstrap channel"));
             }
         };
         // This may write to disk, so it must run to completion even if the connection closes.
         let reply = blocking(move || {
             let replicated = self.state.with_state(|state| Arc::clone(&state.membership));
-            self.admission
-                .handle_request(&name, version, &request, &replicated)
+            self.admission.handle_request(&name, version, &request, &replicated)
         });
         let response = match reply.await.map_err(io::Error::other)? {
             Ok(reply) => ResponseV1::Bootstrap(reply),
@@ -678,9 +583,7 @@ impl RpcServer {
                 ResponseV1::Failed(error.to_string())
             }
         };
-        writer
-            .write_all(&frame::encode("response", frame.id, &response)?)
-            .await
+        writer.write_all(&frame::encode("response", frame.id, &response)?).await
     }
 
     /// Serves one replication session, receiving entries and responding with log positions in
@@ -690,10 +593,7 @@ impl RpcServer {
             return self.refuse_entries(caller).await;
         }
         let InboundConnection {
-            handshake: HandshakeV1 { from, .. },
-            mut reader,
-            mut writer,
-            ..
+            handshake: HandshakeV1 { from, .. }, mut reader, mut writer, ..
         } = caller;
         let (requests, queue) = mpsc::channel(QUEUED_APPENDS_MAX);
         let queue = futures_util::stream::unfold(queue, |mut queue| async move {
@@ -706,9 +606,7 @@ impl RpcServer {
             let budget = InFlightBudget::new();
             while let Some(frame) = reader.next_frame().await? {
                 let RequestV1::Append(append) = codec::decode("request", &frame.body)? else {
-                    return Err(invalid_data(
-                        "unexpected request type on the append channel",
-                    ));
+                    return Err(invalid_data("unexpected request type on the append channel"));
                 };
                 self.check_leader(from, append.vote()).await?;
                 // The next session is refused, which makes the leader send a snapshot.
@@ -733,9 +631,7 @@ impl RpcServer {
                     Ok(result) => ResponseV1::StreamAppend(result.into()),
                     Err(fatal) => ResponseV1::Failed(fatal.to_string()),
                 };
-                writer
-                    .write_all(&frame::encode("response", 0, &response)?)
-                    .await?;
+                writer.write_all(&frame::encode("response", 0, &response)?).await?;
             }
             Ok(())
         };
@@ -758,9 +654,6 @@ impl InFlightBudget {
         const { assert!(frame::FRAME_BYTES_MAX <= IN_FLIGHT_BYTES_MAX) };
         let bytes =
             u32::try_from(frame.body.len().max(REQUEST_BYTES_MIN)).map_err(io::Error::other)?;
-        Arc::clone(&self.0)
-            .acquire_many_owned(bytes)
-            .await
-            .map_err(io::Error::other)
+        Arc::clone(&self.0).acquire_many_owned(bytes).await.map_err(io::Error::other)
     }
 }

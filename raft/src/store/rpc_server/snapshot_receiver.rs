@@ -48,17 +48,10 @@ impl RpcServer {
         caller: InboundConnection,
         begin: &[u8],
     ) -> io::Result<()> {
-        let InboundConnection {
-            handshake,
-            mut reader,
-            mut writer,
-            ..
-        } = caller;
+        let InboundConnection { handshake, mut reader, mut writer, .. } = caller;
         let installed = self.receive_and_install(handshake.from, begin, &mut reader, &mut writer);
         let response = match installed.await {
-            Ok(response) => ResponseV1::Snapshot {
-                vote: response.vote.into(),
-            },
+            Ok(response) => ResponseV1::Snapshot { vote: response.vote.into() },
             Err(error) => {
                 tracing::warn!(%error, "failed to install a snapshot");
                 error_response(&error)
@@ -93,10 +86,7 @@ impl RpcServer {
             // An earlier transfer succeeded, but its response was lost.
             return Ok(SnapshotResponse::new(self.read_index.current_vote().into()));
         }
-        tracing::info!(
-            index = meta.last_log_id.map(|id| id.index),
-            "receiving a snapshot"
-        );
+        tracing::info!(index = meta.last_log_id.map(|id| id.index), "receiving a snapshot");
 
         let incoming = with_keepalives(writer, async {
             let manifest = unless_superseded(superseded.as_mut(), read_manifest(reader)).await?;
@@ -163,9 +153,7 @@ impl RpcServer {
             return Ok(());
         };
         let RequestV1::Append(append) = codec::decode("request", &frame.body)? else {
-            return Err(invalid_data(
-                "unexpected request type on the append channel",
-            ));
+            return Err(invalid_data("unexpected request type on the append channel"));
         };
         let (vote, current_vote) = (append.vote(), self.read_index.current_vote());
         self.check_leader(caller.handshake.from, vote).await?;
@@ -188,15 +176,10 @@ impl RpcServer {
 
     /// Decodes and checks `SnapshotBegin`.
     async fn read_header(&self, from: u64, begin: &[u8]) -> io::Result<(VoteV1, SnapshotMeta)> {
-        let RequestV1::SnapshotBegin {
-            vote,
-            last_log_id,
-            membership,
-        } = codec::decode("request", begin)?
+        let RequestV1::SnapshotBegin { vote, last_log_id, membership } =
+            codec::decode("request", begin)?
         else {
-            return Err(invalid_data(
-                "a snapshot transfer must start with SnapshotBegin",
-            ));
+            return Err(invalid_data("a snapshot transfer must start with SnapshotBegin"));
         };
         self.check_leader(from, vote).await?;
         if last_log_id.is_none_or(|last| last.term > vote.term) {
@@ -222,18 +205,13 @@ impl RpcServer {
         });
         let received = received.await??;
         if received.view().snapshot_meta() != meta {
-            return Err(invalid_data(
-                "the snapshot's contents do not match its header",
-            ));
+            return Err(invalid_data("the snapshot's contents do not match its header"));
         }
         let snapshot = openraft::storage::Snapshot {
             meta,
             snapshot: SnapshotData::Incoming(Box::new(received)),
         };
-        self.raft
-            .install_full_snapshot(Vote::from(vote), snapshot)
-            .await
-            .map_err(io::Error::other)
+        self.raft.install_full_snapshot(Vote::from(vote), snapshot).await.map_err(io::Error::other)
     }
 }
 
@@ -247,9 +225,7 @@ fn check_no_value_is_lost(own: &State, snapshot: &State) -> io::Result<()> {
     };
     for (key, record) in &own.keys {
         if let Some(own_value) = record.stored_value()
-            && let Some(same) = snapshot
-                .get(key)
-                .filter(|it| it.revision == record.revision)
+            && let Some(same) = snapshot.get(key).filter(|it| it.revision == record.revision)
             && let Some(value) = same.stored_value()
             && !is_readable(snapshot, value)
             && is_readable(own, own_value)

@@ -22,18 +22,8 @@ struct Transfer {
 
 impl SnapshotSlot {
     pub(crate) fn new() -> Self {
-        let none = Transfer {
-            number: 0,
-            vote: VoteV1 {
-                term: 0,
-                node_id: 0,
-                committed: false,
-            },
-        };
-        Self {
-            mutex: tokio::sync::Mutex::new(()),
-            newest: watch::Sender::new(none),
-        }
+        let none = Transfer { number: 0, vote: VoteV1 { term: 0, node_id: 0, committed: false } };
+        Self { mutex: tokio::sync::Mutex::new(()), newest: watch::Sender::new(none) }
     }
 
     /// Registers a new transfer, superseding any from the same or an earlier leader. Returns a
@@ -45,10 +35,7 @@ impl SnapshotSlot {
             if vote < newest.vote {
                 return false;
             }
-            *newest = Transfer {
-                number: newest.number + 1,
-                vote,
-            };
+            *newest = Transfer { number: newest.number + 1, vote };
             started = Some(*newest);
             true
         });

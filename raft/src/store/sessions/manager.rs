@@ -101,16 +101,12 @@ impl SessionManager {
         // acknowledge them. Being deposed later is harmless: the next leader restarts every
         // session's full TTL.
         let is_confirmed = forwarder.is_some_and(|(node, vote)| {
-            self.read_index
-                .index_for_follower_vote(node, vote)
-                .is_some()
+            self.read_index.index_for_follower_vote(node, vote).is_some()
         });
         if !is_confirmed {
             self.read_index.request_index().await.ok()?;
         }
-        self.metrics
-            .renewed_sessions
-            .inc_by((ids.len() - missing.len()) as u64);
+        self.metrics.renewed_sessions.inc_by((ids.len() - missing.len()) as u64);
         Some(missing)
     }
 
@@ -122,9 +118,7 @@ impl SessionManager {
             return Some(TimeLeft::NoSession);
         };
         let left = self.tracker.time_left(revision, ttl)?;
-        Some(TimeLeft::Ms(
-            u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
-        ))
+        Some(TimeLeft::Ms(u64::try_from(left.as_millis()).unwrap_or(u64::MAX)))
     }
 
     /// Updates the session count gauge. Called before the metrics are read.
@@ -134,18 +128,12 @@ impl SessionManager {
         } else {
             0
         };
-        self.metrics
-            .sessions
-            .set(i64::try_from(count).unwrap_or(i64::MAX));
+        self.metrics.sessions.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
     /// Expires the sessions that are not renewed in time, whenever this node is the leader.
     pub(crate) async fn run_expiry(self: Arc<Self>, mut leadership: watch::Receiver<Leadership>) {
-        while leadership
-            .wait_for(|current| current.is_leader)
-            .await
-            .is_ok()
-        {
+        while leadership.wait_for(|current| current.is_leader).await.is_ok() {
             let term = leadership.borrow().term;
             self.run_expiry_for_term(leadership.clone(), term).await;
             self.tracker.deactivate();
@@ -246,11 +234,8 @@ impl SessionManager {
     fn is_healthy(&self) -> bool {
         let metrics = self.raft.metrics().borrow_watched().clone();
         // A sole voter never receives acknowledgements.
-        let is_sole_voter = metrics
-            .membership_config
-            .membership()
-            .voter_ids()
-            .all(|id| id == metrics.id);
+        let is_sole_voter =
+            metrics.membership_config.membership().voter_ids().all(|id| id == metrics.id);
         let has_quorum = metrics
             .last_quorum_acked
             .is_some_and(|at| at.into_inner().elapsed() <= QUORUM_SILENCE_MAX);
@@ -276,10 +261,8 @@ impl SessionManager {
                 });
                 fitting.count()
             }));
-            let id_of = |revision: &u64| {
-                self.state
-                    .with_state(|state| state.session_created_at(*revision))
-            };
+            let id_of =
+                |revision: &u64| self.state.with_state(|state| state.session_created_at(*revision));
             if let Some(first) = expired.first().and_then(id_of) {
                 tracing::info!(
                     sessions = expired.len(),

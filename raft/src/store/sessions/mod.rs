@@ -111,10 +111,7 @@ impl LeaderRouter {
             None => return None,
         };
         let link = self.peers.link(Channel::Control, id, &member.peer);
-        let request = RequestV1::RenewSessions {
-            sender_vote: self.read_index.current_vote(),
-            ids,
-        };
+        let request = RequestV1::RenewSessions { sender_vote: self.read_index.current_vote(), ids };
         match link.call(&request, READ_INDEX_TIMEOUT).await {
             Ok(ResponseV1::RenewSessions(missing)) => missing,
             response => {
@@ -159,11 +156,7 @@ mod tests {
         let (soon, never) = (Instant::now(), Instant::now() + Duration::from_secs(3600));
         let mut batch = vec![0];
         fill_batch(&mut queue, &mut batch, soon).await;
-        assert_eq!(
-            batch,
-            [0],
-            "a batch must not wait if no request was sent recently"
-        );
+        assert_eq!(batch, [0], "a batch must not wait if no request was sent recently");
         let more = async {
             for number in 1..=RENEWAL_BATCH_MIN {
                 sender.send(number).await.unwrap();

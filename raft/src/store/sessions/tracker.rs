@@ -41,20 +41,11 @@ impl SessionTable {
     fn renew(&mut self, revision: u64, ttl: Duration) -> bool {
         let deadline = self.deadline_for(ttl);
         match self.sessions.get(&revision) {
-            Some(SessionEntry {
-                is_expiring: true, ..
-            }) => return false,
+            Some(SessionEntry { is_expiring: true, .. }) => return false,
             Some(entry) => _ = self.deadlines.remove(&(entry.deadline, revision)),
             None => {}
         }
-        self.sessions.insert(
-            revision,
-            SessionEntry {
-                ttl,
-                deadline,
-                is_expiring: false,
-            },
-        );
+        self.sessions.insert(revision, SessionEntry { ttl, deadline, is_expiring: false });
         self.deadlines.insert((deadline, revision));
         debug_assert_eq!(self.deadlines.len(), self.sessions.len());
         true
@@ -111,9 +102,12 @@ impl SessionTracker {
         let table = self.lock();
         let table = table.as_ref()?;
         // A session is not tracked until the tick after it was opened.
-        Some(table.sessions.get(&revision).map_or(ttl, |entry| {
-            entry.deadline.saturating_sub(table.now + CLOCK_STEP_MAX)
-        }))
+        Some(
+            table
+                .sessions
+                .get(&revision)
+                .map_or(ttl, |entry| entry.deadline.saturating_sub(table.now + CLOCK_STEP_MAX)),
+        )
     }
 
     /// Starts tracking a newly opened session.
@@ -145,11 +139,8 @@ impl SessionTracker {
     /// Renews all sessions whose expiry has not been proposed.
     pub(super) fn renew_all(&self) {
         if let Some(table) = &mut *self.lock() {
-            let all: Vec<_> = table
-                .sessions
-                .iter()
-                .map(|(revision, entry)| (*revision, entry.ttl))
-                .collect();
+            let all: Vec<_> =
+                table.sessions.iter().map(|(revision, entry)| (*revision, entry.ttl)).collect();
             for (revision, ttl) in all {
                 table.renew(revision, ttl);
             }
@@ -175,17 +166,10 @@ impl SessionTracker {
         };
         let mut due = table.deadlines.range(..=(table.now, u64::MAX));
         while expiring.len() < count_max {
-            let next = if expiring.len() % 2 == 0 {
-                due.next_back()
-            } else {
-                due.next()
-            };
+            let next = if expiring.len() % 2 == 0 { due.next_back() } else { due.next() };
             let Some(&(_, revision)) = next else { break };
             debug_assert!(table.sessions.contains_key(&revision));
-            table
-                .sessions
-                .entry(revision)
-                .and_modify(|entry| entry.is_expiring = true);
+            table.sessions.entry(revision).and_modify(|entry| entry.is_expiring = true);
             expiring.push(revision);
         }
         expiring
@@ -233,10 +217,7 @@ mod tests {
     fn idle_sessions_expire_once_and_never_early() {
         let sessions = with_two_sessions();
         assert_eq!(run_ticks(&sessions, 4 * SECOND), [(1200, 1), (3200, 2)]);
-        assert_eq!(
-            (run_ticks(&sessions, 9 * SECOND), sessions.len()),
-            (vec![], 2)
-        );
+        assert_eq!((run_ticks(&sessions, 9 * SECOND), sessions.len()), (vec![], 2));
         sessions.remove(1);
         assert_eq!(sessions.len(), 1);
     }
@@ -250,17 +231,9 @@ mod tests {
             assert_eq!(renew(&sessions, 2, Some(3 * SECOND)), Some(true));
         }
         assert_eq!(run_ticks(&sessions, 2 * SECOND), [(1200, 1)]);
-        assert_eq!(
-            renew(&sessions, 1, Some(SECOND)),
-            Some(false),
-            "its expiry was proposed"
-        );
+        assert_eq!(renew(&sessions, 1, Some(SECOND)), Some(false), "its expiry was proposed");
         assert_eq!(renew(&sessions, 3, None), Some(false), "unknown session");
-        assert_eq!(
-            renew(&sessions, 4, Some(SECOND)),
-            Some(true),
-            "newly opened session"
-        );
+        assert_eq!(renew(&sessions, 4, Some(SECOND)), Some(true), "newly opened session");
         sessions.deactivate();
         assert_eq!(renew(&sessions, 2, Some(SECOND)), None, "not the leader");
     }

@@ -264,12 +264,7 @@ impl CheckpointLoader<'_> {
     }
 
     async fn connect(&self, id: u64, address: &str) -> io::Result<Connection> {
-        let Identity {
-            cluster_id,
-            node_id,
-            name,
-            ..
-        } = self.identity;
+        let Identity { cluster_id, node_id, name, .. } = self.identity;
         let handshake = HandshakeV1::new(Channel::Snapshot, *cluster_id, *node_id, name, id);
         let connected = self.registry.connect(address, &handshake).await;
         connected.map_err(io::Error::other)
@@ -284,9 +279,7 @@ impl CheckpointLoader<'_> {
         copy: &Arc<Checkpoints>,
         must_be_intact: bool,
     ) -> io::Result<()> {
-        let request = RequestV1::FetchCheckpoint {
-            index_min: self.index_min(),
-        };
+        let request = RequestV1::FetchCheckpoint { index_min: self.index_min() };
         if connection.version < request.min_protocol_version() {
             return Err(io::Error::other(
                 "its version cannot send a checkpoint. Upgrade it, or use --rejoin",

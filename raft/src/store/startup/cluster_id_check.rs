@@ -47,10 +47,8 @@ fn record_configured_addresses(
     registry: &PeerRegistry,
 ) {
     for (id, member) in &identity.initial_members {
-        if let Some(configured) = options
-            .initial_cluster
-            .iter()
-            .find(|other| other.name == member.name)
+        if let Some(configured) =
+            options.initial_cluster.iter().find(|other| other.name == member.name)
         {
             registry.record_configured_address(*id, &configured.peer);
         }
@@ -67,45 +65,26 @@ pub(crate) async fn check(
     registry: &PeerRegistry,
 ) -> Result<(), OpenError> {
     record_configured_addresses(options, identity, registry);
-    let known = |name: &str| {
-        identity
-            .initial_members
-            .iter()
-            .any(|(_, member)| member.name == name)
-    };
+    let known = |name: &str| identity.initial_members.iter().any(|(_, member)| member.name == name);
     // The IDs of these peers are unknown. A peer that rejects only the node ID belongs to the same
     // cluster.
-    let configured = options
-        .initial_cluster
-        .iter()
-        .filter(|member| !known(&member.name));
+    let configured = options.initial_cluster.iter().filter(|member| !known(&member.name));
     let configured = configured.map(|member| (0, member.to_string(), &member.peer));
-    let to_join = options
-        .join
-        .iter()
-        .map(|address| (0, address.clone(), address));
-    let others = identity
-        .initial_members
-        .iter()
-        .filter(|(id, _)| *id != identity.node_id);
+    let to_join = options.join.iter().map(|address| (0, address.clone(), address));
+    let others = identity.initial_members.iter().filter(|(id, _)| *id != identity.node_id);
     let others = others.map(|(id, member)| (*id, member.to_string(), &member.peer));
-    let others = others
-        .chain(configured)
-        .chain(to_join)
-        .map(|(id, member, address)| async move {
-            let handshake = HandshakeV1::new(
-                Channel::Control,
-                identity.cluster_id,
-                identity.node_id,
-                &identity.name,
-                id,
-            );
-            (id, member, registry.connect(address, &handshake).await)
-        });
-    let mut results = ProbeResults {
-        member_count: identity.initial_members.len(),
-        ..ProbeResults::default()
-    };
+    let others = others.chain(configured).chain(to_join).map(|(id, member, address)| async move {
+        let handshake = HandshakeV1::new(
+            Channel::Control,
+            identity.cluster_id,
+            identity.node_id,
+            &identity.name,
+            id,
+        );
+        (id, member, registry.connect(address, &handshake).await)
+    });
+    let mut results =
+        ProbeResults { member_count: identity.initial_members.len(), ..ProbeResults::default() };
     for (id, member, response) in futures_util::future::join_all(others).await {
         if let Err(ConnectError::Rejected {
             rejection: duplicate @ HandshakeRejection::DuplicateProcess { .. },
@@ -113,11 +92,7 @@ pub(crate) async fn check(
         }) = response
         {
             let path = options.data_dir.display().to_string();
-            return Err(OpenError::DuplicateNode {
-                path,
-                by: member,
-                rejection: duplicate,
-            });
+            return Err(OpenError::DuplicateNode { path, by: member, rejection: duplicate });
         }
         match is_same_cluster(&response) {
             Some(true) => results.found_own_cluster = true,
@@ -136,11 +111,7 @@ pub(crate) async fn check(
     }
     if !results.may_start() {
         let path = options.data_dir.display().to_string();
-        return Err(OpenError::ClusterMismatch {
-            path,
-            cluster_id: identity.cluster_id,
-            others,
-        });
+        return Err(OpenError::ClusterMismatch { path, cluster_id: identity.cluster_id, others });
     }
     if !others.is_empty() {
         tracing::warn!(
@@ -157,9 +128,7 @@ async fn any_member_in_cluster(
     membership: &StoredMembership,
     registry: &PeerRegistry,
 ) -> bool {
-    let others = membership
-        .nodes()
-        .filter(|(id, _)| **id != identity.node_id);
+    let others = membership.nodes().filter(|(id, _)| **id != identity.node_id);
     let probes = others.map(|(id, member)| async move {
         let handshake = HandshakeV1::new(
             Channel::Control,

@@ -123,10 +123,7 @@ impl Store {
         {
             return Ok(false);
         }
-        let policy = BootstrapPolicy {
-            is_manual: false,
-            ..options.bootstrap
-        };
+        let policy = BootstrapPolicy { is_manual: false, ..options.bootstrap };
         match bootstrap::wait_until_bootstrap_allowed(EmptyNode { policy, ..node }, listener).await
         {
             Ok(()) => Ok(true),
@@ -183,13 +180,7 @@ impl Store {
         metrics: Metrics,
         context: &TaskContext,
     ) -> Self {
-        let Replica {
-            raft,
-            state,
-            log,
-            peers,
-            ..
-        } = replica;
+        let Replica { raft, state, log, peers, .. } = replica;
         let stall = StallDetector::new(log.in_flight_sync(), options.stall_timeout);
         let read_index = Arc::new(ReadIndex::new(
             raft.clone(),
@@ -382,13 +373,7 @@ async fn establish_identity(
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         removed => removed.map_err(OpenError::Storage)?,
     }
-    Ok(LocalNode {
-        identity,
-        peer_registry,
-        disk,
-        is_replacing_log,
-        data_dir,
-    })
+    Ok(LocalNode { identity, peer_registry, disk, is_replacing_log, data_dir })
 }
 
 /// Loads the checkpoint, and repairs it and the identity files if necessary.
@@ -406,9 +391,7 @@ async fn load_checkpoint(
         registry: &node.peer_registry,
         listener,
     };
-    let (checkpoints, view) = loader
-        .load(&metrics.state, &metrics.repair.checkpoints)
-        .await?;
+    let (checkpoints, view) = loader.load(&metrics.state, &metrics.repair.checkpoints).await?;
     checkpoints.set_repair_counter(&metrics.repair.checkpoints);
     if node.is_replacing_log {
         checkpoints.record_repair("log");
@@ -466,15 +449,7 @@ async fn start_raft(
         started => started,
     };
     let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
-    Ok(Replica {
-        raft,
-        state,
-        log,
-        peers,
-        watches,
-        checkpoints,
-        last_term,
-    })
+    Ok(Replica { raft, state, log, peers, watches, checkpoints, last_term })
 }
 
 /// Creates the election gate, and quarantines the node if it was quarantined before the restart.
@@ -528,10 +503,9 @@ async fn join_or_bootstrap(
         Some(pending_identity) if pending_identity.joined_after_bootstrap() => {
             (Some(pending_identity), None)
         }
-        pending_identity => (
-            None,
-            pending_identity.map(|pending_identity| pending_identity.cluster_id),
-        ),
+        pending_identity => {
+            (None, pending_identity.map(|pending_identity| pending_identity.cluster_id))
+        }
     };
     let mut addresses = options.join.clone();
     if addresses.is_empty() && reservation.is_none() {

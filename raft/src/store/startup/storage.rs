@@ -24,10 +24,7 @@ pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;
 /// # Errors
 /// Fails if either already contains data, which means that the node's identity was lost.
 pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
-    let (log_dir, state_dir) = (
-        data_dir.subdirectory(LOG_DIR)?,
-        data_dir.subdirectory(STATE_DIR)?,
-    );
+    let (log_dir, state_dir) = (data_dir.subdirectory(LOG_DIR)?, data_dir.subdirectory(STATE_DIR)?);
     let is_empty = run_blocking(move || {
         LogStore::create(&log_dir).map_err(|error| classify_error(LOG_DIR, &log_dir, error))?;
         let log = open_log(&log_dir, &Registry::new())?;
@@ -44,10 +41,7 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
     if is_empty.await? {
         data_dir.remove_identity_copy().map_err(OpenError::Storage)
     } else {
-        Err(DataDirError::IdentityMissing {
-            path: data_dir.path().display().to_string(),
-        }
-        .into())
+        Err(DataDirError::IdentityMissing { path: data_dir.path().display().to_string() }.into())
     }
 }
 
@@ -135,12 +129,12 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, OpenError> {
     let result = threads::blocking::blocking(work).await;
-    result
-        .map_err(|error| OpenError::Storage(io::Error::other(error)))?
-        .map_err(|error| match error.kind() {
+    result.map_err(|error| OpenError::Storage(io::Error::other(error)))?.map_err(
+        |error| match error.kind() {
             io::ErrorKind::InvalidData => OpenError::Corrupt(error),
             _ => OpenError::Storage(error),
-        })
+        },
+    )
 }
 
 fn open_log(dir: &Path, registry: &Registry) -> io::Result<LogStore> {
@@ -186,41 +180,20 @@ mod tests {
     #[test]
     fn access_errors_are_not_classified_as_corruption() {
         let os_error = io::Error::from_raw_os_error(libc::EIO);
-        let wrapped = |kind| {
-            io::Error::new(
-                kind,
-                "Permission denied (os error 13); when:(create lock file)",
-            )
-        };
+        let wrapped =
+            |kind| io::Error::new(kind, "Permission denied (os error 13); when:(create lock file)");
         for (error, kind) in [
-            (
-                wrapped(io::ErrorKind::PermissionDenied),
-                io::ErrorKind::PermissionDenied,
-            ),
-            (
-                wrapped(io::ErrorKind::WouldBlock),
-                io::ErrorKind::WouldBlock,
-            ),
-            (
-                wrapped(io::ErrorKind::StorageFull),
-                io::ErrorKind::StorageFull,
-            ),
+            (wrapped(io::ErrorKind::PermissionDenied), io::ErrorKind::PermissionDenied),
+            (wrapped(io::ErrorKind::WouldBlock), io::ErrorKind::WouldBlock),
+            (wrapped(io::ErrorKind::StorageFull), io::ErrorKind::StorageFull),
             (wrapped(io::ErrorKind::Other), io::ErrorKind::InvalidData),
-            (
-                wrapped(io::ErrorKind::UnexpectedEof),
-                io::ErrorKind::InvalidData,
-            ),
-            (
-                wrapped(io::ErrorKind::InvalidData),
-                io::ErrorKind::InvalidData,
-            ),
+            (wrapped(io::ErrorKind::UnexpectedEof), io::ErrorKind::InvalidData),
+            (wrapped(io::ErrorKind::InvalidData), io::ErrorKind::InvalidData),
         ] {
             let classified = classify_error(LOG_DIR, Path::new("/d/log"), error);
             assert_eq!(classified.kind(), kind);
             assert!(
-                classified
-                    .to_string()
-                    .starts_with("log in /d/log: Permission denied"),
+                classified.to_string().starts_with("log in /d/log: Permission denied"),
                 "{classified}"
             );
         }

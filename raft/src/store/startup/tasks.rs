@@ -100,10 +100,8 @@ impl Store {
     }
 
     fn spawn_rpc_server(&mut self, context: &TaskContext, listener: TcpListener) {
-        let admission = Arc::new(BootstrapAdmission::new(
-            Arc::clone(&context.data_dir),
-            self.identity.clone(),
-        ));
+        let admission =
+            Arc::new(BootstrapAdmission::new(Arc::clone(&context.data_dir), self.identity.clone()));
         let server = Arc::new(RpcServer {
             membership: Arc::clone(&self.membership),
             identity: self.identity.clone(),
@@ -164,19 +162,17 @@ impl Store {
         let state = self.state.clone();
         let reads = BlockingPool::new(replicas::CONCURRENCY_MAX);
         let repairs = self.repair_metrics.clone();
-        self.admin_dispatcher
-            .register_store_handler(Box::new(move |topic, request| {
-                let report = repairs.report();
-                let (detector, state, reads) =
-                    (Arc::clone(&detector), state.clone(), reads.clone());
-                Box::pin(async move {
-                    match &*topic {
-                        replicas::TOPIC => replicas::respond(&state, &reads, &request).await,
-                        replicas::REPORT_TOPIC => replicas::encode_report(report),
-                        _ => detector.handle_request(&request).await,
-                    }
-                })
-            }));
+        self.admin_dispatcher.register_store_handler(Box::new(move |topic, request| {
+            let report = repairs.report();
+            let (detector, state, reads) = (Arc::clone(&detector), state.clone(), reads.clone());
+            Box::pin(async move {
+                match &*topic {
+                    replicas::TOPIC => replicas::respond(&state, &reads, &request).await,
+                    replicas::REPORT_TOPIC => replicas::encode_report(report),
+                    _ => detector.handle_request(&request).await,
+                }
+            })
+        }));
     }
 
     /// Stops the node if its log lost acknowledged entries, or if it bootstrapped a second cluster.

@@ -40,16 +40,13 @@ pub(crate) fn quarantine_if_diverged(
             } else {
                 own.recomputed
             };
-            let divergence = Divergence {
-                index,
-                local_hash: own,
-                majority_hash: majority_digest.recomputed,
-            };
+            let divergence =
+                Divergence { index, local_hash: own, majority_hash: majority_digest.recomputed };
             state.quarantine().enter(divergence);
             Ok(())
         }
-        known => Err(format!(
-            "no mismatch with {majority_digest:?} at log index {index}: {known:?}"
-        )),
+        known => {
+            Err(format!("no mismatch with {majority_digest:?} at log index {index}: {known:?}"))
+        }
     }
 }

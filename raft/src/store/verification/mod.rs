@@ -122,13 +122,8 @@ async fn compare_members(
     let mut attempts = 1;
     let (index, membership, hashes) = loop {
         let index = write_hash_check(router, timeout).await?;
-        let membership = Arc::clone(
-            &router
-                .raft
-                .server_metrics()
-                .borrow_watched()
-                .membership_config,
-        );
+        let membership =
+            Arc::clone(&router.raft.server_metrics().borrow_watched().membership_config);
         let requests = membership.nodes().map(|(id, member)| async {
             let hashes = poll_hash(router, state, *id, member, index).await;
             (*id, hashes)
@@ -136,9 +131,7 @@ async fn compare_members(
         let hashes: MemberHashes = join_all(requests).await.into_iter().collect();
         // Another verification has started in the meantime, or a member has restarted. A new
         // hash-check entry covers both cases.
-        let is_missed = hashes
-            .values()
-            .any(|response| matches!(response, Ok(StateHashV1::Missed)));
+        let is_missed = hashes.values().any(|response| matches!(response, Ok(StateHashV1::Missed)));
         if !is_missed || attempts == HASH_CHECKS_MAX {
             break (index, membership, hashes);
         }
@@ -146,10 +139,7 @@ async fn compare_members(
         wait_for_other_verification(state).await;
     };
     let (verification, majority_digest) = verdict::evaluate(index, &membership, &hashes);
-    let differing = verification
-        .members
-        .iter()
-        .filter(|member| member.finding == Finding::Differs);
+    let differing = verification.members.iter().filter(|member| member.finding == Finding::Differs);
     for (id, member) in
         differing.filter_map(|found| Some((found.id, membership.get_node(&found.id)?)))
     {
@@ -167,15 +157,8 @@ async fn compare_members(
             );
         }
     }
-    if verification
-        .members
-        .iter()
-        .any(|member| member.finding == Finding::Disputed)
-    {
-        tracing::error!(
-            index,
-            "the members' data differs, and no majority agrees on one state"
-        );
+    if verification.members.iter().any(|member| member.finding == Finding::Disputed) {
+        tracing::error!(index, "the members' data differs, and no majority agrees on one state");
     }
     Ok(verification)
 }
@@ -215,15 +198,10 @@ async fn write_hash_check(router: &LeaderRouter, timeout: Duration) -> Result<u6
             Err(rejection) => rejection,
         };
         // Retry even if the outcome is unknown, because a duplicate hash-check entry is harmless.
-        if tokio::time::timeout_at(deadline, router.wait_before_retry())
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout_at(deadline, router.wait_before_retry()).await.is_err() {
             return Err(match rejection {
                 ProposeError::Overloaded => WriteError::Overloaded,
-                _ => WriteError::NoLeader {
-                    waited: started.elapsed(),
-                },
+                _ => WriteError::NoLeader { waited: started.elapsed() },
             });
         }
     }
@@ -287,14 +265,7 @@ async fn notify_divergence(
         return local::quarantine_if_diverged(state, index, agreed);
     }
     let agreed = DigestV1::from(agreed);
-    match call(
-        router,
-        id,
-        member,
-        &RequestV1::StateDiffers { index, agreed },
-    )
-    .await?
-    {
+    match call(router, id, member, &RequestV1::StateDiffers { index, agreed }).await? {
         ResponseV1::StateDiffers => Ok(()),
         other => Err(format!("unexpected response: {other:?}")),
     }
@@ -307,7 +278,5 @@ async fn call(
     request: &RequestV1<'_>,
 ) -> Result<ResponseV1, String> {
     let link = router.peers.link(Channel::Control, id, &member.peer);
-    link.call(request, REQUEST_TIMEOUT)
-        .await
-        .map_err(|error| error.to_string())
+    link.call(request, REQUEST_TIMEOUT).await.map_err(|error| error.to_string())
 }

@@ -96,15 +96,10 @@ pub(in crate::store) async fn enforce_quarantine(context: QuarantineContext) {
 async fn is_leaderless(raft: &Raft, leaderless_timeout: Duration) -> bool {
     // Every message from the leader refreshes the vote's timestamp.
     let has_recent_contact = raft.with_raft_state(move |state| {
-        state
-            .vote_last_modified()
-            .is_some_and(|renewed| renewed.elapsed() <= leaderless_timeout)
+        state.vote_last_modified().is_some_and(|renewed| renewed.elapsed() <= leaderless_timeout)
     });
     // A node that is blocked on the disk cannot lead, so a timeout counts as `false`.
-    matches!(
-        tokio::time::timeout(CORE_PROBE_TIMEOUT, has_recent_contact).await,
-        Ok(Ok(false))
-    )
+    matches!(tokio::time::timeout(CORE_PROBE_TIMEOUT, has_recent_contact).await, Ok(Ok(false)))
 }
 
 async fn persist_marker(path: PathBuf, cause: Divergence) -> std::io::Result<()> {

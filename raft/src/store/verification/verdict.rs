@@ -70,10 +70,8 @@ pub(crate) fn evaluate(
         Some(Ok(StateHashV1::Hashed(digest))) => Some(StateDigest::from(*digest)),
         _ => None,
     };
-    let digests: BTreeMap<u64, StateDigest> = responses
-        .keys()
-        .filter_map(|id| digest_of(id).map(|digest| (*id, digest)))
-        .collect();
+    let digests: BTreeMap<u64, StateDigest> =
+        responses.keys().filter_map(|id| digest_of(id).map(|digest| (*id, digest))).collect();
     let agreed = majority_digest(membership, &digests);
     let distinct: BTreeSet<StateDigest> = digests.values().copied().collect();
     let are_equal = distinct.len() == 1 && distinct.iter().all(|digest| digest.is_consistent());
@@ -96,13 +94,7 @@ pub(crate) fn evaluate(
             finding: finding(id),
         }
     });
-    (
-        Verification {
-            index,
-            members: members.collect(),
-        },
-        agreed,
-    )
+    (Verification { index, members: members.collect() }, agreed)
 }
 
 /// Returns the digest that a majority of the voters agree on, if any.
@@ -111,10 +103,7 @@ fn majority_digest(
     digests: &BTreeMap<u64, StateDigest>,
 ) -> Option<StateDigest> {
     digests.values().copied().find(|digest| {
-        let holders = digests
-            .iter()
-            .filter(|(_, held)| *held == digest)
-            .map(|(id, _)| *id);
+        let holders = digests.iter().filter(|(_, held)| *held == digest).map(|(id, _)| *id);
         let holders: BTreeSet<u64> = holders.collect();
         digest.is_consistent()
             && holders.len() >= AGREEING_MEMBERS_MIN
@@ -154,21 +143,12 @@ mod tests {
             .clone()
             .map(|(id, _)| (id, Member::new(format!("n{id}"), format!("h:{id}"))))
             .collect();
-        let voters: BTreeSet<u64> = nodes
-            .keys()
-            .copied()
-            .filter(|id| !learners.contains(id))
-            .collect();
+        let voters: BTreeSet<u64> =
+            nodes.keys().copied().filter(|id| !learners.contains(id)).collect();
         let membership = StoredMembership::new(None, Membership::new(vec![voters], nodes).unwrap());
         let responses = members.map(|(id, held)| {
             let digest = |recomputed, incremental| {
-                Ok(StateHashV1::Hashed(
-                    StateDigest {
-                        recomputed,
-                        incremental,
-                    }
-                    .into(),
-                ))
+                Ok(StateHashV1::Hashed(StateDigest { recomputed, incremental }.into()))
             };
             let lower = u64::from(u32::from(held.to_ascii_lowercase()));
             let response = match held {
@@ -222,11 +202,7 @@ mod tests {
             ("aabbb", &[3, 4, 5], "==xxx"),
             ("ab", &[2], "??"),
         ] {
-            assert_eq!(
-                findings(states, learners),
-                expected,
-                "{states} with learners {learners:?}"
-            );
+            assert_eq!(findings(states, learners), expected, "{states} with learners {learners:?}");
         }
     }
 }

@@ -20,10 +20,7 @@ pub(crate) fn check(list: &str, prefix: &str, written: &[(String, Vec<u8>)]) {
         .iter()
         .map(|(name, bytes)| {
             assert!(name.starts_with(prefix), "{name}");
-            (
-                name.as_str(),
-                bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
-            )
+            (name.as_str(), bytes.iter().map(|byte| format!("{byte:02x}")).collect())
         })
         .collect();
     let expected: BTreeMap<&str, String> = list

@@ -78,12 +78,7 @@ async fn client(name: String, store: &Store, world: &World) {
         if let Some(op) = op {
             world.record_operation(
                 &name,
-                &HistoryEntry {
-                    started,
-                    ended: now(),
-                    known_revision,
-                    op,
-                },
+                &HistoryEntry { started, ended: now(), known_revision, op },
             );
         }
     }
@@ -102,10 +97,8 @@ fn classify(written: Result<CommittedWrite, WriteError>) -> Result<CommittedWrit
 }
 
 async fn put(name: &str, started: Duration, store: &Store) -> ClientOp {
-    let (key, value) = (
-        format!("k{}", random_below(KEYS)),
-        format!("{name}@{}", started.as_nanos()),
-    );
+    let (key, value) =
+        (format!("k{}", random_below(KEYS)), format!("{name}@{}", started.as_nanos()));
     // Half of the values are too large to be stored inline.
     let copies = if with_probability(50) { 100 } else { 1 };
     let op = Op::put(key.as_str(), labelled_value(&value, copies));
@@ -134,23 +127,13 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
         let ttl_ms = 1000 + random_below(2000);
         let op = Op::open_session(None, ttl_ms);
         let session = store.write(&op).await.ok()?.revision;
-        let lease = Lease {
-            session,
-            ttl: Duration::from_millis(ttl_ms),
-            renewed_at: started,
-        };
+        let lease = Lease { session, ttl: Duration::from_millis(ttl_ms), renewed_at: started };
         world.leases.borrow_mut().insert(name.to_owned(), lease);
         return None;
     };
     let is_alive = store.renew_session(lease.session).await.ok()?;
     if is_alive {
-        world.leases.borrow_mut().insert(
-            name.to_owned(),
-            Lease {
-                renewed_at: started,
-                ..lease
-            },
-        )
+        world.leases.borrow_mut().insert(name.to_owned(), Lease { renewed_at: started, ..lease })
     } else {
         world.leases.borrow_mut().remove(name)
     };
@@ -164,14 +147,8 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
 async fn add_atomically(store: &Store) -> ClientOp {
     let op = txn_of(LINKED_COUNTERS.map(|key| txn_add(key, 1)));
     let result = classify(store.write(&op).await).map(|written| {
-        let Reply::Txn(reply) = written.reply else {
-            panic!("{:?}", written.reply)
-        };
-        let [
-            TxnResult::Added(a),
-            TxnResult::Added(b),
-            TxnResult::Added(c),
-        ] = reply.results[..]
+        let Reply::Txn(reply) = written.reply else { panic!("{:?}", written.reply) };
+        let [TxnResult::Added(a), TxnResult::Added(b), TxnResult::Added(c)] = reply.results[..]
         else {
             panic!("{:?}", reply.results)
         };
@@ -182,11 +159,7 @@ async fn add_atomically(store: &Store) -> ClientOp {
 
 async fn read(key: String, store: &Store) -> Option<ClientOp> {
     let view = store.linearizable_view().await.ok()?;
-    Some(ClientOp::Read {
-        found: read_label(&view, &key),
-        key,
-        revision: view.revision(),
-    })
+    Some(ClientOp::Read { found: read_label(&view, &key), key, revision: view.revision() })
 }
 
 /// Reads a key at a random revision that has not been compacted.
@@ -195,10 +168,8 @@ async fn read_past(store: &Store) -> Option<ClientOp> {
     let view = store.linearizable_view().await.ok()?;
     let oldest = view.compacted_revision();
     let revision = oldest + random_below(view.revision() - oldest + 1);
-    let request = RangeRequest {
-        revision: Some(revision),
-        ..RangeRequest::new(KeyRange::single(&key))
-    };
+    let request =
+        RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::single(&key)) };
     let found = match store.range(view, request).await.unwrap().records.first() {
         Some((_, record)) => {
             let value = store.read_value(record).await.unwrap();
@@ -206,11 +177,7 @@ async fn read_past(store: &Store) -> Option<ClientOp> {
         }
         None => None,
     };
-    Some(ClientOp::HistoricalRead {
-        key,
-        revision,
-        found,
-    })
+    Some(ClientOp::HistoricalRead { key, revision, found })
 }
 
 /// Occasionally compacts all but the most recent history.
@@ -231,41 +198,19 @@ async fn increment(
     world: &World,
 ) -> Option<ClientOp> {
     let counter = format!("count/{name}");
-    let mut progress = world
-        .counters
-        .borrow()
-        .get(&counter)
-        .copied()
-        .unwrap_or_default();
+    let mut progress = world.counters.borrow().get(&counter).copied().unwrap_or_default();
     let since = *progress.pending_since.get_or_insert(started);
-    world
-        .counters
-        .borrow_mut()
-        .insert(counter.clone(), progress);
+    world.counters.borrow_mut().insert(counter.clone(), progress);
     let op = txn_of([txn_add(&counter, 1)]);
-    let key = format!("{name}#{}", progress.increment_count + 1)
-        .parse()
-        .unwrap();
-    let written = classify(
-        store
-            .write_idempotent(&Default::default(), &op, &key, started - since)
-            .await,
-    )
-    .ok()?;
-    let Reply::Txn(reply) = written.reply else {
-        panic!("{:?}", written.reply)
-    };
-    let [TxnResult::Added(sum)] = reply.results[..] else {
-        panic!("{:?}", reply.results)
-    };
-    progress = CounterProgress {
-        increment_count: progress.increment_count + 1,
-        pending_since: None,
-    };
-    world
-        .counters
-        .borrow_mut()
-        .insert(counter.clone(), progress);
+    let key = format!("{name}#{}", progress.increment_count + 1).parse().unwrap();
+    let written =
+        classify(store.write_idempotent(&Default::default(), &op, &key, started - since).await)
+            .ok()?;
+    let Reply::Txn(reply) = written.reply else { panic!("{:?}", written.reply) };
+    let [TxnResult::Added(sum)] = reply.results[..] else { panic!("{:?}", reply.results) };
+    progress =
+        CounterProgress { increment_count: progress.increment_count + 1, pending_since: None };
+    world.counters.borrow_mut().insert(counter.clone(), progress);
     Some(ClientOp::Incremented {
         counter,
         increment_count: progress.increment_count,

@@ -53,10 +53,8 @@ impl Faults {
             }
             _ => {
                 let first = usize::try_from(random_below(3)).unwrap();
-                let pair = (
-                    NODES[first],
-                    NODES[(first + 1 + usize::from(with_probability(50))) % 3],
-                );
+                let pair =
+                    (NODES[first], NODES[(first + 1 + usize::from(with_probability(50))) % 3]);
                 if !self.partitions.contains_key(&pair)
                     && !self.partitions.contains_key(&(pair.1, pair.0))
                 {
@@ -108,14 +106,10 @@ impl Faults {
             world.record_event(sim.elapsed(), format_args!("{name} restarts"));
             sim.bounce(name);
         }
-        for ((first, second), (kind, _)) in self
-            .partitions
-            .extract_if(.., |_, (_, until)| *until <= now)
+        for ((first, second), (kind, _)) in
+            self.partitions.extract_if(.., |_, (_, until)| *until <= now)
         {
-            world.record_event(
-                sim.elapsed(),
-                format_args!("{first} and {second} are reconnected"),
-            );
+            world.record_event(sim.elapsed(), format_args!("{first} and {second} are reconnected"));
             match kind {
                 PartitionKind::Bidirectional => sim.repair(first, second),
                 PartitionKind::OneWay => sim.repair_oneway(first, second),

@@ -23,19 +23,12 @@ pub(super) async fn run(node: &str, store: &Store, world: &World) {
     let report = |op| {
         world.record_operation(
             node,
-            &HistoryEntry {
-                started: now(),
-                ended: now(),
-                known_revision: 0,
-                op,
-            },
+            &HistoryEntry { started: now(), ended: now(), known_revision: 0, op },
         )
     };
     tokio::join!(
         repeat(world, async || abandon_wait(store).await.map(report)),
-        repeat(world, async || share_token(node, store, world)
-            .await
-            .map(report)),
+        repeat(world, async || share_token(node, store, world).await.map(report)),
         repeat(world, async || {
             let mut watcher = store.watch(KeyRange::prefix("k"), None).await.ok()?;
             while !world.faults_ended.get() {
@@ -43,9 +36,7 @@ pub(super) async fn run(node: &str, store: &Store, world: &World) {
                 while let Ok(watched) = timeout_at(heartbeat, watcher.changed()).await {
                     (watched == WatchOutcome::Events).then_some(())?;
                 }
-                report(ClientOp::Watching {
-                    position: watcher.position().revision(),
-                });
+                report(ClientOp::Watching { position: watcher.position().revision() });
             }
             Some(())
         }),
@@ -62,11 +53,7 @@ async fn repeat(world: &World, step: impl AsyncFn() -> Option<()>) {
 
 /// Requests the lock, sometimes twice, and cancels the first request whether or not it was granted.
 async fn abandon_wait(store: &Store) -> Option<ClientOp> {
-    let session = store
-        .write(&Op::open_session(None, 1000))
-        .await
-        .ok()?
-        .revision;
+    let session = store.write(&Op::open_session(None, 1000)).await.ok()?.revision;
     let acquire = acquire(LOCK, session, 1);
     let Reply::Lock { token, .. } = store.write(&acquire).await.ok()?.reply else {
         return None;
@@ -76,15 +63,8 @@ async fn abandon_wait(store: &Store) -> Option<ClientOp> {
     }
     sleep(Duration::from_millis(random_below(300))).await;
     let was_granted = store.unchecked_view().holds_lock(LOCK, token) == Some(true);
-    let cancel = Op::CancelWait {
-        lock: LOCK.into(),
-        session,
-        revision: token,
-    };
-    let cancelled = matches!(
-        store.write(&cancel).await.ok()?.reply,
-        Reply::Deleted { .. }
-    );
+    let cancel = Op::CancelWait { lock: LOCK.into(), session, revision: token };
+    let cancelled = matches!(store.write(&cancel).await.ok()?.reply, Reply::Deleted { .. });
     let view = store.linearizable_view().await.ok()?;
     view.session(session)?;
     store.write(&Op::end_session(session)).await.ok()?;
@@ -107,13 +87,8 @@ async fn share_token(node: &str, store: &Store, world: &World) -> Option<ClientO
             None
         }
         1 => {
-            let revision = store
-                .write(&Op::RevokeToken {
-                    name_or_id: id.clone(),
-                })
-                .await
-                .ok()?
-                .revision;
+            let revision =
+                store.write(&Op::RevokeToken { name_or_id: id.clone() }).await.ok()?.revision;
             Some(ClientOp::Revoked { id, revision })
         }
         _ => {

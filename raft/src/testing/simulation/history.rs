@@ -18,11 +18,7 @@ pub(super) fn labelled_value(label: &str, copies: usize) -> Bytes {
 pub(super) fn label_of(value: &[u8]) -> String {
     let value = String::from_utf8_lossy(value);
     let first = value.lines().next().unwrap_or_default();
-    if value.lines().all(|line| line == first) {
-        first.to_owned()
-    } else {
-        value.to_string()
-    }
+    if value.lines().all(|line| line == first) { first.to_owned() } else { value.to_string() }
 }
 
 /// Returns the revision and the label of the value of `key`.
@@ -43,59 +39,27 @@ pub(super) enum WriteFailure {
 #[derive(Debug, Clone)]
 pub(super) enum ClientOp {
     /// A put. A successful result is its revision.
-    Put {
-        key: String,
-        value: String,
-        result: Result<u64, WriteFailure>,
-    },
+    Put { key: String, value: String, result: Result<u64, WriteFailure> },
     /// A put with a TTL.
-    PutWithTtl {
-        key: String,
-        ttl: Duration,
-        result: Result<u64, WriteFailure>,
-    },
+    PutWithTtl { key: String, ttl: Duration, result: Result<u64, WriteFailure> },
     /// A linearizable read at `revision`. `found` holds the key's revision and value.
-    Read {
-        key: String,
-        revision: u64,
-        found: Option<(u64, String)>,
-    },
+    Read { key: String, revision: u64, found: Option<(u64, String)> },
     /// Like `Read`, but at a revision in the history.
-    HistoricalRead {
-        key: String,
-        revision: u64,
-        found: Option<(u64, String)>,
-    },
+    HistoricalRead { key: String, revision: u64, found: Option<(u64, String)> },
     /// The result of a counter increment, retried as needed. `increment_count` is the number of
     /// increments so far, and `sum` is the returned value.
-    Incremented {
-        counter: String,
-        increment_count: i64,
-        sum: i64,
-        revision: u64,
-    },
+    Incremented { counter: String, increment_count: i64, sum: i64, revision: u64 },
     /// Recorded before sending a transaction, without retries, that increments each of
     /// [`LINKED_COUNTERS`].
     LinkedAddSent,
     /// A session renewal, which reports whether the session is alive. `earliest_expiry` is the
     /// earliest time at which it may expire.
-    Renewed {
-        session: u64,
-        earliest_expiry: Duration,
-        is_alive: bool,
-    },
+    Renewed { session: u64, earliest_expiry: Duration, is_alive: bool },
     /// The result of incrementing the linked counters: their new values and the revision.
-    LinkedAdd {
-        result: Result<([i64; 3], u64), WriteFailure>,
-    },
+    LinkedAdd { result: Result<([i64; 3], u64), WriteFailure> },
     /// A cancelled lock wait. `granted` is the state of its queue entry afterwards, while the
     /// session was still open.
-    AbandonedWait {
-        token: u64,
-        was_granted: bool,
-        cancelled: bool,
-        granted: Option<bool>,
-    },
+    AbandonedWait { token: u64, was_granted: bool, cancelled: bool, granted: Option<bool> },
     /// Revoked an API token.
     Revoked { id: String, revision: u64 },
     /// Wrote with an API token.

@@ -72,9 +72,7 @@ fn new_simulation<'a>(seed: u64, world: World) -> (Sim<'a>, Rc<World>, TempDir) 
         .build();
     for name in NODES {
         let (world, disk) = (Rc::clone(&world), disks.path().join(name));
-        sim.host(name, move || {
-            node::run(name, disk.clone(), Rc::clone(&world))
-        });
+        sim.host(name, move || node::run(name, disk.clone(), Rc::clone(&world)));
     }
     (sim, world, disks)
 }
@@ -92,12 +90,7 @@ fn run(seed: u64) -> Result<Vec<String>, String> {
         } else if !world.faults_ended.replace(true) {
             faults.heal_all(&mut sim, &world);
         } else if now > FAULT_PHASE_DURATION + RECOVERY_TIMEOUT {
-            let recovered = world
-                .final_views
-                .borrow()
-                .keys()
-                .copied()
-                .collect::<Vec<_>>();
+            let recovered = world.final_views.borrow().keys().copied().collect::<Vec<_>>();
             world.report_violation(format!(
                 "only {recovered:?} responded within {RECOVERY_TIMEOUT:?} after the last fault"
             ));
@@ -119,10 +112,7 @@ fn run(seed: u64) -> Result<Vec<String>, String> {
         None => Ok(trace),
         Some(violation) => {
             let tail_start = trace.len().saturating_sub(60);
-            Err(format!(
-                "HEARTH_TEST_SEED={seed}: {violation}\n{}",
-                trace[tail_start..].join("\n")
-            ))
+            Err(format!("HEARTH_TEST_SEED={seed}: {violation}\n{}", trace[tail_start..].join("\n")))
         }
     }
 }
@@ -149,15 +139,9 @@ fn abandons_connection_that_loses_responses() {
 
     let leader = || {
         let stores = world.stores.borrow();
-        let is_leader = |store: &Weak<Store>| {
-            store
-                .upgrade()
-                .is_some_and(|store| store.internals().is_leader)
-        };
-        stores
-            .iter()
-            .find(|(_, store)| is_leader(store))
-            .map(|(name, _)| *name)
+        let is_leader =
+            |store: &Weak<Store>| store.upgrade().is_some_and(|store| store.internals().is_leader);
+        stores.iter().find(|(_, store)| is_leader(store)).map(|(name, _)| *name)
     };
     while leader().is_none() {
         advance(&mut sim, Duration::from_millis(100));
@@ -172,10 +156,7 @@ fn abandons_connection_that_loses_responses() {
     let before = reads(&world, follower);
     advance(&mut sim, Duration::from_secs(5));
     let new_reads = reads(&world, follower) - before;
-    assert!(
-        new_reads > 10,
-        "{new_reads} reads through {follower}, {before} before that"
-    );
+    assert!(new_reads > 10, "{new_reads} reads through {follower}, {before} before that");
 }
 
 /// Covers a case that random faults rarely produce: a running node that is isolated for longer than
@@ -184,12 +165,7 @@ fn abandons_connection_that_loses_responses() {
 fn isolated_node_breaks_no_invariant() {
     let (mut sim, world, _disks) = new_simulation(seed(), World::new());
     let watching = format!(" {} Watching", NODES[2]);
-    while !world
-        .trace
-        .borrow()
-        .iter()
-        .any(|line| line.contains(&watching))
-    {
+    while !world.trace.borrow().iter().any(|line| line.contains(&watching)) {
         sim.step().unwrap();
     }
     sim.partition(NODES[2], NODES[0]);
@@ -234,10 +210,7 @@ fn run_test_in_child(test: &str, variable: &str, value: &str) -> (String, bool) 
         .unwrap();
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8(text).unwrap();
-    assert!(
-        text.contains("running 1 test"),
-        "no test is named {test}: {text}"
-    );
+    assert!(text.contains("running 1 test"), "no test is named {test}: {text}");
     (text, output.status.success())
 }
 
@@ -272,10 +245,7 @@ fn simulate_each_seed_in_a_child() {
         }
     });
     let failed = failed.into_inner().unwrap();
-    println!(
-        "{count} simulations, {events:?} events, {} failed",
-        failed.len()
-    );
+    println!("{count} simulations, {events:?} events, {} failed", failed.len());
     assert!(failed.is_empty(), "{}", failed.join("\n\n"));
 }
 
@@ -283,19 +253,11 @@ fn simulate_each_seed_in_a_child() {
 fn same_seed_produces_same_trace() {
     let seed = seed();
     let without_times = |text: String| {
-        text.lines()
-            .filter(|line| !line.contains("finished in"))
-            .collect::<Vec<_>>()
-            .join("\n")
+        text.lines().filter(|line| !line.contains("finished in")).collect::<Vec<_>>().join("\n")
     };
     let traces = [seed, seed].map(|seed| without_times(simulate_in_child(seed).0));
-    let first_difference = traces[0]
-        .lines()
-        .zip(traces[1].lines())
-        .find(|(left, right)| left != right);
-    assert!(
-        traces[0] == traces[1],
-        "the traces first differ at {first_difference:?}"
-    );
+    let first_difference =
+        traces[0].lines().zip(traces[1].lines()).find(|(left, right)| left != right);
+    assert!(traces[0] == traces[1], "the traces first differ at {first_difference:?}");
     assert!(traces[0].lines().count() > 100, "{}", traces[0]);
 }

@@ -35,9 +35,7 @@ pub enum OwnedWriteHalf {
 impl TcpListener {
     pub async fn bind(address: &str) -> io::Result<Self> {
         if turmoil::in_simulation() {
-            simulated::TcpListener::bind(address)
-                .await
-                .map(Self::Simulated)
+            simulated::TcpListener::bind(address).await.map(Self::Simulated)
         } else {
             real::TcpListener::bind(address).await.map(Self::Real)
         }
@@ -52,14 +50,12 @@ impl TcpListener {
 
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match self {
-            Self::Real(listener) => listener
-                .accept()
-                .await
-                .map(|(stream, from)| (TcpStream::Real(stream), from)),
-            Self::Simulated(listener) => listener
-                .accept()
-                .await
-                .map(|(stream, from)| (TcpStream::Simulated(stream), from)),
+            Self::Real(listener) => {
+                listener.accept().await.map(|(stream, from)| (TcpStream::Real(stream), from))
+            }
+            Self::Simulated(listener) => {
+                listener.accept().await.map(|(stream, from)| (TcpStream::Simulated(stream), from))
+            }
         }
     }
 }
@@ -69,9 +65,7 @@ impl TcpStream {
         address: A,
     ) -> io::Result<Self> {
         if turmoil::in_simulation() {
-            simulated::TcpStream::connect(address)
-                .await
-                .map(Self::Simulated)
+            simulated::TcpStream::connect(address).await.map(Self::Simulated)
         } else {
             real::TcpStream::connect(address).await.map(Self::Real)
         }
@@ -107,10 +101,7 @@ impl TcpStream {
             }
             Self::Simulated(stream) => {
                 let (read, write) = stream.into_split();
-                (
-                    OwnedReadHalf::Simulated(read),
-                    OwnedWriteHalf::Simulated(write),
-                )
+                (OwnedReadHalf::Simulated(read), OwnedWriteHalf::Simulated(write))
             }
         }
     }

@@ -29,10 +29,7 @@ pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> 
             Ok(store) => {
                 let store = Arc::new(store);
                 world.record_event(clients::now(), format_args!("{name} opened its store"));
-                world
-                    .stores
-                    .borrow_mut()
-                    .insert(name, Arc::downgrade(&store));
+                world.stores.borrow_mut().insert(name, Arc::downgrade(&store));
                 tokio::select! {
                     reason = store.wait_for_failure() => {
                         world.report_violation(format!("{name} failed: {reason}"))
@@ -43,10 +40,9 @@ pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> 
             Err(error @ (OpenError::Corrupt(_) | OpenError::CorruptLog(_))) => {
                 world.report_violation(format!("{name} failed to start: {error}"))
             }
-            Err(error) => world.record_event(
-                clients::now(),
-                format_args!("{name} failed to start: {error}"),
-            ),
+            Err(error) => {
+                world.record_event(clients::now(), format_args!("{name} failed to start: {error}"))
+            }
         }
         tokio::time::sleep(RESTART_DELAY).await;
     }

@@ -54,27 +54,13 @@ type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 impl Script {
     fn new() -> Self {
-        let (sim, world, disks) = new_simulation(
-            1,
-            World {
-                is_scripted: true,
-                ..World::new()
-            },
-        );
-        Self {
-            sim,
-            world,
-            _disks: disks,
-            roles: NODES,
-            powered_off: BTreeSet::new(),
-        }
+        let (sim, world, disks) = new_simulation(1, World { is_scripted: true, ..World::new() });
+        Self { sim, world, _disks: disks, roles: NODES, powered_off: BTreeSet::new() }
     }
 
     fn node(&self, role: Option<&str>) -> ScriptResult<&'static str> {
         let role = role.ok_or("missing node argument")?;
-        let index = ["leader", "follower", "other"]
-            .iter()
-            .position(|known| *known == role);
+        let index = ["leader", "follower", "other"].iter().position(|known| *known == role);
         Ok(self.roles[index
             .ok_or_else(|| format!("unknown node {role}: expected leader, follower or other"))?])
     }
@@ -98,9 +84,7 @@ impl Script {
             if states.len() + self.powered_off.len() < NODES.len() {
                 continue;
             }
-            let newest = states
-                .into_iter()
-                .max_by_key(|(_, state)| (state.term, state.is_leader));
+            let newest = states.into_iter().max_by_key(|(_, state)| (state.term, state.is_leader));
             if let Some((leader, _)) = newest.filter(|(_, state)| state.is_leader) {
                 let mut others = NODES.into_iter().filter(|name| *name != leader);
                 self.roles = [leader, others.next().unwrap(), others.next().unwrap()];
@@ -121,38 +105,25 @@ impl Script {
         let task: StoreTask = Box::new(move |store| {
             Box::pin(async move { *slot.borrow_mut() = Some(task(store).await) })
         });
-        self.world
-            .script_tasks
-            .borrow_mut()
-            .entry(node)
-            .or_default()
-            .push(task);
+        self.world.script_tasks.borrow_mut().entry(node).or_default().push(task);
         let until = self.sim.elapsed() + COMMAND_TIMEOUT;
         while result.borrow().is_none() && self.sim.elapsed() < until {
             self.wait(Duration::from_millis(1))?;
         }
-        result
-            .take()
-            .ok_or_else(|| "the node did not respond. Check that it is powered on".into())
+        result.take().ok_or_else(|| "the node did not respond. Check that it is powered on".into())
     }
 
     fn inspect<T>(&self, node: &'static str, read: impl FnOnce(&Store) -> T) -> ScriptResult<T> {
-        let store = self
-            .world
-            .stores
-            .borrow()
-            .get(node)
-            .and_then(std::sync::Weak::upgrade);
+        let store = self.world.stores.borrow().get(node).and_then(std::sync::Weak::upgrade);
         Ok(read(&*store.ok_or("the node is powered off")?))
     }
 }
 
 fn describe_write(written: Result<CommittedWrite, WriteError>) -> String {
     match written {
-        Ok(CommittedWrite {
-            reply: Reply::KeyReused,
-            ..
-        }) => "rejected: the idempotency key was used for another write".into(),
+        Ok(CommittedWrite { reply: Reply::KeyReused, .. }) => {
+            "rejected: the idempotency key was used for another write".into()
+        }
         Ok(CommittedWrite { replayed: true, .. }) => "replayed".into(),
         Ok(_) => "written".into(),
         Err(WriteError::OutcomeUnknown { .. }) => "outcome unknown".into(),
@@ -196,18 +167,14 @@ impl Runner for Script {
             }
             "put_concurrent" => {
                 let node = self.node(arguments.next_pos())?;
-                let count: usize = arguments
-                    .next_pos()
-                    .ok_or("missing count argument")?
-                    .parse()?;
+                let count: usize = arguments.next_pos().ok_or("missing count argument")?.parse()?;
                 // A write is acknowledged without waiting for the slowest node's fsync.
                 let settle = |_| tokio::time::sleep(Duration::from_secs(1));
                 self.run_on_node(node, settle)?;
                 let before = self.inspect(node, Store::log_sync_count)?;
                 let written = self.run_on_node(node, move |store| async move {
-                    let ops: Vec<Op> = (0..count)
-                        .map(|number| Op::put(format!("many/{number}"), "x"))
-                        .collect();
+                    let ops: Vec<Op> =
+                        (0..count).map(|number| Op::put(format!("many/{number}"), "x")).collect();
                     join_all(ops.iter().map(|op| store.write(op)))
                         .await
                         .into_iter()
@@ -221,10 +188,7 @@ impl Runner for Script {
             "get" => {
                 let (node, key) = (
                     self.node(arguments.next_pos())?,
-                    arguments
-                        .next_pos()
-                        .ok_or("missing key argument")?
-                        .to_owned(),
+                    arguments.next_pos().ok_or("missing key argument")?.to_owned(),
                 );
                 output.push(self.run_on_node(node, move |store| async move {
                     match store.linearizable_view().await {
@@ -249,10 +213,7 @@ impl Runner for Script {
                 });
             }
             "hold" | "release" => {
-                let pair = (
-                    self.node(arguments.next_pos())?,
-                    self.node(arguments.next_pos())?,
-                );
+                let pair = (self.node(arguments.next_pos())?, self.node(arguments.next_pos())?);
                 match command.name.as_str() {
                     "hold" => self.sim.hold(pair.0, pair.1),
                     _ => self.sim.release(pair.0, pair.1),

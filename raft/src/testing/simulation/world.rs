@@ -46,16 +46,11 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new() -> Self {
-        Self {
-            invariants: RefCell::new(invariants::all()),
-            ..Self::default()
-        }
+        Self { invariants: RefCell::new(invariants::all()), ..Self::default() }
     }
 
     pub(super) fn record_event(&self, at: Duration, event: impl std::fmt::Display) {
-        self.trace
-            .borrow_mut()
-            .push(format!("{:>6} {event}", at.as_millis()));
+        self.trace.borrow_mut().push(format!("{:>6} {event}", at.as_millis()));
     }
 
     pub(super) fn report_violation(&self, violation: String) {
@@ -77,8 +72,7 @@ impl World {
     pub(super) fn record_operation(&self, client: &str, entry: &HistoryEntry) {
         self.record_event(entry.ended, format_args!("{client} {:?}", entry.op));
         self.check_invariants(|invariant| invariant.check_operation(entry));
-        self.acknowledged_revision
-            .set(self.acknowledged_revision.get().max(entry.op.revision()));
+        self.acknowledged_revision.set(self.acknowledged_revision.get().max(entry.op.revision()));
     }
 
     /// Checks the invariants against the internal state of every running node.
@@ -100,11 +94,7 @@ pub(super) async fn run_script_tasks(
     world: &World,
 ) -> Infallible {
     loop {
-        let task = world
-            .script_tasks
-            .borrow_mut()
-            .get_mut(name)
-            .and_then(Vec::pop);
+        let task = world.script_tasks.borrow_mut().get_mut(name).and_then(Vec::pop);
         match task {
             Some(task) => task(Arc::clone(store)).await,
             None => tokio::time::sleep(Duration::from_millis(1)).await,

@@ -36,10 +36,7 @@ pub(crate) enum ConnectError {
     #[error("{address}: {source}")]
     Io { address: String, source: io::Error },
     #[error("{address}: {rejection}")]
-    Rejected {
-        address: String,
-        rejection: HandshakeRejection,
-    },
+    Rejected { address: String, rejection: HandshakeRejection },
     #[error("{address}: the peer's certificate is not valid for {name}")]
     CertificateMismatch { address: String, name: String },
     /// The handshake was accepted but admission did not complete. The peer is starting, or is still
@@ -65,10 +62,7 @@ impl ConnectError {
     }
 
     fn io(address: &str) -> impl Fn(io::Error) -> Self {
-        move |source| Self::Io {
-            address: address.to_owned(),
-            source,
-        }
+        move |source| Self::Io { address: address.to_owned(), source }
     }
 }
 
@@ -76,10 +70,9 @@ impl ConnectError {
 /// inconclusive.
 pub(crate) fn is_same_cluster(result: &Result<Connection, ConnectError>) -> Option<bool> {
     match result {
-        Err(ConnectError::Rejected {
-            rejection: HandshakeRejection::ClusterMismatch,
-            ..
-        }) => Some(false),
+        Err(ConnectError::Rejected { rejection: HandshakeRejection::ClusterMismatch, .. }) => {
+            Some(false)
+        }
         // A peer that is also starting accepts the handshake and then closes the connection.
         Ok(_)
         | Err(
@@ -106,14 +99,9 @@ pub(crate) async fn connect(
             Channel::Snapshot => options::SNAPSHOT_SEND_TIMEOUT,
             _ => options::SEND_TIMEOUT,
         };
-        let PeerStream {
-            reader: input,
-            mut writer,
-            peer_identity: proof,
-        } = tls::connect(address, security, send_timeout).await?;
-        writer
-            .write_all(&frame::encode("handshake", 0, handshake)?)
-            .await?;
+        let PeerStream { reader: input, mut writer, peer_identity: proof } =
+            tls::connect(address, security, send_timeout).await?;
+        writer.write_all(&frame::encode("handshake", 0, handshake)?).await?;
         let mut reader = FrameReader::new(input);
         let response: HandshakeResponseV1 = read_record(&mut reader, "handshake response").await?;
         let (version, node_info) = match response {
@@ -127,31 +115,19 @@ pub(crate) async fn connect(
             }
             HandshakeResponseV1::Rejected(_) => (0, None),
         };
-        Ok((
-            Connection {
-                reader,
-                writer,
-                peer_identity: proof,
-                version,
-                node_info,
-            },
-            response,
-        ))
+        Ok((Connection { reader, writer, peer_identity: proof, version, node_info }, response))
     };
     // A TLS rejection of this node may only surface when reading the response.
-    let attempt = with_handshake_timeout(attempt)
-        .await
-        .map_err(tls::explain_tls_error);
+    let attempt = with_handshake_timeout(attempt).await.map_err(tls::explain_tls_error);
     let (mut connection, response) = attempt.map_err(ConnectError::io(address))?;
     match response {
         HandshakeResponseV1::Accepted { .. } => {
             connection.reader.set_frame_limit(FRAME_BYTES_MAX);
             Ok(connection)
         }
-        HandshakeResponseV1::Rejected(rejection) => Err(ConnectError::Rejected {
-            address: address.to_owned(),
-            rejection,
-        }),
+        HandshakeResponseV1::Rejected(rejection) => {
+            Err(ConnectError::Rejected { address: address.to_owned(), rejection })
+        }
     }
 }
 
@@ -165,43 +141,28 @@ pub(crate) async fn request_admission(
         return Ok(());
     }
     let attempt = async {
-        connection
-            .writer
-            .write_all(&frame::encode("node info", 0, node_info)?)
-            .await?;
+        connection.writer.write_all(&frame::encode("node info", 0, node_info)?).await?;
         read_record(&mut connection.reader, "admission").await
     };
-    let not_admitted = |source| ConnectError::NotAdmitted {
-        address: address.to_owned(),
-        source,
-    };
-    match with_handshake_timeout(attempt)
-        .await
-        .map_err(not_admitted)?
-    {
+    let not_admitted = |source| ConnectError::NotAdmitted { address: address.to_owned(), source };
+    match with_handshake_timeout(attempt).await.map_err(not_admitted)? {
         AdmissionV1::Admitted => Ok(()),
-        AdmissionV1::Rejected(rejection) => Err(ConnectError::Rejected {
-            address: address.to_owned(),
-            rejection,
-        }),
+        AdmissionV1::Rejected(rejection) => {
+            Err(ConnectError::Rejected { address: address.to_owned(), rejection })
+        }
     }
 }
 
 pub(crate) async fn with_handshake_timeout<T>(
     attempt: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt)
-        .await
-        .map_err(|_| io::ErrorKind::TimedOut)?
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 pub(crate) async fn read_record<T: DeserializeOwned>(
     reader: &mut FrameReader<PeerReader>,
     record_name: &'static str,
 ) -> io::Result<T> {
-    let frame = reader
-        .next_frame()
-        .await?
-        .ok_or(io::ErrorKind::ConnectionAborted)?;
+    let frame = reader.next_frame().await?.ok_or(io::ErrorKind::ConnectionAborted)?;
     Ok(codec::decode(record_name, &frame.body)?)
 }

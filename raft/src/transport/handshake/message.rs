@@ -106,10 +106,7 @@ impl HandshakeV1 {
     /// Returns the handshake of a release that supports no version after `version_max`.
     #[cfg(test)]
     pub(crate) fn up_to_version(self, version_max: u16) -> Self {
-        Self {
-            version_max,
-            ..self
-        }
+        Self { version_max, ..self }
     }
 
     /// Returns the negotiated protocol version. Valid only if the handshake was accepted.
@@ -163,11 +160,7 @@ pub(crate) struct LocalIdentity<'a> {
 impl Identity {
     /// Returns the identity that this node presents in a peer handshake.
     pub(crate) fn handshake_identity(&self) -> LocalIdentity<'_> {
-        LocalIdentity {
-            cluster_id: self.cluster_id,
-            node_id: self.node_id,
-            name: &self.name,
-        }
+        LocalIdentity { cluster_id: self.cluster_id, node_id: self.node_id, name: &self.name }
     }
 }
 
@@ -307,10 +300,7 @@ pub(crate) struct ProcessV1 {
 impl Default for ProcessV1 {
     /// Creates the identity of a new process.
     fn default() -> Self {
-        Self {
-            incarnation: rand::random(),
-            level_max: LEVEL_LATEST,
-        }
+        Self { incarnation: rand::random(), level_max: LEVEL_LATEST }
     }
 }
 
@@ -343,11 +333,7 @@ mod tests {
         use HandshakeRejection::{ClusterMismatch, EmptyNode, NodeMismatch, NotHearth, Version};
         use HandshakeResponseV1::{Accepted, Rejected};
 
-        let local = |cluster_id, node_id| LocalIdentity {
-            cluster_id,
-            node_id,
-            name: "n2",
-        };
+        let local = |cluster_id, node_id| LocalIdentity { cluster_id, node_id, name: "n2" };
         let append =
             |cluster_id, name, to| HandshakeV1::new(Channel::Append, cluster_id, 1, name, to);
         let versions = |version_min, version_max| HandshakeV1 {
@@ -355,14 +341,8 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version {
-            supported_min: 10,
-            supported_max: 11,
-        });
-        let not_hearth = HandshakeV1 {
-            magic: *b"GET / HT",
-            ..append(7, "n1", 2)
-        };
+        let unsupported = Rejected(Version { supported_min: 10, supported_max: 11 });
+        let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
             (append(7, "n1", 2), Accepted { version: 11 }),
@@ -372,13 +352,7 @@ mod tests {
             (versions(12, 12), unsupported.clone()),
             (versions(2, 9), unsupported),
             (append(8, "n1", 2), Rejected(ClusterMismatch)),
-            (
-                append(7, "n1", 3),
-                Rejected(NodeMismatch {
-                    name: name(),
-                    id: 2,
-                }),
-            ),
+            (append(7, "n1", 3), Rejected(NodeMismatch { name: name(), id: 2 })),
             (not_hearth, Rejected(NotHearth)),
             // This name would inject log lines.
             (append(7, "n1\nERROR", 2), Rejected(NotHearth)),
@@ -389,23 +363,15 @@ mod tests {
         // An empty node accepts only the bootstrap channel.
         let bootstrap = HandshakeV1::new(Channel::Bootstrap, 0, 1, "n1", 0);
         assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 11 });
-        assert_eq!(
-            append(7, "n1", 2).validate(&local(0, 0)),
-            Rejected(EmptyNode { name: name() })
-        );
+        assert_eq!(append(7, "n1", 2).validate(&local(0, 0)), Rejected(EmptyNode { name: name() }));
     }
 
     #[test]
     fn rejection_by_outdated_peer_suggests_backup_and_restore() {
         // As sent by commit 5c7bca9.
-        let response = codec::decode(
-            "handshake response",
-            &[1, 1, 0, 0, 0, 1, 0, 0, 0, 2, 0, 6, 0],
-        )
-        .unwrap();
-        let HandshakeResponseV1::Rejected(rejection) = response else {
-            panic!("{response:?}")
-        };
+        let response =
+            codec::decode("handshake response", &[1, 1, 0, 0, 0, 1, 0, 0, 0, 2, 0, 6, 0]).unwrap();
+        let HandshakeResponseV1::Rejected(rejection) = response else { panic!("{response:?}") };
         let message = rejection.to_string();
         assert!(
             message.contains("versions 2 to 6") && message.contains("hearth backup restore"),
@@ -426,9 +392,6 @@ mod tests {
             id: 3,
         });
         let expected = b"\x01\x01\0\0\0\x03\0\0\0\x01\0\0\0\0\0\0\0b\x03\0\0\0\0\0\0\0";
-        assert_eq!(
-            codec::encode("handshake response", &response).unwrap(),
-            expected
-        );
+        assert_eq!(codec::encode("handshake response", &response).unwrap(), expected);
     }
 }

@@ -69,24 +69,14 @@ pub(crate) async fn accept_handshake(
         {
             tracing::warn!(%address, %error, "rejected a connection on the peer port");
         }
-        let (
-            PeerStream {
-                reader: input,
-                mut writer,
-                peer_identity: proof,
-            },
-            is_plaintext,
-        ) = match accepted? {
-            AcceptOutcome::Allowed(stream) => (stream, false),
-            AcceptOutcome::TlsRequired(stream) => (stream, true),
-        };
+        let (PeerStream { reader: input, mut writer, peer_identity: proof }, is_plaintext) =
+            match accepted? {
+                AcceptOutcome::Allowed(stream) => (stream, false),
+                AcceptOutcome::TlsRequired(stream) => (stream, true),
+            };
         let mut reader = FrameReader::new(input);
         let frame = reader.next_frame().await;
-        match frame
-            .as_ref()
-            .err()
-            .and_then(|error| error.get_ref()?.downcast_ref())
-        {
+        match frame.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref()) {
             Some(foreign @ ForeignProtocol::HttpRequest) => {
                 if registry.log_throttle.should_log("HTTP".to_owned()) {
                     tracing::warn!(%address, "rejected a connection: {foreign}");
@@ -154,12 +144,7 @@ pub(crate) async fn accept_handshake(
             )?);
         }
         writer.write_all(&response_bytes).await?;
-        Ok(Some(InboundConnection {
-            handshake,
-            reader,
-            writer,
-            peer_identity: proof,
-        }))
+        Ok(Some(InboundConnection { handshake, reader, writer, peer_identity: proof }))
     })
     .await
 }
@@ -264,12 +249,9 @@ impl InboundConnection {
     /// Returns any connection error.
     pub(crate) async fn send_admission(&mut self, admission: &AdmissionV1) -> io::Result<()> {
         if *admission == AdmissionV1::Admitted {
-            self.reader
-                .set_frame_limit(self.handshake.channel.frame_bytes_max());
+            self.reader.set_frame_limit(self.handshake.channel.frame_bytes_max());
         }
-        self.writer
-            .write_all(&frame::encode("admission", 0, admission)?)
-            .await
+        self.writer.write_all(&frame::encode("admission", 0, admission)?).await
     }
 }
 
@@ -325,16 +307,10 @@ mod tests {
     /// Sends `bytes` to a node of `cluster_id`, which must reject the connection.
     async fn send_rejected(bytes: &[u8], cluster_id: u128) -> (TcpStream, PeerRegistry) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap())
-            .await
-            .unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         client.write_all(bytes).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
-        let local = LocalIdentity {
-            cluster_id,
-            node_id: 1,
-            name: "n1",
-        };
+        let local = LocalIdentity { cluster_id, node_id: 1, name: "n1" };
         let registry = PeerRegistry::default();
         let accepted = accept_handshake(stream, &local, &registry).await;
         assert!(accepted.unwrap().is_none());
@@ -368,13 +344,7 @@ mod tests {
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         let (headers, body) = response.split_once("\r\n\r\n").unwrap();
-        assert!(
-            headers.starts_with("HTTP/1.1 400 ") && body.contains("http_listen"),
-            "{response}"
-        );
-        assert!(
-            headers.contains(&format!("Content-Length: {}\r\n", body.len())),
-            "{response}"
-        );
+        assert!(headers.starts_with("HTTP/1.1 400 ") && body.contains("http_listen"), "{response}");
+        assert!(headers.contains(&format!("Content-Length: {}\r\n", body.len())), "{response}");
     }
 }

@@ -48,12 +48,9 @@ mod tests {
     fn index_never_regresses_within_term_and_resets_in_later_term() {
         let matched = MatchPositions::default();
         assert_eq!(matched.get(2), None);
-        for (term, index, newest) in [
-            (1, 5, (1, 5)),
-            (1, 4, (1, 5)),
-            (2, 3, (2, 3)),
-            (1, 9, (2, 3)),
-        ] {
+        for (term, index, newest) in
+            [(1, 5, (1, 5)), (1, 4, (1, 5)), (2, 3, (2, 3)), (1, 9, (2, 3))]
+        {
             matched.record(2, MatchPosition { term, index });
             let (term, index) = newest;
             assert_eq!(matched.get(2), Some(MatchPosition { term, index }));

@@ -83,11 +83,8 @@ impl Peers {
             Some((link_address, link)) if link_address == address => Arc::clone(link),
             _ => {
                 let handshake = self.handshake(channel, to);
-                let link = Arc::new(Link::new(
-                    address.to_owned(),
-                    handshake,
-                    Arc::clone(&self.registry),
-                ));
+                let link =
+                    Arc::new(Link::new(address.to_owned(), handshake, Arc::clone(&self.registry)));
                 links.insert((to, channel), (address.to_owned(), Arc::clone(&link)));
                 link
             }
@@ -107,14 +104,8 @@ impl Peers {
     ) -> Result<bool, CallError> {
         // A quarantined node reports that status for any requested index.
         let request = RequestV1::StateHash { index: 0 };
-        let response = self
-            .link(Channel::Control, id, address)
-            .call(&request, timeout)
-            .await?;
-        Ok(!matches!(
-            response,
-            ResponseV1::StateHash(StateHashV1::Quarantined { .. })
-        ))
+        let response = self.link(Channel::Control, id, address).call(&request, timeout).await?;
+        Ok(!matches!(response, ResponseV1::StateHash(StateHashV1::Quarantined { .. })))
     }
 
     /// Returns the reachability tracker of a member. It is reset if the member's record has

@@ -56,11 +56,7 @@ enum ReachabilityEvent {
 
 impl Reachability {
     pub(crate) fn new(member: Member) -> Self {
-        Self {
-            member,
-            has_failures: AtomicBool::new(false),
-            failures: Mutex::default(),
-        }
+        Self { member, has_failures: AtomicBool::new(false), failures: Mutex::default() }
     }
 
     /// Records a failed attempt on `channel`.
@@ -90,8 +86,7 @@ impl Reachability {
         }
         let mut failures = self.failures.lock();
         let event = failures.record_success(channel, Instant::now());
-        self.has_failures
-            .store(!failures.is_clear(), Ordering::Relaxed);
+        self.has_failures.store(!failures.is_clear(), Ordering::Relaxed);
         drop(failures);
         if let Some(ReachabilityEvent::Recovered(after)) = event {
             tracing::info!(peer = %self.member, ?after, "a peer is reachable again");
@@ -102,21 +97,13 @@ impl Reachability {
 impl FailureState {
     fn record_failure(&mut self, channel: Channel, now: Instant) -> Option<ReachabilityEvent> {
         self.forget_stale(now);
-        let since = match self
-            .failing
-            .iter_mut()
-            .find(|failing| failing.channel == channel)
-        {
+        let since = match self.failing.iter_mut().find(|failing| failing.channel == channel) {
             Some(failing) => {
                 failing.last_failed_at = now;
                 failing.since
             }
             None => {
-                self.failing.push(FailingChannel {
-                    channel,
-                    since: now,
-                    last_failed_at: now,
-                });
+                self.failing.push(FailingChannel { channel, since: now, last_failed_at: now });
                 now
             }
         };
@@ -139,14 +126,11 @@ impl FailureState {
         if !self.failing.is_empty() {
             return None;
         }
-        self.reported
-            .take()
-            .map(|(since, _)| ReachabilityEvent::Recovered(now - since))
+        self.reported.take().map(|(since, _)| ReachabilityEvent::Recovered(now - since))
     }
 
     fn forget_stale(&mut self, now: Instant) {
-        self.failing
-            .retain(|failing| now - failing.last_failed_at < STALE_AFTER);
+        self.failing.retain(|failing| now - failing.last_failed_at < STALE_AFTER);
     }
 
     fn is_clear(&self) -> bool {
@@ -226,11 +210,7 @@ mod tests {
         );
         // One vote request per election.
         assert_eq!(
-            replay(&[
-                (0, Err(Control)),
-                (60_000, Err(Control)),
-                (120_000, Err(Control))
-            ]),
+            replay(&[(0, Err(Control)), (60_000, Err(Control)), (120_000, Err(Control))]),
             []
         );
     }
@@ -245,10 +225,7 @@ mod tests {
         ];
         assert_eq!(
             replay(&events),
-            [
-                (1500, Unreachable(ms(1500))),
-                (60_000, Recovered(ms(60_000)))
-            ]
+            [(1500, Unreachable(ms(1500))), (60_000, Recovered(ms(60_000)))]
         );
     }
 }

@@ -73,15 +73,12 @@ impl AdminDispatcher {
 
     /// Serves the requests of one member, sending each response as soon as it is ready.
     pub(crate) async fn serve(&self, caller: InboundConnection) -> io::Result<()> {
-        let InboundConnection {
-            reader, mut writer, ..
-        } = caller;
+        let InboundConnection { reader, mut writer, .. } = caller;
         let requests = stream::try_unfold(reader, |mut reader| async move {
             Ok::<_, io::Error>(reader.next_frame().await?.map(|frame| (frame, reader)))
         });
-        let responses = requests
-            .map_ok(|frame| self.handle_frame(frame))
-            .try_buffer_unordered(CONCURRENCY_MAX);
+        let responses =
+            requests.map_ok(|frame| self.handle_frame(frame)).try_buffer_unordered(CONCURRENCY_MAX);
         let mut responses = pin!(responses);
         while let Some(response) = responses.try_next().await? {
             writer.write_all(&response).await?;

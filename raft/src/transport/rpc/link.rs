@@ -208,10 +208,7 @@ impl Link {
         let started = Instant::now();
         let deadline = started + timeout;
         let timed_out = |_| {
-            CallError::NotSent(format!(
-                "{}: could not connect within {timeout:?}",
-                self.address
-            ))
+            CallError::NotSent(format!("{}: could not connect within {timeout:?}", self.address))
         };
 
         // Fast path: a connection with queue capacity almost always exists, so create a timer only
@@ -227,9 +224,9 @@ impl Link {
         }
         let permit = match live.frames.try_reserve() {
             Ok(permit) => Ok(permit),
-            Err(_) => tokio::time::timeout_at(deadline, live.frames.reserve())
-                .await
-                .map_err(timed_out)?,
+            Err(_) => {
+                tokio::time::timeout_at(deadline, live.frames.reserve()).await.map_err(timed_out)?
+            }
         };
         let lost = || format!("{}: connection lost", self.address);
         let permit = permit.map_err(|_| CallError::NotSent(lost()))?;
@@ -237,11 +234,7 @@ impl Link {
         if !live.pending.add(id, sender) {
             return Err(CallError::NotSent(lost()));
         }
-        let mut guard = PendingGuard {
-            pending: &live.pending,
-            id,
-            is_complete: false,
-        };
+        let mut guard = PendingGuard { pending: &live.pending, id, is_complete: false };
         permit.send(frame);
 
         match tokio::time::timeout_at(deadline, receiver).await {
@@ -249,9 +242,9 @@ impl Link {
                 guard.is_complete = true;
                 Ok(response)
             }
-            Ok(Err(_)) if live.pending.0.lock().is_peer_shutting_down => Err(CallError::NotSent(
-                format!("{}: the node is shutting down", self.address),
-            )),
+            Ok(Err(_)) if live.pending.0.lock().is_peer_shutting_down => {
+                Err(CallError::NotSent(format!("{}: the node is shutting down", self.address)))
+            }
             Ok(Err(_)) => Err(CallError::NoResponse(lost())),
             Err(_) => {
                 live.pending.record_timeout(started);
@@ -279,10 +272,8 @@ impl Link {
         loop {
             // An attempt that finished while no caller was waiting may be stale.
             let is_stale = state.attempt.as_ref().is_some_and(JoinHandle::is_finished);
-            let result = state
-                .attempt
-                .get_or_insert_with(|| tokio::spawn(self.connect_attempt()))
-                .await;
+            let result =
+                state.attempt.get_or_insert_with(|| tokio::spawn(self.connect_attempt())).await;
             state.attempt = None;
             let live = match result {
                 Ok(Ok(live)) => live,
@@ -304,25 +295,15 @@ impl Link {
     fn connect_attempt(
         &self,
     ) -> impl Future<Output = Result<Arc<LiveConnection>, ConnectError>> + use<> {
-        let (address, handshake, registry) = (
-            self.address.clone(),
-            self.handshake.clone(),
-            Arc::clone(&self.registry),
-        );
-        async move {
-            Ok(Arc::new(LiveConnection::start(
-                registry.connect(&address, &handshake).await?,
-            )))
-        }
+        let (address, handshake, registry) =
+            (self.address.clone(), self.handshake.clone(), Arc::clone(&self.registry));
+        async move { Ok(Arc::new(LiveConnection::start(registry.connect(&address, &handshake).await?))) }
     }
 }
 
 /// Returns `connection` unless it has failed.
 fn clone_if_open(connection: &Option<Arc<LiveConnection>>) -> Option<Arc<LiveConnection>> {
-    connection
-        .as_ref()
-        .filter(|live| live.is_open())
-        .map(Arc::clone)
+    connection.as_ref().filter(|live| live.is_open()).map(Arc::clone)
 }
 
 impl LiveConnection {
@@ -331,12 +312,7 @@ impl LiveConnection {
     }
 
     fn start(connection: Connection) -> Self {
-        let Connection {
-            mut reader,
-            mut writer,
-            version,
-            ..
-        } = connection;
+        let Connection { mut reader, mut writer, version, .. } = connection;
         let pending = Arc::new(PendingRequests::new());
         let (frames, mut queue) = mpsc::channel::<Bytes>(QUEUE_FRAMES_MAX);
 
@@ -375,9 +351,7 @@ impl LiveConnection {
                         }
                         // A caller that gave up is no longer registered.
                         Ok(response) => drop(
-                            reader_pending
-                                .complete(frame.id)
-                                .map(|sender| sender.send(response)),
+                            reader_pending.complete(frame.id).map(|sender| sender.send(response)),
                         ),
                         Err(error) => break Some(io::Error::from(error)),
                     },
@@ -388,12 +362,7 @@ impl LiveConnection {
             }
             reader_pending.close();
         });
-        Self {
-            version,
-            frames,
-            pending,
-            tasks: [write.abort_handle(), read.abort_handle()],
-        }
+        Self { version, frames, pending, tasks: [write.abort_handle(), read.abort_handle()] }
     }
 }
 
@@ -411,15 +380,8 @@ mod tests {
         assert!(pending.is_open());
         pending.complete(1);
         pending.record_timeout(Instant::now().checked_sub(READ_TIMEOUT).unwrap());
-        assert!(
-            !pending.is_open(),
-            "the next request must use a new connection"
-        );
-        pending
-            .complete(7)
-            .unwrap()
-            .send(ResponseV1::TransferLeader)
-            .unwrap();
+        assert!(!pending.is_open(), "the next request must use a new connection");
+        pending.complete(7).unwrap().send(ResponseV1::TransferLeader).unwrap();
         assert!(matches!(receiver.await, Ok(ResponseV1::TransferLeader)));
     }
 }

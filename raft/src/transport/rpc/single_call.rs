@@ -19,19 +19,11 @@ pub(crate) async fn call(
     registry: &PeerRegistry,
     request: &RequestV1<'_>,
 ) -> Result<(ResponseV1, u16), CallError> {
-    let Connection {
-        mut reader,
-        mut writer,
-        version,
-        ..
-    } = registry.connect(address, handshake).await?;
+    let Connection { mut reader, mut writer, version, .. } =
+        registry.connect(address, handshake).await?;
     let exchange = async {
-        writer
-            .write_all(&frame::encode("request", 0, request)?)
-            .await?;
+        writer.write_all(&frame::encode("request", 0, request)?).await?;
         Ok((read_record(&mut reader, "response").await?, version))
     };
-    with_handshake_timeout(exchange)
-        .await
-        .map_err(|error| CallError::NoResponse(error.to_string()))
+    with_handshake_timeout(exchange).await.map_err(|error| CallError::NoResponse(error.to_string()))
 }

@@ -29,8 +29,6 @@ pub(crate) fn configure_socket(stream: &TcpStream, send_timeout: Duration) -> io
     let socket = SockRef::from(stream);
     sys::set_unacknowledged_timeout(&socket, send_timeout)?;
     socket.set_tcp_keepalive(
-        &TcpKeepalive::new()
-            .with_time(TCP_KEEPALIVE)
-            .with_interval(TCP_KEEPALIVE),
+        &TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE),
     )
 }

@@ -40,10 +40,7 @@ pub(crate) fn split_plaintext(stream: TcpStream) -> io::Result<(PeerReader, Peer
     let (input, output) = stream.into_split();
     Ok((
         PeerReader::Plain(input),
-        PeerWriter {
-            peer_address: address,
-            half: WriterKind::Plain(output),
-        },
+        PeerWriter { peer_address: address, half: WriterKind::Plain(output) },
     ))
 }
 
@@ -56,10 +53,7 @@ pub(crate) fn split_tls(stream: TlsStream<TcpStream>) -> io::Result<(PeerReader,
     let (input, output) = tokio::io::split(stream);
     Ok((
         PeerReader::Tls(input),
-        PeerWriter {
-            peer_address: address,
-            half: WriterKind::Tls(output),
-        },
+        PeerWriter { peer_address: address, half: WriterKind::Tls(output) },
     ))
 }
 

@@ -86,9 +86,7 @@ impl Import {
         let session = client.open_session_with_keepalive(&new_session).await?;
         let result = self.import(&session, &lists, output).await;
         if let Err(error) = session.close().await {
-            output.note(&format!(
-                "the lock {LOCK} stays held until it expires: {error}"
-            ));
+            output.note(&format!("the lock {LOCK} stays held until it expires: {error}"));
         }
         let counts = result?;
         output.json_or_line(
@@ -146,15 +144,13 @@ impl Import {
             output.note(&format!("skipping {name:?}, which already has other ages"));
         }
         counts.added = pending.iter().map(|(_, ages)| ages.len()).sum();
-        append(client, pending, counts.added)
-            .await
-            .inspect_err(|failure| {
-                // The next run acquires `LOCK` again, but not the lock in `--fence`.
-                let has_lost_own_lock =
-                    failure.code() == Code::LockLost.as_str() && !self.fencing.is_set();
-                let advice = repeat_advice(is_temporary(failure) || has_lost_own_lock);
-                output.note(&format!("the import is incomplete{advice}"));
-            })?;
+        append(client, pending, counts.added).await.inspect_err(|failure| {
+            // The next run acquires `LOCK` again, but not the lock in `--fence`.
+            let has_lost_own_lock =
+                failure.code() == Code::LockLost.as_str() && !self.fencing.is_set();
+            let advice = repeat_advice(is_temporary(failure) || has_lost_own_lock);
+            output.note(&format!("the import is incomplete{advice}"));
+        })?;
         Ok(counts)
     }
 }
@@ -162,9 +158,7 @@ impl Import {
 /// Waits for [`LOCK`]. Returns a client whose writes are rejected once the lock is lost.
 async fn lock(session: &Session, output: &mut Output<'_>) -> Result<Client, Failure> {
     let (client, request) = (session.client(), LockRequest::default());
-    let mut lock = client
-        .acquire_lock(LOCK, session.id(), &request, Duration::ZERO)
-        .await?;
+    let mut lock = client.acquire_lock(LOCK, session.id(), &request, Duration::ZERO).await?;
     if lock.is_none() {
         output.note(&format!(
             "waiting for the lock {LOCK}, which another import holds. A killed import releases it \
@@ -191,10 +185,8 @@ async fn append(client: &Client, mut pending: Pending<'_>, total: usize) -> Resu
     let bar = progress_bar(total as u64, "ages");
     while !pending.is_empty() {
         let batch: Vec<_> = pending.drain(..pending.len().min(OPERATIONS_MAX)).collect();
-        let operations: Vec<_> = batch
-            .iter()
-            .map(|(name, ages)| Operation::append_age(*name, ages[0]))
-            .collect();
+        let operations: Vec<_> =
+            batch.iter().map(|(name, ages)| Operation::append_age(*name, ages[0])).collect();
         let results = write_batch(client, &operations).await?;
         for (result, (name, ages)) in results.into_iter().zip(batch) {
             result.map_err(|problem| write_failure(name, problem))?;
@@ -223,11 +215,7 @@ mod tests {
             (&[36, 7], None),
             (&[99, 36, 36, 7], None),
         ] {
-            assert_eq!(
-                missing_ages(&ages, stored.iter().copied()),
-                expected,
-                "{stored:?}"
-            );
+            assert_eq!(missing_ages(&ages, stored.iter().copied()), expected, "{stored:?}");
         }
     }
 }

@@ -84,11 +84,9 @@ pub(super) fn read(input: Input) -> Result<AgeLists, String> {
             continue;
         }
         if row == 1 && input.has_byte_order_mark {
-            return Err(
-                "the input starts with a byte order mark, which may be part of the first \
+            return Err("the input starts with a byte order mark, which may be part of the first \
                 name. Remove it, or export with the header name,age"
-                    .to_owned(),
-            );
+                .to_owned());
         }
         let (name, age) = parse_row(&record).map_err(|reason| format!("row {row}: {reason}"))?;
         lists.entry(name.to_owned()).or_default().push(age);

@@ -36,11 +36,9 @@ pub(super) fn read(
                 ));
             }
             _ => {
-                return Err(
-                    "`begin_export` must be alone on the first line, and `end_export` \
+                return Err("`begin_export` must be alone on the first line, and `end_export` \
                     on the last. Import each export whole and separately"
-                        .to_owned(),
-                );
+                    .to_owned());
             }
         }
         Ok(())

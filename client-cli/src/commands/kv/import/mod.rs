@@ -81,10 +81,8 @@ impl Import {
         if staged.source == Source::Consul {
             output.note(consul::SESSIONS_WARNING);
         }
-        let mut counts = ImportOutput {
-            session_keys: staged.session_keys,
-            ..ImportOutput::default()
-        };
+        let mut counts =
+            ImportOutput { session_keys: staged.session_keys, ..ImportOutput::default() };
         let total = staged.keys;
         if let Err(failure) = self.write_keys(client, staged, &mut counts).await {
             output.note(&format!(

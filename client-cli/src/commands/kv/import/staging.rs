@@ -45,10 +45,7 @@ impl Source {
         let first_field = head.split(|byte| *byte == b'"').nth(1).unwrap_or_default();
         if head.trim_ascii_start().starts_with(b"[") {
             Self::Consul
-        } else if etcd::FIELDS
-            .iter()
-            .any(|name| name.as_bytes() == first_field)
-        {
+        } else if etcd::FIELDS.iter().any(|name| name.as_bytes() == first_field) {
             Self::Etcd
         } else {
             Self::Hearth
@@ -101,30 +98,18 @@ impl Staged {
         .and_then(|()| parser.end())
         .map_err(|error| json::describe(&error))?;
         if source == Source::Etcd && !keys.is_empty() && !has_values && !args.allow_empty_values {
-            return Err(
-                "no key has a value. Run `etcdctl get` without --keys-only, or pass \
+            return Err("no key has a value. Run `etcdctl get` without --keys-only, or pass \
                 --allow-empty-values if all values are empty"
-                    .to_owned(),
-            );
+                .to_owned());
         }
-        file.flush()
-            .and_then(|()| file.rewind())
-            .map_err(staging_error)?;
-        Ok(Self {
-            source,
-            keys: keys.len() as u64,
-            session_keys,
-            file: file.into_parts().0,
-        })
+        file.flush().and_then(|()| file.rewind()).map_err(staging_error)?;
+        Ok(Self { source, keys: keys.len() as u64, session_keys, file: file.into_parts().0 })
     }
 
     /// Returns the keys in input order.
     pub(super) fn into_entries(self) -> impl Iterator<Item = Result<Entry, String>> {
         let lines = Deserializer::from_reader(BufReader::new(self.file)).into_iter::<Line>();
-        lines.map(|line| {
-            line.map_err(|error| staging_error(error.into()))?
-                .into_entry()
-        })
+        lines.map(|line| line.map_err(|error| staging_error(error.into()))?.into_entry())
     }
 }
 

@@ -33,11 +33,7 @@ fn read(text: &str) -> Result<Vec<Entry>, String> {
 }
 
 fn entry(key: &str, value: &[u8]) -> Entry {
-    Entry {
-        key: key.to_owned(),
-        value: value.to_vec(),
-        ..Entry::default()
-    }
+    Entry { key: key.to_owned(), value: value.to_vec(), ..Entry::default() }
 }
 
 #[test]
@@ -65,10 +61,7 @@ fn rejects_every_truncation() {
         let whole = text.trim_end().as_bytes();
         for length in 0..whole.len() {
             let part = Cursor::new(whole[..length].to_vec());
-            assert!(
-                read_with(part, &InputArgs::default()).is_err(),
-                "{length} bytes of {text}"
-            );
+            assert!(read_with(part, &InputArgs::default()).is_err(), "{length} bytes of {text}");
         }
     }
 }
@@ -77,10 +70,9 @@ fn rejects_every_truncation() {
 fn rejects_oversized_entries() {
     let long_key = format!(r#"{{"key":"{}","text":""}}"#, "k".repeat(1025));
     let long_value = format!(r#"{{"key":"k","text":"{}"}}"#, "v".repeat(1536 * 1024 + 1));
-    for (line, expected) in [
-        (long_key, "has 1025 bytes"),
-        (long_value, "1572865 bytes; the maximum is 1572864"),
-    ] {
+    for (line, expected) in
+        [(long_key, "has 1025 bytes"), (long_value, "1572865 bytes; the maximum is 1572864")]
+    {
         let reason = read(&line).unwrap_err();
         assert!(reason.contains(expected), "{expected}: {reason}");
     }
@@ -95,17 +87,11 @@ fn flags_accept_leases_and_empty_values() {
     let text = format!(
         r#"{{"kvs":[{{"key":"YQ==",{pair}}},{{"key":"Yg==",{pair},"lease":7}}],"count":2}}"#
     );
-    let mut args = InputArgs {
-        skip_session_keys: true,
-        allow_empty_values: false,
-    };
+    let mut args = InputArgs { skip_session_keys: true, allow_empty_values: false };
     let reason = read_with(Cursor::new(text.clone()), &args).unwrap_err();
     assert!(reason.contains("--keys-only"), "{reason}");
     args.allow_empty_values = true;
-    assert_eq!(
-        read_with(Cursor::new(text), &args).unwrap(),
-        [entry("a", b"")]
-    );
+    assert_eq!(read_with(Cursor::new(text), &args).unwrap(), [entry("a", b"")]);
 }
 
 #[test]
@@ -136,9 +122,7 @@ async fn suggests_repeating_only_if_that_can_help() {
         // An unknown outcome is retried until the timeout.
         let timeout = if can_help { "200ms" } else { "60s" };
         let line = format!("kv import {} --timeout {timeout}", file.path().display());
-        let notes = run(&line, vec![problem(status, code, false, outcome)])
-            .await
-            .stderr;
+        let notes = run(&line, vec![problem(status, code, false, outcome)]).await.stderr;
         assert!(notes.contains("at least 0 of 1 key"), "{code}: {notes}");
         assert_eq!(notes.contains("Repeat"), can_help, "{code}: {notes}");
     }

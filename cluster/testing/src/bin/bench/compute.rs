@@ -53,12 +53,7 @@ const WARMUP: Duration = Duration::from_millis(500);
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Scenarios to run, in order.
-    #[arg(
-        long,
-        value_enum,
-        value_delimiter = ',',
-        default_value = "cpu,burst,program,slow,yield"
-    )]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "cpu,burst,program,slow,yield")]
     only: Vec<Scenario>,
     /// Measurement time per round, in seconds.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=600))]
@@ -113,9 +108,7 @@ impl Arguments {
     /// Measures the requests per second for `path` over one window.
     async fn measure_rate(&self, address: SocketAddr, path: &str) -> Result<f64> {
         let clients = connect_get_clients(&[address], self.connections as usize, path).await?;
-        Ok(measure_for(clients, Duration::from_secs(self.seconds))
-            .await?
-            .rate())
+        Ok(measure_for(clients, Duration::from_secs(self.seconds)).await?.rate())
     }
 
     /// Measures the requests per second for `path` during one burst.
@@ -132,10 +125,7 @@ impl Arguments {
     async fn run_cpu_scenario(&self) -> Result<()> {
         let cluster = self
             .servers
-            .start(
-                1,
-                &["--compute-cpu-pool=0", "--compute-local-program-pool=0"],
-            )
+            .start(1, &["--compute-cpu-pool=0", "--compute-local-program-pool=0"])
             .await?;
         let address = cluster.node(0).http;
         let (mut noop, mut cpu) = (Vec::new(), Vec::new());
@@ -155,10 +145,7 @@ impl Arguments {
 
     /// Compares a burst served from the pool with a burst to the no-op route.
     async fn run_burst_scenario(&self) -> Result<()> {
-        let cluster = self
-            .servers
-            .start(1, &["--compute-local-program-pool=0"])
-            .await?;
+        let cluster = self.servers.start(1, &["--compute-local-program-pool=0"]).await?;
         let node = cluster.node(0);
         let ready_metric = "hearth_compute_pool_ready";
         let pool_hits = "hearth_compute_source_total{endpoint=\"cpu\",source=\"pool\",node=\"n1\"}";
@@ -191,14 +178,7 @@ impl Arguments {
         let lock_env_flag = local_program_lock_flag(lock.path());
         let cluster = self
             .servers
-            .start(
-                1,
-                &[
-                    &lock_env_flag,
-                    "--compute-local-program-pool=0",
-                    "--compute-cpu-pool=0",
-                ],
-            )
+            .start(1, &[&lock_env_flag, "--compute-local-program-pool=0", "--compute-cpu-pool=0"])
             .await?;
         let program = binary::hearthd()?.with_file_name("very_important_value");
         let (mut os_system, mut hearth) = (Vec::new(), Vec::new());
@@ -206,10 +186,7 @@ impl Arguments {
             os_system.push(
                 os_system_rate(&program, lock.path(), Duration::from_secs(self.seconds)).await?,
             );
-            hearth.push(
-                self.measure_rate(cluster.node(0).http, "/local_program")
-                    .await?,
-            );
+            hearth.push(self.measure_rate(cluster.node(0).http, "/local_program").await?);
         }
         let (os_system, hearth) = (median(os_system), median(hearth));
         println!(
@@ -226,10 +203,8 @@ impl Arguments {
         let directory = tempfile::tempdir().context("create a temporary directory")?;
         let missing = directory.path().join("lock");
         let lock_env_flag = local_program_lock_flag(&missing);
-        let cluster = self
-            .servers
-            .start(1, &[&lock_env_flag, "--compute-local-program-pool=0"])
-            .await?;
+        let cluster =
+            self.servers.start(1, &[&lock_env_flag, "--compute-local-program-pool=0"]).await?;
         let address = cluster.node(0).http;
         let started = Instant::now();
         let slow = measure_burst(
@@ -257,10 +232,8 @@ impl Arguments {
         let lock_env_flag = local_program_lock_flag(lock.path());
         let mut cluster = self.servers.start(3, &[&lock_env_flag]).await?;
         cluster.leader().await?;
-        let (nodes, duration) = (
-            setup::client_addresses(&cluster),
-            Duration::from_secs(self.yield_seconds),
-        );
+        let (nodes, duration) =
+            (setup::client_addresses(&cluster), Duration::from_secs(self.yield_seconds));
         let writes = async |duration| {
             let mut writers = Vec::new();
             for (i, node) in (0..WRITERS).zip(nodes.iter().cycle()) {
@@ -273,18 +246,13 @@ impl Arguments {
         let mut baseline = writes(duration / 4).await?;
         let terms = cluster.terms().await?;
 
-        let callers = [
-            ("/cpu", self.cpu_callers),
-            ("/local_program", self.program_callers),
-        ];
+        let callers = [("/cpu", self.cpu_callers), ("/local_program", self.program_callers)];
         let targets = nodes.clone();
         let background =
             std::thread::Builder::new().spawn(move || saturate(&targets, &callers, duration))?;
         let loaded = writes(duration).await?;
-        let compute_rate = background
-            .join()
-            .map_err(|_| anyhow!("the compute load panicked"))??
-            .rate();
+        let compute_rate =
+            background.join().map_err(|_| anyhow!("the compute load panicked"))??.rate();
         let terms_after = cluster.terms().await?;
         baseline.add(&writes(duration / 4).await?);
 
@@ -298,10 +266,7 @@ impl Arguments {
             )
         };
         println!("yield    writes alone: {}", line(&baseline));
-        println!(
-            "yield    writes under {compute_rate:.0} compute responses/s: {}",
-            line(&loaded)
-        );
+        println!("yield    writes under {compute_rate:.0} compute responses/s: {}", line(&loaded));
         println!(
             "yield    p99 ratio {:.2} (target: 3), terms {terms:?} before and {terms_after:?} \
              after (target: unchanged)",
@@ -320,12 +285,7 @@ async fn connect_get_clients(
     per_node: usize,
     path: &str,
 ) -> Result<Vec<PreparedRequester>> {
-    requests::connect_with(
-        nodes,
-        nodes.len() * per_node,
-        &Request::new(get(path), None),
-    )
-    .await
+    requests::connect_with(nodes, nodes.len() * per_node, &Request::new(get(path), None)).await
 }
 
 async fn measure_for(clients: Vec<PreparedRequester>, duration: Duration) -> Result<Window> {
@@ -338,11 +298,8 @@ async fn measure_for(clients: Vec<PreparedRequester>, duration: Duration) -> Res
 /// Sends `total` requests, without a warm-up.
 async fn measure_burst(clients: Vec<PreparedRequester>, total: u64) -> Result<Window> {
     let sent = Arc::default();
-    let clients = clients.into_iter().map(|client| BurstClient {
-        client,
-        sent: Arc::clone(&sent),
-        total,
-    });
+    let clients =
+        clients.into_iter().map(|client| BurstClient { client, sent: Arc::clone(&sent), total });
     let mut load = Load::start_without_timeout(clients.collect());
     load.join().await?;
     load.take_window().ensure_no_errors()
@@ -369,24 +326,18 @@ impl Requester for BurstClient {
 /// other machines, so on Linux the calling thread permanently drops to idle priority.
 fn saturate(nodes: &[SocketAddr], callers: &[(&str, usize)], duration: Duration) -> Result<Window> {
     hearth_testing::sys::set_idle_priority()?;
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(async {
-            let mut clients = Vec::new();
-            for (path, per_node) in callers {
-                clients.extend(connect_get_clients(nodes, *per_node, path).await?);
-            }
-            let load = Load::start_without_timeout(clients);
-            tokio::time::sleep(WARMUP + duration).await;
-            let mut window = load.finish().await?;
-            // Saturated nodes are expected to shed load.
-            window
-                .results
-                .errors
-                .retain(|reason, _| !reason.starts_with("status 429"));
-            window.ensure_no_errors()
-        })
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut clients = Vec::new();
+        for (path, per_node) in callers {
+            clients.extend(connect_get_clients(nodes, *per_node, path).await?);
+        }
+        let load = Load::start_without_timeout(clients);
+        tokio::time::sleep(WARMUP + duration).await;
+        let mut window = load.finish().await?;
+        // Saturated nodes are expected to shed load.
+        window.results.errors.retain(|reason, _| !reason.starts_with("status 429"));
+        window.ensure_no_errors()
+    })
 }
 
 const OS_SYSTEM_SCRIPT: &str = "
@@ -407,13 +358,6 @@ async fn os_system_rate(program: &Path, lock: &Path, window: Duration) -> Result
         .output()
         .await
         .context("run python3")?;
-    ensure!(
-        output.status.success(),
-        "python3 failed with {}",
-        output.status
-    );
-    String::from_utf8_lossy(&output.stdout)
-        .trim()
-        .parse()
-        .context("parse the output of python3")
+    ensure!(output.status.success(), "python3 failed with {}", output.status);
+    String::from_utf8_lossy(&output.stdout).trim().parse().context("parse the output of python3")
 }

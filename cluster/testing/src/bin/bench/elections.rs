@@ -78,21 +78,14 @@ impl fmt::Display for Fault {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let kinds = if arguments.fault.is_empty() {
-        Fault::value_variants()
-    } else {
-        &arguments.fault
-    };
-    let mut table = output::table(
-        2,
-        ["FAULT", "SERVER", "COUNT", "ELECTIONS", "WRITES", "UNKNOWN"],
-    );
+    let kinds = if arguments.fault.is_empty() { Fault::value_variants() } else { &arguments.fault };
+    let mut table =
+        output::table(2, ["FAULT", "SERVER", "COUNT", "ELECTIONS", "WRITES", "UNKNOWN"]);
     let mut violations = Vec::new();
     for fault in kinds {
         let servers = [("before", arguments.before.as_deref()), ("now", None)];
-        for (name, program) in servers
-            .into_iter()
-            .filter(|(name, program)| *name == "now" || program.is_some())
+        for (name, program) in
+            servers.into_iter().filter(|(name, program)| *name == "now" || program.is_some())
         {
             let counts = run_with_fault(&arguments, *fault, program)
                 .await
@@ -125,10 +118,8 @@ async fn run_with_fault(
     program: Option<&Path>,
 ) -> Result<[u64; 4]> {
     let power_loss = (fault == Fault::SlowDisk).then_some(DirectorySemantics::Ext4);
-    let mut cluster = Cluster::prepare(Options {
-        power_loss,
-        ..Options::default().simulated_network()
-    })?;
+    let mut cluster =
+        Cluster::prepare(Options { power_loss, ..Options::default().simulated_network() })?;
     for node in 0..cluster.nodes().len() {
         cluster.set_program(node, program);
     }
@@ -170,9 +161,7 @@ async fn inject_fault(
     duration: Duration,
 ) -> Result<()> {
     let node = cluster.node(leader);
-    let network = cluster
-        .network()
-        .context("the cluster has no simulated network")?;
+    let network = cluster.network().context("the cluster has no simulated network")?;
     let names = || [node.name.clone()];
     match fault {
         Fault::Resets => {

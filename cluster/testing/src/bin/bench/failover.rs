@@ -48,9 +48,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut write_histories: Vec<WriteHistory> = Vec::new();
     for round in 1..=arguments.rounds {
         let writes = Workload::start(&clients, arguments.writers, &format!("failover-{round}"));
-        writes
-            .wait_acknowledged(&[0, 1, 2], WRITES_BETWEEN_KILLS)
-            .await?;
+        writes.wait_acknowledged(&[0, 1, 2], WRITES_BETWEEN_KILLS).await?;
         let pause = seed::rng(u64::from(round)).random_range(0..PAUSE_MS_MAX);
         tokio::time::sleep(Duration::from_millis(pause)).await;
 
@@ -65,9 +63,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         };
         let (probe_a, probe_b) = tokio::try_join!(probe(survivors[0]), probe(survivors[1]))?;
         let (first, both) = (probe_a.min(probe_b), probe_a.max(probe_b));
-        writes
-            .wait_acknowledged(&survivors, WRITES_BETWEEN_KILLS)
-            .await?;
+        writes.wait_acknowledged(&survivors, WRITES_BETWEEN_KILLS).await?;
         cluster.restart(leader).await?;
         write_histories.push(writes.stop().await?);
         let term = clients[leader].metric("hearth_raft_term").await?;
@@ -77,10 +73,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     println!("{table}");
     recovery_times.sort_unstable();
-    let (median, worst) = (
-        recovery_times[recovery_times.len() / 2],
-        recovery_times[recovery_times.len() - 1],
-    );
+    let (median, worst) =
+        (recovery_times[recovery_times.len() / 2], recovery_times[recovery_times.len() - 1]);
     println!(
         "median {:.0} ms, worst {:.0} ms; target: median at most 1500 ms",
         ms(median),
@@ -95,10 +89,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     let [acknowledged, not_applied, unknown] =
         [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown].map(|outcome| {
-            write_histories
-                .iter()
-                .map(|write_history| write_history.count(outcome))
-                .sum::<usize>()
+            write_histories.iter().map(|write_history| write_history.count(outcome)).sum::<usize>()
         });
     println!(
         "{acknowledged} writes acknowledged, {not_applied} not applied, {unknown} unknown; lost, \

@@ -110,9 +110,7 @@ async fn measure(arguments: &Arguments, system: System, program: &Path) -> Resul
 async fn kill_leader(store: &mut TargetCluster, clients: &mut [Client]) -> Result<Duration> {
     let leader = store.leader().await?;
     let kill_at = Instant::now() + BEFORE_KILL;
-    let updates = clients
-        .iter_mut()
-        .map(|client| client.update_around(kill_at));
+    let updates = clients.iter_mut().map(|client| client.update_around(kill_at));
     let kill = async {
         tokio::time::sleep_until(kill_at.into()).await;
         // Waiting for the exit here would block the clients, which share this thread.
@@ -187,11 +185,7 @@ impl ApiServer {
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         // The next request reports any error of the connection.
         tokio::spawn(async move { drop(connection.await) });
-        Ok(Client {
-            sender,
-            number,
-            updates: 0,
-        })
+        Ok(Client { sender, number, updates: 0 })
     }
 }
 
@@ -210,8 +204,7 @@ impl Client {
             let path = format!("{CONFIG_MAPS}/{name}");
             let data = json!({ "data": "x".repeat(DATA_BYTES) });
             let config_map = json!({ "metadata": { "name": name }, "data": data });
-            self.send(Method::POST, CONFIG_MAPS, Some(config_map))
-                .await?;
+            self.send(Method::POST, CONFIG_MAPS, Some(config_map)).await?;
             self.get(&path).await?;
             self.update(&path).await?;
             self.update(&path).await?;
@@ -238,10 +231,7 @@ impl Client {
         let mut longest = Duration::ZERO;
         while Instant::now() < kill_at + AFTER_KILL {
             let started = Instant::now();
-            wait::until(TIMEOUT, "an update succeeds", async || {
-                self.update(&path).await
-            })
-            .await?;
+            wait::until(TIMEOUT, "an update succeeds", async || self.update(&path).await).await?;
             if Instant::now() > kill_at {
                 longest = longest.max(started.elapsed());
             }
@@ -281,11 +271,7 @@ impl Client {
             self.sender.ready().await?;
             let (head, body) = self.sender.send_request(request).await?.into_parts();
             let (status, body) = (head.status, body.collect().await?.to_bytes());
-            ensure!(
-                status.is_success(),
-                "{status}: {}",
-                String::from_utf8_lossy(&body)
-            );
+            ensure!(status.is_success(), "{status}: {}", String::from_utf8_lossy(&body));
             Ok(())
         });
         let result = exchange.await.map_err(Into::into).flatten();

@@ -124,14 +124,9 @@ fn print_summary(name: &str, windows: &[WindowStats], peak_goodput: f64) {
         "{name:<9} median {goodput:>6.0} good/s ({:>3.0} % of the peak); CPU time per successful \
          write: load {:.1} us, nodes {:.1} us; node CPU time per request: {:.1} us",
         goodput / peak_goodput * 100.0,
-        median_of(windows, |stats| stats
-            .window
-            .cpu_per_success_us(stats.load_cpu_time)),
-        median_of(windows, |stats| stats
-            .window
-            .cpu_per_success_us(stats.nodes_cpu_time)),
-        median_of(windows, |stats| stats.nodes_cpu_time.as_secs_f64() * 1e6
-            / stats.sent() as f64),
+        median_of(windows, |stats| stats.window.cpu_per_success_us(stats.load_cpu_time)),
+        median_of(windows, |stats| stats.window.cpu_per_success_us(stats.nodes_cpu_time)),
+        median_of(windows, |stats| stats.nodes_cpu_time.as_secs_f64() * 1e6 / stats.sent() as f64),
     );
 }
 
@@ -194,18 +189,15 @@ async fn measure_window(
     let request = |key| http1::put(&format!("/v1/kv/overload/{}", key % KEYS_TOTAL), &value);
     // Stagger the first requests, so that they are not all due at once.
     let stagger = interval.unwrap_or(Duration::from_millis(50));
-    let writers = (0..connections)
-        .zip(cluster.nodes().iter().cycle())
-        .map(|(number, node)| ScheduledWriter {
+    let writers = (0..connections).zip(cluster.nodes().iter().cycle()).map(|(number, node)| {
+        ScheduledWriter {
             connection: Connection::new(node.http.into(), None),
-            requests: (number * KEYS_PER_CLIENT..)
-                .take(KEYS_PER_CLIENT)
-                .map(request)
-                .collect(),
+            requests: (number * KEYS_PER_CLIENT..).take(KEYS_PER_CLIENT).map(request).collect(),
             due: Instant::now() + stagger.mul_f64(number as f64 / connections as f64),
             interval: interval.unwrap_or_default(),
             honours_retry_after: interval.is_none(),
-        });
+        }
+    });
     let mut load = Load::start_without_timeout(writers.collect());
     load.run_for(WARMUP).await;
     let (load_before, nodes_before) = (process::cpu_time("self")?, setup::cpu_time(cluster)?);

@@ -94,9 +94,7 @@ pub async fn send_each(
     clients: Vec<impl Requester + Send + 'static>,
     keys: Range<u32>,
 ) -> Result<()> {
-    send_per_key(clients, keys, &Arc::default())
-        .await
-        .map_err(Error::msg)
+    send_per_key(clients, keys, &Arc::default()).await.map_err(Error::msg)
 }
 
 /// Writes each of `keys` once.
@@ -106,11 +104,7 @@ pub async fn put_keys(
     keys: Range<u32>,
     value_bytes: usize,
 ) -> Result<()> {
-    send_each(
-        connect(nodes, connections, Operation::Put, value_bytes).await?,
-        keys,
-    )
-    .await
+    send_each(connect(nodes, connections, Operation::Put, value_bytes).await?, keys).await
 }
 
 /// Prepares `connection`, which is connected to `address`, to send one kind of request. A read
@@ -136,10 +130,7 @@ pub async fn prepare(
     // The response reports the result of each put. A failed put has a "code" field, whose name is
     // prefixed with 0x64 (`d`) in CBOR.
     let request = request.with_forbidden_text((operation == Operation::Batch).then_some("dcode"));
-    Ok(PreparedRequester {
-        connection,
-        requests: vec![request],
-    })
+    Ok(PreparedRequester { connection, requests: vec![request] })
 }
 
 /// Opens a session and returns its ID.
@@ -147,10 +138,8 @@ pub async fn prepare(
 /// # Errors
 /// Fails if the request fails or the response contains no session ID.
 async fn open_session(connection: &mut Connection, ttl: Duration) -> io::Result<u64> {
-    let request = format!(
-        "POST /v1/sessions?ttl={}s HTTP/1.1\r\nHost: node\r\n\r\n",
-        ttl.as_secs()
-    );
+    let request =
+        format!("POST /v1/sessions?ttl={}s HTTP/1.1\r\nHost: node\r\n\r\n", ttl.as_secs());
     connection.send(request.as_bytes()).await?;
     let response: Value = serde_json::from_slice(connection.body())?;
     response["session"]
@@ -190,15 +179,9 @@ fn encode_request(
 }
 
 fn encode_batch(value: &[u8]) -> io::Result<Vec<u8>> {
-    let puts: Vec<_> = batch_keys()
-        .map(|key| batch::Operation::put(key, value.to_vec()))
-        .collect();
+    let puts: Vec<_> = batch_keys().map(|key| batch::Operation::put(key, value.to_vec())).collect();
     let body = batch::to_cbor(&puts).map_err(io::Error::other)?;
-    Ok(encode_with_body(
-        "POST /v1/batch",
-        "application/cbor",
-        &body,
-    ))
+    Ok(encode_with_body("POST /v1/batch", "application/cbor", &body))
 }
 
 /// Encodes a request from its method and path (`line`) and its `body`, using `media_type` for both

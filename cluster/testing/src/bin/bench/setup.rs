@@ -52,9 +52,5 @@ pub fn client_addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 
 /// Returns the total CPU time of all nodes since they started.
 pub fn cpu_time(cluster: &Cluster) -> Result<Duration> {
-    cluster
-        .nodes()
-        .iter()
-        .map(|node| node.process()?.cpu_time())
-        .sum()
+    cluster.nodes().iter().map(|node| node.process()?.cpu_time()).sum()
 }

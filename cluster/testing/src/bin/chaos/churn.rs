@@ -25,10 +25,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         churn.check().await
     };
     if let Err(error) = test.await {
-        return Err(error.context(format!(
-            "data and logs: {}",
-            churn.preserve_data_dir().display()
-        )));
+        return Err(
+            error.context(format!("data and logs: {}", churn.preserve_data_dir().display()))
+        );
     }
     println!("{churn}, in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())

@@ -24,12 +24,7 @@ pub struct Arguments {
     #[arg(long, value_delimiter = ',')]
     stage: Vec<Stage>,
     /// Run only the cases whose description contains this text.
-    #[arg(
-        long,
-        value_name = "TEXT",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     only: String,
     /// Maximum number of cases, chosen at random [default: all].
     #[arg(long, value_name = "N")]
@@ -92,10 +87,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         table.add_row(std::iter::once(format!("{stage:?}")).chain(counts));
     }
     println!("{table}\nfinished in {} s", started.elapsed().as_secs());
-    ensure!(
-        failed == 0,
-        "{failed} cases failed. To repeat one, pass its description to --only"
-    );
+    ensure!(failed == 0, "{failed} cases failed. To repeat one, pass its description to --only");
     let not_reached: usize = counts.values().map(|counts| counts[2]).sum();
     ensure!(
         injected > not_reached,

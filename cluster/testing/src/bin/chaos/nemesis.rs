@@ -36,20 +36,14 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut totals = std::collections::BTreeMap::<FaultKind, (usize, usize)>::new();
     let mut flips = FileType::ALL.map(|file_type| (file_type, 0));
     while started.elapsed() < run_time {
-        let mut nemesis = Nemesis::start(
-            arguments.nodes.into(),
-            arguments.contenders,
-            seed::rng(cluster_number),
-        )
-        .await?;
+        let mut nemesis =
+            Nemesis::start(arguments.nodes.into(), arguments.contenders, seed::rng(cluster_number))
+                .await?;
         for round in 0..ROUNDS_PER_CLUSTER {
             if started.elapsed() >= run_time {
                 break;
             }
-            match nemesis
-                .run_round(Duration::from_secs(arguments.seconds))
-                .await
-            {
+            match nemesis.run_round(Duration::from_secs(arguments.seconds)).await {
                 Ok(summary) => println!("cluster {cluster_number}, round {round}: {summary}"),
                 Err(error) => {
                     let data_dir = nemesis.preserve_data_dir().display().to_string();
@@ -73,11 +67,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     table.load_style(presets::NOTHING);
     table.set_header(["FAULT", "INJECTED", "EFFECTIVE"]);
     for (kind, (injected, effective)) in &totals {
-        table.add_row([
-            kind.to_string(),
-            injected.to_string(),
-            effective.to_string(),
-        ]);
+        table.add_row([kind.to_string(), injected.to_string(), effective.to_string()]);
     }
     for (file_type, count) in flips {
         let name = format!("bit rot: {file_type:?}");

@@ -56,11 +56,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             ensure!(status.success(), "n{} exited with {status}", i + 1);
             cluster.set_program(i, program);
             cluster.restart(i).await?;
-            println!(
-                "n{} runs {release}; {} requests so far",
-                i + 1,
-                load.successes()
-            );
+            println!("n{} runs {release}; {} requests so far", i + 1, load.successes());
             verify_replicas(&cluster).await?;
         }
     }
@@ -70,14 +66,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         "the feature level changed from {level_before} to {level} before the upgrade was finalized"
     );
     let client = &cluster.node(0).client;
-    let response = client
-        .request(
-            Method::POST,
-            "v1/cluster/upgrade?accept=no-downgrade",
-            &[],
-            "",
-        )
-        .await?;
+    let response =
+        client.request(Method::POST, "v1/cluster/upgrade?accept=no-downgrade", &[], "").await?;
     let has_new_level = level_max > level;
     let is_expected = if has_new_level {
         response.status == 200
@@ -117,19 +107,14 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 /// Returns the cluster's feature level and the newest level that the first node supports.
 async fn feature_levels(cluster: &Cluster) -> Result<(u64, u64)> {
     let status = cluster.node(0).client.get_json("v1/cluster").await?;
-    let levels = status["level"]
-        .as_u64()
-        .zip(status["members"][0]["level_max"].as_u64());
+    let levels = status["level"].as_u64().zip(status["members"][0]["level_max"].as_u64());
     levels.with_context(|| format!("no levels in {status}"))
 }
 
 /// Checks that all members compute the same state hash, whichever build they run.
 async fn verify_replicas(cluster: &Cluster) -> Result<()> {
-    let response = cluster
-        .node(0)
-        .client
-        .request(Method::POST, "v1/cluster/verify", &[], "")
-        .await?;
+    let response =
+        cluster.node(0).client.request(Method::POST, "v1/cluster/verify", &[], "").await?;
     let report: serde_json::Value = serde_json::from_str(&response.text())?;
     ensure!(
         report["equal"] == true && report["complete"] == true,
@@ -149,9 +134,7 @@ async fn expect_refused_start(cluster: &mut Cluster, previous_release: &Path) ->
         "the previous release should have failed to start, but exited with {status}"
     );
     let log = std::fs::read_to_string(&cluster.node(2).log)?;
-    let line = log
-        .lines()
-        .rfind(|line| line.contains("a newer Hearth wrote it"));
+    let line = log.lines().rfind(|line| line.contains("a newer Hearth wrote it"));
     line.map(ToOwned::to_owned)
         .context("the previous release did not report that a newer Hearth wrote the data")
 }

@@ -46,17 +46,11 @@ fn read_chunks(stream: &mut std::net::TcpStream, count: usize) -> Vec<Value> {
     assert_eq!(raw::parse_status(head).unwrap(), 200);
     // Sizes alternate with data.
     let chunks = body.split("\r\n").skip(1).step_by(2).take(count);
-    chunks
-        .map(|chunk| serde_json::from_str(chunk).unwrap())
-        .collect()
+    chunks.map(|chunk| serde_json::from_str(chunk).unwrap()).collect()
 }
 
 fn open_stream(address: SocketAddr, path: &str, framing: &str) -> std::net::TcpStream {
-    raw::send(
-        address,
-        format!("POST {path} HTTP/1.1\r\nhost: {address}\r\n{framing}"),
-    )
-    .unwrap()
+    raw::send(address, format!("POST {path} HTTP/1.1\r\nhost: {address}\r\n{framing}")).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,25 +60,13 @@ async fn serves_unary_calls_and_streams() {
     let client = Client::new(address).unwrap();
 
     let id = "9007199254740993";
-    let (status, lease) = post(
-        &client,
-        "/v3/lease/grant",
-        format!(r#"{{"TTL":600,"ID":{id}}}"#),
-    )
-    .await;
-    assert_eq!(
-        (status, &lease["ID"], &lease["TTL"]),
-        (200, &json!(id), &json!("600"))
-    );
+    let (status, lease) =
+        post(&client, "/v3/lease/grant", format!(r#"{{"TTL":600,"ID":{id}}}"#)).await;
+    assert_eq!((status, &lease["ID"], &lease["TTL"]), (200, &json!(id), &json!("600")));
     let put = json!({ "key": "-_8", "value": "dg", "lease": id, "other": [null] });
     let (_, put) = post(&client, "/v3beta/kv/put", put.to_string()).await;
     let revision = &put["header"]["revision"];
-    let (_, range) = post(
-        &client,
-        "/v3/kv/range",
-        r#"{"key":"AA==","rangeEnd":"AA=="}"#,
-    )
-    .await;
+    let (_, range) = post(&client, "/v3/kv/range", r#"{"key":"AA==","rangeEnd":"AA=="}"#).await;
     let expected = json!([{
         "key": "+/8=", "create_revision": revision, "mod_revision": revision, "version": "1",
         "value": "dg==", "lease": id,
@@ -100,20 +82,14 @@ async fn serves_unary_calls_and_streams() {
     );
 
     // Requests need not align with chunks. A malformed one ends the stream.
-    let mut renewals = open_stream(
-        address,
-        "/v3/lease/keepalive",
-        "transfer-encoding: chunked\r\n\r\n",
-    );
+    let mut renewals =
+        open_stream(address, "/v3/lease/keepalive", "transfer-encoding: chunked\r\n\r\n");
     for part in [r#"{"I"#, &format!("D\":{id}}}\n{{"), r#""ID":-5}{"ID":[]}"#] {
         write!(renewals, "{:x}\r\n{part}\r\n", part.len()).unwrap();
     }
     let lines = read_chunks(&mut renewals, 3);
     assert_eq!(lines[0]["result"]["TTL"], "600");
-    assert_eq!(
-        (&lines[1]["result"]["ID"], lines[1]["result"].get("TTL")),
-        (&json!("-5"), None)
-    );
+    assert_eq!((&lines[1]["result"]["ID"], lines[1]["result"].get("TTL")), (&json!("-5"), None));
     assert_eq!(lines[2]["error"]["code"], Code::InvalidArgument as i32);
 
     // A watch outlives its request, and sends even the largest value in one chunk.
@@ -122,15 +98,10 @@ async fn serves_unary_calls_and_streams() {
     let framing = format!("content-length: {}\r\n\r\n{body}", body.len());
     let mut watch = open_stream(address, "/v3/watch", &framing);
     let value_bytes = 1536 * 1024 - 64;
-    assert_eq!(
-        post(&client, "/v3/kv/put", put_of(value_bytes)).await.0,
-        200
-    );
+    assert_eq!(post(&client, "/v3/kv/put", put_of(value_bytes)).await.0, 200);
     let lines = read_chunks(&mut watch, 2);
     assert_eq!(lines[0]["result"]["created"], true);
-    let value = lines[1]["result"]["events"][0]["kv"]["value"]
-        .as_str()
-        .unwrap();
+    let value = lines[1]["result"]["events"][0]["kv"]["value"].as_str().unwrap();
     assert_eq!(STANDARD.decode(value).unwrap().len(), value_bytes);
 }
 
@@ -151,13 +122,7 @@ async fn fuzz(rounds: usize) {
     let (cluster, clients) = start(1).await;
     let revision = async || {
         let request = range("a", "");
-        clients[0]
-            .range(request)
-            .await
-            .unwrap()
-            .header
-            .unwrap()
-            .revision
+        clients[0].range(request).await.unwrap().header.unwrap().revision
     };
     let before = revision().await;
     let mut fuzzer = Fuzzer::connect(cluster.node(0).etcd_address()).await;
@@ -170,18 +135,10 @@ async fn fuzz(rounds: usize) {
     let watch = r#"{"create_request":{"key":"YQ==","filters":["NOPUT",1]}}"#;
     let lease = r#"{"TTL":60,"ID":"7"}"#;
     for _ in 0..rounds {
-        fuzzer
-            .damage::<PutRequest>(path::PUT, "/v3/kv/put", put)
-            .await;
-        fuzzer
-            .damage::<TxnRequest>(path::TXN, "/v3/kv/txn", &txn)
-            .await;
-        fuzzer
-            .damage::<WatchRequest>(path::WATCH, "/v3/watch", watch)
-            .await;
-        fuzzer
-            .damage::<LeaseGrantRequest>(path::LEASE_GRANT, "/v3/lease/grant", lease)
-            .await;
+        fuzzer.damage::<PutRequest>(path::PUT, "/v3/kv/put", put).await;
+        fuzzer.damage::<TxnRequest>(path::TXN, "/v3/kv/txn", &txn).await;
+        fuzzer.damage::<WatchRequest>(path::WATCH, "/v3/watch", watch).await;
+        fuzzer.damage::<LeaseGrantRequest>(path::LEASE_GRANT, "/v3/lease/grant", lease).await;
         fuzzer
             .damage::<LeaseKeepAliveRequest>(path::LEASE_KEEP_ALIVE, "/v3/lease/keepalive", lease)
             .await;
@@ -205,12 +162,7 @@ impl Fuzzer {
         socket.set_nodelay(true).unwrap();
         let (grpc, connection) = h2::client::handshake(socket).await.unwrap();
         tokio::spawn(connection);
-        Self {
-            address,
-            gateway: Client::new(address).unwrap(),
-            grpc,
-            rng: seed::rng(0),
-        }
+        Self { address, gateway: Client::new(address).unwrap(), grpc, rng: seed::rng(0) }
     }
 
     /// Returns the status of a gRPC call with this body.
@@ -236,30 +188,15 @@ impl Fuzzer {
         for (path, body, text) in [
             ("/v3/kv/put", put_of(1600 * 1024), TOO_LARGE),
             ("/v3/kv/put", " ".repeat(2560 * 1024 + 1), TOO_LARGE),
-            (
-                "/v3/watch",
-                format!("{{{}", " ".repeat(2560 * 1024)),
-                TOO_LARGE,
-            ),
+            ("/v3/watch", format!("{{{}", " ".repeat(2560 * 1024)), TOO_LARGE),
             // Anyone can call this method, so it must not use the budget for large requests.
             ("/v3/auth/authenticate", " ".repeat(2049), TOO_LARGE),
             ("/v3/kv/txn", operations, TOO_MANY),
-            (
-                "/v3/kv/txn",
-                r#"{"success":[{"request_txn":"#.repeat(50_000),
-                TOO_MANY,
-            ),
-            (
-                "/v3/kv/put",
-                format!(r#"{{"a":{}"#, "[".repeat(500_000)),
-                "malformed",
-            ),
+            ("/v3/kv/txn", r#"{"success":[{"request_txn":"#.repeat(50_000), TOO_MANY),
+            ("/v3/kv/put", format!(r#"{{"a":{}"#, "[".repeat(500_000)), "malformed"),
         ] {
             let (status, reply) = post(&self.gateway, path, body).await;
-            assert!(
-                status == 400 && reply.to_string().contains(text),
-                "{path}: {status} {reply}"
-            );
+            assert!(status == 400 && reply.to_string().contains(text), "{path}: {status} {reply}");
         }
 
         let field = |key: u8, content: Vec<u8>| {
@@ -275,19 +212,12 @@ impl Fuzzer {
             (path::TXN, framed(&nested), TOO_MANY),
             // Groups of an unknown field, which nest without a length.
             (path::PUT, framed(&vec![0x7b; 500_000]), "malformed"),
-            (
-                path::PUT,
-                vec![0, 0xff, 0xff, 0xff, 0xff],
-                "larger than max",
-            ),
+            (path::PUT, vec![0, 0xff, 0xff, 0xff, 0xff], "larger than max"),
             (path::PUT, vec![0, 0, 0, 0, 9, 1], "ended before"),
             (path::PUT, vec![1, 0, 0, 0, 0], "compress"),
         ] {
             let status = self.call(path, body).await;
-            assert!(
-                status.code() != Code::Ok && status.message().contains(text),
-                "{status:?}"
-            );
+            assert!(status.code() != Code::Ok && status.message().contains(text), "{status:?}");
         }
     }
 
@@ -296,25 +226,16 @@ impl Fuzzer {
         let bytes = self.edit(M::from_json(json.as_bytes()).unwrap().encode_to_vec());
         if M::decode(&bytes[..]).is_err() {
             let status = self.call(grpc_path, framed(&bytes)).await;
-            assert_eq!(
-                status.code(),
-                Code::InvalidArgument,
-                "{grpc_path} {bytes:?}: {status:?}"
-            );
+            assert_eq!(status.code(), Code::InvalidArgument, "{grpc_path} {bytes:?}: {status:?}");
         }
         let json = self.edit(json.into());
         // A stream would serve a valid first request, whatever follows it.
-        let first = serde_json::Deserializer::from_slice(&json)
-            .into_iter::<M>()
-            .next();
+        let first = serde_json::Deserializer::from_slice(&json).into_iter::<M>().next();
         if first.is_some_and(|first| first.is_err()) && !json.trim_ascii().is_empty() {
             let shown = json.escape_ascii().to_string();
             let (status, reply) = post(&self.gateway, gateway_path, json).await;
             let is_explained = reply.to_string().contains("malformed message");
-            assert!(
-                status == 400 && is_explained,
-                "{gateway_path} {shown}: {status} {reply}"
-            );
+            assert!(status == 400 && is_explained, "{gateway_path} {shown}: {status} {reply}");
         }
     }
 

@@ -42,10 +42,7 @@ async fn both_apis_share_keys_and_revisions() {
     assert_eq!(http.get_key("b").await.unwrap().unwrap(), "from etcd");
     let all = clients[1].range(range("\0", "\0")).await.unwrap();
     let found = all.kvs.iter().map(|kv| (&*kv.key, kv.mod_revision));
-    assert!(
-        found.eq([(&b"a"[..], 2), (b"b", 3), (b"\xff", 4)]),
-        "{all:?}"
-    );
+    assert!(found.eq([(&b"a"[..], 2), (b"b", 3), (b"\xff", 4)]), "{all:?}");
 
     // A conflict returns the current value, however large, through any node.
     let large = vec![7; 1_500_000];
@@ -59,38 +56,20 @@ async fn both_apis_share_keys_and_revisions() {
         assert_eq!(conflict.header.unwrap().revision, 5);
     }
 
-    let past = |revision| RangeRequest {
-        revision,
-        ..range("\0", "\0")
-    };
-    let compact = |revision| CompactionRequest {
-        revision,
-        physical: true,
-    };
+    let past = |revision| RangeRequest { revision, ..range("\0", "\0") };
+    let compact = |revision| CompactionRequest { revision, physical: true };
     clients[0].compact(compact(3)).await.unwrap();
     assert_eq!(clients[1].range(past(3)).await.unwrap().count, 2);
     let errors = [
         (clients[1].range(past(2)).await.err(), "has been compacted"),
-        (
-            clients[1].range(past(6)).await.err(),
-            "is a future revision",
-        ),
-        (
-            clients[2].compact(compact(3)).await.err(),
-            "has been compacted",
-        ),
-        (
-            clients[2].compact(compact(6)).await.err(),
-            "is a future revision",
-        ),
+        (clients[1].range(past(6)).await.err(), "is a future revision"),
+        (clients[2].compact(compact(3)).await.err(), "has been compacted"),
+        (clients[2].compact(compact(6)).await.err(), "is a future revision"),
     ];
     for (status, reason) in errors {
         let status = status.unwrap();
         let message = format!("etcdserver: mvcc: required revision {reason}");
-        assert_eq!(
-            (status.code(), status.message()),
-            (Code::OutOfRange, &*message)
-        );
+        assert_eq!((status.code(), status.message()), (Code::OutOfRange, &*message));
     }
 }
 
@@ -103,11 +82,8 @@ async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
     for key in [b"a", b"b", b"c"] {
         client.put(put(key, &vec![0; 1_500_000])).await.unwrap();
     }
-    let delete_all = |prev_kv| DeleteRangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
-        prev_kv,
-    };
+    let delete_all =
+        |prev_kv| DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv };
     let revision = cluster.node(0).client.revision().await.unwrap();
     let past_read = txn([TxnRequestOp::Range(RangeRequest {
         revision: revision.cast_signed(),
@@ -115,18 +91,9 @@ async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
     })]);
     let errors = [
         (client.txn(past_read).await.err(), "more than 4194304 bytes"),
-        (
-            client.put(put(b"\0hearth/x", b"")).await.err(),
-            "is reserved",
-        ),
-        (
-            client.put(put(&[b'k'; 1025], b"")).await.err(),
-            "limit of 1024",
-        ),
-        (
-            client.delete_range(delete_all(true)).await.err(),
-            "Omit prev_kv",
-        ),
+        (client.put(put(b"\0hearth/x", b"")).await.err(), "is reserved"),
+        (client.put(put(&[b'k'; 1025], b"")).await.err(), "limit of 1024"),
+        (client.delete_range(delete_all(true)).await.err(), "Omit prev_kv"),
     ];
     for (status, message) in errors {
         let status = status.unwrap();
@@ -154,15 +121,8 @@ async fn http_api_identifies_binary_keys_exactly() {
             None => text.as_bytes().to_vec(),
         }
     };
-    let mut keys: [&[u8]; 7] = [
-        b"p/a",
-        b"p/\x80a",
-        b"p/\x80b",
-        "p/é".as_bytes(),
-        b"p/\xff1",
-        b"p/\xff2",
-        b"p/\xff3",
-    ];
+    let mut keys: [&[u8]; 7] =
+        [b"p/a", b"p/\x80a", b"p/\x80b", "p/é".as_bytes(), b"p/\xff1", b"p/\xff2", b"p/\xff3"];
     let mut events = http.watch("p/", "").await.unwrap();
     for key in keys {
         clients[0].put(put(key, b"")).await.unwrap();

@@ -34,10 +34,7 @@ async fn renew(client: &Client, ids: Vec<i64>) -> Result<Vec<(i64, i64)>, Status
 }
 
 async fn count_keys(client: &Client) -> i64 {
-    let request = RangeRequest {
-        count_only: true,
-        ..range("\0", "\0")
-    };
+    let request = RangeRequest { count_only: true, ..range("\0", "\0") };
     client.range(request).await.unwrap().count
 }
 
@@ -68,17 +65,12 @@ async fn lease_with_chosen_id_is_a_session() {
         client.txn(txn(keys.iter().map(put))).await.unwrap();
     }
     let (http, id) = (ApiClient::admin(cluster.node(0)), (-7_i64).cast_unsigned());
-    http.send_ok(&format!("PUT /v1/locks/hidden?session={id}"), "")
-        .await;
+    http.send_ok(&format!("PUT /v1/locks/hidden?session={id}"), "").await;
     let lease = inspect(client, -7).await.unwrap();
     assert_eq!(lease.granted_ttl, YEAR);
     assert_eq!(lease.keys, keys);
-    assert_eq!(
-        http.send_ok(&format!("GET /v1/sessions/{id}"), "").await["keys"],
-        1200
-    );
-    http.send_ok(&format!("POST /v1/sessions/{id}/keepalive"), "")
-        .await;
+    assert_eq!(http.send_ok(&format!("GET /v1/sessions/{id}"), "").await["keys"], 1200);
+    http.send_ok(&format!("POST /v1/sessions/{id}/keepalive"), "").await;
     http.send_ok(&format!("DELETE /v1/sessions/{id}"), "").await;
 
     let ended = inspect(client, -7).await.unwrap();
@@ -143,11 +135,9 @@ async fn only_the_latest_ttl_of_an_id_applies_also_after_a_failover() {
 
 #[tokio::test]
 async fn restricted_client_reaches_no_foreign_lease_or_key() {
-    let (cluster, clients) = start_with(Options {
-        authentication: true,
-        ..Options::new(1).flags(STABLE_LEADER_FLAGS)
-    })
-    .await;
+    let (cluster, clients) =
+        start_with(Options { authentication: true, ..Options::new(1).flags(STABLE_LEADER_FLAGS) })
+            .await;
     let http = &cluster.node(0).client;
     let tenant = ApiClient::admin(cluster.node(0)).create_tenant("app").await;
     let [admin, app] = [http.token(), tenant.client.token()]
@@ -174,10 +164,7 @@ async fn restricted_client_reaches_no_foreign_lease_or_key() {
     assert_eq!(count_keys(&admin).await, 2);
 
     // The former owner of an ended lease must not find it alive again.
-    admin
-        .lease_revoke(LeaseRevokeRequest { id: 1 })
-        .await
-        .unwrap();
+    admin.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap();
     let revived = grant(&app, 1, 600).await.unwrap_err();
     assert_eq!(revived.message(), "etcdserver: lease already exists");
 }

@@ -158,9 +158,7 @@ async fn copies_keys_leases_and_revisions_and_overwrites_only_on_request() {
         (format!("{from} --overwrite"), "pass --yes"),
         (format!("--from {to} --overwrite --yes"), "same cluster"),
     ] {
-        migrate(&target.cluster, &arguments)
-            .await
-            .expect_error([expected]);
+        migrate(&target.cluster, &arguments).await.expect_error([expected]);
     }
     assert!(target.keys().await == before);
     let arguments = format!("{from} --overwrite --yes --to {to}");
@@ -177,9 +175,7 @@ async fn follows_writes_and_leases_until_the_cut_over() {
     }
     let write = async |round: i64| {
         let lease = 1000 + round;
-        source
-            .put(format!("k{}", round % 7), round.to_string(), 0)
-            .await;
+        source.put(format!("k{}", round % 7), round.to_string(), 0).await;
         source.delete(format!("k{}", round % 5)).await;
         source.grant(lease, 600).await;
         source.put(format!("short{round}"), "", lease).await;
@@ -253,9 +249,7 @@ async fn verification_names_the_keys_that_differ() {
 #[tokio::test]
 async fn target_without_the_etcd_api_is_refused() {
     let target = start_cluster(Options::new(1)).await;
-    migrate(&target, "--from 127.0.0.1:1")
-        .await
-        .expect_error(["--etcd-listen"]);
+    migrate(&target, "--from 127.0.0.1:1").await.expect_error(["--etcd-listen"]);
 }
 
 #[tokio::test]

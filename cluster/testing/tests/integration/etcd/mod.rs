@@ -24,10 +24,7 @@ async fn start(nodes: usize) -> (Cluster, Vec<Client>) {
 
 /// Like [`start`], with other options. The clients send no token.
 async fn start_with(options: Options) -> (Cluster, Vec<Client>) {
-    let options = Options {
-        etcd_api: true,
-        ..options
-    };
+    let options = Options { etcd_api: true, ..options };
     let cluster = start_cluster(options).await;
     let mut clients = Vec::new();
     for node in cluster.nodes() {
@@ -38,37 +35,19 @@ async fn start_with(options: Options) -> (Cluster, Vec<Client>) {
 }
 
 fn range(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> RangeRequest {
-    RangeRequest {
-        key: key.into(),
-        range_end: range_end.into(),
-        ..RangeRequest::default()
-    }
+    RangeRequest { key: key.into(), range_end: range_end.into(), ..RangeRequest::default() }
 }
 
 fn delete_range(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> DeleteRangeRequest {
-    DeleteRangeRequest {
-        key: key.into(),
-        range_end: range_end.into(),
-        prev_kv: false,
-    }
+    DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false }
 }
 
 fn put_request(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        value: value.into(),
-        lease,
-        ..PutRequest::default()
-    }
+    PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() }
 }
 
 /// Returns a transaction without conditions.
 fn txn(operations: impl IntoIterator<Item = TxnRequestOp>) -> TxnRequest {
-    let success = operations
-        .into_iter()
-        .map(|op| RequestOp { request: Some(op) });
-    TxnRequest {
-        success: success.collect(),
-        ..TxnRequest::default()
-    }
+    let success = operations.into_iter().map(|op| RequestOp { request: Some(op) });
+    TxnRequest { success: success.collect(), ..TxnRequest::default() }
 }

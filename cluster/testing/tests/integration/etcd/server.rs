@@ -44,10 +44,7 @@ async fn watch(client: &Client, key: &'static str) -> Streaming<WatchResponse> {
 #[track_caller]
 fn assert_fails<T: Debug>(result: Result<T, Status>, code: Code, text: &str) {
     let status = result.unwrap_err();
-    assert!(
-        status.code() == code && status.message().contains(text),
-        "{status:?}"
-    );
+    assert!(status.code() == code && status.message().contains(text), "{status:?}");
 }
 
 fn single_node(flags: &[&str]) -> Options {
@@ -63,75 +60,38 @@ async fn reports_members_moves_the_leader_and_ends_streams() {
         .map(|node| vec![format!("http://{}", node.etcd_address())])
         .collect();
     let list_members = async || {
-        let list = clients[0]
-            .member_list(MemberListRequest::default())
-            .await
-            .unwrap();
+        let list = clients[0].member_list(MemberListRequest::default()).await.unwrap();
         let found = list.members.iter().map(|member| &member.client_urls);
         ensure!(found.eq(&urls), "{list:?}");
         Ok(list)
     };
     let list = wait_for("all client URLs", list_members).await;
     let header = list.header.unwrap();
-    assert!(
-        header.cluster_id != 0 && header.raft_term != 0,
-        "{header:?}"
-    );
+    assert!(header.cluster_id != 0 && header.raft_term != 0, "{header:?}");
     assert_eq!(header.member_id, list.members[0].id);
-    let overview = cluster
-        .node(0)
-        .client
-        .get_json("/v1/cluster")
-        .await
-        .unwrap();
+    let overview = cluster.node(0).client.get_json("/v1/cluster").await.unwrap();
     assert_eq!(overview["etcd_url"], urls[0][0]);
 
     let [_, target, _] = leader_and_followers(&mut cluster).await;
     let target_id = list.members[target].id;
     // The second call finds that the target already leads.
     for _ in 0..2 {
-        clients[0]
-            .move_leader(MoveLeaderRequest { target_id })
-            .await
-            .unwrap();
+        clients[0].move_leader(MoveLeaderRequest { target_id }).await.unwrap();
     }
-    let status = clients[target]
-        .status(StatusRequest::default())
-        .await
-        .unwrap();
+    let status = clients[target].status(StatusRequest::default()).await.unwrap();
     assert_eq!((status.leader, status.errors), (target_id, Vec::new()));
-    let unknown = clients[0]
-        .move_leader(MoveLeaderRequest { target_id: 99 })
-        .await;
-    assert_fails(
-        unknown,
-        Code::FailedPrecondition,
-        "etcdserver: bad leader transferee",
-    );
+    let unknown = clients[0].move_leader(MoveLeaderRequest { target_id: 99 }).await;
+    assert_fails(unknown, Code::FailedPrecondition, "etcdserver: bad leader transferee");
 
-    let requiring_leader = clients[0]
-        .clone()
-        .with_metadata("hasleader", "true")
-        .unwrap();
+    let requiring_leader = clients[0].clone().with_metadata("hasleader", "true").unwrap();
     let mut on_isolated = watch(&requiring_leader, "a").await;
     let mut on_stopped = watch(&clients[1], "a").await;
     assert!(cluster.terminate(1).await.unwrap().success());
-    assert_fails(
-        on_stopped.message().await,
-        Code::Unavailable,
-        "etcdserver: server stopped",
-    );
+    assert_fails(on_stopped.message().await, Code::Unavailable, "etcdserver: server stopped");
     cluster.kill(2).unwrap();
-    assert_fails(
-        on_isolated.message().await,
-        Code::Unavailable,
-        "etcdserver: no leader",
-    );
+    assert_fails(on_isolated.message().await, Code::Unavailable, "etcdserver: no leader");
     list_members().await.expect("dead members keep their URLs");
-    let health = clients[0]
-        .health_check(HealthCheckRequest::default())
-        .await
-        .unwrap();
+    let health = clients[0].health_check(HealthCheckRequest::default()).await.unwrap();
     assert_eq!(health.status, ServingStatus::NotServing as i32);
 }
 
@@ -149,48 +109,25 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
         assert_fails(result.await, Code::Unimplemented, command);
     }
     let alarm = |action: AlarmAction| {
-        client.alarm(AlarmRequest {
-            action: action as i32,
-            ..AlarmRequest::default()
-        })
+        client.alarm(AlarmRequest { action: action as i32, ..AlarmRequest::default() })
     };
     assert_eq!(alarm(AlarmAction::Get).await.unwrap().alarms, []);
     alarm(AlarmAction::Deactivate).await.unwrap();
-    assert_fails(
-        alarm(AlarmAction::Activate).await,
-        Code::Unimplemented,
-        "`hearth health`",
-    );
+    assert_fails(alarm(AlarmAction::Activate).await, Code::Unimplemented, "`hearth health`");
     let login = client.authenticate(AuthenticateRequest::default()).await;
-    assert_fails(
-        login,
-        Code::FailedPrecondition,
-        "etcdserver: authentication is not enabled",
-    );
+    assert_fails(login, Code::FailedPrecondition, "etcdserver: authentication is not enabled");
 
     client.put(put("large", 1_500_000)).await.unwrap();
     let result = client.put(put("a", 1_600_000)).await;
-    assert_fails(
-        result,
-        Code::InvalidArgument,
-        "etcdserver: request is too large",
-    );
+    assert_fails(result, Code::InvalidArgument, "etcdserver: request is too large");
     let result = client.put(put("a", 3_000_000)).await;
-    assert_fails(
-        result,
-        Code::ResourceExhausted,
-        "received message larger than max",
-    );
+    assert_fails(result, Code::ResourceExhausted, "received message larger than max");
     let series = r#"method="Put""#;
     let metrics = node.client.metrics().await.unwrap();
     let counted = metrics
         .lines()
         .filter(|line| line.starts_with("hearth_etcd_requests_total") && line.contains(series));
-    assert_eq!(
-        counted.filter(|line| line.ends_with(" 1")).count(),
-        3,
-        "{metrics}"
-    );
+    assert_eq!(counted.filter(|line| line.ends_with(" 1")).count(), 3, "{metrics}");
 
     let put_a = r#"{"key":"YQ=="}"#;
     for (line, headers, body, status, text) in [
@@ -198,13 +135,7 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
         ("GET /health", &[], "", 200, r#""health":"true""#),
         ("GET /v3/kv/put", &[], "", 405, "only POST"),
         ("POST /v3beta/auth/enable", &[], "{}", 501, "`hearth token`"),
-        (
-            "POST /v3/kv/put",
-            &["origin: https://evil.example"],
-            put_a,
-            403,
-            "http.cors_origins",
-        ),
+        ("POST /v3/kv/put", &["origin: https://evil.example"], put_a, 403, "http.cors_origins"),
     ] {
         let request = raw::format_request(line, headers, body);
         let response = raw::exchange(node.etcd_address(), request).unwrap();
@@ -221,11 +152,7 @@ async fn unread_stream_is_closed_by_the_write_timeout() {
     let mut unread = watch(&clients[0], "a").await;
     wait_until("the stream is dropped", async || {
         node.client.assert_put("a", &"x".repeat(500_000)).await;
-        node.client
-            .metric("hearth_watch_dropped_total")
-            .await
-            .unwrap()
-            > 0
+        node.client.metric("hearth_watch_dropped_total").await.unwrap() > 0
     })
     .await;
     // The client learns that its stream is incomplete.
@@ -245,11 +172,8 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
         wait_until("the stream count", is_reached).await;
     };
     let mut gateway = raw::connect(node.etcd_address()).unwrap();
-    let request = raw::format_request(
-        "POST /v3/watch",
-        &[],
-        r#"{"create_request":{"key":"YQ=="}}"#,
-    );
+    let request =
+        raw::format_request("POST /v3/watch", &[], r#"{"create_request":{"key":"YQ=="}}"#);
     gateway.write_all(request.as_bytes()).unwrap();
     raw::read_until(&mut gateway, "created").unwrap();
     wait_for_streams(1).await;
@@ -257,9 +181,7 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
     wait_for_streams(0).await;
 
     let mut idle = watch(&clients[0], "a").await;
-    let socket = tokio::net::TcpStream::connect(node.etcd_address())
-        .await
-        .unwrap();
+    let socket = tokio::net::TcpStream::connect(node.etcd_address()).await.unwrap();
     let (sender, connection) = h2::client::handshake(socket).await.unwrap();
     tokio::spawn(connection);
     for path in [path::PUT, path::LEASE_KEEP_ALIVE] {
@@ -269,8 +191,7 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
             .unwrap();
         let mut sender = sender.clone().ready().await.unwrap();
         let (response, mut body) = sender.send_request(request, false).unwrap();
-        body.send_data(Bytes::from_static(b"\0\0\x10\0\0start"), false)
-            .unwrap();
+        body.send_data(Bytes::from_static(b"\0\0\x10\0\0start"), false).unwrap();
         let (head, mut response) = response.await.unwrap().into_parts();
         let trailers = if head.headers.contains_key("grpc-status") {
             head.headers
@@ -278,10 +199,7 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
             response.trailers().await.unwrap().unwrap()
         };
         let status = Status::from_header_map(&trailers).unwrap();
-        assert!(
-            status.message().contains("not fully received"),
-            "{path}: {status:?}"
-        );
+        assert!(status.message().contains("not fully received"), "{path}: {status:?}");
     }
     clients[0].put(put("a", 1)).await.unwrap();
     assert_eq!(idle.message().await.unwrap().unwrap().events.len(), 1);
@@ -289,10 +207,7 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
-    let options = Options {
-        authentication: true,
-        ..single_node(&["--log-format=json"])
-    };
+    let options = Options { authentication: true, ..single_node(&["--log-format=json"]) };
     let (cluster, clients) = start_with(options).await;
     let (anonymous, http) = (&clients[0], &cluster.node(0).client);
     let tenant = ApiClient::admin(cluster.node(0)).create_tenant("app").await;
@@ -305,15 +220,8 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
     assert_fails(login("admin", &secret).await, Code::InvalidArgument, failed);
     assert_fails(login("app", "guess").await, Code::InvalidArgument, failed);
     let result = anonymous.range(range("app/a", "")).await;
-    assert_fails(
-        result,
-        Code::InvalidArgument,
-        "etcdserver: user name is empty",
-    );
-    anonymous
-        .health_check(HealthCheckRequest::default())
-        .await
-        .unwrap();
+    assert_fails(result, Code::InvalidArgument, "etcdserver: user name is empty");
+    anonymous.health_check(HealthCheckRequest::default()).await.unwrap();
 
     let token = login("app", &secret).await.unwrap().token;
     let app = anonymous.clone().with_token(&token).unwrap();
@@ -324,21 +232,10 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
         ..CompactionRequest::default()
     };
     let denied = "etcdserver: permission denied";
-    assert_fails(
-        app.range(range("app/", "b")).await,
-        Code::PermissionDenied,
-        denied,
-    );
-    assert_fails(
-        app.compact(compaction.clone()).await,
-        Code::PermissionDenied,
-        denied,
-    );
+    assert_fails(app.range(range("app/", "b")).await, Code::PermissionDenied, denied);
+    assert_fails(app.compact(compaction.clone()).await, Code::PermissionDenied, denied);
     let bearer = format!("Bearer {}", http.token().unwrap());
-    let admin = anonymous
-        .clone()
-        .with_metadata("authorization", &bearer)
-        .unwrap();
+    let admin = anonymous.clone().with_metadata("authorization", &bearer).unwrap();
     admin.compact(compaction).await.unwrap();
 
     let mut events = watch(&app, "app/a").await;
@@ -347,11 +244,7 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
     admin.put(put("app/a", 2)).await.unwrap();
     let invalid = "etcdserver: invalid auth token";
     assert_fails(events.message().await, Code::Unauthenticated, invalid);
-    assert_fails(
-        app.put(put("app/a", 3)).await,
-        Code::Unauthenticated,
-        invalid,
-    );
+    assert_fails(app.put(put("app/a", 3)).await, Code::Unauthenticated, invalid);
 
     let expected = [
         "(anonymous) etcd Authenticate denied",
@@ -383,23 +276,13 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accepts_client_certificates_over_tls() {
-    let options = Options {
-        etcd_api: true,
-        ..single_node(&[])
-    };
+    let options = Options { etcd_api: true, ..single_node(&[]) };
     let mut cluster = Cluster::prepare(options).unwrap();
-    let (dir, address) = (
-        cluster.directory().join("security"),
-        cluster.node(0).etcd_address(),
-    );
-    credentials::generate(&[format!("n1={}", address.ip())], &dir)
-        .await
-        .unwrap();
-    for (key, file) in [
-        ("tls-cert", "server.crt"),
-        ("tls-key", "server.key"),
-        ("client-ca", "ca.crt"),
-    ] {
+    let (dir, address) = (cluster.directory().join("security"), cluster.node(0).etcd_address());
+    credentials::generate(&[format!("n1={}", address.ip())], &dir).await.unwrap();
+    for (key, file) in
+        [("tls-cert", "server.crt"), ("tls-key", "server.key"), ("client-ca", "ca.crt")]
+    {
         let file = dir.join("n1").join(file);
         cluster.add_flag(0, format!("--security-{key}={}", file.display()));
     }
@@ -415,13 +298,7 @@ async fn accepts_client_certificates_over_tls() {
     let list = admin.member_list(MemberListRequest::default()).await;
     assert_eq!(list.unwrap().members[0].client_urls, [url.as_str()]);
     let tls = credentials::client_tls(&dir.join("ca.crt")).unwrap();
-    let anonymous = Client::connect(&url, Some(tls.config().clone()))
-        .await
-        .unwrap();
+    let anonymous = Client::connect(&url, Some(tls.config().clone())).await.unwrap();
     let result = anonymous.range(range("a", "")).await;
-    assert_fails(
-        result,
-        Code::InvalidArgument,
-        "etcdserver: user name is empty",
-    );
+    assert_fails(result, Code::InvalidArgument, "etcdserver: user name is empty");
 }

@@ -27,10 +27,7 @@ impl Stream {
     async fn open(client: &Client) -> Self {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let requests = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-        Self {
-            requests: Some(sender),
-            responses: client.watch(requests).await.unwrap(),
-        }
+        Self { requests: Some(sender), responses: client.watch(requests).await.unwrap() }
     }
 
     fn send(&self, command: WatchCommand) {
@@ -123,16 +120,8 @@ fn single_node(flag: &str) -> Options {
 
 /// Writes `keys` in one revision, and returns it.
 async fn put(client: &Client, keys: impl IntoIterator<Item = impl ToString>, value: &str) -> i64 {
-    let puts = keys
-        .into_iter()
-        .map(|key| put_request(key.to_string(), value.to_owned(), 0));
-    client
-        .txn(txn(puts.map(TxnRequestOp::Put)))
-        .await
-        .unwrap()
-        .header
-        .unwrap()
-        .revision
+    let puts = keys.into_iter().map(|key| put_request(key.to_string(), value.to_owned(), 0));
+    client.txn(txn(puts.map(TxnRequestOp::Put))).await.unwrap().header.unwrap().revision
 }
 
 async fn delete(client: &Client, key: &'static str, range_end: &'static str) -> i64 {
@@ -154,10 +143,7 @@ async fn watches_of_one_stream_select_events_from_both_apis() {
     let first = put(client, ["a"], "1").await;
     let mut stream = Stream::open(client).await;
 
-    let with_previous = |request| WatchCreateRequest {
-        prev_kv: true,
-        ..request
-    };
+    let with_previous = |request| WatchCreateRequest { prev_kv: true, ..request };
     let deletes = WatchCreateRequest {
         watch_id: 1,
         filters: vec![FilterType::NoPut.into()],
@@ -188,15 +174,9 @@ async fn watches_of_one_stream_select_events_from_both_apis() {
     http.put_key_reply("b", "2").await.unwrap();
     assert_eq!(describe(&stream.next().await), "0 b=2");
     let third = put(client, ["a", "b", "c"], "3").await;
-    assert_eq!(
-        stream.read_up_to(third).await,
-        ["0 a=3 (was 1) b=3 (was 2)"]
-    );
+    assert_eq!(stream.read_up_to(third).await, ["0 a=3 (was 1) b=3 (was 2)"]);
     let fourth = delete(client, "a", "z").await;
-    assert_eq!(
-        stream.read_up_to(fourth).await,
-        ["0 -a (was 3) -b (was 3)", "1 -a -b", "2 -a"]
-    );
+    assert_eq!(stream.read_up_to(fourth).await, ["0 -a (was 3) -b (was 3)", "1 -a -b", "2 -a"]);
 
     for id in 0..3 {
         assert_eq!(stream.exchange(cancel(id)).await, format!("{id} canceled"));
@@ -228,10 +208,7 @@ async fn watches_see_no_forbidden_or_internal_key_and_report_progress() {
     let admin = admin.unwrap();
     let mut stream = Stream::open(&admin).await;
     assert_eq!(stream.create(range("", "\0", 0)).await, "0 created");
-    assert_eq!(
-        stream.create(range("\0hearth/", "\0", 0)).await,
-        "1 created"
-    );
+    assert_eq!(stream.create(range("\0hearth/", "\0", 0)).await, "1 created");
 
     // A token is stored under an internal key.
     let token = json!({ "name": "reader", "role": "read", "prefixes": ["a/"] });
@@ -247,10 +224,7 @@ async fn watches_see_no_forbidden_or_internal_key_and_report_progress() {
         "-1 created canceled rpc error: code = PermissionDenied desc = \
          etcdserver: permission denied"
     );
-    let notified = WatchCreateRequest {
-        progress_notify: true,
-        ..range("a/", "a0", 0)
-    };
+    let notified = WatchCreateRequest { progress_notify: true, ..range("a/", "a0", 0) };
     assert_eq!(stream.create(notified).await, "0 created");
     let revision = put(&admin, ["b"], "2").await;
     loop {
@@ -291,11 +265,7 @@ async fn large_revisions_stay_whole_and_an_unread_watch_is_compacted() {
         ("large/", "large0", false, large, &[8]),
         ("small/", "small0", false, small, &[TRANSACTIONS * KEYS]),
     ] {
-        let request = WatchCreateRequest {
-            fragment,
-            prev_kv: true,
-            ..range(key, end, large)
-        };
+        let request = WatchCreateRequest { fragment, prev_kv: true, ..range(key, end, large) };
         assert!(stream.create(request).await.ends_with(" created"));
         stream.send(PROGRESS);
         for (index, size) in expected_sizes.iter().enumerate() {
@@ -369,10 +339,7 @@ async fn progress_is_exact_under_writes_and_watches_resume_after_the_leader_is_k
     cluster.leader_among(&survivors).await.unwrap();
     let last = put(survivor, ["k"], "").await;
     let mut stream = Stream::open(survivor).await;
-    assert_eq!(
-        stream.create(range("k", "", progress + 1)).await,
-        "0 created"
-    );
+    assert_eq!(stream.create(range("k", "", progress + 1)).await, "0 created");
     let mut resumed = Vec::new();
     while resumed.last() < Some(&last) {
         resumed.extend(event_revisions(&stream.next().await));

@@ -162,25 +162,18 @@ impl<'a> BatchExecutor<'a> {
         let (combinable, then): (Vec<usize>, Vec<TxnOp>) = combinable.into_iter().unzip();
         let run_individually = async || {
             let chain_results = join_all(
-                combinable
-                    .iter()
-                    .map(|index| self.run_chain(std::slice::from_ref(index), tasks)),
+                combinable.iter().map(|index| self.run_chain(std::slice::from_ref(index), tasks)),
             );
             chain_results.await.into_iter().flatten().collect()
         };
         if combinable.len() < 2 {
             return run_individually().await;
         }
-        let txn = Op::Txn(Txn {
-            then,
-            ..Txn::default()
-        });
+        let txn = Op::Txn(Txn { then, ..Txn::default() });
         let problem = match self.options.submit(self.caller, &txn, None).await {
-            Ok(CommittedWrite {
-                reply: Reply::Txn(reply),
-                revision,
-                ..
-            }) if reply.results.len() == combinable.len() => {
+            Ok(CommittedWrite { reply: Reply::Txn(reply), revision, .. })
+                if reply.results.len() == combinable.len() =>
+            {
                 let to_op_result = |result: &TxnResult| match result {
                     TxnResult::Put { created: true } => {
                         written_result(StatusCode::CREATED, revision)
@@ -197,19 +190,15 @@ impl<'a> BatchExecutor<'a> {
                     .zip(reply.results.iter().map(to_op_result))
                     .collect();
             }
-            Ok(CommittedWrite {
-                reply: Reply::SessionFailed(SessionError::NotHeld),
-                ..
-            }) => session::lock_not_held(),
+            Ok(CommittedWrite { reply: Reply::SessionFailed(SessionError::NotHeld), .. }) => {
+                session::lock_not_held()
+            }
             Ok(_) => Problem::unexpected_response(),
             // Some of the writes may still fit individually.
             Err(problem) if problem.code() == Code::StorageFull => return run_individually().await,
             Err(problem) => problem,
         };
-        combinable
-            .iter()
-            .map(|index| (*index, failed_result(problem.clone())))
-            .collect()
+        combinable.iter().map(|index| (*index, failed_result(problem.clone()))).collect()
     }
 
     /// Runs the operations on one key sequentially. After a retryable failure or an unknown
@@ -230,8 +219,7 @@ impl<'a> BatchExecutor<'a> {
             }
             let result = match &task.write {
                 Some((op, idempotency_key)) => {
-                    self.write(op, idempotency_key.as_ref(), &mut min_revision)
-                        .await
+                    self.write(op, idempotency_key.as_ref(), &mut min_revision).await
                 }
                 None => self.read(task.target.name(), min_revision).await,
             };
@@ -249,22 +237,11 @@ impl<'a> BatchExecutor<'a> {
         idempotency_key: Option<&IdempotencyKey>,
         min_revision: &mut u64,
     ) -> Result<BatchOpResult, Problem> {
-        let CommittedWrite {
-            reply,
-            revision,
-            replayed,
-        } = self
-            .options
-            .submit(self.caller, op, idempotency_key)
-            .await?;
+        let CommittedWrite { reply, revision, replayed } =
+            self.options.submit(self.caller, op, idempotency_key).await?;
         *min_revision = revision.max(*min_revision);
         let success = |status: StatusCode, result| {
-            Ok(BatchOpResult::Written {
-                status: status.as_u16(),
-                revision,
-                result,
-                replayed,
-            })
+            Ok(BatchOpResult::Written { status: status.as_u16(), revision, result, replayed })
         };
         match reply {
             Reply::Written { created: true } if !matches!(op, Op::AgeAppend { .. }) => {
@@ -277,10 +254,9 @@ impl<'a> BatchExecutor<'a> {
             Reply::PreconditionFailed { current } => Err(precondition_failed(current)),
             Reply::Added(sum) => success(StatusCode::OK, Some(sum)),
             Reply::SessionFailed(rejection) => Err(match op {
-                Op::Put {
-                    expiry: Expiry::Session(session),
-                    ..
-                } => session::rejection_problem(*session, rejection),
+                Op::Put { expiry: Expiry::Session(session), .. } => {
+                    session::rejection_problem(*session, rejection)
+                }
                 _ => session::lock_not_held(),
             }),
             Reply::TxnFailed { reason, .. } => Err(txn::rejection_problem("", reason)),
@@ -297,10 +273,7 @@ impl<'a> BatchExecutor<'a> {
     async fn read(&self, key: &str, min_revision: u64) -> Result<BatchOpResult, Problem> {
         let linearize = || async { Ok(self.caller.linearizable_view().await?.revision()) };
         let revision = self.read_revision.get_or_init(linearize).await.clone()?;
-        let view = self
-            .caller
-            .view_at_least(revision.max(min_revision))
-            .await?;
+        let view = self.caller.view_at_least(revision.max(min_revision)).await?;
         let record = view.pin(key).ok_or_else(not_found)?;
         drop(view);
         let value_bytes = record.value_bytes();
@@ -314,10 +287,7 @@ impl<'a> BatchExecutor<'a> {
         }
         let store = self.caller.store().await?;
         if read_bytes > self.reserved_read_bytes {
-            let memory = self
-                .caller
-                .reserve(txn::read_memory_bytes(value_bytes as u64))
-                .await?;
+            let memory = self.caller.reserve(txn::read_memory_bytes(value_bytes as u64)).await?;
             self.reservation.lock().merge(memory);
         }
         Ok(BatchOpResult::Read {

@@ -158,9 +158,7 @@ impl TryFrom<OperationFields> for BatchOperation {
                 age: fields.take_age()?,
                 idempotency_key: fields.idempotency_key.take(),
             },
-            "get" => Self::Get {
-                key: fields.take_key()?,
-            },
+            "get" => Self::Get { key: fields.take_key()? },
             _ => return Err(fields.unknown_op_error("`put`, `delete`, `add`, `age`, `get`")),
         };
         fields.finish().map(|()| operation)
@@ -199,10 +197,8 @@ pub(crate) async fn apply(
     reject_query(&head.uri)?;
     let mut options = WriteOptions::new(&caller, &head)?;
     let store = caller.store().await?;
-    let ReceivedBody {
-        bytes,
-        mut reservation,
-    } = receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
+    let ReceivedBody { bytes, mut reservation } =
+        receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
     let tasks = parse_batch(
         Format::from_header(&head.headers, &CONTENT_TYPE),
         &bytes,
@@ -215,42 +211,25 @@ pub(crate) async fn apply(
     caller.authorize_keys(accessed_keys)?;
 
     if options.idempotency_key.is_none()
-        && !tasks
-            .iter()
-            .any(|task| matches!(task.write, Some((_, Some(_)))))
+        && !tasks.iter().any(|task| matches!(task.write, Some((_, Some(_)))))
     {
         options.reject_key_age()?;
     }
 
-    caller
-        .grow(&mut reservation, tasks.len() * txn::OPERATION_BYTES)
-        .await?;
+    caller.grow(&mut reservation, tasks.len() * txn::OPERATION_BYTES).await?;
 
-    let reads: Vec<&str> = tasks
-        .iter()
-        .filter(|task| task.write.is_none())
-        .map(|task| task.target.name())
-        .collect();
+    let reads: Vec<&str> =
+        tasks.iter().filter(|task| task.write.is_none()).map(|task| task.target.name()).collect();
     let read_bytes = txn::expected_read_bytes(store, &reads);
     if read_bytes > 0 {
-        reservation.merge(
-            caller
-                .reserve(txn::read_memory_bytes(read_bytes as u64))
-                .await?,
-        );
+        reservation.merge(caller.reserve(txn::read_memory_bytes(read_bytes as u64)).await?);
     }
     let cost = Cost::of_bytes(read_bytes).max(Cost(tasks.len()));
     caller.pace(cost).await?;
     options.context.bulk = caller.is_bulk();
-    let _permit = caller
-        .admit(Work::Batch {
-            operations: tasks.len(),
-        })
-        .await?;
+    let _permit = caller.admit(Work::Batch { operations: tasks.len() }).await?;
     let executor = BatchExecutor::new(&caller, options, reservation, read_bytes);
-    let results = BatchResponse {
-        results: executor.run(&tasks).await,
-    };
+    let results = BatchResponse { results: executor.run(&tasks).await };
     let response = executor
         .into_reservation()
         .into_response(&results, Format::from_header(&head.headers, &ACCEPT))?;
@@ -285,24 +264,16 @@ fn parse_batch(
         let field = format!("operations[{index}]");
         let (target, write) = operation.validate(&field)?;
         let Some((op, own_key)) = write else {
-            return Ok(ValidatedOp {
-                target,
-                write: None,
-            });
+            return Ok(ValidatedOp { target, write: None });
         };
         let invalid = |reason| invalid_body(format!("{field}: idempotency_key: {reason}"));
         let key = match own_key.or_else(|| key.map(|key| derive_idempotency_key(key, index))) {
             Some(key) if !idempotency_keys.insert(key.clone()) => {
-                return Err(invalid(format!(
-                    "{key:?} is used by more than one operation"
-                )));
+                return Err(invalid(format!("{key:?} is used by more than one operation")));
             }
             key => key.map(|key| key.parse()).transpose().map_err(invalid)?,
         };
-        Ok(ValidatedOp {
-            target,
-            write: Some((op, key)),
-        })
+        Ok(ValidatedOp { target, write: Some((op, key)) })
     });
     tasks.collect()
 }
@@ -336,23 +307,9 @@ impl BatchOperation {
                 idempotency_key,
             } => {
                 let only_if = parse_precondition(field, exists, revision)?;
-                let put = txn::TxnOperation::Put {
-                    key,
-                    value,
-                    text,
-                    content_type,
-                    ttl,
-                    session,
-                }
-                .validate(field)?;
-                let TxnOp::Put {
-                    key,
-                    value,
-                    content_type,
-                    ttl_ms,
-                    session,
-                } = put
-                else {
+                let put = txn::TxnOperation::Put { key, value, text, content_type, ttl, session }
+                    .validate(field)?;
+                let TxnOp::Put { key, value, content_type, ttl_ms, session } = put else {
                     return Err(Problem::unexpected_response());
                 };
                 let target = OpTarget::Key(key.to_string());
@@ -365,12 +322,7 @@ impl BatchOperation {
                 };
                 (target, Some((op, idempotency_key)))
             }
-            Self::Delete {
-                key,
-                exists,
-                revision,
-                idempotency_key,
-            } => {
+            Self::Delete { key, exists, revision, idempotency_key } => {
                 let key = txn::validate_key(field, key)?;
                 let target = OpTarget::Key(key.clone());
                 let op = Op::Delete {
@@ -379,13 +331,7 @@ impl BatchOperation {
                 };
                 (target, Some((op, idempotency_key)))
             }
-            Self::Add {
-                key,
-                by,
-                exists,
-                revision,
-                idempotency_key,
-            } => {
+            Self::Add { key, by, exists, revision, idempotency_key } => {
                 let key = txn::validate_key(field, key)?;
                 let target = OpTarget::Key(key.clone());
                 let op = Op::Add {
@@ -395,11 +341,7 @@ impl BatchOperation {
                 };
                 (target, Some((op, idempotency_key)))
             }
-            Self::Age {
-                name,
-                age: JsonInteger(age),
-                idempotency_key,
-            } => {
+            Self::Age { name, age: JsonInteger(age), idempotency_key } => {
                 let name = path::validate_name(&format!("{field}: name"), name)?;
                 if age > hearth_raft::AGE_YEARS_MAX {
                     return Err(Problem::new(
@@ -428,9 +370,7 @@ fn parse_precondition(
         (Some(false), None) | (None, Some(JsonInteger(0))) => vec![Precondition::Absent],
         (None, Some(JsonInteger(revision))) => vec![Precondition::Revisions(vec![revision])],
         (Some(_), Some(_)) => {
-            return Err(invalid_body(format!(
-                "{field}: exists and revision cannot both be set"
-            )));
+            return Err(invalid_body(format!("{field}: exists and revision cannot both be set")));
         }
     })
 }
@@ -454,27 +394,13 @@ mod tests {
         let tasks = parse_batch(Format::Json, body.as_bytes(), Some(&key)).unwrap();
         let keys: Vec<_> = tasks
             .iter()
-            .map(|task| {
-                task.write
-                    .as_ref()
-                    .map(|(_, key)| key.as_ref().unwrap().as_str())
-            })
+            .map(|task| task.write.as_ref().map(|(_, key)| key.as_ref().unwrap().as_str()))
             .collect();
         assert_eq!(
             keys,
-            [
-                Some("all#0"),
-                Some("mine"),
-                Some("all#2"),
-                Some("all#3"),
-                Some("all#4"),
-                None
-            ]
+            [Some("all#0"), Some("mine"), Some("all#2"), Some("all#3"), Some("all#4"), None]
         );
-        let ops: Vec<_> = tasks
-            .iter()
-            .filter_map(|task| Some(&task.write.as_ref()?.0))
-            .collect();
+        let ops: Vec<_> = tasks.iter().filter_map(|task| Some(&task.write.as_ref()?.0)).collect();
         assert!(matches!(ops[0], Op::Put { only_if, .. } if only_if.is_empty()));
         let expected = [Precondition::Revisions(vec![7])];
         assert!(matches!(ops[1], Op::Put { only_if, .. } if *only_if == expected));
@@ -495,42 +421,27 @@ mod tests {
             ("value", Bytes(vec![0, 255])),
             ("revision", Integer(7)),
         ];
-        let put = Map(put
-            .into_iter()
-            .map(|(name, value)| (text(name), value))
-            .collect());
+        let put = Map(put.into_iter().map(|(name, value)| (text(name), value)).collect());
         let cbor = Map(vec![(text("operations"), Array(vec![put]))]);
         let cbor = cbor4ii::serde::to_vec(Vec::new(), &cbor).unwrap();
         let json = br#"{"operations":[{"op":"put","key":"b","value":"AP8=","revision":7}]}"#;
-        let (cbor, json) = (
-            parse_batch(Format::Cbor, &cbor, None),
-            parse_batch(Format::Json, json, None),
-        );
-        assert_eq!(
-            format!("{:?}", cbor.unwrap()),
-            format!("{:?}", json.unwrap())
-        );
+        let (cbor, json) =
+            (parse_batch(Format::Cbor, &cbor, None), parse_batch(Format::Json, json, None));
+        assert_eq!(format!("{:?}", cbor.unwrap()), format!("{:?}", json.unwrap()));
     }
 
     #[test]
     fn derives_valid_keys_from_longest_idempotency_key() {
         let key: IdempotencyKey = "k".repeat(128).parse().unwrap();
-        let (first, last) = (
-            derive_idempotency_key(&key, 0),
-            derive_idempotency_key(&key, OPERATIONS_MAX),
-        );
-        assert!(
-            first != last && last.parse::<IdempotencyKey>().is_ok(),
-            "{last}"
-        );
+        let (first, last) =
+            (derive_idempotency_key(&key, 0), derive_idempotency_key(&key, OPERATIONS_MAX));
+        assert!(first != last && last.parse::<IdempotencyKey>().is_ok(), "{last}");
     }
 
     #[test]
     fn limits_number_of_operations() {
-        let many = format!(
-            r#"{{"operations":[{}]}}"#,
-            vec![r#"{"op":"get","key":"k"}"#; 1001].join(",")
-        );
+        let many =
+            format!(r#"{{"operations":[{}]}}"#, vec![r#"{"op":"get","key":"k"}"#; 1001].join(","));
         assert_fails(
             parse_batch(Format::Json, many.as_bytes(), None),
             "operations: 1001 operations exceed the maximum of 1000",

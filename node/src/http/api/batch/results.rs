@@ -21,21 +21,10 @@ pub(super) fn failed_result(problem: Problem) -> BatchOpResult {
     let retryable = problem.is_retryable();
     let (code, detail) = problem.into_parts();
     let (status, outcome) = (code.status().as_u16(), code.outcome());
-    BatchOpResult::Failed {
-        status,
-        code: code.as_str().into(),
-        detail,
-        retryable,
-        outcome,
-    }
+    BatchOpResult::Failed { status, code: code.as_str().into(), detail, retryable, outcome }
 }
 
 /// Builds the result of a write that was applied for the first time.
 pub(super) fn written_result(status: StatusCode, revision: u64) -> BatchOpResult {
-    BatchOpResult::Written {
-        status: status.as_u16(),
-        revision,
-        result: None,
-        replayed: false,
-    }
+    BatchOpResult::Written { status: status.as_u16(), revision, result: None, replayed: false }
 }

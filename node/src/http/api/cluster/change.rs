@@ -16,10 +16,7 @@ use crate::server::parameters::{Parameters, invalid_parameter};
 /// Query parameters of a membership change.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ChangeQuery {
     /// Report what the change would do, or why it would be rejected, without applying it.
     dry_run: Option<bool>,
@@ -40,33 +37,22 @@ pub(super) async fn execute_change(
     let outcome = caller
         .store()
         .await?
-        .change_membership(&ChangeRequest {
-            change,
-            accepted: accepted_risk,
-            mode,
-        })
+        .change_membership(&ChangeRequest { change, accepted: accepted_risk, mode })
         .await?;
     Ok(change_response(description, mode, outcome))
 }
 
 fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> {
     let query = Parameters::parse(uri, &["dry_run", "accept"])?;
-    let mode = if query.flag("dry_run")? {
-        ChangeMode::DryRun
-    } else {
-        ChangeMode::Apply
-    };
+    let mode = if query.flag("dry_run")? { ChangeMode::DryRun } else { ChangeMode::Apply };
     Ok((mode, query.get("accept").map(parse_risk).transpose()?))
 }
 
 fn parse_risk(name: &str) -> Result<Risk, Problem> {
-    Risk::ALL
-        .into_iter()
-        .find(|risk| risk.name() == name)
-        .ok_or_else(|| {
-            let names = Risk::ALL.map(Risk::name).join(", ");
-            invalid_parameter(format!("accept: {name:?} must be one of {names}"))
-        })
+    Risk::ALL.into_iter().find(|risk| risk.name() == name).ok_or_else(|| {
+        let names = Risk::ALL.map(Risk::name).join(", ");
+        invalid_parameter(format!("accept: {name:?} must be one of {names}"))
+    })
 }
 
 fn change_response(change: String, mode: ChangeMode, outcome: ChangeOutcome) -> Response {
@@ -89,11 +75,7 @@ fn summarize_membership(leader: String, members: Vec<hearth_raft::MemberSummary>
     let members = members.into_iter().map(|member| MemberSummary {
         id: member.id,
         name: member.name,
-        role: if member.is_voter {
-            MemberRole::Voter
-        } else {
-            MemberRole::Learner
-        },
+        role: if member.is_voter { MemberRole::Voter } else { MemberRole::Learner },
         reachable: member.is_reachable,
     });
     Membership {
@@ -120,19 +102,10 @@ mod tests {
             (&[up, learner, learner], (1, 0)),
         ] {
             let members = (1..).zip(states).map(|(id, &(is_voter, is_reachable))| {
-                hearth_raft::MemberSummary {
-                    id,
-                    name: format!("n{id}"),
-                    is_voter,
-                    is_reachable,
-                }
+                hearth_raft::MemberSummary { id, name: format!("n{id}"), is_voter, is_reachable }
             });
             let summary = summarize_membership("n1".to_owned(), members.collect());
-            assert_eq!(
-                (summary.quorum, summary.failures_left),
-                expected,
-                "{summary:?}"
-            );
+            assert_eq!((summary.quorum, summary.failures_left), expected, "{summary:?}");
         }
     }
 }

@@ -48,16 +48,8 @@ pub(crate) async fn add(
     head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    let NewMember {
-        name,
-        peer,
-        http,
-        role,
-        replaces,
-    } = receive_json(&caller, &head, body).await?;
-    let peer = peer
-        .map(|peer| parse_address_field("peer", &peer))
-        .transpose()?;
+    let NewMember { name, peer, http, role, replaces } = receive_json(&caller, &head, body).await?;
+    let peer = peer.map(|peer| parse_address_field("peer", &peer)).transpose()?;
     if let Some(http) = http {
         let members = caller.store().await?.members().await;
         let members = members.iter().map(|status| (status.id, &status.member));
@@ -67,12 +59,7 @@ pub(crate) async fn add(
         NewRole::Voter => Role::Voter,
         NewRole::Learner => Role::Learner,
     };
-    let request = MemberChange::Add {
-        name,
-        peer: peer.unwrap_or_default(),
-        role,
-        replaces,
-    };
+    let request = MemberChange::Add { name, peer: peer.unwrap_or_default(), role, replaces };
     execute_change(&caller, &head.uri, request).await
 }
 
@@ -87,11 +74,9 @@ fn check_http_address_unused<'a>(
         replaces.is_some_and(|old| old == member.name || old == id.to_string())
     };
     match members.find(|(id, member)| member.http == http && !is_replaced(*id, member)) {
-        Some((_, owner)) => Err(ChangeError::AddressTaken {
-            address: http,
-            by: owner.name.clone(),
+        Some((_, owner)) => {
+            Err(ChangeError::AddressTaken { address: http, by: owner.name.clone() }.into())
         }
-        .into()),
         None => Ok(()),
     }
 }
@@ -199,26 +184,14 @@ pub(crate) async fn update_address(
 ) -> Result<Response, Problem> {
     let member = member_from_path(&head.uri, "/address")?;
     let NewAddress { peer, http } = receive_json(&caller, &head, body).await?;
-    let peer = peer
-        .map(|peer| parse_address_field("peer", &peer))
-        .transpose()?;
-    let http = http
-        .map(|http| parse_address_field("http", &http))
-        .transpose()?;
-    execute_change(
-        &caller,
-        &head.uri,
-        MemberChange::UpdateAddress { member, peer, http },
-    )
-    .await
+    let peer = peer.map(|peer| parse_address_field("peer", &peer)).transpose()?;
+    let http = http.map(|http| parse_address_field("http", &http)).transpose()?;
+    execute_change(&caller, &head.uri, MemberChange::UpdateAddress { member, peer, http }).await
 }
 
 /// Returns the percent-decoded member name between [`MEMBER_PATH_PREFIX`] and `suffix` in the path.
 fn member_from_path(uri: &Uri, suffix: &str) -> Result<String, Problem> {
-    let rest = uri
-        .path()
-        .strip_prefix(MEMBER_PATH_PREFIX)
-        .unwrap_or_default();
+    let rest = uri.path().strip_prefix(MEMBER_PATH_PREFIX).unwrap_or_default();
     let raw = rest.strip_suffix(suffix).unwrap_or_default();
     Ok(percent_decode("member", Code::InvalidName, raw)?.into_owned())
 }
@@ -231,9 +204,7 @@ mod tests {
     #[test]
     fn extracts_member_from_path() {
         for (encoded, expected) in [("%6e1", "n1"), ("promote", "promote")] {
-            let uri = format!("/v1/cluster/members/{encoded}/promote")
-                .parse()
-                .unwrap();
+            let uri = format!("/v1/cluster/members/{encoded}/promote").parse().unwrap();
             assert_eq!(member_from_path(&uri, "/promote").unwrap(), expected);
         }
     }
@@ -249,10 +220,7 @@ mod tests {
         check("h1:8080", Some("n1")).unwrap();
         check("h1:8080", Some("1")).unwrap();
         for replaces in [None, Some("n2")] {
-            assert_fails(
-                check("h1:8080", replaces),
-                "h1:8080 is already used by member n1",
-            );
+            assert_fails(check("h1:8080", replaces), "h1:8080 is already used by member n1");
         }
         assert_fails(check("h1", None), "http: ");
         assert_fails(check("h3:00", None), "http: the port must not be 0");

@@ -48,15 +48,10 @@ pub(crate) async fn status(
         members: reports,
     } = store.cluster_status().await;
     let voters = reports.iter().filter(|member| member.is_voter);
-    let reachable = voters
-        .clone()
-        .filter(|member| member.report.is_ok())
-        .count();
+    let reachable = voters.clone().filter(|member| member.report.is_ok()).count();
     let quorum = quorum(voters.count());
-    let names: BTreeMap<u64, String> = reports
-        .iter()
-        .map(|member| (member.id, member.member.name.clone()))
-        .collect();
+    let names: BTreeMap<u64, String> =
+        reports.iter().map(|member| (member.id, member.member.name.clone())).collect();
     let highest_applied = reports
         .iter()
         .filter_map(|member| member.report.as_ref().ok())

@@ -37,40 +37,28 @@ fn verify_response(verification: Verification) -> VerifyResponse {
         complete: compared.clone().count() == verification.members.len(),
         equal: compared.all(|member| member.finding == Finding::Equal),
         log_index: verification.index,
-        members: verification
-            .members
-            .into_iter()
-            .map(member_verification)
-            .collect(),
+        members: verification.members.into_iter().map(member_verification).collect(),
     }
 }
 
 fn member_verification(member: VerifiedMember) -> MemberVerification {
     let (finding, detail) = match member.finding {
         Finding::Equal => (FindingKind::Equal, None),
-        Finding::Differs => (
-            FindingKind::Differs,
-            Some("the member is quarantined: replace it".to_owned()),
-        ),
+        Finding::Differs => {
+            (FindingKind::Differs, Some("the member is quarantined: replace it".to_owned()))
+        }
         Finding::Disputed if !member.is_consistent => (
             FindingKind::Disputed,
             Some(
                 "the member's in-memory state does not match what it wrote: replace it".to_owned(),
             ),
         ),
-        Finding::Disputed => (
-            FindingKind::Disputed,
-            Some("no majority agrees on a hash".to_owned()),
-        ),
+        Finding::Disputed => {
+            (FindingKind::Disputed, Some("no majority agrees on a hash".to_owned()))
+        }
         Finding::Quarantined(cause) => (FindingKind::Quarantined, Some(cause)),
         Finding::NotCompared(reason) => (FindingKind::NotCompared, Some(reason)),
     };
     let hash = member.hash.map(|hash| format!("{hash:016x}"));
-    MemberVerification {
-        id: member.id,
-        name: member.name,
-        finding,
-        hash,
-        detail,
-    }
+    MemberVerification { id: member.id, name: member.name, finding, hash, detail }
 }

@@ -27,9 +27,7 @@ pub(super) fn system_report() -> String {
 
 fn read_truncated(path: &str) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)?
-        .take(FILE_BYTES_MAX)
-        .read_to_end(&mut bytes)?;
+    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -48,9 +46,7 @@ pub(super) fn disk_report(data_dir: &Path) -> String {
         ),
         Err(error) => writeln!(out, "disk: {error}"),
     };
-    let path = data_dir
-        .canonicalize()
-        .unwrap_or_else(|_| data_dir.to_owned());
+    let path = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
     let mount = sys::describe_mount(&path).unwrap_or_else(|error| error.to_string());
     let _ = writeln!(out, "mounted: {mount}");
     out.push_str("\n== files: bytes, path\n");
@@ -106,15 +102,9 @@ mod tests {
         fs::create_dir(directory.path().join("log")).unwrap();
         fs::write(directory.path().join("log/1"), "12345").unwrap();
         let disk = disk_report(directory.path());
+        assert!(disk.contains(" free\ninodes: ") && disk.contains("\nmounted: /"), "{disk}");
         assert!(
-            disk.contains(" free\ninodes: ") && disk.contains("\nmounted: /"),
-            "{disk}"
-        );
-        assert!(
-            disk.ends_with(&format!(
-                "           5 {}/log/1\n",
-                directory.path().display()
-            )),
+            disk.ends_with(&format!("           5 {}/log/1\n", directory.path().display())),
             "{disk}"
         );
     }

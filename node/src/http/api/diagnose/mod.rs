@@ -56,31 +56,20 @@ errors!(DiagnoseErrors: InvalidParameter, Overloaded);
 pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let app = &caller.app;
     let params = Parameters::parse(&uri, &["node"])?;
-    let node = app
-        .selected_member(&params)?
-        .unwrap_or_else(|| app.name.clone());
+    let node = app.selected_member(&params)?.unwrap_or_else(|| app.name.clone());
     let _permit = app.diagnostics.try_acquire()?;
-    let reservation = app
-        .diagnostic_buffers
-        .reserve(caller.principal_name(), 2 * LOGS_BYTES_MAX)
-        .await?;
+    let reservation =
+        app.diagnostic_buffers.reserve(caller.principal_name(), 2 * LOGS_BYTES_MAX).await?;
     let response = match node == app.name {
         true => collect_local(app).await,
-        false => {
-            app.call_member(&node, TOPIC, Bytes::new(), RESPONSE_TIMEOUT)
-                .await
-        }
+        false => app.call_member(&node, TOPIC, Bytes::new(), RESPONSE_TIMEOUT).await,
     };
     let files = response.and_then(|response| {
         serde_json::from_slice(&response)
             .map_err(|error| format!("the member sent an invalid response: {error}"))
     });
     let error = files.as_ref().err().cloned();
-    let diagnosis = Diagnosis {
-        node,
-        files: files.unwrap_or_default(),
-        error,
-    };
+    let diagnosis = Diagnosis { node, files: files.unwrap_or_default(), error };
     reservation.into_response(&diagnosis, Format::Json)
 }
 
@@ -110,20 +99,12 @@ pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
         ("cluster.json", cluster),
         ("ready.txt", health::readiness_report(app).await),
         ("config.toml", app.diagnostics.config.clone()),
-        (
-            "metrics.txt",
-            metrics::encode_all(app).unwrap_or_else(|error| error.to_string()),
-        ),
-        (
-            "logs.ndjson",
-            app.diagnostics.recent_logs.select(&log_query).lines,
-        ),
+        ("metrics.txt", metrics::encode_all(app).unwrap_or_else(|error| error.to_string())),
+        ("logs.ndjson", app.diagnostics.recent_logs.select(&log_query).lines),
         ("machine.txt", machine),
         ("disk.txt", disk),
     ]);
-    serde_json::to_vec(&files)
-        .map(Into::into)
-        .map_err(|error| error.to_string())
+    serde_json::to_vec(&files).map(Into::into).map_err(|error| error.to_string())
 }
 
 /// The identity and status of this node.
@@ -151,9 +132,7 @@ fn node_json(app: &App) -> String {
         cluster_id: store.map(|store| format!("{:032x}", store.identity().cluster_id)),
         node_id: store.map(|store| store.identity().node_id),
         term: status.as_ref().map(|status| status.term),
-        leader: status
-            .and_then(|status| status.leader)
-            .map(|(_, name)| name),
+        leader: status.and_then(|status| status.leader).map(|(_, name)| name),
         revision: store.map(|store| store.revision()),
     })
 }

@@ -54,11 +54,7 @@ pub(super) async fn acquire(
     options: WriteOptions,
     request: AcquireRequest,
 ) -> AcquireResult {
-    let waiter = Waiter {
-        deadline: Instant::now() + request.wait,
-        caller,
-        request,
-    };
+    let waiter = Waiter { deadline: Instant::now() + request.wait, caller, request };
     if waiter.request.wait.is_zero() {
         return match waiter.enqueue(options).await? {
             (ticket, true) => Ok(ticket),
@@ -76,11 +72,7 @@ pub(super) async fn acquire(
             "this node was paused for longer than the requested wait. Retry the request",
         ));
     }
-    let permit = waiter
-        .caller
-        .app
-        .streams
-        .acquire(waiter.caller.principal_name())?;
+    let permit = waiter.caller.app.streams.acquire(waiter.caller.principal_name())?;
     let (respond, response) = oneshot::channel();
     // A disconnect drops the handler, even while its write is in flight. The task survives to
     // cancel the wait.
@@ -88,9 +80,7 @@ pub(super) async fn acquire(
         waiter.run(options, respond).await;
         drop(permit);
     });
-    response
-        .await
-        .unwrap_or_else(|_| Err(wait_interrupted("this node is stopping")))
+    response.await.unwrap_or_else(|_| Err(wait_interrupted("this node is stopping")))
 }
 
 struct Waiter {
@@ -123,31 +113,17 @@ impl Waiter {
         let mut cancelled = self.cancel(store, ticket).await;
         drop(respond.send(match &cancelled {
             Ok(CommittedWrite {
-                reply:
-                    Reply::Lock {
-                        token,
-                        granted: true,
-                    },
-                revision,
-                ..
-            }) => Ok(QueueTicket {
-                token: *token,
-                revision: *revision,
-            }),
-            Ok(CommittedWrite {
-                reply: Reply::Lock { .. },
-                ..
-            }) => Err(wait_interrupted(
-                "a later request of the session has taken over the wait",
-            )),
+                reply: Reply::Lock { token, granted: true }, revision, ..
+            }) => Ok(QueueTicket { token: *token, revision: *revision }),
+            Ok(CommittedWrite { reply: Reply::Lock { .. }, .. }) => {
+                Err(wait_interrupted("a later request of the session has taken over the wait"))
+            }
             Ok(_) => {
                 // A retry with the same idempotency key would get `lock_lost`.
                 let timeout = self.timeout_problem("the wait was cancelled");
                 Err(unauthorized.unwrap_or(timeout.with_retryable(!has_idempotency_key)))
             }
-            Err(error) => Err(wait_interrupted(&format!(
-                "failed to cancel the wait: {error}"
-            ))),
+            Err(error) => Err(wait_interrupted(&format!("failed to cancel the wait: {error}"))),
         }));
         let deadline = Instant::now() + CANCEL_TIMEOUT;
         while let Err(error) = cancelled {
@@ -163,14 +139,7 @@ impl Waiter {
 
     /// Joins the queue, and returns the entry and whether it is granted.
     async fn enqueue(&self, mut options: WriteOptions) -> Result<(QueueTicket, bool), Problem> {
-        let AcquireRequest {
-            ref lock,
-            session,
-            permits,
-            ref value,
-            wait,
-            ..
-        } = self.request;
+        let AcquireRequest { ref lock, session, permits, ref value, wait, .. } = self.request;
         let op = Op::AcquireLock {
             lock: lock.clone(),
             session,
@@ -178,14 +147,8 @@ impl Waiter {
             value: value.clone(),
             wait: !wait.is_zero(),
         };
-        let (
-            CommittedWrite {
-                reply,
-                revision,
-                replayed,
-            },
-            _,
-        ) = options.write(&self.caller, &op).await?;
+        let (CommittedWrite { reply, revision, replayed }, _) =
+            options.write(&self.caller, &op).await?;
         match reply {
             // The lock may have been released since the cached reply.
             Reply::Lock { token, .. } if replayed => {
@@ -214,13 +177,9 @@ impl Waiter {
         store: &Store,
         QueueTicket { token, .. }: QueueTicket,
     ) -> AcquireResult {
-        let AcquireRequest {
-            ref lock, session, ..
-        } = self.request;
+        let AcquireRequest { ref lock, session, .. } = self.request;
         loop {
-            let watcher = store
-                .watch(KeyRange::single(lock_entry_key(lock, token)), None)
-                .await;
+            let watcher = store.watch(KeyRange::single(lock_entry_key(lock, token)), None).await;
             let mut watcher = watcher.map_err(|error| wait_interrupted(&error.to_string()))?;
             if store.unchecked_view().holds_lock(lock, token) != Some(false) {
                 // The local state may be stale. Waiters are bounded as streams, not by the read
@@ -231,10 +190,7 @@ impl Waiter {
                     .map_err(|error| wait_interrupted(&error.to_string()))?;
                 match view.holds_lock(lock, token) {
                     Some(true) => {
-                        return Ok(QueueTicket {
-                            token,
-                            revision: view.revision(),
-                        });
+                        return Ok(QueueTicket { token, revision: view.revision() });
                     }
                     Some(false) => {}
                     None => {
@@ -251,9 +207,7 @@ impl Waiter {
                     return Err(wait_interrupted("this node is stopping or quarantined"));
                 }
                 WatchOutcome::Stale => {
-                    return Err(wait_interrupted(
-                        "this node cannot confirm that it is up to date",
-                    ));
+                    return Err(wait_interrupted("this node cannot confirm that it is up to date"));
                 }
             }
         }
@@ -277,13 +231,7 @@ impl Waiter {
         ticket: QueueTicket,
     ) -> Result<CommittedWrite, WriteError> {
         let (lock, session) = (self.request.lock.clone(), self.request.session);
-        store
-            .write(&Op::CancelWait {
-                lock,
-                session,
-                revision: ticket.revision,
-            })
-            .await
+        store.write(&Op::CancelWait { lock, session, revision: ticket.revision }).await
     }
 
     fn timeout_problem(&self, consequence: &str) -> Problem {

@@ -39,10 +39,7 @@ errors!(GetErrors: InvalidParameter, InvalidName, NotElected, Overloaded, NoLead
 /// The query parameters of a campaign request.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct CampaignQuery {
     /// The session that campaigns. It loses leadership when it closes or expires.
     #[param(minimum = 1)]
@@ -59,10 +56,7 @@ pub(crate) struct CampaignQuery {
 /// The query parameters of a request for the current leader.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct WatchQuery {
     /// Whether to stream changes as server-sent events. A `leader` event with the same fields is
     /// sent whenever the leader or its value changes, and a `vacant` event when there is no leader.
@@ -204,12 +198,7 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 fn current_leader(view: &hearth_raft::State, name: &str) -> Option<ElectionLeader> {
     let LockEntry { token, request, .. } = view.lock_entries(name).next()?;
     let value = String::from_utf8_lossy(request.value).into_owned();
-    Some(ElectionLeader {
-        name: name.to_owned(),
-        session: request.session,
-        token,
-        value,
-    })
+    Some(ElectionLeader { name: name.to_owned(), session: request.session, token, value })
 }
 
 /// Server-sent events about the leader of one election.
@@ -239,10 +228,7 @@ impl LeaderStream {
                 Ok(WatchOutcome::Events) => {}
                 // Missed events are harmless, because only the current leader matters.
                 Ok(WatchOutcome::Overflow) => {
-                    match store
-                        .watch(KeyRange::prefix(lock_prefix(&self.name)), None)
-                        .await
-                    {
+                    match store.watch(KeyRange::prefix(lock_prefix(&self.name)), None).await {
                         Ok(new) => watcher = new,
                         Err(_) => return Some(INTERRUPTED_EVENT.to_owned()),
                     }
@@ -268,9 +254,6 @@ impl LeaderStream {
             Some(leader) => ("leader", json_line(leader)),
             None => ("vacant", "{}".to_owned()),
         };
-        Some(format!(
-            "{preamble}event: {event}\nid: {}\ndata: {data}\n\n",
-            view.revision()
-        ))
+        Some(format!("{preamble}event: {event}\nid: {}\ndata: {data}\n\n", view.revision()))
     }
 }

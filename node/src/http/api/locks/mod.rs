@@ -51,10 +51,7 @@ errors!(ReleaseErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, I
 /// Query parameters for acquiring a lock.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct AcquireQuery {
     /// The session that will hold the lock. The lock is released when the session closes or
     /// expires.
@@ -76,10 +73,7 @@ pub(crate) struct AcquireQuery {
 /// Query parameters for releasing a lock.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ReleaseQuery {
     /// The session that holds or waits for the lock.
     #[param(minimum = 1)]
@@ -89,10 +83,7 @@ pub(crate) struct ReleaseQuery {
 /// Query parameters for listing locks.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ListQuery {
     /// Name prefix, up to 256 bytes. By default, all locks are listed.
     #[param(max_length = 256)]
@@ -105,31 +96,13 @@ pub(crate) struct ListQuery {
 }
 
 fn lock_info<'a>(view: &'a State, name: &'a str) -> Lock<'a> {
-    let mut lock = Lock {
-        name: name.into(),
-        permits: None,
-        holders: Vec::new(),
-        waiting: Vec::new(),
-    };
-    for LockEntry {
-        token,
-        granted,
-        request,
-        ..
-    } in view.lock_entries(name)
-    {
+    let mut lock =
+        Lock { name: name.into(), permits: None, holders: Vec::new(), waiting: Vec::new() };
+    for LockEntry { token, granted, request, .. } in view.lock_entries(name) {
         lock.permits = Some(request.permits);
         let value = (!request.value.is_empty()).then(|| String::from_utf8_lossy(request.value));
-        let contenders = if granted {
-            &mut lock.holders
-        } else {
-            &mut lock.waiting
-        };
-        contenders.push(Contender {
-            session: request.session,
-            token,
-            value,
-        });
+        let contenders = if granted { &mut lock.holders } else { &mut lock.waiting };
+        contenders.push(Contender { session: request.session, token, value });
     }
     lock
 }
@@ -139,12 +112,7 @@ fn lock_size_bytes(lock: &Lock<'_>) -> usize {
     let contender =
         |contender: &Contender<'_>| 128 + contender.value.as_deref().map_or(0, json_string_bytes);
     128 + 2 * json_string_bytes(&*lock.name)
-        + lock
-            .holders
-            .iter()
-            .chain(&lock.waiting)
-            .map(contender)
-            .sum::<usize>()
+        + lock.holders.iter().chain(&lock.waiting).map(contender).sum::<usize>()
 }
 
 /// Acquire a lock
@@ -173,9 +141,7 @@ fn lock_size_bytes(lock: &Lock<'_>) -> usize {
 )]
 pub(crate) async fn put(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let query = Parameters::parse(&head.uri, &["session", "wait", "keep", "permits"])?;
-    let permits = query
-        .number("permits", 1, LOCK_PERMITS_MAX.into())?
-        .unwrap_or(1);
+    let permits = query.number("permits", 1, LOCK_PERMITS_MAX.into())?.unwrap_or(1);
     let permits = u32::try_from(permits).unwrap_or(1);
     request_lock(caller, &head, &query, permits, Bytes::new()).await
 }
@@ -192,15 +158,10 @@ async fn request_lock(
     if wait.is_some_and(|wait| wait.is_zero() || wait > WAIT_MAX) {
         return Err(invalid_parameter("wait: must be between 1ms and 1h"));
     }
-    let (name, session, keep) = (
-        path::lock(&head.uri)?,
-        parse_session_parameter(query)?,
-        query.flag("keep")?,
-    );
+    let (name, session, keep) =
+        (path::lock(&head.uri)?, parse_session_parameter(query)?, query.flag("keep")?);
     if keep && wait.is_none() {
-        return Err(invalid_parameter(
-            "keep: requires wait. Add wait=30s, or remove keep",
-        ));
+        return Err(invalid_parameter("keep: requires wait. Add wait=30s, or remove keep"));
     }
     let options = WriteOptions::new(&caller, head)?;
     let request = AcquireRequest {
@@ -217,16 +178,7 @@ async fn request_lock(
     let QueueTicket { token, revision } =
         acquired.map_err(|problem| problem.with_wait_time(waited))?;
     let headers = data_headers(app.store().await?, revision);
-    Ok((
-        headers,
-        Extension(waited),
-        Json(AcquiredLock {
-            name,
-            token,
-            session,
-        }),
-    )
-        .into_response())
+    Ok((headers, Extension(waited), Json(AcquiredLock { name, token, session })).into_response())
 }
 
 fn parse_session_parameter(query: &Parameters) -> Result<u64, Problem> {
@@ -263,9 +215,8 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let name = path::lock(&uri)?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
-    let (view, reservation) = caller
-        .reserve_response(view, |view| lock_size_bytes(&lock_info(view, &name)))
-        .await?;
+    let (view, reservation) =
+        caller.reserve_response(view, |view| lock_size_bytes(&lock_info(view, &name))).await?;
     let response = reservation.into_response(&lock_info(&view, &name), Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
@@ -293,9 +244,7 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
     let query = Parameters::parse(&head.uri, &["session"])?;
     let (lock, session) = (path::lock(&head.uri)?, parse_session_parameter(&query)?);
     let op = Op::ReleaseLock { lock, session };
-    let (written, headers) = WriteOptions::new(&caller, &head)?
-        .write(&caller, &op)
-        .await?;
+    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::Deleted { existed: false } => Err(lock_lost(session).with_headers(headers)),
@@ -315,18 +264,14 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let query = Parameters::parse(&uri, &["prefix", "after", "limit"])?;
     let prefix = query.get("prefix").unwrap_or_default();
     if prefix.len() > hearth_raft::NAME_BYTES_MAX {
-        return Err(invalid_parameter(format!(
-            "prefix: {} bytes; the limit is 256",
-            prefix.len()
-        )));
+        return Err(invalid_parameter(format!("prefix: {} bytes; the limit is 256", prefix.len())));
     }
     let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let after = query.get("after");
-    let (view, reservation) = caller
-        .reserve_response(view, |view| build_page(view, prefix, after, limit).1)
-        .await?;
+    let (view, reservation) =
+        caller.reserve_response(view, |view| build_page(view, prefix, after, limit).1).await?;
     let response =
         reservation.into_response(&build_page(&view, prefix, after, limit).0, Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
@@ -340,21 +285,8 @@ fn build_page<'a>(
     limit: usize,
 ) -> (LockPage<'a>, usize) {
     let mut names = view.lock_names(prefix, after);
-    let (items, bytes) = take_page(
-        names.by_ref().map(|name| lock_info(view, name)),
-        limit,
-        lock_size_bytes,
-    );
-    let next = names
-        .next()
-        .and_then(|_| items.last())
-        .map(|last| last.name.clone());
-    (
-        LockPage {
-            revision: view.revision(),
-            items,
-            next,
-        },
-        bytes,
-    )
+    let (items, bytes) =
+        take_page(names.by_ref().map(|name| lock_info(view, name)), limit, lock_size_bytes);
+    let next = names.next().and_then(|_| items.last()).map(|last| last.name.clone());
+    (LockPage { revision: view.revision(), items, next }, bytes)
 }

@@ -143,15 +143,11 @@ impl LogReader {
         self.refresh_members();
         let polled_at = now_timestamp();
         let (app, filter) = (&self.app, &self.filter);
-        let reads = self
-            .sources
-            .iter_mut()
-            .map(|source| source.poll_lines(app, filter, member_lines_max));
+        let reads =
+            self.sources.iter_mut().map(|source| source.poll_lines(app, filter, member_lines_max));
         let results = join_all(reads).await;
-        let lines = results
-            .iter()
-            .flat_map(|result| result.lines.split_inclusive('\n'))
-            .map(str::to_owned);
+        let lines =
+            results.iter().flat_map(|result| result.lines.split_inclusive('\n')).map(str::to_owned);
         let is_due = |line: &String| {
             self.mode == StreamMode::UntilNow || timestamp(line) < polled_at.as_str()
         };
@@ -174,11 +170,7 @@ impl LogReader {
         self.sources.retain(|source| names.contains(&source.name));
         for name in names {
             if !self.sources.iter().any(|source| source.name == name) {
-                self.sources.push(MemberLog {
-                    name,
-                    position: None,
-                    failed_at: None,
-                });
+                self.sources.push(MemberLog { name, position: None, failed_at: None });
             }
         }
     }
@@ -191,37 +183,23 @@ impl MemberLog {
         filter: &Filter,
         lines_max: usize,
     ) -> PollResult {
-        if self
-            .failed_at
-            .is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF)
-        {
+        if self.failed_at.is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF) {
             return PollResult::default();
         }
         let response = async {
             let request = rpc::encode_request(filter, self.position, lines_max)?;
             let response = match self.name == app.name {
                 true => rpc::handle_request(&app.diagnostics.recent_logs, &request)?,
-                false => {
-                    app.call_member(&self.name, rpc::TOPIC, request, RESPONSE_TIMEOUT)
-                        .await?
-                }
+                false => app.call_member(&self.name, rpc::TOPIC, request, RESPONSE_TIMEOUT).await?,
             };
             rpc::decode_response(&response)
         };
         let (node, mut notices) = (self.name.as_str(), Vec::new());
         let lines = match response.await {
-            Ok(LogSelection {
-                lines,
-                position,
-                missed,
-            }) => {
+            Ok(LogSelection { lines, position, missed }) => {
                 self.position = Some(position);
                 if self.failed_at.take().is_some() {
-                    notices.push(Notice::new(
-                        "INFO",
-                        node,
-                        "logs are available again".to_owned(),
-                    ));
+                    notices.push(Notice::new("INFO", node, "logs are available again".to_owned()));
                 }
                 if missed > 0 {
                     let message = format!(
@@ -246,10 +224,7 @@ impl MemberLog {
                 String::new()
             }
         };
-        PollResult {
-            lines,
-            notices: notices.iter().map(Notice::to_json_line).collect(),
-        }
+        PollResult { lines, notices: notices.iter().map(Notice::to_json_line).collect() }
     }
 }
 

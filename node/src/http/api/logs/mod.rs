@@ -35,10 +35,7 @@ errors!(LogsErrors: InvalidParameter, Overloaded);
 /// Query parameters for reading logs.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct LogsQuery {
     /// `cluster` for the lines of all members, or `node` for those of the responding node only.
     #[param(pattern = "^(cluster|node)$", default = "cluster")]
@@ -93,23 +90,13 @@ pub(crate) async fn logs(
     uri: Uri,
     request_headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let known = [
-        "scope",
-        "node",
-        "follow",
-        "level",
-        "since",
-        "request_id",
-        "limit",
-    ];
+    let known = ["scope", "node", "follow", "level", "since", "request_id", "limit"];
     let query = Parameters::parse(&uri, &known)?;
     let member_filter = match (query.get("scope"), app.selected_member(&query)?) {
         (None | Some("cluster"), selected) => selected,
         (Some("node"), None) => Some(app.name.clone()),
         (Some("node"), Some(_)) => {
-            return Err(invalid_parameter(
-                "scope and node cannot be combined. Remove one",
-            ));
+            return Err(invalid_parameter("scope and node cannot be combined. Remove one"));
         }
         (Some(other), _) => {
             return Err(invalid_parameter(format!(
@@ -131,11 +118,7 @@ pub(crate) async fn logs(
         request_id: query.get("request_id").map(str::to_owned),
     };
     let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;
-    let mode = if query.flag("follow")? {
-        StreamMode::Follow
-    } else {
-        StreamMode::UntilNow
-    };
+    let mode = if query.flag("follow")? { StreamMode::Follow } else { StreamMode::UntilNow };
 
     let reader = LogReader::new(
         Arc::clone(&app),
@@ -166,9 +149,8 @@ pub(crate) async fn logs(
 
 /// Parses an absolute or relative time and formats it like a log timestamp.
 fn parse_since(text: &str) -> Result<String, Problem> {
-    let ago = humantime::parse_duration(text)
-        .ok()
-        .and_then(|ago| SystemTime::now().checked_sub(ago));
+    let ago =
+        humantime::parse_duration(text).ok().and_then(|ago| SystemTime::now().checked_sub(ago));
     let time = ago
         .or_else(|| humantime::parse_rfc3339_weak(text).ok())
         .filter(|time| *time >= SystemTime::UNIX_EPOCH);
@@ -187,16 +169,10 @@ mod tests {
 
     #[test]
     fn since_is_formatted_like_log_timestamps() {
-        for text in [
-            "2026-01-31T12:00:00Z",
-            "2026-01-31 12:00:00",
-            "2026-01-31T12:00:00.000000000Z",
-        ] {
-            assert_eq!(
-                parse_since(text).unwrap(),
-                "2026-01-31T12:00:00.000000Z",
-                "{text}"
-            );
+        for text in
+            ["2026-01-31T12:00:00Z", "2026-01-31 12:00:00", "2026-01-31T12:00:00.000000000Z"]
+        {
+            assert_eq!(parse_since(text).unwrap(), "2026-01-31T12:00:00.000000Z", "{text}");
         }
         let (before, now) = (parse_since("10m").unwrap(), parse_since("0s").unwrap());
         assert!(before < now && before.len() == now.len(), "{before} {now}");

@@ -80,14 +80,8 @@ pub(super) fn encode_request(
     lines_max: usize,
 ) -> Result<Bytes, String> {
     let after = after.map(|it| (it.process_started_us, it.next_line));
-    let request = LogRequest {
-        filter: filter.clone(),
-        after,
-        lines_max,
-    };
-    serde_json::to_vec(&request)
-        .map(Into::into)
-        .map_err(|error| error.to_string())
+    let request = LogRequest { filter: filter.clone(), after, lines_max };
+    serde_json::to_vec(&request).map(Into::into).map_err(|error| error.to_string())
 }
 
 /// Handles a request using the lines in `recent_logs`.
@@ -95,30 +89,19 @@ pub(super) fn encode_request(
 /// # Errors
 /// Fails if the request is malformed.
 pub(crate) fn handle_request(recent_logs: &RecentLogs, request: &[u8]) -> Result<Bytes, String> {
-    let LogRequest {
-        filter,
-        after,
-        lines_max,
-    } = serde_json::from_slice(request).map_err(|error| format!("invalid log request: {error}"))?;
-    let LogSelection {
-        lines,
-        position,
-        missed,
-    } = recent_logs.select(&LogQuery {
-        after: after.map(|(process, next)| LogPosition {
-            process_started_us: process,
-            next_line: next,
-        }),
+    let LogRequest { filter, after, lines_max } =
+        serde_json::from_slice(request).map_err(|error| format!("invalid log request: {error}"))?;
+    let LogSelection { lines, position, missed } = recent_logs.select(&LogQuery {
+        after: after
+            .map(|(process, next)| LogPosition { process_started_us: process, next_line: next }),
         level: filter.level.into(),
         since: filter.since.as_deref(),
         request_id: filter.request_id.as_deref(),
         lines_max,
         bytes_max: RESPONSE_BYTES_MAX,
     });
-    let header = ResponseHeader {
-        position: (position.process_started_us, position.next_line),
-        missed,
-    };
+    let header =
+        ResponseHeader { position: (position.process_started_us, position.next_line), missed };
     let mut response = serde_json::to_string(&header).map_err(|error| error.to_string())?;
     response.reserve(lines.len() + 1);
     response.push('\n');
@@ -133,19 +116,13 @@ pub(crate) fn handle_request(recent_logs: &RecentLogs, request: &[u8]) -> Result
 pub(super) fn decode_response(response: &[u8]) -> Result<LogSelection, String> {
     let invalid = |reason: String| format!("invalid response: {reason}");
     let text = std::str::from_utf8(response).map_err(|error| invalid(error.to_string()))?;
-    let (header, lines) = text
-        .split_once('\n')
-        .ok_or_else(|| invalid("missing header line".to_owned()))?;
-    let ResponseHeader {
-        position: (process, next),
-        missed,
-    } = serde_json::from_str(header).map_err(|error| invalid(error.to_string()))?;
+    let (header, lines) =
+        text.split_once('\n').ok_or_else(|| invalid("missing header line".to_owned()))?;
+    let ResponseHeader { position: (process, next), missed } =
+        serde_json::from_str(header).map_err(|error| invalid(error.to_string()))?;
     Ok(LogSelection {
         lines: lines.to_owned(),
-        position: LogPosition {
-            process_started_us: process,
-            next_line: next,
-        },
+        position: LogPosition { process_started_us: process, next_line: next },
         missed,
     })
 }

@@ -33,10 +33,7 @@ errors!(WatchErrors: InvalidKey, InvalidParameter, InvalidHeader, Compacted, Key
 /// The query parameters of a watch.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(
-    dead_code,
-    reason = "only documents the parameters, which are parsed separately"
-)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct WatchQuery {
     /// Selects a single key. Cannot be combined with `prefix`, `start` or `end`.
     #[param(min_length = 1, max_length = 1024)]
@@ -61,10 +58,7 @@ pub(crate) struct WatchQuery {
 #[allow(dead_code, reason = "documents the header; hearth_raft parses it")]
 pub(crate) struct LastEventId {
     /// ID of the last event received. Takes precedence over `after` and is valid on any node.
-    #[param(
-        rename = "Last-Event-ID",
-        pattern = "^[0-9]{1,19}(\\.[1-9][0-9]{0,8})?$"
-    )]
+    #[param(rename = "Last-Event-ID", pattern = "^[0-9]{1,19}(\\.[1-9][0-9]{0,8})?$")]
     last_event_id: Option<String>,
 }
 
@@ -108,9 +102,7 @@ pub(crate) async fn watch(
     caller: Caller,
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
-    let known = [
-        "prefix", "key", "start", "end", "after", "values", "previous",
-    ];
+    let known = ["prefix", "key", "start", "end", "after", "values", "previous"];
     let parameters = Parameters::parse(&uri, &known)?;
     let range = Selection::from_query(&uri)?.range;
     let after = resume_after(&parameters, &headers)?;
@@ -142,10 +134,7 @@ fn resume_after(parameters: &Parameters, headers: &HeaderMap) -> Result<Option<E
     let after = after.map_err(|reason: String| invalid_parameter(format!("after: {reason}")))?;
     match headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
         Some(id) => {
-            let id = id
-                .to_str()
-                .map_err(|_| "not visible ASCII".to_owned())
-                .and_then(str::parse);
+            let id = id.to_str().map_err(|_| "not visible ASCII".to_owned()).and_then(str::parse);
             let invalid_header = |reason: String| {
                 Problem::new(Code::InvalidHeader, format!("Last-Event-ID: {reason}"))
             };

@@ -155,13 +155,7 @@ impl EventStream {
         record: &'a Record,
         created: bool,
     ) -> PutEventData<'a> {
-        let now_ms = || {
-            self.caller
-                .app
-                .store
-                .get()
-                .map_or(0, |store| store.now_ms())
-        };
+        let now_ms = || self.caller.app.store.get().map_or(0, |store| store.now_ms());
         PutEventData {
             key: key.to_string_lossy(),
             key_base64: key.as_binary().map(|key| Base64(key.into())),
@@ -171,9 +165,7 @@ impl EventStream {
             created,
             content_type: content_type(record).map(Into::into),
             size: record.value_bytes(),
-            expires_in_ms: record
-                .expires_at_ms()
-                .map(|at_ms| at_ms.saturating_sub(now_ms())),
+            expires_in_ms: record.expires_at_ms().map(|at_ms| at_ms.saturating_sub(now_ms())),
             session: record.session(),
             value: None,
             previous: None,

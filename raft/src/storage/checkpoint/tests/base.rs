@@ -23,11 +23,7 @@ fn write_sample_bases() -> (TempDir, State) {
     let (dir, checkpoints) = create();
     let long = "p".repeat(1000);
     let keys = (0..300).map(|n| put(&format!("{long}{n:06}"), &[7; 64]));
-    let sizes = [0, 1, 511, 512, 513, 9000, 100_000]
-        .iter()
-        .cycle()
-        .take(21)
-        .enumerate();
+    let sizes = [0, 1, 511, 512, 513, 9000, 100_000].iter().cycle().take(21).enumerate();
     let values = sizes.map(|(n, size)| put(&format!("{n:03}"), &vec![1; *size]));
     let mut state = state_after(keys.chain(values).chain([age("n", 1)]));
     checkpoints.save_as_bases(&mut state);
@@ -146,11 +142,7 @@ fn example_looks_up_keys_in_a_checkpoint() {
             let copy = TempDir::new().unwrap();
             let db = example::open_copy(&dir.path().join(name), copy.path()).unwrap();
             for key in state.keys.keys() {
-                found.extend(
-                    example::lookup(&db, key)
-                        .unwrap()
-                        .map(|text| (&**key, text)),
-                );
+                found.extend(example::lookup(&db, key).unwrap().map(|text| (&**key, text)));
             }
         }
     }
@@ -211,11 +203,7 @@ fn reading_changes_no_byte() {
         // sled may have left additional, unfinished files.
         let after = read_files(dir.path());
         for (path, content) in &before {
-            assert!(
-                after.get(path) == Some(content),
-                "{} was modified",
-                path.display()
-            );
+            assert!(after.get(path) == Some(content), "{} was modified", path.display());
         }
     }
     assert_loads_unchanged(&dir, &state, &before);
@@ -226,16 +214,7 @@ fn reading_changes_no_byte() {
 fn removes_unfinished_sled_file_on_startup() {
     let (dir, state) = write_sample_bases();
     let before = read_files(dir.path());
-    let base = file_names(dir.path())
-        .into_iter()
-        .find(|name| name.starts_with("base-"))
-        .unwrap();
-    fs::write(
-        dir.path()
-            .join(base)
-            .join("snap.FFFFFFFFFFFFFFF0.generating"),
-        b"half",
-    )
-    .unwrap();
+    let base = file_names(dir.path()).into_iter().find(|name| name.starts_with("base-")).unwrap();
+    fs::write(dir.path().join(base).join("snap.FFFFFFFFFFFFFFF0.generating"), b"half").unwrap();
     assert_loads_unchanged(&dir, &state, &before);
 }

@@ -7,9 +7,7 @@ use super::*;
 /// Returns the contents of every file under `dir`, by relative path.
 fn read_relative(dir: &Path) -> Files {
     let entries = read_files(dir).into_iter();
-    entries
-        .map(|(path, bytes)| (path.strip_prefix(dir).unwrap().to_owned(), bytes))
-        .collect()
+    entries.map(|(path, bytes)| (path.strip_prefix(dir).unwrap().to_owned(), bytes)).collect()
 }
 
 /// Checks startup after every step of an atomic change from the files `before` to those in `dir`:
@@ -49,8 +47,7 @@ fn start_from(on_disk: &Files, step: &str) -> (TempDir, Checkpoints, View) {
     let (checkpoints, loaded) =
         reopen(dir.path()).unwrap_or_else(|error| panic!("{step}: {error}"));
     for file in loaded.history.log.files() {
-        file.verify(|| ())
-            .unwrap_or_else(|error| panic!("{step}: {error}"));
+        file.verify(|| ()).unwrap_or_else(|error| panic!("{step}: {error}"));
     }
     (dir, checkpoints, loaded)
 }
@@ -98,10 +95,7 @@ fn compaction_preserves_state_at_every_step() {
     // which releases the journals.
     for number in 0.. {
         let before = read_relative(dir.path());
-        if !checkpoints
-            .compact_base(&mut checkpoints.compaction_source(&state))
-            .unwrap()
-        {
+        if !checkpoints.compact_base(&mut checkpoints.compaction_source(&state)).unwrap() {
             assert!(number > 3, "{number} bases");
             return;
         }
@@ -143,9 +137,7 @@ fn snapshot_install_is_atomic() {
     // Waits for the background cleanup.
     drop(checkpoints);
     assert!(
-        before
-            .keys()
-            .all(|path| path.ends_with("manifest") || !dir.path().join(path).exists())
+        before.keys().all(|path| path.ends_with("manifest") || !dir.path().join(path).exists())
     );
     check_every_step(&before, &dir, &old, &leader.state);
 }

@@ -219,17 +219,12 @@ fn journals_only_new_entries_of_an_age_list() {
     checkpoints.save(&mut state);
     checkpoints.save_after(&mut state, age("n", 5));
     let journals = checkpoints.live().manifest.journals.clone();
-    assert!(
-        journals[0].bytes > 150_000 && journals[1].bytes < 500,
-        "{journals:?}"
-    );
+    assert!(journals[0].bytes > 150_000 && journals[1].bytes < 500, "{journals:?}");
     assert_restart_loads(checkpoints, &dir, &state);
 }
 
 fn write_error(checkpoints: &Checkpoints) -> io::Error {
-    checkpoints
-        .write_blocking(sample_state().freeze())
-        .unwrap_err()
+    checkpoints.write_blocking(sample_state().freeze()).unwrap_err()
 }
 
 /// If the panic were ignored, journals would silently grow without bound.
@@ -398,11 +393,7 @@ fn compaction_stops_at_already_compacted_range() {
     checkpoints.save_as_bases(&mut state);
     checkpoints.save_after(&mut state, put("000", b"changed"));
     // Compact only the first base, so that the other bases are older at the next compaction.
-    assert!(
-        checkpoints
-            .compact_base(&mut checkpoints.compaction_source(&state))
-            .unwrap()
-    );
+    assert!(checkpoints.compact_base(&mut checkpoints.compaction_source(&state)).unwrap());
     for key in 0..30 {
         apply_next(&mut state, Op::delete(format!("{key:03}")));
     }
@@ -423,11 +414,7 @@ fn partial_compaction_loses_no_data() {
             let keys = rng.random_range(0..400)..rng.random_range(0..500);
             let is_removed = rng.random_bool(0.5);
             for key in keys.map(|key| format!("{key:03}")) {
-                let op = if is_removed {
-                    Op::delete(key)
-                } else {
-                    put(&key, &[8; 300])
-                };
+                let op = if is_removed { Op::delete(key) } else { put(&key, &[8; 300]) };
                 apply_next(&mut state, op);
             }
             checkpoints.save_after(&mut state, age("long", 1));
@@ -474,11 +461,7 @@ fn detects_and_names_corrupt_files() {
     for (path, content) in &good {
         // Only sample the other files: they are checked after all bases have been read, which is
         // slow.
-        let step = if path.ends_with("manifest") {
-            1
-        } else {
-            content.len() / 12 + 1
-        };
+        let step = if path.ends_with("manifest") { 1 } else { content.len() / 12 + 1 };
         let value_file = value_files.iter().find(|file| file.path() == path);
         let start = value_file.map_or(0, |file| file.descriptor().index_offset);
         for offset in (usize::try_from(start).unwrap()..content.len()).step_by(step) {
@@ -490,22 +473,13 @@ fn detects_and_names_corrupt_files() {
                     .err()
                     .unwrap_or_else(|| panic!("{path:?} at {offset}: corruption was not detected"));
                 assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
-                assert!(
-                    error.to_string().contains(path.to_str().unwrap()),
-                    "{path:?}: {error}"
-                );
-                assert!(
-                    fs::read(path).unwrap() == *corrupted,
-                    "the corrupt file was modified"
-                );
+                assert!(error.to_string().contains(path.to_str().unwrap()), "{path:?}: {error}");
+                assert!(fs::read(path).unwrap() == *corrupted, "the corrupt file was modified");
             }
         }
         fs::remove_file(path).unwrap();
         let removed = reopen(dir.path()).err().map(|error| error.to_string());
-        assert!(
-            removed.unwrap().contains(path.to_str().unwrap()),
-            "{path:?}"
-        );
+        assert!(removed.unwrap().contains(path.to_str().unwrap()), "{path:?}");
         fs::write(path, content).unwrap();
     }
     assert_same_state(&reopen(dir.path()).unwrap().1, &state);
@@ -533,10 +507,7 @@ fn checkpoint_is_postponed_until_there_is_disk_space() {
     assert_eq!(checkpoints.save(&mut state).index(), 7);
     let (_, loaded) = restart(checkpoints, &dir);
     assert_eq!(loaded.applied_index(), 7);
-    assert_eq!(
-        file_names(dir.path()),
-        ["journal-00000001", "manifest", "values-00000001"]
-    );
+    assert_eq!(file_names(dir.path()), ["journal-00000001", "manifest", "values-00000001"]);
 }
 
 /// Any other error is returned to the caller, which stops the node.
@@ -544,10 +515,7 @@ fn checkpoint_is_postponed_until_there_is_disk_space() {
 fn returns_other_io_errors() {
     let (dir, checkpoints) = create();
     fs::create_dir(journal::temp_path(dir.path())).unwrap();
-    assert_eq!(
-        write_error(&checkpoints).kind(),
-        io::ErrorKind::IsADirectory
-    );
+    assert_eq!(write_error(&checkpoints).kind(), io::ErrorKind::IsADirectory);
 }
 
 /// These bytes are frozen, so that existing data stays readable.
@@ -567,11 +535,7 @@ fn golden_bytes() {
         from,
         journal,
         number,
-        files: vec![manifest::FileV1 {
-            name: "db".into(),
-            bytes: 258,
-            hash: 1,
-        }],
+        files: vec![manifest::FileV1 { name: "db".into(), bytes: 258, hash: 1 }],
     };
     let sample_manifest = ManifestV3 {
         journal: 2,
@@ -580,17 +544,8 @@ fn golden_bytes() {
             base((ItemKindV1::Key, Vec::new()), 2, 4),
             base((ItemKindV1::Ages, "n".into()), 1, 3),
         ],
-        journals: vec![JournalV1 {
-            number: 2,
-            bytes: 5,
-            hash: 6,
-        }],
-        value_files: vec![ValueFileV1 {
-            number: 7,
-            bytes: 300,
-            hash: 8,
-            index_offset: 259,
-        }],
+        journals: vec![JournalV1 { number: 2, bytes: 5, hash: 6 }],
+        value_files: vec![ValueFileV1 { number: 7, bytes: 300, hash: 8, index_offset: 259 }],
     };
     let bytes = sample_manifest.to_bytes().unwrap();
     assert_eq!(ManifestV3::parse(&bytes).unwrap(), sample_manifest);
@@ -598,17 +553,11 @@ fn golden_bytes() {
     let files = crate::storage::checkpoint::outgoing::distinct_files(&sample_manifest);
     let sizes: Vec<u64> = files.iter().map(|(id, _)| id.bytes).collect();
     assert_eq!(sizes, [300, 258, 5]);
-    let manifests = [
-        ("manifest".to_owned(), bytes),
-        ("manifest of a new node".to_owned(), initial_manifest),
-    ];
+    let manifests =
+        [("manifest".to_owned(), bytes), ("manifest of a new node".to_owned(), initial_manifest)];
     golden::check(golden::CHECKPOINT, "manifest", &manifests);
     let journal = fs::read(journal::path(dir.path(), 2)).unwrap();
-    golden::check(
-        golden::CHECKPOINT,
-        "journal",
-        &[("journal".to_owned(), journal)],
-    );
+    golden::check(golden::CHECKPOINT, "journal", &[("journal".to_owned(), journal)]);
 }
 
 #[test]
@@ -644,10 +593,7 @@ fn postponed_checkpoint_is_merged_into_the_next_and_omits_compacted_history() {
     assert_eq!(state.history.log.segments().len(), 4);
     let (_, loaded) = restart(checkpoints, &dir);
     assert_same_state(&loaded, &state);
-    assert_eq!(
-        snapshots::value_at(&loaded, "replaced", revision),
-        [2; 2000]
-    );
+    assert_eq!(snapshots::value_at(&loaded, "replaced", revision), [2; 2000]);
 }
 
 #[test]
@@ -656,12 +602,7 @@ fn shrunken_index_is_compacted_while_disk_is_low() {
     let mut state = state_after((0..1000).map(|n| put(&format!("k{n:03}"), &[1; 500])));
     checkpoints.save_as_bases(&mut state);
     checkpoints.set_disk_low(true);
-    checkpoints.save_after(
-        &mut state,
-        Op::DeletePrefix {
-            prefix: "k0".into(),
-        },
-    );
+    checkpoints.save_after(&mut state, Op::DeletePrefix { prefix: "k0".into() });
     assert!(checkpoints.needs_compaction());
     checkpoints.compact_blocking();
     assert_eq!(checkpoints.journal_count(), 0);

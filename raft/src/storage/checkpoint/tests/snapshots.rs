@@ -17,11 +17,7 @@ impl Leader {
     pub(super) fn new(mut state: State) -> Self {
         let (dir, checkpoints) = create();
         checkpoints.save_as_bases(&mut state);
-        let mut leader = Self {
-            state,
-            checkpoints,
-            dir,
-        };
+        let mut leader = Self { state, checkpoints, dir };
         leader.checkpoint(put("a", &[1; 2000]));
         leader.checkpoint(put("a", &[2; 2000]));
         leader
@@ -131,10 +127,8 @@ fn installed_snapshot_includes_history() {
 }
 
 pub(super) fn value_at(state: &State, key: &str, revision: u64) -> Vec<u8> {
-    let request = RangeRequest {
-        revision: Some(revision),
-        ..RangeRequest::new(KeyRange::single(key))
-    };
+    let request =
+        RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::single(key)) };
     let page = read_page(state, &request).unwrap();
     page.records[0].1.read_blocking().unwrap().to_vec()
 }

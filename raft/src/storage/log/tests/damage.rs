@@ -27,9 +27,7 @@ async fn bit_flip_is_never_mistaken_for_torn_write() {
             damaged[at] ^= 1 << bit;
             fs::write(&file, &damaged).unwrap();
             let opened = open_default(dir.path());
-            let error = opened
-                .err()
-                .unwrap_or_else(|| panic!("bit {bit} of byte {at} of {used}"));
+            let error = opened.err().unwrap_or_else(|| panic!("bit {bit} of byte {at} of {used}"));
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
             assert!(error.to_string().contains("at offset"), "{error}");
             assert_eq!(fs::read(&file).unwrap(), damaged);
@@ -69,15 +67,7 @@ async fn missing_sectors_are_torn_write_or_corruption() {
     let (dir, mut log) = create_log(&LogOptions::default());
     append(&mut log, [entry(0, 20), entry(1, 300)]).await;
     let start = written_len(dir.path());
-    append(
-        &mut log,
-        [
-            zero_filled_entry(2, 1000),
-            entry(3, 900),
-            zero_filled_entry(4, 600),
-        ],
-    )
-    .await;
+    append(&mut log, [zero_filled_entry(2, 1000), entry(3, 900), zero_filled_entry(4, 600)]).await;
     let end = written_len(dir.path());
     let last = copy_log(&dir);
     append(&mut log, [entry(5, 20)]).await;
@@ -102,11 +92,7 @@ async fn missing_sectors_are_torn_write_or_corruption() {
                 let mut log =
                     opened_log.unwrap_or_else(|error| panic!("without {missing:b}: {error}"));
                 assert_eq!(read_all(&mut log).await.len(), 2, "without {missing:b}");
-                assert_eq!(
-                    written_len(copy.path()),
-                    start,
-                    "the torn frame was not fully erased"
-                );
+                assert_eq!(written_len(copy.path()), start, "the torn frame was not fully erased");
                 append(&mut log, [entry(2, 20)]).await;
             } else {
                 let error = opened_log
@@ -133,10 +119,7 @@ async fn recovered_frame_is_never_treated_as_torn_later() {
     bytes[start..].fill(0);
     fs::write(&file, bytes).unwrap();
     let error = open_default(dir.path()).err().unwrap().to_string();
-    assert!(
-        error.contains("the log ends here, expected at least"),
-        "{error}"
-    );
+    assert!(error.contains("the log ends here, expected at least"), "{error}");
 }
 
 type CorruptFn<'a> = &'a dyn Fn(&Path);
@@ -163,11 +146,7 @@ async fn detects_missing_files() {
             fs::remove_file(&file).unwrap();
             let remaining = wal_files(copy.path());
             assert!(open(&copy).is_err(), "without {file:?}");
-            assert_eq!(
-                wal_files(copy.path()),
-                remaining,
-                "a file was created or removed"
-            );
+            assert_eq!(wal_files(copy.path()), remaining, "a file was created or removed");
         }
         let newest = files.len() - 1;
         let cases: [(&str, CorruptFn<'_>, &str); 4] = [
@@ -178,11 +157,7 @@ async fn detects_missing_files() {
             ),
             (
                 "no file",
-                &|dir| {
-                    wal_files(dir)
-                        .iter()
-                        .for_each(|file| fs::remove_file(file).unwrap())
-                },
+                &|dir| wal_files(dir).iter().for_each(|file| fs::remove_file(file).unwrap()),
                 "no segment files",
             ),
             (

@@ -57,11 +57,7 @@ fn create_log(options: &LogOptions) -> (TempDir, LogStore) {
 
 /// Returns options with small segments and no cache, so that entries are read from disk.
 fn uncached_segments(segment_bytes: u64) -> LogOptions {
-    LogOptions {
-        segment_bytes,
-        cache_bytes_max: 0,
-        ..LogOptions::default()
-    }
+    LogOptions { segment_bytes, cache_bytes_max: 0, ..LogOptions::default() }
 }
 
 /// Returns the ID of an entry of the first term.
@@ -121,9 +117,7 @@ fn entries(indexes: Range<u64>, value_bytes: usize) -> Vec<Entry> {
 /// Appends `entries` and waits until they are durable.
 async fn append(log: &mut LogStore, entries: impl Into<Vec<Entry>>) {
     let (done, synced) = TypeConfig::oneshot();
-    log.append(entries.into(), IOFlushed::signal(done))
-        .await
-        .unwrap();
+    log.append(entries.into(), IOFlushed::signal(done)).await.unwrap();
     synced.await.unwrap().unwrap();
 }
 
@@ -134,9 +128,7 @@ async fn log_keeps_only_entries_that_continue_a_checkpoint() {
         let (dir, mut log) = create_log(&LogOptions::default());
         append(&mut log, entries(0..10, 100)).await;
         log.save_vote(&Vote::new(3, 2)).await.unwrap();
-        log.continue_from(LogId::new_term_index(term, index))
-            .await
-            .unwrap();
+        log.continue_from(LogId::new_term_index(term, index)).await.unwrap();
         drop(log);
         let mut log = open_default(dir.path()).unwrap();
         assert_eq!(
@@ -149,10 +141,7 @@ async fn log_keeps_only_entries_that_continue_a_checkpoint() {
 
 #[tokio::test]
 async fn scrub_accepts_a_log_that_is_being_written() {
-    let options = LogOptions {
-        segment_bytes: 16 << 10,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 16 << 10, ..LogOptions::default() };
     let (_dir, mut log) = create_log(&options);
     let scrubbed = log.clone();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
@@ -181,14 +170,8 @@ async fn entries_vote_and_committed_survive_restart() {
 
     let mut log = open_default(dir.path()).unwrap();
     assert_eq!(read_all(&mut log).await, entries(0..10, 100));
-    assert_eq!(
-        log.read_vote().await.unwrap(),
-        Some(Vote::new_committed(3, 2))
-    );
-    assert_eq!(
-        Vote::from(log.current_vote().get()),
-        Vote::new_committed(3, 2)
-    );
+    assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(3, 2)));
+    assert_eq!(Vote::from(log.current_vote().get()), Vote::new_committed(3, 2));
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(7)));
 }
 
@@ -200,38 +183,21 @@ async fn waiting_appends_share_one_fsync() {
     let mut waiters = Vec::new();
     for index in 0..appends {
         let (done, synced) = TypeConfig::oneshot();
-        log.append([entry(index, 100)], IOFlushed::signal(done))
-            .await
-            .unwrap();
+        log.append([entry(index, 100)], IOFlushed::signal(done)).await.unwrap();
         waiters.push(synced);
     }
     for waiter in waiters {
         waiter.await.unwrap().unwrap();
     }
     let fsyncs = log.synced_group_count();
-    assert!(
-        (1..appends / 2).contains(&fsyncs),
-        "{fsyncs} fsyncs for {appends} appends"
-    );
+    assert!((1..appends / 2).contains(&fsyncs), "{fsyncs} fsyncs for {appends} appends");
 }
 
 #[tokio::test]
 async fn read_is_size_limited_but_never_empty() {
-    let options = LogOptions {
-        read_bytes_max: 2500,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { read_bytes_max: 2500, ..LogOptions::default() };
     let (_dir, mut log) = create_log(&options);
-    append(
-        &mut log,
-        [
-            entry(0, 5000),
-            entry(1, 1000),
-            entry(2, 1000),
-            entry(3, 1000),
-        ],
-    )
-    .await;
+    append(&mut log, [entry(0, 5000), entry(1, 1000), entry(2, 1000), entry(3, 1000)]).await;
     let lens = [(0, 1), (1, 2), (3, 1)];
     for (start, expected) in lens {
         assert_eq!(
@@ -272,11 +238,7 @@ async fn purged_files_are_removed() {
     log.purge(log_id(4900)).await.unwrap();
     append(&mut log, [entry(5000, 10)]).await;
     wait_for_writer(&mut log).await;
-    assert!(
-        log.disk_bytes() < before / 2,
-        "{} of {before} bytes left",
-        log.disk_bytes()
-    );
+    assert!(log.disk_bytes() < before / 2, "{} of {before} bytes left", log.disk_bytes());
     let file_count = wal_files(dir.path()).len();
     assert!(file_count <= 4, "{file_count} files");
     drop(log);
@@ -302,26 +264,15 @@ async fn reappearing_purged_segment_is_removed_again() {
     drop(log);
     let remaining = wal_files(dir.path());
     let mut removed = wal_files(before.path());
-    removed.retain(|path| {
-        !dir.path()
-            .join("log")
-            .join(path.file_name().unwrap())
-            .exists()
-    });
+    removed.retain(|path| !dir.path().join("log").join(path.file_name().unwrap()).exists());
     assert!(removed.len() >= 3, "{removed:?}");
     // Restore segments with and without a gap after them.
-    for (restored, is_kept) in [
-        (&removed[..1], false),
-        (&removed[removed.len() - 1..], true),
-        (&removed[..], true),
-    ] {
+    for (restored, is_kept) in
+        [(&removed[..1], false), (&removed[removed.len() - 1..], true), (&removed[..], true)]
+    {
         let copy = copy_log(&dir);
         for path in restored {
-            fs::copy(
-                path,
-                copy.path().join("log").join(path.file_name().unwrap()),
-            )
-            .unwrap();
+            fs::copy(path, copy.path().join("log").join(path.file_name().unwrap())).unwrap();
         }
         let mut log = open_log(copy.path(), &options).unwrap();
         assert_eq!(read_all(&mut log).await, entries(51..61, 1000));
@@ -342,11 +293,8 @@ async fn reappearing_purged_segment_is_removed_again() {
 async fn log_matches_model_under_random_operations() {
     let mut rng = StdRng::seed_from_u64(seed());
     let mut random = |below: u64| rng.random_range(0..below);
-    let options = LogOptions {
-        segment_bytes: 6 << 10,
-        cache_bytes_max: 3000,
-        read_bytes_max: 4000,
-    };
+    let options =
+        LogOptions { segment_bytes: 6 << 10, cache_bytes_max: 3000, read_bytes_max: 4000 };
     let (dir, mut log) = create_log(&options);
     // The model.
     let (mut entries, mut purged, mut vote): (Vec<Entry>, Option<u64>, Option<Vote>) =
@@ -365,9 +313,7 @@ async fn log_matches_model_under_random_operations() {
                 // Sometimes purge past the end, as installing a snapshot does.
                 let upto = first + random(entries.len() as u64 + 3);
                 log.purge(log_id(upto)).await.unwrap();
-                let purged_count = usize::try_from(upto + 1 - first)
-                    .unwrap()
-                    .min(entries.len());
+                let purged_count = usize::try_from(upto + 1 - first).unwrap().min(entries.len());
                 entries.drain(..purged_count);
                 purged = Some(upto);
             }
@@ -408,11 +354,7 @@ async fn log_matches_model_under_random_operations() {
             }
         }
         let state = log.get_log_state().await.unwrap();
-        assert_eq!(
-            state.last_purged_log_id.map(|id| id.index),
-            purged,
-            "step {step}"
-        );
+        assert_eq!(state.last_purged_log_id.map(|id| id.index), purged, "step {step}");
         let last = entries.last().map(|entry| entry.log_id.index).or(purged);
         assert_eq!(state.last_log_id.map(|id| id.index), last, "step {step}");
         assert_eq!(log.read_vote().await.unwrap(), vote, "step {step}");
@@ -442,24 +384,14 @@ fn written_len(dir: &Path) -> usize {
 fn copy_log(dir: &TempDir) -> TempDir {
     let copy = TempDir::new().unwrap();
     fs::create_dir(copy.path().join("log")).unwrap();
-    for path in wal_files(dir.path())
-        .into_iter()
-        .chain([dir.path().join("log-newest")])
-    {
-        fs::copy(
-            &path,
-            copy.path().join(path.strip_prefix(dir.path()).unwrap()),
-        )
-        .unwrap();
+    for path in wal_files(dir.path()).into_iter().chain([dir.path().join("log-newest")]) {
+        fs::copy(&path, copy.path().join(path.strip_prefix(dir.path()).unwrap())).unwrap();
     }
     copy
 }
 
 fn wal_files(dir: &Path) -> Vec<PathBuf> {
-    segment::list_files(&dir.join("log"))
-        .unwrap()
-        .into_values()
-        .collect()
+    segment::list_files(&dir.join("log")).unwrap().into_values().collect()
 }
 
 /// Returns the path of the oldest segment.
@@ -475,34 +407,22 @@ async fn truncation_is_durable() {
     log.truncate_after(Some(log_id(2))).await.unwrap();
     let copy = copy_log(&dir);
     let mut log = open_default(copy.path()).unwrap();
-    assert_eq!(
-        log.get_log_state().await.unwrap().last_log_id,
-        Some(log_id(2))
-    );
+    assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(log_id(2)));
 }
 
 /// The marker may only lag by data that has not been reported durable.
 #[tokio::test]
 async fn marker_is_updated_before_new_segment_is_reported_durable() {
-    let options = LogOptions {
-        segment_bytes: 8 << 10,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 << 10, ..LogOptions::default() };
     let (dir, mut log) = create_log(&options);
     let mut previous_copy = copy_log(&dir);
     let mut segment_count = 1;
     for index in 0..40 {
         append(&mut log, [entry(index, 1000)]).await;
-        let newest = SegmentMarker::read(&dir.path().join("log-newest"))
-            .unwrap()
-            .unwrap()
-            .segment;
+        let newest = SegmentMarker::read(&dir.path().join("log-newest")).unwrap().unwrap().segment;
         assert_eq!(
             Some(&newest),
-            segment::list_files(&dir.path().join("log"))
-                .unwrap()
-                .keys()
-                .next_back()
+            segment::list_files(&dir.path().join("log")).unwrap().keys().next_back()
         );
         if newest > segment_count {
             // Simulate crashes at several points before the marker is updated. A complete frame is
@@ -512,23 +432,12 @@ async fn marker_is_updated_before_new_segment_is_reported_durable() {
             let written = recovery::len_without_trailing_zeros(&bytes);
             for (len, complete) in [(0, false), (20, false), (600, false), (written, true)] {
                 let copy = copy_log(&dir);
-                fs::copy(
-                    previous_copy.path().join("log-newest"),
-                    copy.path().join("log-newest"),
-                )
-                .unwrap();
-                fs::write(
-                    segment::path(&copy.path().join("log"), newest),
-                    &bytes[..len],
-                )
-                .unwrap();
+                fs::copy(previous_copy.path().join("log-newest"), copy.path().join("log-newest"))
+                    .unwrap();
+                fs::write(segment::path(&copy.path().join("log"), newest), &bytes[..len]).unwrap();
                 let mut log = open_log(copy.path(), &options).unwrap();
                 let found = read_all(&mut log).await.len() as u64;
-                assert_eq!(
-                    found,
-                    index + u64::from(complete),
-                    "{len} bytes of file {newest}"
-                );
+                assert_eq!(found, index + u64::from(complete), "{len} bytes of file {newest}");
                 append(&mut log, [entry(found, 1000)]).await;
             }
             segment_count = newest;

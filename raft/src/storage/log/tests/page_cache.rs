@@ -27,21 +27,12 @@ impl Drop for Volume {
 fn mount(parent: &TempDir) -> Volume {
     let script =
         "mkdir disk && truncate -s 256M image && mkfs.ext4 -qF image && mount -o loop image disk";
-    let mounted = Command::new("sh")
-        .args(["-c", script])
-        .current_dir(parent)
-        .status();
-    assert!(
-        mounted.unwrap().success(),
-        "cannot mount an ext4 image. Run as root"
-    );
+    let mounted = Command::new("sh").args(["-c", script]).current_dir(parent).status();
+    assert!(mounted.unwrap().success(), "cannot mount an ext4 image. Run as root");
     let volume = Volume(parent.path().join("disk"));
     let probe = volume.path().join("probe");
     fs::write(&probe, [1; 5000]).unwrap();
-    assert_ne!(
-        unwritten_pages(&probe).expect("cachestat needs Linux 6.5 or later"),
-        0
-    );
+    assert_ne!(unwritten_pages(&probe).expect("cachestat needs Linux 6.5 or later"), 0);
     File::open(&probe).unwrap().sync_data().unwrap();
     assert_eq!(unwritten_pages(&probe).unwrap(), 0);
     volume
@@ -58,11 +49,7 @@ async fn startup_syncs_dirty_pages_left_by_killed_process() {
     append(&mut log, entries(0..50, 1000)).await;
     drop(log);
     let files = || wal_files(dir.path()).into_iter();
-    let unwritten = || {
-        files()
-            .map(|path| unwritten_pages(&path))
-            .sum::<io::Result<u64>>()
-    };
+    let unwritten = || files().map(|path| unwritten_pages(&path)).sum::<io::Result<u64>>();
     assert_eq!(unwritten().unwrap(), 0, "after an append");
     // Rewrite the same bytes, as if this had been the process's last action before it was killed.
     for path in files() {
@@ -83,10 +70,7 @@ async fn startup_syncs_dirty_pages_left_by_killed_process() {
 async fn data_reported_durable_is_on_disk() {
     let parent = TempDir::new().unwrap();
     let dir = mount(&parent);
-    let options = LogOptions {
-        segment_bytes: 64 << 10,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
     let mut log = open_log(dir.path(), &options).unwrap();
     // Check only the newest segment. Full segments are truncated, which only affects bytes after
     // their last frame.
@@ -114,17 +98,7 @@ fn unwritten_pages(path: &Path) -> io::Result<u64> {
     #[allow(unsafe_code, reason = "there is no safe wrapper")]
     // SAFETY: both arrays have the layout that the kernel reads and writes, and outlive the call.
     let result = unsafe {
-        libc::syscall(
-            CACHESTAT,
-            file.as_raw_fd(),
-            range.as_ptr(),
-            counts.as_mut_ptr(),
-            0,
-        )
+        libc::syscall(CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0)
     };
-    if result == 0 {
-        Ok(counts[1] + counts[2])
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    if result == 0 { Ok(counts[1] + counts[2]) } else { Err(io::Error::last_os_error()) }
 }

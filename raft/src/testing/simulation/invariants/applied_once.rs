@@ -14,13 +14,7 @@ pub(super) struct AppliedOnce {
 
 impl Invariant for AppliedOnce {
     fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
-        let ClientOp::Incremented {
-            counter,
-            increment_count: done,
-            sum,
-            ..
-        } = &entry.op
-        else {
+        let ClientOp::Incremented { counter, increment_count: done, sum, .. } = &entry.op else {
             return Ok(());
         };
         self.counters.insert(counter.clone(), *done);
@@ -36,10 +30,7 @@ impl Invariant for AppliedOnce {
     fn check_final_state(&mut self, view: &View) -> Result<(), String> {
         for (counter, done) in &self.counters {
             let sum = read_label(view, counter).map(|(_, sum)| sum);
-            if ![*done, done + 1]
-                .map(|sum| Some(sum.to_string()))
-                .contains(&sum)
-            {
+            if ![*done, done + 1].map(|sum| Some(sum.to_string())).contains(&sum) {
                 return Err(format!(
                     "applied once: {counter} was incremented {done} times, but its value is {sum:?}"
                 ));

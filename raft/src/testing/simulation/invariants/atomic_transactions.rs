@@ -17,12 +17,10 @@ impl Invariant for AtomicTransactions {
     fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
         match entry.op {
             ClientOp::LinkedAddSent => self.possibly_applied += 1,
-            ClientOp::LinkedAdd {
-                result: Err(WriteFailure::NotApplied),
-            } => self.possibly_applied -= 1,
-            ClientOp::LinkedAdd {
-                result: Ok((sums, revision)),
-            } => {
+            ClientOp::LinkedAdd { result: Err(WriteFailure::NotApplied) } => {
+                self.possibly_applied -= 1
+            }
+            ClientOp::LinkedAdd { result: Ok((sums, revision)) } => {
                 self.acknowledged += 1;
                 if sums != [sums[0]; 3] {
                     return Err(format!(

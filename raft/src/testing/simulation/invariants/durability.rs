@@ -17,19 +17,15 @@ impl Durability {
     /// Checks the value that a state at `revision` holds for `key`.
     fn check(&self, key: &str, revision: u64, found: Option<&(u64, String)>) -> Result<(), String> {
         if let Some((_, value)) = found.filter(|(_, value)| self.rejected.contains(value)) {
-            return Err(format!(
-                "durability: {key} is {value}, but that write was rejected"
-            ));
+            return Err(format!("durability: {key} is {value}, but that write was rejected"));
         }
         if let Some((written, _)) = found.filter(|(written, _)| *written > revision) {
             return Err(format!(
                 "durability: a read of {key} at revision {revision} found revision {written}"
             ));
         }
-        let last = self
-            .acknowledged
-            .get(key)
-            .and_then(|values| values.range(..=revision).next_back());
+        let last =
+            self.acknowledged.get(key).and_then(|values| values.range(..=revision).next_back());
         let Some((written, value)) = last else {
             return Ok(());
         };
@@ -48,40 +44,24 @@ impl Durability {
 impl Invariant for Durability {
     fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
         match &entry.op {
-            ClientOp::Put {
-                key,
-                value,
-                result: Ok(revision),
-            } => {
+            ClientOp::Put { key, value, result: Ok(revision) } => {
                 let before = self
                     .acknowledged
                     .entry(key.clone())
                     .or_default()
                     .insert(*revision, value.clone());
                 before.map_or(Ok(()), |before| {
-                    Err(format!(
-                        "durability: {value} and {before} both have revision {revision}"
-                    ))
+                    Err(format!("durability: {value} and {before} both have revision {revision}"))
                 })
             }
-            ClientOp::Put {
-                value,
-                result: Err(WriteFailure::NotApplied),
-                ..
-            } => {
+            ClientOp::Put { value, result: Err(WriteFailure::NotApplied), .. } => {
                 self.rejected.insert(value.clone());
                 Ok(())
             }
-            ClientOp::Read {
-                key,
-                revision,
-                found,
+            ClientOp::Read { key, revision, found }
+            | ClientOp::HistoricalRead { key, revision, found } => {
+                self.check(key, *revision, found.as_ref())
             }
-            | ClientOp::HistoricalRead {
-                key,
-                revision,
-                found,
-            } => self.check(key, *revision, found.as_ref()),
             _ => Ok(()),
         }
     }

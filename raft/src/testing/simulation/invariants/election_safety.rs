@@ -23,10 +23,7 @@ impl Invariant for ElectionSafety {
         if leader == node {
             Ok(())
         } else {
-            Err(format!(
-                "election safety: {leader} and {node} both lead term {}",
-                internals.term
-            ))
+            Err(format!("election safety: {leader} and {node} both lead term {}", internals.term))
         }
     }
 }

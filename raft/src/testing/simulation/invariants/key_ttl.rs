@@ -16,14 +16,12 @@ pub(super) struct KeyTtl {
 impl Invariant for KeyTtl {
     fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
         match &entry.op {
-            ClientOp::PutWithTtl {
-                key,
-                ttl,
-                result: Ok(_),
-            } => _ = self.expiries.insert(key.clone(), entry.started + *ttl),
-            ClientOp::Read {
-                key, found: None, ..
-            } if self.expiries.get(key).is_some_and(|end| entry.ended < *end) => {
+            ClientOp::PutWithTtl { key, ttl, result: Ok(_) } => {
+                _ = self.expiries.insert(key.clone(), entry.started + *ttl)
+            }
+            ClientOp::Read { key, found: None, .. }
+                if self.expiries.get(key).is_some_and(|end| entry.ended < *end) =>
+            {
                 let early = self.expiries[key] - entry.ended;
                 return Err(format!("key TTL: {key} expired at least {early:?} early"));
             }

@@ -26,11 +26,8 @@ impl Invariant for LeaderCompleteness {
             && self.terms.insert(internals.term)
             && internals.last_log_index < self.committed_index
         {
-            let (term, last, committed) = (
-                internals.term,
-                internals.last_log_index,
-                self.committed_index,
-            );
+            let (term, last, committed) =
+                (internals.term, internals.last_log_index, self.committed_index);
             return Err(format!(
                 "leader completeness: {node} leads term {term}, but its log ends at {last} and \
                  {committed} was committed"

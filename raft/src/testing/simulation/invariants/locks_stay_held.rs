@@ -15,17 +15,10 @@ impl Invariant for LocksStayHeld {
                 was_granted: true,
                 granted: None | Some(false),
                 ..
-            } => Err(format!(
-                "locks stay held: holder {token} lost its lock without releasing it"
-            )),
-            ClientOp::AbandonedWait {
-                token,
-                cancelled: true,
-                granted: Some(_),
-                ..
-            } => Err(format!(
-                "locks stay held: wait {token} was cancelled but is still queued"
-            )),
+            } => Err(format!("locks stay held: holder {token} lost its lock without releasing it")),
+            ClientOp::AbandonedWait { token, cancelled: true, granted: Some(_), .. } => {
+                Err(format!("locks stay held: wait {token} was cancelled but is still queued"))
+            }
             _ => Ok(()),
         }
     }

@@ -12,11 +12,7 @@ impl Invariant for PurgeSafety {
         node: &'static str,
         internals: &NodeInternals,
     ) -> Result<(), String> {
-        let NodeInternals {
-            purged_index: purged,
-            checkpoint_index: checkpointed,
-            ..
-        } = internals;
+        let NodeInternals { purged_index: purged, checkpoint_index: checkpointed, .. } = internals;
         if purged <= checkpointed {
             Ok(())
         } else {

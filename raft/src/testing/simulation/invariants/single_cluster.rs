@@ -17,9 +17,7 @@ impl Invariant for SingleCluster {
         if *self.cluster_id.get_or_insert(internals.cluster_id) == internals.cluster_id {
             Ok(())
         } else {
-            Err(format!(
-                "single cluster: {node} belongs to a second cluster"
-            ))
+            Err(format!("single cluster: {node} belongs to a second cluster"))
         }
     }
 }

@@ -20,15 +20,9 @@ impl Invariant for StateMachineSafety {
         if internals.is_quarantined {
             return Err(format!("state machine safety: {node} is quarantined"));
         }
-        let state = [
-            internals.hash,
-            internals.revision,
-            internals.compacted_revision,
-        ];
-        let (expected, other) = *self
-            .states
-            .entry(internals.applied_index)
-            .or_insert((state, node));
+        let state = [internals.hash, internals.revision, internals.compacted_revision];
+        let (expected, other) =
+            *self.states.entry(internals.applied_index).or_insert((state, node));
         if state == expected {
             Ok(())
         } else {

@@ -18,9 +18,7 @@ pub(super) struct WatchesAreCurrent {
 
 impl Invariant for WatchesAreCurrent {
     fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
-        self.acknowledged_at
-            .entry(entry.op.revision())
-            .or_insert(entry.ended);
+        self.acknowledged_at.entry(entry.op.revision()).or_insert(entry.ended);
         if let ClientOp::Watching { position } = entry.op
             && let Some((missing, since)) = self.acknowledged_at.range(position + 1..).next()
             && entry.ended - *since > STALENESS_MAX

@@ -125,11 +125,7 @@ impl ConnectionPermit {
     /// Resolves when a different process takes over as this member.
     pub(crate) async fn wait_until_superseded(mut self) {
         // The sender is only dropped together with the store.
-        drop(
-            self.current_process
-                .wait_for(|known| *known != Some(self.process))
-                .await,
-        );
+        drop(self.current_process.wait_for(|known| *known != Some(self.process)).await);
     }
 }
 
@@ -139,11 +135,7 @@ impl PeerRegistry {
         local_addresses: NodeAddresses,
         security: Option<Arc<PeerSecurity>>,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            local_addresses,
-            security,
-            ..Self::default()
-        })
+        Arc::new(Self { local_addresses, security, ..Self::default() })
     }
 
     /// Returns the peer authentication settings, if authentication is enabled.
@@ -154,16 +146,8 @@ impl PeerRegistry {
     /// Returns the node info that this process sends to peers.
     pub(crate) fn node_info(&self) -> NodeInfoV1 {
         let NodeAddresses { peer, http } = self.local_addresses.clone();
-        let membership = self
-            .membership_index_plus_one
-            .load(Ordering::Relaxed)
-            .saturating_sub(1);
-        NodeInfoV1 {
-            process: self.local_process,
-            membership,
-            peer,
-            http,
-        }
+        let membership = self.membership_index_plus_one.load(Ordering::Relaxed).saturating_sub(1);
+        NodeInfoV1 { process: self.local_process, membership, peer, http }
     }
 
     /// Connects to the member that `handshake` targets, trying `address` and any other known
@@ -174,17 +158,11 @@ impl PeerRegistry {
         handshake: &HandshakeV1,
     ) -> Result<Connection, ConnectError> {
         let mut connection = self.dial_any(address, handshake).await?;
-        let expected_name = self
-            .listed_members
-            .lock()
-            .get(&handshake.to)
-            .map(|(name, _)| name.clone());
+        let expected_name =
+            self.listed_members.lock().get(&handshake.to).map(|(name, _)| name.clone());
         if let Some(name) = expected_name.filter(|name| !connection.peer_identity.allows_name(name))
         {
-            return Err(ConnectError::CertificateMismatch {
-                address: address.to_owned(),
-                name,
-            });
+            return Err(ConnectError::CertificateMismatch { address: address.to_owned(), name });
         }
         let admission = request_admission(address, &mut connection, &self.node_info()).await;
         if handshake.channel != Channel::Bootstrap {
@@ -215,9 +193,8 @@ impl PeerRegistry {
         // The address may be empty if the member had not advertised one when the caller started.
         let known = std::iter::once(address).filter(|address| !address.is_empty());
         let all = known.chain(others.iter().map(String::as_str));
-        let mut attempts: FuturesUnordered<_> = all
-            .map(|candidate| connect(candidate, handshake, self.security()))
-            .collect();
+        let mut attempts: FuturesUnordered<_> =
+            all.map(|candidate| connect(candidate, handshake, self.security())).collect();
         let mut errors = Vec::new();
         while let Some(attempt) = attempts.next().await {
             match attempt {
@@ -232,16 +209,9 @@ impl PeerRegistry {
 
     /// Returns the known addresses of member `id` other than `address`.
     fn other_addresses(&self, id: u64, address: &str) -> Vec<String> {
-        let advertised = self
-            .advertised_addresses
-            .lock()
-            .get(&id)
-            .map(|addresses| addresses.peer.clone());
-        let listed = self
-            .listed_members
-            .lock()
-            .get(&id)
-            .map(|(_, address)| address.clone());
+        let advertised =
+            self.advertised_addresses.lock().get(&id).map(|addresses| addresses.peer.clone());
+        let listed = self.listed_members.lock().get(&id).map(|(_, address)| address.clone());
         let configured = self.configured_addresses.lock().get(&id).cloned();
         let mut others = Vec::new();
         for other in [advertised, listed, configured].into_iter().flatten() {
@@ -254,18 +224,14 @@ impl PeerRegistry {
 
     /// Records the address of member `id` from this node's configuration.
     pub(crate) fn record_configured_address(&self, id: u64, address: &str) {
-        self.configured_addresses
-            .lock()
-            .insert(id, address.to_owned());
+        self.configured_addresses.lock().insert(id, address.to_owned());
     }
 
     /// Records the addresses that member `id` advertises.
     pub(crate) fn record_advertised_addresses(&self, id: u64, node_info: &NodeInfoV1) {
         if !node_info.peer.is_empty() {
-            let addresses = NodeAddresses {
-                peer: node_info.peer.clone(),
-                http: node_info.http.clone(),
-            };
+            let addresses =
+                NodeAddresses { peer: node_info.peer.clone(), http: node_info.http.clone() };
             self.advertised_addresses.lock().insert(id, addresses);
         }
     }
@@ -277,10 +243,8 @@ impl PeerRegistry {
 
     /// Records the latest membership in this node's log, which is empty if there is none.
     pub(crate) fn record_membership(&self, stored: &StoredMembership) {
-        self.membership_index_plus_one.store(
-            stored.log_id().map_or(0, |id| id.index + 1),
-            Ordering::Relaxed,
-        );
+        self.membership_index_plus_one
+            .store(stored.log_id().map_or(0, |id| id.index + 1), Ordering::Relaxed);
         let listed =
             |(id, member): (&u64, &Member)| (*id, (member.name.clone(), member.peer.clone()));
         *self.listed_members.lock() = stored.nodes().map(listed).collect();
@@ -312,10 +276,7 @@ impl PeerRegistry {
         if let Some(process) = self.process(id) {
             self.regressed_processes.lock().insert(id, process);
         }
-        if self
-            .log_throttle
-            .should_log(format!("{member} log regression"))
-        {
+        if self.log_throttle.should_log(format!("{member} log regression")) {
             tracing::warn!(
                 %member,
                 "a member is missing log entries that it had acknowledged. Either an older copy \
@@ -350,19 +311,13 @@ impl PeerRegistry {
 
     /// Returns the current process of member `id`, or `None` if it has not sent its node info.
     pub(crate) fn process(&self, id: u64) -> Option<ProcessV1> {
-        self.processes
-            .lock()
-            .get(&id)
-            .and_then(|process| *process.borrow())
+        self.processes.lock().get(&id).and_then(|process| *process.borrow())
     }
 
     /// Returns whether member `id` has open connections to this node. The kernel closes the
     /// connections of a dead process.
     pub(crate) fn is_connected(&self, id: u64) -> bool {
-        self.processes
-            .lock()
-            .get(&id)
-            .is_some_and(|process| process.receiver_count() > 0)
+        self.processes.lock().get(&id).is_some_and(|process| process.receiver_count() > 0)
     }
 
     /// Returns the highest feature level that member `id` supports, or `None` if it has not
@@ -393,12 +348,7 @@ impl PeerRegistry {
             unresponsive_since.remove(&id);
             return None;
         }
-        Some(
-            unresponsive_since
-                .entry(id)
-                .or_insert_with(Instant::now)
-                .elapsed(),
-        )
+        Some(unresponsive_since.entry(id).or_insert_with(Instant::now).elapsed())
     }
 
     /// Makes `process` the current process of member `id`. Connections from any other process are
@@ -422,18 +372,15 @@ impl PeerRegistry {
     ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
         let process = node_info.process;
         if self.regressed_processes.lock().get(&id) == Some(&process) {
-            return Ok(Err(HandshakeRejection::EmptyNode {
-                name: member.name.clone(),
-            }));
+            return Ok(Err(HandshakeRejection::EmptyNode { name: member.name.clone() }));
         }
         if self.with_process_watch(id, |known| *known.borrow() != Some(process)) {
             let probed =
                 tokio::time::timeout(PROBE_TIMEOUT, connect(&member.peer, probe, self.security()))
                     .await;
-            let timed_out = probed.as_ref().map_or(
-                true,
-                |remote| matches!(remote, Err(error) if error.is_timeout()),
-            );
+            let timed_out = probed
+                .as_ref()
+                .map_or(true, |remote| matches!(remote, Err(error) if error.is_timeout()));
             let unresponsive_for = self.record_probe(id, timed_out);
             match probed {
                 Ok(Ok(remote))
@@ -468,10 +415,7 @@ impl PeerRegistry {
                     );
                 }
                 Ok(Err(_)) | Err(_) => {
-                    if self
-                        .log_throttle
-                        .should_log(format!("{member} unreachable"))
-                    {
+                    if self.log_throttle.should_log(format!("{member} unreachable")) {
                         tracing::warn!(
                             %member,
                             "a member connected but is not reachable at its own address. Check \
@@ -484,10 +428,8 @@ impl PeerRegistry {
         }
         self.record_advertised_addresses(id, node_info);
         let permit = self.with_process_watch(id, |known| {
-            (known.receiver_count() < CONNECTIONS_PER_MEMBER_MAX).then(|| ConnectionPermit {
-                current_process: known.subscribe(),
-                process,
-            })
+            (known.receiver_count() < CONNECTIONS_PER_MEMBER_MAX)
+                .then(|| ConnectionPermit { current_process: known.subscribe(), process })
         });
         permit.map(Ok).ok_or_else(|| {
             io::Error::other(format!(
@@ -523,9 +465,7 @@ pub(crate) fn check_candidate(from: u64, vote: VoteV1, current: VoteV1) -> io::R
 /// Same as [`check_candidate`].
 pub(crate) fn check_leader(from: u64, vote: VoteV1, current: VoteV1) -> io::Result<()> {
     if !vote.committed {
-        return Err(invalid_data(format!(
-            "node {from} acts as leader with an uncommitted vote"
-        )));
+        return Err(invalid_data(format!("node {from} acts as leader with an uncommitted vote")));
     }
     check_sender_vote(from, vote, current)
 }

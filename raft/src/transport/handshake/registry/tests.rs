@@ -7,26 +7,16 @@ use crate::transport::socket::tcp::TcpListener;
 use crate::types::raft::{LogId, Membership};
 
 fn process(incarnation: u64) -> ProcessV1 {
-    ProcessV1 {
-        incarnation,
-        level_max: LEVEL_OLDEST,
-    }
+    ProcessV1 { incarnation, level_max: LEVEL_OLDEST }
 }
 
 /// Starts node 2, which serves handshakes on a fresh address.
 async fn spawn_member(incarnation: u64) -> (Member, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let member = Member::new("n2", listener.local_addr().unwrap().to_string());
-    let registry = PeerRegistry {
-        local_process: process(incarnation),
-        ..PeerRegistry::default()
-    };
+    let registry = PeerRegistry { local_process: process(incarnation), ..PeerRegistry::default() };
     let task = tokio::spawn(async move {
-        let local = LocalIdentity {
-            cluster_id: 7,
-            node_id: 2,
-            name: "n2",
-        };
+        let local = LocalIdentity { cluster_id: 7, node_id: 2, name: "n2" };
         loop {
             let (stream, _) = listener.accept().await.unwrap();
             drop(server::accept_handshake(stream, &local, &registry).await);
@@ -46,14 +36,7 @@ async fn admit(
         peer: String::new(),
         http: String::new(),
     };
-    registry
-        .admit(
-            2,
-            member,
-            &node_info,
-            &HandshakeV1::new(Channel::Control, 7, 1, "n1", 2),
-        )
-        .await
+    registry.admit(2, member, &node_info, &HandshakeV1::new(Channel::Control, 7, 1, "n1", 2)).await
 }
 
 #[tokio::test]
@@ -62,12 +45,7 @@ async fn admits_process_at_listed_address_and_rejects_copy() {
     let registry = PeerRegistry::default();
     let permit = admit(&registry, &peer, 5).await.unwrap().unwrap();
     let copy = admit(&registry, &peer, 6).await.unwrap().err().unwrap();
-    assert_eq!(
-        copy,
-        HandshakeRejection::DuplicateProcess {
-            address: peer.peer.clone()
-        }
-    );
+    assert_eq!(copy, HandshakeRejection::DuplicateProcess { address: peer.peer.clone() });
 
     // The original stops responding but its connection is still open, so the decision is deferred.
     original.abort();
@@ -88,20 +66,12 @@ async fn rejects_regressed_process_but_admits_its_successor() {
     drop(admit(&registry, &peer, 5).await.unwrap().unwrap());
     registry.record_log_regression(2, &peer);
     let rejection = admit(&registry, &peer, 5).await.unwrap().err().unwrap();
-    assert_eq!(
-        rejection,
-        HandshakeRejection::EmptyNode {
-            name: "n2".to_owned()
-        }
-    );
+    assert_eq!(rejection, HandshakeRejection::EmptyNode { name: "n2".to_owned() });
 
     let rejected_node = PeerRegistry::default();
     rejected_node.record_admission_result(
         1,
-        Some(&ConnectError::Rejected {
-            address: String::new(),
-            rejection,
-        }),
+        Some(&ConnectError::Rejected { address: String::new(), rejection }),
     );
     assert_eq!(rejected_node.wait_for_regression_report().await, 1);
 
@@ -131,10 +101,8 @@ async fn dials_address_from_current_membership() {
     let handshake = HandshakeV1::new(Channel::Control, 7, 1, "n1", 2);
     assert!(registry.dial_any("", &handshake).await.is_err());
     let membership = Membership::new(vec![[2].into()], BTreeMap::from([(2, peer)])).unwrap();
-    registry.record_membership(&StoredMembership::new(
-        Some(LogId::new_term_index(1, 1)),
-        membership,
-    ));
+    registry
+        .record_membership(&StoredMembership::new(Some(LogId::new_term_index(1, 1)), membership));
     for stale_address in ["", "127.0.0.1:1"] {
         registry.dial_any(stale_address, &handshake).await.unwrap();
     }
@@ -144,22 +112,11 @@ async fn dials_address_from_current_membership() {
 fn tracks_feature_level_per_member() {
     let registry = PeerRegistry::default();
     for (id, level_max) in [(2, LEVEL_OLDEST + 2), (3, LEVEL_OLDEST + 1)] {
-        registry.set_process(
-            id,
-            ProcessV1 {
-                level_max,
-                ..process(1)
-            },
-        );
+        registry.set_process(id, ProcessV1 { level_max, ..process(1) });
     }
-    for (level, id, expected) in [
-        (0, 4, false),
-        (1, 2, false),
-        (1, 3, false),
-        (1, 4, true),
-        (2, 2, false),
-        (2, 3, true),
-    ] {
+    for (level, id, expected) in
+        [(0, 4, false), (1, 2, false), (1, 3, false), (1, 4, true), (2, 2, false), (2, 3, true)]
+    {
         let level = LEVEL_OLDEST + level;
         assert_eq!(
             registry.may_not_support_level(level, id),
@@ -171,18 +128,10 @@ fn tracks_feature_level_per_member() {
 
 #[test]
 fn vote_must_be_for_sender_with_plausible_term() {
-    let vote = |term, node_id, committed| VoteV1 {
-        term,
-        node_id,
-        committed,
-    };
+    let vote = |term, node_id, committed| VoteV1 { term, node_id, committed };
     let current = vote(5, 1, true);
     for committed in [false, true] {
-        let check = if committed {
-            check_leader
-        } else {
-            check_candidate
-        };
+        let check = if committed { check_leader } else { check_candidate };
         check(2, vote(6, 2, committed), current).unwrap();
         // A stale term is allowed. Raft responds with the newer one.
         check(2, vote(1, 2, committed), current).unwrap();

@@ -284,43 +284,23 @@ impl WriteRejectionV1 {
     /// Returns the closest rejection that a peer with protocol `version` can decode.
     pub(crate) fn for_version(self, version: u16) -> Self {
         match self {
-            Self::MemoryFull { memory_bytes_max } if version < 11 => Self::StorageFull {
-                data_bytes_max: memory_bytes_max,
-            },
+            Self::MemoryFull { memory_bytes_max } if version < 11 => {
+                Self::StorageFull { data_bytes_max: memory_bytes_max }
+            }
             other => other,
         }
     }
 }
 
 impl From<CommittedWrite> for WriteOutcomeV1 {
-    fn from(
-        CommittedWrite {
-            revision,
-            reply,
-            replayed,
-        }: CommittedWrite,
-    ) -> Self {
-        Self {
-            revision,
-            reply,
-            replayed,
-        }
+    fn from(CommittedWrite { revision, reply, replayed }: CommittedWrite) -> Self {
+        Self { revision, reply, replayed }
     }
 }
 
 impl From<WriteOutcomeV1> for CommittedWrite {
-    fn from(
-        WriteOutcomeV1 {
-            revision,
-            reply,
-            replayed,
-        }: WriteOutcomeV1,
-    ) -> Self {
-        Self {
-            revision,
-            reply,
-            replayed,
-        }
+    fn from(WriteOutcomeV1 { revision, reply, replayed }: WriteOutcomeV1) -> Self {
+        Self { revision, reply, replayed }
     }
 }
 
@@ -332,24 +312,15 @@ impl From<ProposeError> for WriteRejectionV1 {
             ProposeError::MemoryFull { memory_bytes_max } => Self::MemoryFull { memory_bytes_max },
             ProposeError::Overloaded => Self::Overloaded,
             ProposeError::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
-            ProposeError::LowDiskSpace {
-                free_bytes,
-                free_min,
-            } => Self::DiskLow {
-                free_bytes,
-                free_min,
-            },
-            ProposeError::IdempotencyTableFull {
-                cached_responses,
-                expires_in_ms,
-            } => Self::IdempotencyTableFull {
-                cached_responses,
-                expires_in_ms,
-            },
-            ProposeError::Unreadable(reason) => Self::Invalid {
-                field: UNREADABLE_FIELD.to_owned(),
-                reason,
-            },
+            ProposeError::LowDiskSpace { free_bytes, free_min } => {
+                Self::DiskLow { free_bytes, free_min }
+            }
+            ProposeError::IdempotencyTableFull { cached_responses, expires_in_ms } => {
+                Self::IdempotencyTableFull { cached_responses, expires_in_ms }
+            }
+            ProposeError::Unreadable(reason) => {
+                Self::Invalid { field: UNREADABLE_FIELD.to_owned(), reason }
+            }
             ProposeError::Invalid { field, reason } => Self::Invalid { field, reason },
         }
     }
@@ -367,20 +338,12 @@ impl From<WriteRejectionV1> for ProposeError {
             }
             WriteRejectionV1::Overloaded => Self::Overloaded,
             WriteRejectionV1::OutcomeUnknown(reason) => Self::OutcomeUnknown(reason),
-            WriteRejectionV1::DiskLow {
-                free_bytes,
-                free_min,
-            } => Self::LowDiskSpace {
-                free_bytes,
-                free_min,
-            },
-            WriteRejectionV1::IdempotencyTableFull {
-                cached_responses,
-                expires_in_ms,
-            } => Self::IdempotencyTableFull {
-                cached_responses,
-                expires_in_ms,
-            },
+            WriteRejectionV1::DiskLow { free_bytes, free_min } => {
+                Self::LowDiskSpace { free_bytes, free_min }
+            }
+            WriteRejectionV1::IdempotencyTableFull { cached_responses, expires_in_ms } => {
+                Self::IdempotencyTableFull { cached_responses, expires_in_ms }
+            }
             WriteRejectionV1::Invalid { field, reason } if field == UNREADABLE_FIELD => {
                 Self::Unreadable(reason)
             }
@@ -413,30 +376,14 @@ pub(crate) struct DigestV1 {
 }
 
 impl From<StateDigest> for DigestV1 {
-    fn from(
-        StateDigest {
-            recomputed,
-            incremental,
-        }: StateDigest,
-    ) -> Self {
-        Self {
-            recomputed,
-            incremental,
-        }
+    fn from(StateDigest { recomputed, incremental }: StateDigest) -> Self {
+        Self { recomputed, incremental }
     }
 }
 
 impl From<DigestV1> for StateDigest {
-    fn from(
-        DigestV1 {
-            recomputed,
-            incremental,
-        }: DigestV1,
-    ) -> Self {
-        Self {
-            recomputed,
-            incremental,
-        }
+    fn from(DigestV1 { recomputed, incremental }: DigestV1) -> Self {
+        Self { recomputed, incremental }
     }
 }
 
@@ -599,11 +546,7 @@ impl RequestV1<'_> {
             committed: request.leader_commit.map(Into::into),
             entries: parts
                 .iter()
-                .map(|(log_id, kind, body)| EntryV1 {
-                    log_id: *log_id,
-                    kind: *kind,
-                    body,
-                })
+                .map(|(log_id, kind, body)| EntryV1 { log_id: *log_id, kind: *kind, body })
                 .collect(),
         };
         crate::transport::frame::encode("append", id, &RequestV1::Append(append))
@@ -628,10 +571,7 @@ impl AppendV1<'_> {
         for entry in self.entries {
             let (index, term) =
                 previous.map_or((Some(0), 0), |id| (id.index.checked_add(1), id.term));
-            let LogIdV1 {
-                term: entry_term,
-                index: entry_index,
-            } = entry.log_id;
+            let LogIdV1 { term: entry_term, index: entry_index } = entry.log_id;
             if Some(entry_index) != index || !(term..=self.vote.term).contains(&entry_term) {
                 let message = format!(
                     "entry {entry_index} of term {entry_term} does not follow {previous:?}"
@@ -640,10 +580,7 @@ impl AppendV1<'_> {
             }
             previous = Some(entry.log_id);
             let payload = payload_from_parts(entry.kind, Bytes::copy_from_slice(entry.body))?;
-            entries.push(Entry {
-                log_id: entry.log_id.into(),
-                payload,
-            });
+            entries.push(Entry { log_id: entry.log_id.into(), payload });
         }
         Ok(AppendEntriesRequest {
             vote: self.vote.into(),

@@ -29,28 +29,15 @@ use crate::types::member_change::{Change, ChangeMode, ChangeOutcome, MemberSumma
 use crate::types::member_change_error::{ChangeError, Risk};
 use crate::types::raft::{LogId, Membership, Vote};
 
-const VOTE: VoteV1 = VoteV1 {
-    term: 3,
-    node_id: 2,
-    committed: true,
-};
-const DIGEST: DigestV1 = DigestV1 {
-    recomputed: 1,
-    incremental: 2,
-};
-const LOG_ID: Option<LogIdV1> = Some(LogIdV1 {
-    term: 3,
-    index: 258,
-});
+const VOTE: VoteV1 = VoteV1 { term: 3, node_id: 2, committed: true };
+const DIGEST: DigestV1 = DigestV1 { recomputed: 1, incremental: 2 };
+const LOG_ID: Option<LogIdV1> = Some(LogIdV1 { term: 3, index: 258 });
 
 /// Sample values, each with its name in the golden file.
 type Samples<T> = Vec<(&'static str, T)>;
 
 fn wrap<T, U>(samples: Samples<T>, wrapper: impl Fn(T) -> U) -> Samples<U> {
-    samples
-        .into_iter()
-        .map(|(name, sample)| (name, wrapper(sample)))
-        .collect()
+    samples.into_iter().map(|(name, sample)| (name, wrapper(sample))).collect()
 }
 
 fn members() -> Vec<(u64, MemberAddressV1)> {
@@ -59,11 +46,7 @@ fn members() -> Vec<(u64, MemberAddressV1)> {
 
 fn change_requests() -> Samples<RequestV1<'static>> {
     let change = |change| {
-        RequestV1::Change(ChangeRequest {
-            change,
-            accepted: None,
-            mode: ChangeMode::Apply,
-        })
+        RequestV1::Change(ChangeRequest { change, accepted: None, mode: ChangeMode::Apply })
     };
     let dry_run = |risk| {
         RequestV1::Change(ChangeRequest {
@@ -83,18 +66,9 @@ fn change_requests() -> Samples<RequestV1<'static>> {
                 replaces: Some(member()),
             }),
         ),
-        (
-            "change, promote",
-            change(Change::Promote { member: member() }),
-        ),
-        (
-            "change, demote",
-            change(Change::Demote { member: member() }),
-        ),
-        (
-            "change, remove",
-            change(Change::Remove { member: member() }),
-        ),
+        ("change, promote", change(Change::Promote { member: member() })),
+        ("change, demote", change(Change::Demote { member: member() })),
+        ("change, remove", change(Change::Remove { member: member() })),
         (
             "change, update address",
             change(Change::UpdateAddress {
@@ -105,38 +79,19 @@ fn change_requests() -> Samples<RequestV1<'static>> {
         ),
         ("change, transfer", change(Change::Transfer { to: None })),
         ("change, upgrade", change(Change::Upgrade)),
-        (
-            "change, dry run accepting quorum risk",
-            dry_run(Risk::Quorum),
-        ),
-        (
-            "change, dry run accepting even voters",
-            dry_run(Risk::EvenVoters),
-        ),
-        (
-            "change, dry run accepting no downgrade",
-            dry_run(Risk::Downgrade),
-        ),
+        ("change, dry run accepting quorum risk", dry_run(Risk::Quorum)),
+        ("change, dry run accepting even voters", dry_run(Risk::EvenVoters)),
+        ("change, dry run accepting no downgrade", dry_run(Risk::Downgrade)),
     ]
 }
 
 fn requests() -> Samples<RequestV1<'static>> {
-    let vote = VoteRequestV1 {
-        vote: VOTE,
-        last_log_id: LOG_ID,
-        leadership_transfer: true,
-    };
+    let vote = VoteRequestV1 { vote: VOTE, last_log_id: LOG_ID, leadership_transfer: true };
 
-    let voter = Member {
-        http: "h:2".into(),
-        ..Member::new("a", "h:1")
-    };
+    let voter = Member { http: "h:2".into(), ..Member::new("a", "h:1") };
     let membership =
         Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, voter)])).unwrap();
-    let membership = StoredMembershipV2 {
-        log_id: LOG_ID,
-        membership: (&membership).into(),
-    };
+    let membership = StoredMembershipV2 { log_id: LOG_ID, membership: (&membership).into() };
     let join = |reserved_id| {
         RequestV1::Join(JoinRequest {
             name: "a".into(),
@@ -148,14 +103,7 @@ fn requests() -> Samples<RequestV1<'static>> {
             level: 4,
         })
     };
-    let entry = |kind, body| EntryV1 {
-        log_id: LogIdV1 {
-            term: 3,
-            index: 259,
-        },
-        kind,
-        body,
-    };
+    let entry = |kind, body| EntryV1 { log_id: LogIdV1 { term: 3, index: 259 }, kind, body };
     let mut requests = vec![
         ("vote", RequestV1::Vote(vote)),
         (
@@ -175,95 +123,37 @@ fn requests() -> Samples<RequestV1<'static>> {
                 entries: vec![entry(0, b""), entry(1, b"a command")],
             }),
         ),
-        (
-            "transfer leader",
-            RequestV1::TransferLeader {
-                from: VOTE,
-                to: 1,
-                last_log_id: LOG_ID,
-            },
-        ),
+        ("transfer leader", RequestV1::TransferLeader { from: VOTE, to: 1, last_log_id: LOG_ID }),
         ("read index", RequestV1::ReadIndex { sender_vote: VOTE }),
         ("status", RequestV1::Status),
-        (
-            "write",
-            RequestV1::Write {
-                command: b"a command",
-            },
-        ),
+        ("write", RequestV1::Write { command: b"a command" }),
         (
             "snapshot begin",
-            RequestV1::SnapshotBegin {
-                vote: VOTE,
-                last_log_id: LOG_ID,
-                membership,
-            },
+            RequestV1::SnapshotBegin { vote: VOTE, last_log_id: LOG_ID, membership },
         ),
-        (
-            "snapshot manifest",
-            RequestV1::SnapshotManifest { bytes: b"files" },
-        ),
-        (
-            "snapshot chunk",
-            RequestV1::SnapshotChunk {
-                bytes: b"some bytes",
-            },
-        ),
+        ("snapshot manifest", RequestV1::SnapshotManifest { bytes: b"files" }),
+        ("snapshot chunk", RequestV1::SnapshotChunk { bytes: b"some bytes" }),
         ("snapshot end", RequestV1::SnapshotEnd),
-        (
-            "fetch checkpoint",
-            RequestV1::FetchCheckpoint { index_min: 258 },
-        ),
+        ("fetch checkpoint", RequestV1::FetchCheckpoint { index_min: 258 }),
         (
             "bootstrap, query",
-            RequestV1::Bootstrap(BootstrapRequestV1 {
-                cluster_id: None,
-                members: members(),
-            }),
+            RequestV1::Bootstrap(BootstrapRequestV1 { cluster_id: None, members: members() }),
         ),
         (
             "bootstrap, invite",
-            RequestV1::Bootstrap(BootstrapRequestV1 {
-                cluster_id: Some(7),
-                members: members(),
-            }),
+            RequestV1::Bootstrap(BootstrapRequestV1 { cluster_id: Some(7), members: members() }),
         ),
         ("current vote", RequestV1::CurrentVote),
         ("clock", RequestV1::Clock),
         ("join", join(None)),
         ("join, with a reservation", join(Some(258))),
-        (
-            "admin",
-            RequestV1::Admin {
-                topic: "logs",
-                payload: b"a question",
-            },
-        ),
+        ("admin", RequestV1::Admin { topic: "logs", payload: b"a question" }),
         ("state hash", RequestV1::StateHash { index: 258 }),
-        (
-            "state differs",
-            RequestV1::StateDiffers {
-                index: 258,
-                agreed: DIGEST,
-            },
-        ),
-        (
-            "renew sessions",
-            RequestV1::RenewSessions {
-                sender_vote: VOTE,
-                ids: vec![258],
-            },
-        ),
+        ("state differs", RequestV1::StateDiffers { index: 258, agreed: DIGEST }),
+        ("renew sessions", RequestV1::RenewSessions { sender_vote: VOTE, ids: vec![258] }),
         ("session time left", RequestV1::SessionTimeLeft { id: 258 }),
         ("capacity", RequestV1::Capacity),
-        (
-            "write, traced",
-            RequestV1::WriteTraced {
-                command: b"c",
-                trace_id: 258,
-                span_id: 3,
-            },
-        ),
+        ("write, traced", RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 }),
     ];
     requests.extend(change_requests());
     requests
@@ -299,22 +189,10 @@ fn range_results() -> Vec<TxnResult> {
         session: Some(258),
     };
     vec![
-        TxnResult::Set {
-            previous: Some(entry.clone()),
-        },
-        TxnResult::RangeDeleted {
-            keys: 4,
-            previous: vec![entry.clone()],
-        },
-        TxnResult::Range(RangeResult {
-            entries: vec![entry],
-            has_more: true,
-            count: 5,
-        }),
-        TxnResult::Txn(TxnReply {
-            succeeded: true,
-            results: vec![TxnResult::PastRange],
-        }),
+        TxnResult::Set { previous: Some(entry.clone()) },
+        TxnResult::RangeDeleted { keys: 4, previous: vec![entry.clone()] },
+        TxnResult::Range(RangeResult { entries: vec![entry], has_more: true, count: 5 }),
+        TxnResult::Txn(TxnReply { succeeded: true, results: vec![TxnResult::PastRange] }),
     ]
 }
 
@@ -322,53 +200,29 @@ fn replies() -> Samples<Reply> {
     let txn_errors = vec![
         ("txn failed", TxnError::NotAnInteger),
         ("txn failed, overflow", TxnError::Overflow),
-        (
-            "txn failed, result too large",
-            TxnError::ResultTooLarge { bytes_max: 258 },
-        ),
-        (
-            "txn failed, session",
-            TxnError::Session(258, SessionError::NoSession),
-        ),
+        ("txn failed, result too large", TxnError::ResultTooLarge { bytes_max: 258 }),
+        ("txn failed, session", TxnError::Session(258, SessionError::NoSession)),
         ("txn failed, key not found", TxnError::KeyNotFound),
         ("txn failed, compacted", TxnError::Compacted),
         ("txn failed, future revision", TxnError::FutureRevision),
-        (
-            "txn failed, too many keys",
-            TxnError::TooManyKeys { keys_max: 258 },
-        ),
+        ("txn failed, too many keys", TxnError::TooManyKeys { keys_max: 258 }),
     ];
     let rejections = vec![
         ("rejected, token revoked", Rejection::TokenRevoked),
         ("rejected, token expired", Rejection::TokenExpired),
         ("rejected, foreign session", Rejection::ForeignSession(258)),
         ("rejected", Rejection::QuotaExceeded(258)),
-        (
-            "rejected, too many sessions",
-            Rejection::TooManySessions(258),
-        ),
+        ("rejected, too many sessions", Rejection::TooManySessions(258)),
         ("rejected, too many tokens", Rejection::TooManyTokens(258)),
         ("rejected, token name taken", Rejection::TokenNameTaken),
-        (
-            "rejected, future revision",
-            Rejection::FutureRevision {
-                requested: 258,
-                current: 1,
-            },
-        ),
+        ("rejected, future revision", Rejection::FutureRevision { requested: 258, current: 1 }),
     ];
     let session_errors = vec![
         ("no session", SessionError::NoSession),
         ("session full", SessionError::SessionFull { keys_max: 258 }),
         ("lock taken", SessionError::LockTaken),
-        (
-            "permits mismatch",
-            SessionError::PermitsMismatch { permits: 258 },
-        ),
-        (
-            "too many waiters",
-            SessionError::TooManyWaiters { queue_max: 258 },
-        ),
+        ("permits mismatch", SessionError::PermitsMismatch { permits: 258 }),
+        ("too many waiters", SessionError::TooManyWaiters { queue_max: 258 }),
         ("not held", SessionError::NotHeld),
         ("session ID taken", SessionError::IdTaken),
     ];
@@ -378,33 +232,15 @@ fn replies() -> Samples<Reply> {
         ("deleted", Reply::Deleted { existed: true }),
         ("deleted prefix", Reply::PrefixDeleted { keys: 258 }),
         ("prefix too large", Reply::PrefixTooLarge { keys_max: 258 }),
-        (
-            "precondition failed",
-            Reply::PreconditionFailed { current: Some(258) },
-        ),
-        (
-            "txn",
-            Reply::Txn(Box::new(TxnReply {
-                succeeded: true,
-                results: txn_results(),
-            })),
-        ),
+        ("precondition failed", Reply::PreconditionFailed { current: Some(258) }),
+        ("txn", Reply::Txn(Box::new(TxnReply { succeeded: true, results: txn_results() }))),
         (
             "txn with ranges",
-            Reply::Txn(Box::new(TxnReply {
-                succeeded: false,
-                results: range_results(),
-            })),
+            Reply::Txn(Box::new(TxnReply { succeeded: false, results: range_results() })),
         ),
         ("expired", Reply::Expired { keys: 258 }),
         ("key reused", Reply::KeyReused),
-        (
-            "lock",
-            Reply::Lock {
-                token: 258,
-                granted: true,
-            },
-        ),
+        ("lock", Reply::Lock { token: 258, granted: true }),
         ("added", Reply::Added(-258)),
         ("compacted", Reply::Compacted { revision: 258 }),
         ("hash check", Reply::HashCheck { log_index: 258 }),
@@ -422,52 +258,19 @@ fn replies() -> Samples<Reply> {
 fn write_responses() -> Samples<ResponseV1> {
     let rejections = vec![
         ("write not leader", WriteRejectionV1::NotLeader(None)),
-        (
-            "write storage full",
-            WriteRejectionV1::StorageFull {
-                data_bytes_max: 258,
-            },
-        ),
-        (
-            "write memory full",
-            WriteRejectionV1::MemoryFull {
-                memory_bytes_max: 258,
-            },
-        ),
+        ("write storage full", WriteRejectionV1::StorageFull { data_bytes_max: 258 }),
+        ("write memory full", WriteRejectionV1::MemoryFull { memory_bytes_max: 258 }),
         ("write overloaded", WriteRejectionV1::Overloaded),
-        (
-            "write unknown",
-            WriteRejectionV1::OutcomeUnknown("why".into()),
-        ),
-        (
-            "write disk low",
-            WriteRejectionV1::DiskLow {
-                free_bytes: 1,
-                free_min: 2,
-            },
-        ),
+        ("write unknown", WriteRejectionV1::OutcomeUnknown("why".into())),
+        ("write disk low", WriteRejectionV1::DiskLow { free_bytes: 1, free_min: 2 }),
         (
             "write idempotency table full",
-            WriteRejectionV1::IdempotencyTableFull {
-                cached_responses: 1,
-                expires_in_ms: 2,
-            },
+            WriteRejectionV1::IdempotencyTableFull { cached_responses: 1, expires_in_ms: 2 },
         ),
-        (
-            "write invalid",
-            WriteRejectionV1::Invalid {
-                field: "key".into(),
-                reason: "why".into(),
-            },
-        ),
+        ("write invalid", WriteRejectionV1::Invalid { field: "key".into(), reason: "why".into() }),
     ];
-    let mut results = wrap(replies(), |reply| {
-        Ok(WriteOutcomeV1 {
-            revision: 258,
-            reply,
-            replayed: false,
-        })
-    });
+    let mut results =
+        wrap(replies(), |reply| Ok(WriteOutcomeV1 { revision: 258, reply, replayed: false }));
     results.extend(wrap(rejections, Err));
     wrap(results, ResponseV1::Write)
 }
@@ -475,32 +278,14 @@ fn write_responses() -> Samples<ResponseV1> {
 fn membership_responses() -> Samples<ResponseV1> {
     let bootstraps = vec![
         ("bootstrap empty", BootstrapResponseV1::Empty),
-        (
-            "bootstrap member",
-            BootstrapResponseV1::Member { cluster_id: 258 },
-        ),
-        (
-            "bootstrap list mismatch",
-            BootstrapResponseV1::ListMismatch("a=h:1".into()),
-        ),
-        (
-            "bootstrap invited",
-            BootstrapResponseV1::Invited { cluster_id: 258 },
-        ),
-        (
-            "bootstrap admitted",
-            BootstrapResponseV1::Admitted { cluster_id: 258 },
-        ),
-        (
-            "bootstrap lost",
-            BootstrapResponseV1::Lost { cluster_id: 258 },
-        ),
+        ("bootstrap member", BootstrapResponseV1::Member { cluster_id: 258 }),
+        ("bootstrap list mismatch", BootstrapResponseV1::ListMismatch("a=h:1".into())),
+        ("bootstrap invited", BootstrapResponseV1::Invited { cluster_id: 258 }),
+        ("bootstrap admitted", BootstrapResponseV1::Admitted { cluster_id: 258 }),
+        ("bootstrap lost", BootstrapResponseV1::Lost { cluster_id: 258 }),
         (
             "bootstrap formed with",
-            BootstrapResponseV1::FormedWith {
-                cluster_id: 258,
-                members: "a=h:1".into(),
-            },
+            BootstrapResponseV1::FormedWith { cluster_id: 258, members: "a=h:1".into() },
         ),
         ("bootstrap restored", BootstrapResponseV1::Restored),
     ];
@@ -509,10 +294,7 @@ fn membership_responses() -> Samples<ResponseV1> {
         ("join retry later", JoinResponse::RetryLater("why".into())),
         ("join reserved", JoinResponse::Reserved(reservation())),
         ("join claimed", JoinResponse::Claimed(reservation())),
-        (
-            "join rejected",
-            JoinResponse::Rejected(ChangeError::NoEffect("why".into())),
-        ),
+        ("join rejected", JoinResponse::Rejected(ChangeError::NoEffect("why".into()))),
     ];
     let mut responses = wrap(change_errors(), |error| ResponseV1::Change(Err(error)));
     responses.extend(wrap(bootstraps, ResponseV1::Bootstrap));
@@ -545,67 +327,30 @@ fn responses() -> Samples<ResponseV1> {
     let mut responses = vec![
         (
             "vote",
-            ResponseV1::Vote(VoteResponseV1 {
-                vote: VOTE,
-                granted: true,
-                last_log_id: LOG_ID,
-            }),
+            ResponseV1::Vote(VoteResponseV1 { vote: VOTE, granted: true, last_log_id: LOG_ID }),
         ),
-        (
-            "append success",
-            ResponseV1::Append(AppendResultV1::Success),
-        ),
-        (
-            "append partial success",
-            ResponseV1::Append(AppendResultV1::PartialSuccess(LOG_ID)),
-        ),
-        (
-            "append conflict",
-            ResponseV1::Append(AppendResultV1::Conflict),
-        ),
-        (
-            "append higher vote",
-            ResponseV1::Append(AppendResultV1::HigherVote(VOTE)),
-        ),
-        (
-            "stream matched",
-            ResponseV1::StreamAppend(StreamAppendV1::Matched(LOG_ID)),
-        ),
+        ("append success", ResponseV1::Append(AppendResultV1::Success)),
+        ("append partial success", ResponseV1::Append(AppendResultV1::PartialSuccess(LOG_ID))),
+        ("append conflict", ResponseV1::Append(AppendResultV1::Conflict)),
+        ("append higher vote", ResponseV1::Append(AppendResultV1::HigherVote(VOTE))),
+        ("stream matched", ResponseV1::StreamAppend(StreamAppendV1::Matched(LOG_ID))),
         (
             "stream conflict",
             ResponseV1::StreamAppend(StreamAppendV1::Conflict(LogIdV1 { term: 1, index: 2 })),
         ),
-        (
-            "stream higher vote",
-            ResponseV1::StreamAppend(StreamAppendV1::HigherVote(VOTE)),
-        ),
+        ("stream higher vote", ResponseV1::StreamAppend(StreamAppendV1::HigherVote(VOTE))),
         ("transfer leader", ResponseV1::TransferLeader),
         ("read index", ResponseV1::ReadIndex(Ok(258))),
-        (
-            "read not leader",
-            ResponseV1::ReadIndex(Err(ReadRejectionV1::NotLeader(Some(2)))),
-        ),
-        (
-            "read no quorum",
-            ResponseV1::ReadIndex(Err(ReadRejectionV1::NoQuorum)),
-        ),
+        ("read not leader", ResponseV1::ReadIndex(Err(ReadRejectionV1::NotLeader(Some(2))))),
+        ("read no quorum", ResponseV1::ReadIndex(Err(ReadRejectionV1::NoQuorum))),
         ("status", ResponseV1::Status(Box::new(status))),
         ("snapshot", ResponseV1::Snapshot { vote: VOTE }),
-        (
-            "snapshot offsets",
-            ResponseV1::SnapshotOffsets(vec![258, 0]),
-        ),
-        (
-            "snapshot file mismatch",
-            ResponseV1::SnapshotFileMismatch { index: 2 },
-        ),
+        ("snapshot offsets", ResponseV1::SnapshotOffsets(vec![258, 0])),
+        ("snapshot file mismatch", ResponseV1::SnapshotFileMismatch { index: 2 }),
         ("failed", ResponseV1::Failed("why".into())),
         ("current vote", ResponseV1::CurrentVote(VOTE)),
         ("clock known", ResponseV1::Clock(ClockV1::Known(258))),
-        (
-            "clock estimated",
-            ResponseV1::Clock(ClockV1::Estimated(258)),
-        ),
+        ("clock estimated", ResponseV1::Clock(ClockV1::Estimated(258))),
         ("changed", ResponseV1::Change(Ok(change_outcome()))),
         ("admin", ResponseV1::Admin(Bytes::from_static(b"an answer"))),
         ("state differs", ResponseV1::StateDiffers),
@@ -623,10 +368,7 @@ fn responses() -> Samples<ResponseV1> {
             }),
         ),
         ("sessions not renewed", ResponseV1::RenewSessions(None)),
-        (
-            "sessions renewed",
-            ResponseV1::RenewSessions(Some(vec![258])),
-        ),
+        ("sessions renewed", ResponseV1::RenewSessions(Some(vec![258]))),
         ("stopped", ResponseV1::Stopped),
     ];
     responses.extend(wrap(hashes, ResponseV1::StateHash));
@@ -636,12 +378,7 @@ fn responses() -> Samples<ResponseV1> {
 }
 
 fn change_outcome() -> ChangeOutcome {
-    let member = MemberSummary {
-        id: 1,
-        name: "a".into(),
-        is_voter: true,
-        is_reachable: false,
-    };
+    let member = MemberSummary { id: 1, name: "a".into(), is_voter: true, is_reachable: false };
     ChangeOutcome {
         before: vec![member],
         after: Vec::new(),
@@ -652,11 +389,7 @@ fn change_outcome() -> ChangeOutcome {
 }
 
 fn reservation() -> ReservationV1 {
-    ReservationV1 {
-        cluster_id: 258,
-        id: 1,
-        members: members(),
-    }
+    ReservationV1 { cluster_id: 258, id: 1, members: members() }
 }
 
 fn change_errors() -> Samples<ChangeError> {
@@ -665,62 +398,24 @@ fn change_errors() -> Samples<ChangeError> {
         ("change not leader", ChangeError::NotLeader(Some(2))),
         (
             "change unknown member",
-            ChangeError::UnknownMember {
-                member: "a".into(),
-                members: "b, c".into(),
-            },
+            ChangeError::UnknownMember { member: "a".into(), members: "b, c".into() },
         ),
-        (
-            "change name taken",
-            ChangeError::NameTaken {
-                name: "a".into(),
-                id: 1,
-            },
-        ),
+        ("change name taken", ChangeError::NameTaken { name: "a".into(), id: 1 }),
         (
             "change address taken",
-            ChangeError::AddressTaken {
-                address: "h:1".into(),
-                by: "a".into(),
-            },
+            ChangeError::AddressTaken { address: "h:1".into(), by: "a".into() },
         ),
-        (
-            "change invalid",
-            ChangeError::Invalid {
-                field: "name".into(),
-                reason: reason(),
-            },
-        ),
+        ("change invalid", ChangeError::Invalid { field: "name".into(), reason: reason() }),
         ("change no effect", ChangeError::NoEffect(reason())),
-        (
-            "change risky",
-            ChangeError::Risky {
-                risk: Risk::EvenVoters,
-                explanation: reason(),
-            },
-        ),
+        ("change risky", ChangeError::Risky { risk: Risk::EvenVoters, explanation: reason() }),
         ("change impossible", ChangeError::Impossible(reason())),
         (
             "change not caught up",
-            ChangeError::NotCaughtUp {
-                member: "a".into(),
-                lag_entries: 2,
-                lag_max: 1,
-            },
+            ChangeError::NotCaughtUp { member: "a".into(), lag_entries: 2, lag_max: 1 },
         ),
-        (
-            "change unreachable",
-            ChangeError::Unreachable { member: "a".into() },
-        ),
+        ("change unreachable", ChangeError::Unreachable { member: "a".into() }),
         ("change in progress", ChangeError::InProgress(reason())),
-        (
-            "change no quorum",
-            ChangeError::NoQuorum {
-                reachable: 1,
-                voters: 3,
-                quorum: 2,
-            },
-        ),
+        ("change no quorum", ChangeError::NoQuorum { reachable: 1, voters: 3, quorum: 2 }),
         ("change level too low", ChangeError::LevelTooLow(reason())),
         ("change unknown", ChangeError::OutcomeUnknown(reason())),
     ]
@@ -742,37 +437,14 @@ fn handshakes() -> Vec<HandshakeV1> {
 fn handshake_responses() -> Samples<HandshakeResponseV1> {
     let rejections = vec![
         ("rejected, not Hearth", HandshakeRejection::NotHearth),
-        (
-            "rejected, version",
-            HandshakeRejection::Version {
-                supported_min: 1,
-                supported_max: 2,
-            },
-        ),
-        (
-            "rejected, cluster mismatch",
-            HandshakeRejection::ClusterMismatch,
-        ),
-        (
-            "rejected, node mismatch",
-            HandshakeRejection::NodeMismatch {
-                name: "b".into(),
-                id: 3,
-            },
-        ),
-        (
-            "rejected, empty node",
-            HandshakeRejection::EmptyNode { name: "b".into() },
-        ),
-        (
-            "rejected, not a member",
-            HandshakeRejection::NotMember { name: "b".into() },
-        ),
+        ("rejected, version", HandshakeRejection::Version { supported_min: 1, supported_max: 2 }),
+        ("rejected, cluster mismatch", HandshakeRejection::ClusterMismatch),
+        ("rejected, node mismatch", HandshakeRejection::NodeMismatch { name: "b".into(), id: 3 }),
+        ("rejected, empty node", HandshakeRejection::EmptyNode { name: "b".into() }),
+        ("rejected, not a member", HandshakeRejection::NotMember { name: "b".into() }),
         (
             "rejected, duplicate process",
-            HandshakeRejection::DuplicateProcess {
-                address: "h:1".into(),
-            },
+            HandshakeRejection::DuplicateProcess { address: "h:1".into() },
         ),
         ("rejected, TLS required", HandshakeRejection::TlsRequired),
         (
@@ -786,13 +458,8 @@ fn handshake_responses() -> Samples<HandshakeResponseV1> {
 }
 
 fn admissions() -> [(&'static str, AdmissionV1); 2] {
-    let rejection = HandshakeRejection::DuplicateProcess {
-        address: "h:1".into(),
-    };
-    [
-        ("admitted", AdmissionV1::Admitted),
-        ("rejected", AdmissionV1::Rejected(rejection)),
-    ]
+    let rejection = HandshakeRejection::DuplicateProcess { address: "h:1".into() };
+    [("admitted", AdmissionV1::Admitted), ("rejected", AdmissionV1::Rejected(rejection))]
 }
 
 fn encode_all<T: Serialize>(
@@ -800,10 +467,7 @@ fn encode_all<T: Serialize>(
     samples: impl IntoIterator<Item = (impl Display, T)>,
 ) -> Vec<(String, Vec<u8>)> {
     let encoded = samples.into_iter().map(|(name, message)| {
-        (
-            format!("{kind} {name}"),
-            codec::encode("message", &message).unwrap(),
-        )
+        (format!("{kind} {name}"), codec::encode("message", &message).unwrap())
     });
     encoded.collect()
 }
@@ -811,10 +475,7 @@ fn encode_all<T: Serialize>(
 /// Returns the name and encoding of every sample message.
 fn encoded_messages() -> Vec<(String, Vec<u8>)> {
     let node_info = NodeInfoV1 {
-        process: ProcessV1 {
-            incarnation: 258,
-            level_max: 5,
-        },
+        process: ProcessV1 { incarnation: 258, level_max: 5 },
         membership: 258,
         peer: "h:1".into(),
         http: "h:2".into(),
@@ -822,10 +483,7 @@ fn encoded_messages() -> Vec<(String, Vec<u8>)> {
     [
         encode_all("request", requests()),
         encode_all("response", responses()),
-        encode_all(
-            "handshake",
-            handshakes().into_iter().map(|it| (it.channel, it)),
-        ),
+        encode_all("handshake", handshakes().into_iter().map(|it| (it.channel, it))),
         encode_all("handshake-response", handshake_responses()),
         encode_all("node-info", [("of a member", node_info)]),
         encode_all("admission", admissions()),
@@ -852,26 +510,14 @@ fn golden_bytes() {
             Some("admission") => reencode::<AdmissionV1>(bytes),
             _ => reencode::<HandshakeResponseV1>(bytes),
         };
-        assert_eq!(
-            reencoded.ok().as_ref(),
-            Some(bytes),
-            "{name} does not round-trip"
-        );
+        assert_eq!(reencoded.ok().as_ref(), Some(bytes), "{name} does not round-trip");
     }
 }
 
 #[test]
 fn version_10_gets_memory_quota_as_data_quota() {
-    let full = |version| {
-        WriteRejectionV1::MemoryFull {
-            memory_bytes_max: 7,
-        }
-        .for_version(version)
-    };
-    assert!(matches!(
-        full(10),
-        WriteRejectionV1::StorageFull { data_bytes_max: 7 }
-    ));
+    let full = |version| WriteRejectionV1::MemoryFull { memory_bytes_max: 7 }.for_version(version);
+    assert!(matches!(full(10), WriteRejectionV1::StorageFull { data_bytes_max: 7 }));
     assert!(matches!(full(11), WriteRejectionV1::MemoryFull { .. }));
 }
 
@@ -923,10 +569,7 @@ fn append_requests_round_trip() {
     ];
     let entries: Vec<Entry> = (5..)
         .zip(payloads)
-        .map(|(index, payload)| Entry {
-            log_id: LogId::new_term_index(2, index),
-            payload,
-        })
+        .map(|(index, payload)| Entry { log_id: LogId::new_term_index(2, index), payload })
         .collect();
     let request = AppendEntriesRequest {
         vote: Vote::new_committed(2, 1),
@@ -962,10 +605,8 @@ fn append_requests_round_trip() {
 fn decoders_never_panic_or_overallocate() {
     const ALLOCATION_BYTES_MAX: usize = (1 << 20) + (64 << 10);
     let mut rng = StdRng::seed_from_u64(seed());
-    let mut valid_messages: Vec<Vec<u8>> = encoded_messages()
-        .into_iter()
-        .map(|(_, bytes)| bytes)
-        .collect();
+    let mut valid_messages: Vec<Vec<u8>> =
+        encoded_messages().into_iter().map(|(_, bytes)| bytes).collect();
     valid_messages.push(Command::encode(&Op::delete("k")).unwrap().bytes().to_vec());
     valid_messages.push(sample_batch().bytes().to_vec());
     allocations::reset();
@@ -973,20 +614,13 @@ fn decoders_never_panic_or_overallocate() {
         let mut bytes = valid_messages[rng.random_range(0..valid_messages.len())].clone();
         mutate(&mut bytes, &mut rng);
         drop(codec::decode::<HandshakeV1>("handshake", &bytes));
-        drop(codec::decode::<HandshakeResponseV1>(
-            "handshake response",
-            &bytes,
-        ));
+        drop(codec::decode::<HandshakeResponseV1>("handshake response", &bytes));
         drop(codec::decode::<NodeInfoV1>("process", &bytes));
         drop(codec::decode::<AdmissionV1>("admission", &bytes));
         drop(codec::decode::<ResponseV1>("response", &bytes));
         match codec::decode("request", &bytes) {
             Ok(RequestV1::Append(append)) => drop(append.into_request()),
-            Ok(RequestV1::SnapshotBegin {
-                last_log_id,
-                membership,
-                ..
-            }) => {
+            Ok(RequestV1::SnapshotBegin { last_log_id, membership, .. }) => {
                 drop(snapshot_meta(last_log_id, membership));
             }
             _ => {}

@@ -60,9 +60,8 @@ const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 /// Salt for domain separation: the same secret yields a different key in any other use.
 const KEY_SALT: &[u8] = b"hearth peers, version 1";
 /// The PKCS #8 prefix that precedes the 32 bytes of an Ed25519 key (RFC 8410, section 7).
-const ED25519_PKCS8_PREFIX: [u8; 16] = [
-    0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
-];
+const ED25519_PKCS8_PREFIX: [u8; 16] =
+    [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 /// The first byte of a TLS connection. A plaintext peer frame starts with 0.
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// Placeholder server name. rustls requires one for every connection, but it is never resolved or
@@ -124,10 +123,8 @@ impl PeerIdentity {
         let Self::Certificate(certificate) = self else {
             return true;
         };
-        let (certificate, name) = (
-            ParsedCertificate::try_from(certificate),
-            ServerName::try_from(name),
-        );
+        let (certificate, name) =
+            (ParsedCertificate::try_from(certificate), ServerName::try_from(name));
         matches!((certificate, name), (Ok(certificate), Ok(name))
             if verify_server_name(&certificate, &name).is_ok())
     }
@@ -178,22 +175,14 @@ impl PeerSecurity {
 
     async fn accept(&self, stream: TcpStream) -> io::Result<PeerStream> {
         let tls = self.tls.load_full();
-        let stream = tls
-            .acceptor
-            .accept(stream)
-            .await
-            .map_err(explain_tls_error)?;
+        let stream = tls.acceptor.accept(stream).await.map_err(explain_tls_error)?;
         tls.wrap_stream(stream.into())
     }
 
     async fn connect(&self, stream: TcpStream) -> io::Result<PeerStream> {
         let tls = self.tls.load_full();
         let name = ServerName::try_from(PLACEHOLDER_SERVER_NAME).map_err(io::Error::other)?;
-        let stream = tls
-            .connector
-            .connect(name, stream)
-            .await
-            .map_err(explain_tls_error)?;
+        let stream = tls.connector.connect(name, stream).await.map_err(explain_tls_error)?;
         tls.wrap_stream(stream.into())
     }
 }
@@ -204,10 +193,7 @@ impl PeerSecurity {
 /// Returns connection errors, and fails if the caller cannot be authenticated.
 #[cfg_attr(
     not(test),
-    expect(
-        unused_mut,
-        reason = "peeking at a simulated connection requires mutable access"
-    )
+    expect(unused_mut, reason = "peeking at a simulated connection requires mutable access")
 )]
 pub(crate) async fn accept(
     mut stream: TcpStream,
@@ -254,20 +240,13 @@ pub(crate) async fn connect(
 
 fn plaintext_stream(stream: TcpStream) -> io::Result<PeerStream> {
     let (reader, writer) = stream::split_plaintext(stream)?;
-    Ok(PeerStream {
-        reader,
-        writer,
-        peer_identity: PeerIdentity::Anonymous,
-    })
+    Ok(PeerStream { reader, writer, peer_identity: PeerIdentity::Anonymous })
 }
 
 /// Adds an actionable explanation to a TLS error. Most such errors mean that two nodes have
 /// mismatched credentials.
 pub(crate) fn explain_tls_error(error: io::Error) -> io::Error {
-    let cause = match error
-        .get_ref()
-        .and_then(|cause| cause.downcast_ref::<Error>())
-    {
+    let cause = match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
         Some(Error::AlertReceived(_)) => {
             "the peer rejected this node's security.peer_secret or certificate"
         }
@@ -300,18 +279,14 @@ impl TlsContexts {
         let to_message = |error: Error| error.to_string();
         match credentials {
             PeerCredentials::Secrets(secrets) => {
-                let keys: Vec<_> = secrets
-                    .iter()
-                    .map(|secret| derive_key(secret))
-                    .collect::<Result<_, _>>()?;
+                let keys: Vec<_> =
+                    secrets.iter().map(|secret| derive_key(secret)).collect::<Result<_, _>>()?;
                 Self::from_secret_keys(&keys).map_err(to_message)
             }
             PeerCredentials::Certificate { chain, key, roots } => {
                 let mut store = RootCertStore::empty();
                 for root in roots {
-                    store
-                        .add(root)
-                        .map_err(|error| format!("security.peer_ca: {error}"))?;
+                    store.add(root).map_err(|error| format!("security.peer_ca: {error}"))?;
                 }
                 Self::from_certificate(chain, key, Arc::new(store))
             }
@@ -324,11 +299,7 @@ impl TlsContexts {
             .cloned()
             .ok_or_else(|| Error::General("no secret is configured".to_owned()))?;
         let provider = provider();
-        let accepted_keys = keys
-            .iter()
-            .flat_map(|key| &key.cert)
-            .map(|key| key.to_vec())
-            .collect();
+        let accepted_keys = keys.iter().flat_map(|key| &key.cert).map(|key| key.to_vec()).collect();
         let verifier = Arc::new(SharedSecretVerifier {
             accepted_keys,
             algorithms: provider.signature_verification_algorithms,
@@ -336,9 +307,9 @@ impl TlsContexts {
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::clone(&verifier) as _)
-            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(
-                Arc::clone(&local_key),
-            )));
+            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(
+                &local_key,
+            ))));
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
@@ -374,9 +345,7 @@ impl TlsContexts {
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .and_then(|builder| {
-                let builder = builder
-                    .dangerous()
-                    .with_custom_certificate_verifier(server_verifier);
+                let builder = builder.dangerous().with_custom_certificate_verifier(server_verifier);
                 builder.with_client_auth_cert(chain, key)
             })
             .map_err(invalid_certificate)?;
@@ -393,27 +362,17 @@ impl TlsContexts {
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
         let (acceptor, connector) = (Arc::new(server).into(), Arc::new(client).into());
-        Self {
-            acceptor,
-            connector,
-            uses_certificates,
-        }
+        Self { acceptor, connector, uses_certificates }
     }
 
     fn wrap_stream(&self, stream: TlsStream<TcpStream>) -> io::Result<PeerStream> {
         let certificates = stream.get_ref().1.peer_certificates();
-        let certificate = certificates
-            .and_then(<[_]>::first)
-            .filter(|_| self.uses_certificates);
+        let certificate = certificates.and_then(<[_]>::first).filter(|_| self.uses_certificates);
         let peer_identity = certificate.map_or(PeerIdentity::Anonymous, |presented| {
             PeerIdentity::Certificate(presented.clone().into_owned())
         });
         let (reader, writer) = stream::split_tls(stream)?;
-        Ok(PeerStream {
-            reader,
-            writer,
-            peer_identity,
-        })
+        Ok(PeerStream { reader, writer, peer_identity })
     }
 }
 
@@ -447,14 +406,8 @@ fn derive_key(secret: &str) -> Result<Arc<CertifiedKey>, String> {
     );
     let key =
         any_eddsa_type(&PrivatePkcs8KeyDer::from(&pkcs8[..])).map_err(|error| error.to_string())?;
-    let public = key
-        .public_key()
-        .ok_or("the derived key has no public key")?
-        .to_vec();
-    Ok(Arc::new(CertifiedKey::new(
-        vec![CertificateDer::from(public)],
-        key,
-    )))
+    let public = key.public_key().ok_or("the derived key has no public key")?.to_vec();
+    Ok(Arc::new(CertifiedKey::new(vec![CertificateDer::from(public)], key)))
 }
 
 /// Accepts any peer that holds the key derived from one of the secrets.
@@ -487,9 +440,7 @@ impl SharedSecretVerifier {
 
 /// Rejects TLS 1.2, because raw public keys are only used with TLS 1.3.
 fn reject_tls12<T>() -> Result<T, Error> {
-    Err(Error::General(
-        "TLS 1.2 is not supported between peers".to_owned(),
-    ))
+    Err(Error::General("TLS 1.2 is not supported between peers".to_owned()))
 }
 
 impl ServerCertVerifier for SharedSecretVerifier {
@@ -501,8 +452,7 @@ impl ServerCertVerifier for SharedSecretVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check_key(end_entity)
-            .map(|()| ServerCertVerified::assertion())
+        self.check_key(end_entity).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -543,8 +493,7 @@ impl ClientCertVerifier for SharedSecretVerifier {
         _: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check_key(end_entity)
-            .map(|()| ClientCertVerified::assertion())
+        self.check_key(end_entity).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

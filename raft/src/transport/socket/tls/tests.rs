@@ -30,10 +30,8 @@ fn ca() -> Ca {
 fn with_certificate(name: &str, ca: &Ca, roots: &[&Ca]) -> Option<Arc<PeerSecurity>> {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let certificate = params.signed_by(&key, ca).unwrap();
     let credentials = PeerCredentials::Certificate {
         chain: vec![certificate.der().clone()],
@@ -69,14 +67,9 @@ async fn exchange(
         assert_eq!(&message, b"ping");
         io::Result::Ok(secured.peer_identity)
     };
-    let client_result = client
-        .await
-        .map_err(|error| explain_tls_error(error).to_string());
+    let client_result = client.await.map_err(|error| explain_tls_error(error).to_string());
     // Await the server only if the client succeeded.
-    Ok((
-        client_result?,
-        server.await.unwrap().map_err(|error| error.to_string())?,
-    ))
+    Ok((client_result?, server.await.unwrap().map_err(|error| error.to_string())?))
 }
 
 #[tokio::test]
@@ -88,47 +81,23 @@ async fn accepts_peer_with_matching_secret() {
             exchange(secrets(caller), secrets(callee)).await.unwrap();
         }
     }
-    for (caller, callee) in [
-        (steps[0], steps[2]),
-        (steps[2], steps[0]),
-        (steps[3], steps[1]),
-    ] {
-        exchange(secrets(caller), secrets(callee))
-            .await
-            .unwrap_err();
+    for (caller, callee) in [(steps[0], steps[2]), (steps[2], steps[0]), (steps[3], steps[1])] {
+        exchange(secrets(caller), secrets(callee)).await.unwrap_err();
     }
-    let error = exchange(secrets(&[NEW]), secrets(&[OLD]))
-        .await
-        .unwrap_err();
-    assert!(
-        error.contains("a different security.peer_secret"),
-        "{error}"
-    );
-    let error = exchange(secrets(&[NEW, OLD]), secrets(&[OLD]))
-        .await
-        .unwrap_err();
-    assert!(
-        error.contains("rejected this node's security.peer_secret"),
-        "{error}"
-    );
+    let error = exchange(secrets(&[NEW]), secrets(&[OLD])).await.unwrap_err();
+    assert!(error.contains("a different security.peer_secret"), "{error}");
+    let error = exchange(secrets(&[NEW, OLD]), secrets(&[OLD])).await.unwrap_err();
+    assert!(error.contains("rejected this node's security.peer_secret"), "{error}");
 }
 
 #[tokio::test]
 async fn replaced_credentials_apply_to_new_connections() {
     let security = secrets(&[OLD]).unwrap();
-    security
-        .replace(PeerCredentials::Secrets(vec![NEW.to_owned()]))
-        .unwrap();
-    exchange(Some(Arc::clone(&security)), secrets(&[NEW]))
-        .await
-        .unwrap();
-    let too_short = security
-        .replace(PeerCredentials::Secrets(vec!["short".to_owned()]))
-        .unwrap_err();
-    assert_eq!(
-        too_short,
-        "the secret has 5 characters, but at least 32 are required"
-    );
+    security.replace(PeerCredentials::Secrets(vec![NEW.to_owned()])).unwrap();
+    exchange(Some(Arc::clone(&security)), secrets(&[NEW])).await.unwrap();
+    let too_short =
+        security.replace(PeerCredentials::Secrets(vec!["short".to_owned()])).unwrap_err();
+    assert_eq!(too_short, "the secret has 5 characters, but at least 32 are required");
     exchange(Some(security), secrets(&[NEW])).await.unwrap();
 }
 
@@ -165,9 +134,7 @@ async fn allows_plaintext_only_during_migration() {
 async fn certificate_is_valid_only_for_its_names() {
     let (ca, other) = (ca(), ca());
     let n1 = || with_certificate("n1", &ca, &[&ca]);
-    let (callee, caller) = exchange(n1(), with_certificate("n2", &ca, &[&ca]))
-        .await
-        .unwrap();
+    let (callee, caller) = exchange(n1(), with_certificate("n2", &ca, &[&ca])).await.unwrap();
     assert!(
         callee.allows_name("n2") && !callee.allows_name("n1") && caller.allows_name("N1"),
         "{callee:?} {caller:?}"

@@ -66,29 +66,16 @@ impl PopulatedCluster {
         size: ClusterSize,
         window: Duration,
     ) -> Result<Self> {
-        let interval = format!(
-            "--storage-checkpoint-interval={}s",
-            CHECKPOINT_INTERVAL.as_secs()
-        );
+        let interval = format!("--storage-checkpoint-interval={}s", CHECKPOINT_INTERVAL.as_secs());
         let cluster = servers.start(size.nodes, &[&interval]).await?;
         let is_batched = size.value_bytes <= BATCH_VALUE_BYTES_MAX;
-        let key_numbers = if is_batched {
-            size.keys.div_ceil(u32::try_from(BATCH_PUTS)?)
-        } else {
-            size.keys
-        };
-        let populated = Self {
-            cluster,
-            size,
-            key_numbers,
-            window,
-        };
+        let key_numbers =
+            if is_batched { size.keys.div_ceil(u32::try_from(BATCH_PUTS)?) } else { size.keys };
+        let populated = Self { cluster, size, key_numbers, window };
         let writers = if is_batched {
             populated.connect_batch_writers().await?
         } else {
-            populated
-                .connect_requesters(&populated.put_request())
-                .await?
+            populated.connect_requesters(&populated.put_request()).await?
         };
         requests::send_each(writers, 0..key_numbers).await?;
         populated.wait_idle().await?;
@@ -112,13 +99,9 @@ impl PopulatedCluster {
             ("put µs", self.cpu_per_request(&self.put_request()).await?),
             (
                 "get µs",
-                self.cpu_per_request(&Request::new(get, Some(self.size.value_bytes)))
-                    .await?,
+                self.cpu_per_request(&Request::new(get, Some(self.size.value_bytes))).await?,
             ),
-            (
-                "page of 100 µs",
-                self.cpu_per_request(&Request::new(page, None)).await?,
-            ),
+            ("page of 100 µs", self.cpu_per_request(&Request::new(page, None)).await?),
         ])
     }
 
@@ -147,17 +130,12 @@ impl PopulatedCluster {
 
     /// Measures the median time from sending a put until a watcher has its event.
     async fn measure_event(&self) -> Result<f64> {
-        let (client, value) = (
-            &self.cluster.node(0).client,
-            "v".repeat(self.size.value_bytes),
-        );
+        let (client, value) = (&self.cluster.node(0).client, "v".repeat(self.size.value_bytes));
         let (mut events, mut latencies) = (client.watch("hot/", "").await?, Vec::new());
         for number in 0..EVENTS {
             let (key, sent) = (format!("hot/{number}"), Instant::now());
             let arrival = async {
-                timeout(EVENT_TIMEOUT, events.next_event())
-                    .await??
-                    .context("the stream ended")?;
+                timeout(EVENT_TIMEOUT, events.next_event()).await??.context("the stream ended")?;
                 Ok(micros(sent.elapsed()))
             };
             latencies.push(tokio::try_join!(client.put_key_reply(&key, &value), arrival)?.1);
@@ -190,19 +168,13 @@ impl PopulatedCluster {
             bytes += chunk.len();
         }
         let bytes_min = self.size.keys as usize * self.size.value_bytes;
-        ensure!(
-            bytes > bytes_min,
-            "the backup has {bytes} bytes, expected more than {bytes_min}"
-        );
+        ensure!(bytes > bytes_min, "the backup has {bytes} bytes, expected more than {bytes_min}");
         Ok(micros(started.elapsed()))
     }
 
     fn put_request(&self) -> Request {
         Request::new(
-            http1::put(
-                &format!("/v1/kv/{KEY_PLACEHOLDER}/0"),
-                &"v".repeat(self.size.value_bytes),
-            ),
+            http1::put(&format!("/v1/kv/{KEY_PLACEHOLDER}/0"), &"v".repeat(self.size.value_bytes)),
             None,
         )
     }
@@ -219,12 +191,7 @@ impl PopulatedCluster {
 
     /// Opens connections that send `request`.
     async fn connect_requesters(&self, request: &Request) -> Result<Vec<PreparedRequester>> {
-        requests::connect_with(
-            &setup::client_addresses(&self.cluster),
-            CONNECTIONS,
-            request,
-        )
-        .await
+        requests::connect_with(&setup::client_addresses(&self.cluster), CONNECTIONS, request).await
     }
 
     /// Measures the CPU time per request, summed over all nodes, in microseconds.
@@ -235,11 +202,7 @@ impl PopulatedCluster {
         tokio::time::sleep(self.window).await;
         load.stop().await?;
         let window = load.take_window().ensure_no_errors()?;
-        ensure!(
-            window.results.successes() > 0,
-            "no request completed in {:?}",
-            self.window
-        );
+        ensure!(window.results.successes() > 0, "no request completed in {:?}", self.window);
         Ok(window.cpu_per_success_us(setup::cpu_time(&self.cluster)? - before))
     }
 
@@ -250,10 +213,7 @@ impl PopulatedCluster {
             let (started, before) = (Instant::now(), cpu_time()?);
             tokio::time::sleep(IDLE_WINDOW).await;
             let busy = (cpu_time()? - before).as_secs_f64() / started.elapsed().as_secs_f64();
-            ensure!(
-                busy <= IDLE_CPU_MAX * self.size.nodes as f64,
-                "{busy:.2} CPUs busy"
-            );
+            ensure!(busy <= IDLE_CPU_MAX * self.size.nodes as f64, "{busy:.2} CPUs busy");
             Ok(())
         })
         .await
@@ -265,9 +225,8 @@ impl PopulatedCluster {
 pub async fn age_append_costs(populated: &PopulatedCluster, ages: u32) -> Result<Costs> {
     let name = if ages == 0 { KEY_PLACEHOLDER } else { "long" };
     if ages > 0 {
-        let appends: Vec<_> = (0..AGES_PER_REQUEST)
-            .map(|_| batch::Operation::append_age(name, 40))
-            .collect();
+        let appends: Vec<_> =
+            (0..AGES_PER_REQUEST).map(|_| batch::Operation::append_age(name, 40)).collect();
         let request = requests::encode_with_body(
             "POST /v1/batch",
             "application/cbor",
@@ -280,12 +239,7 @@ pub async fn age_append_costs(populated: &PopulatedCluster, ages: u32) -> Result
     }
     let body = format!(r#"{{"name": "{name}", "age": 40}}"#);
     let append = requests::encode_with_body("PUT /age", "application/json", body.as_bytes());
-    Ok(vec![(
-        "append µs",
-        populated
-            .cpu_per_request(&Request::new(append, None))
-            .await?,
-    )])
+    Ok(vec![("append µs", populated.cpu_per_request(&Request::new(append, None)).await?)])
 }
 
 fn micros(time: Duration) -> f64 {

@@ -131,11 +131,7 @@ async fn measure_dimension(
     let start = |nodes, keys, value_bytes| {
         PopulatedCluster::start(
             &arguments.servers,
-            ClusterSize {
-                nodes,
-                keys,
-                value_bytes,
-            },
+            ClusterSize { nodes, keys, value_bytes },
             window,
         )
     };
@@ -157,10 +153,7 @@ async fn measure_dimension(
             for value_bytes in [16, 256, 4 << 10, 64 << 10, 1 << 20] {
                 let keys = KEYS.min(u32::try_from(TOTAL_VALUE_BYTES_MAX / value_bytes)?);
                 let populated = start(1, keys, value_bytes).await?;
-                steps.push((
-                    u32::try_from(value_bytes)?,
-                    populated.request_costs().await?,
-                ));
+                steps.push((u32::try_from(value_bytes)?, populated.request_costs().await?));
             }
         }
         Dimension::Nodes => {
@@ -188,17 +181,11 @@ async fn measure_dimension(
 }
 
 fn table(series: &Series) -> Table {
-    let names = series
-        .steps
-        .first()
-        .into_iter()
-        .flat_map(|(_, costs)| costs)
-        .map(|(name, _)| *name);
+    let names =
+        series.steps.first().into_iter().flat_map(|(_, costs)| costs).map(|(name, _)| *name);
     let mut table = output::table(0, std::iter::once(series.dimension.heading()).chain(names));
     for (step, costs) in &series.steps {
-        let costs = costs
-            .iter()
-            .map(|(_, cost)| format!("{cost:.*}", usize::from(*cost < 100.0)));
+        let costs = costs.iter().map(|(_, cost)| format!("{cost:.*}", usize::from(*cost < 100.0)));
         table.add_row(std::iter::once(step.to_string()).chain(costs));
     }
     table

@@ -34,10 +34,7 @@ fn draw(series: &[&Series]) -> Result<String, Box<dyn Error>> {
     let height = SIZE.1 * u32::try_from(series.len().max(1))?;
     let root = SVGBackend::with_string(&mut svg, (SIZE.0, height)).into_drawing_area();
     root.fill(&WHITE)?;
-    for (series, area) in series
-        .iter()
-        .zip(root.split_evenly((series.len().max(1), 1)))
-    {
+    for (series, area) in series.iter().zip(root.split_evenly((series.len().max(1), 1))) {
         draw_chart(series, &area)?;
     }
     root.present()?;
@@ -50,24 +47,16 @@ fn draw_chart(
     area: &DrawingArea<SVGBackend<'_>, Shift>,
 ) -> Result<(), Box<dyn Error>> {
     let in_micros = |name: &str| name.contains("µs");
-    let all = series
-        .steps
-        .iter()
-        .flat_map(|(_, costs)| costs)
-        .filter(|(name, _)| in_micros(name));
-    let (min, max) = all.fold((f64::MAX, 0.0_f64), |(min, max), (_, cost)| {
-        (min.min(*cost), max.max(*cost))
-    });
+    let all = series.steps.iter().flat_map(|(_, costs)| costs).filter(|(name, _)| in_micros(name));
+    let (min, max) =
+        all.fold((f64::MAX, 0.0_f64), |(min, max), (_, cost)| (min.min(*cost), max.max(*cost)));
     let (Some((first, costs)), Some((last, _))) = (series.steps.first(), series.steps.last())
     else {
         return Ok(());
     };
     let keys = f64::from(*first)..f64::from(*last) * 1.01;
     let mut chart = ChartBuilder::on(area)
-        .caption(
-            format!("Microseconds, by {}", series.dimension.heading()),
-            ("sans-serif", 18),
-        )
+        .caption(format!("Microseconds, by {}", series.dimension.heading()), ("sans-serif", 18))
         .margin(10)
         .margin_right(LEGEND_WIDTH)
         .x_label_area_size(30)
@@ -80,24 +69,14 @@ fn draw_chart(
         .x_label_formatter(&number)
         .y_label_formatter(&number)
         .draw()?;
-    let names = costs
-        .iter()
-        .enumerate()
-        .filter(|(_, (name, _))| in_micros(name));
+    let names = costs.iter().enumerate().filter(|(_, (name, _))| in_micros(name));
     let legend_x = i32::try_from(SIZE.0 - LEGEND_WIDTH)? + 20;
     for (((index, (name, _)), colour), legend_y) in names.zip(COLOURS).zip((60..).step_by(22)) {
-        let points = series
-            .steps
-            .iter()
-            .map(|(step, costs)| (f64::from(*step), costs[index].1));
+        let points = series.steps.iter().map(|(step, costs)| (f64::from(*step), costs[index].1));
         chart.draw_series(LineSeries::new(points, colour.stroke_width(2)))?;
         let sample = [(legend_x, legend_y + 6), (legend_x + 20, legend_y + 6)];
         area.draw(&PathElement::new(sample, colour.stroke_width(2)))?;
-        area.draw(&Text::new(
-            *name,
-            (legend_x + 28, legend_y),
-            ("sans-serif", 14),
-        ))?;
+        area.draw(&Text::new(*name, (legend_x + 28, legend_y), ("sans-serif", 14)))?;
     }
     Ok(())
 }

@@ -28,33 +28,19 @@ pub struct Request {
 
 impl Request {
     pub fn get(path: impl Into<String>) -> Self {
-        Self {
-            method: Method::GET,
-            path: path.into(),
-            body: Bytes::new(),
-        }
+        Self { method: Method::GET, path: path.into(), body: Bytes::new() }
     }
 
     pub fn delete(path: impl Into<String>) -> Self {
-        Self {
-            method: Method::DELETE,
-            ..Self::get(path)
-        }
+        Self { method: Method::DELETE, ..Self::get(path) }
     }
 
     pub fn put(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Self {
-            method: Method::PUT,
-            path: path.into(),
-            body: body.into(),
-        }
+        Self { method: Method::PUT, path: path.into(), body: body.into() }
     }
 
     pub fn post(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Self {
-            method: Method::POST,
-            ..Self::put(path, body)
-        }
+        Self { method: Method::POST, ..Self::put(path, body) }
     }
 
     /// A transaction of comma-separated JSON `operations`.
@@ -86,14 +72,9 @@ pub struct ApiClient(pub Client);
 impl ApiClient {
     /// Creates a token and returns a client that uses it.
     pub async fn with_new_token(&self, name: &str, role: &str) -> Result<Self> {
-        let request = Request::post(
-            "v1/tokens",
-            json!({ "name": name, "role": role }).to_string(),
-        );
+        let request = Request::post("v1/tokens", json!({ "name": name, "role": role }).to_string());
         let created = self.send(&request, &[200, 201]).await?.json()?;
-        let token = created["token"]
-            .as_str()
-            .context("the response has no token")?;
+        let token = created["token"].as_str().context("the response has no token")?;
         Ok(Self(self.0.with_token(Some(token))))
     }
 
@@ -102,9 +83,7 @@ impl ApiClient {
         &self,
         Request { method, path, body }: &Request,
     ) -> Result<Response<Incoming>> {
-        self.0
-            .send_streaming(method.clone(), path, &[], body.clone())
-            .await
+        self.0.send_streaming(method.clone(), path, &[], body.clone()).await
     }
 
     /// Sends `request`, retrying while the node is overloaded or unavailable. Fails on a status not
@@ -112,10 +91,7 @@ impl ApiClient {
     pub async fn send(&self, request: &Request, statuses: &[u16]) -> Result<Reply> {
         let (Request { method, path, body }, start) = (request, Instant::now());
         loop {
-            let reply = self
-                .0
-                .request(method.clone(), path, &[], body.clone())
-                .await?;
+            let reply = self.0.request(method.clone(), path, &[], body.clone()).await?;
             let (status, text) = (reply.status, reply.text());
             if statuses.contains(&status)
                 && !(request.is_batch() && text.contains(FAILED_OPERATION_MARKER))

@@ -65,11 +65,7 @@ pub struct Arguments {
 
 fn parse_seconds(text: &str) -> Result<Duration> {
     const EXPECTED: &str = "expected 0.01 to 3600 seconds, such as 3s or 0.5s";
-    let seconds = text
-        .strip_suffix('s')
-        .unwrap_or(text)
-        .parse()
-        .context(EXPECTED)?;
+    let seconds = text.strip_suffix('s').unwrap_or(text).parse().context(EXPECTED)?;
     ensure!((0.01..=3600.0).contains(&seconds), EXPECTED);
     Ok(Duration::from_secs_f64(seconds))
 }
@@ -77,11 +73,7 @@ fn parse_seconds(text: &str) -> Result<Duration> {
 pub async fn run(arguments: Arguments) -> Result<()> {
     setup::print_machine()?;
     let (mut selected, baseline, only) = (scenarios::all(), scenarios::baseline(), &arguments.only);
-    let names: Vec<_> = selected
-        .iter()
-        .chain([&baseline])
-        .map(|scenario| scenario.name)
-        .collect();
+    let names: Vec<_> = selected.iter().chain([&baseline]).map(|scenario| scenario.name).collect();
     for part in only {
         ensure!(
             names.iter().any(|name| name.contains(part)),
@@ -115,28 +107,20 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     for row in &rows {
         println!("{}", row.markdown(baseline_ms));
     }
-    let missed: Vec<_> = rows
-        .iter()
-        .filter(|row| !row.meets_target(baseline_ms))
-        .map(|row| row.name)
-        .collect();
+    let missed: Vec<_> =
+        rows.iter().filter(|row| !row.meets_target(baseline_ms)).map(|row| row.name).collect();
     println!(
         "\n\
          Baseline p99: {baseline_ms:.2} ms. Over {RATIO_MAX} times that, or with errors: \
          {missed:?}"
     );
-    ensure!(
-        invalid.is_empty(),
-        "scenarios failed or received unexpected responses: {invalid:?}"
-    );
+    ensure!(invalid.is_empty(), "scenarios failed or received unexpected responses: {invalid:?}");
     Ok(())
 }
 
 async fn measure(arguments: &Arguments, scenario: &Scenario) -> Result<ScenarioResult> {
-    let mut cluster = Cluster::prepare(Options {
-        authentication: true,
-        ..arguments.servers.options(3, &[])
-    })?;
+    let mut cluster =
+        Cluster::prepare(Options { authentication: true, ..arguments.servers.options(3, &[]) })?;
     cluster.restart_all().await?;
     let leader = cluster.leader().await?;
     let leader = cluster.node(leader);
@@ -158,10 +142,8 @@ async fn measure(arguments: &Arguments, scenario: &Scenario) -> Result<ScenarioR
         buffer_bytes: 0,
         growth_bytes: 0,
     };
-    let loops: JoinSet<_> = clients
-        .into_iter()
-        .map(|client| client.run(begin + arguments.duration))
-        .collect();
+    let loops: JoinSet<_> =
+        clients.into_iter().map(|client| client.run(begin + arguments.duration)).collect();
     let tallies = tokio::select! {
         tallies = loops.join_all() => tallies,
         Err(error) = memory.sample_forever(&cluster, &admin) => return Err(error),
@@ -174,10 +156,7 @@ async fn measure(arguments: &Arguments, scenario: &Scenario) -> Result<ScenarioR
     }
     Ok(ScenarioResult {
         name: scenario.name,
-        victim: Window {
-            elapsed,
-            results: victim.take_samples(),
-        },
+        victim: Window { elapsed, results: victim.take_samples() },
         other,
         memory,
     })
@@ -214,15 +193,9 @@ impl Victim {
             },
             None => Pace::Closed,
         };
-        let (put, end) = (
-            request::Request::new(put.into_bytes(), None),
-            begin + arguments.duration,
-        );
-        let victim = Self {
-            connection: Connection::new(node.into(), None),
-            put,
-            end,
-        };
+        let (put, end) =
+            (request::Request::new(put.into_bytes(), None), begin + arguments.duration);
+        let victim = Self { connection: Connection::new(node.into(), None), put, end };
         let plan = Plan {
             weights: vec![1],
             keys: KeyDistribution::Uniform(100),
@@ -272,11 +245,7 @@ impl MemoryPeaks {
 }
 
 fn resident_bytes(cluster: &Cluster) -> Result<Vec<u64>> {
-    cluster
-        .nodes()
-        .iter()
-        .map(|node| node.process()?.resident_bytes())
-        .collect()
+    cluster.nodes().iter().map(|node| node.process()?.resident_bytes()).collect()
 }
 
 /// The results of one scenario.
@@ -298,30 +267,20 @@ impl ScenarioResult {
     }
 
     fn markdown(&self, baseline_ms: f64) -> String {
-        let Self {
-            name,
-            victim,
-            other,
-            memory,
-        } = self;
+        let Self { name, victim, other, memory } = self;
         let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| victim.quantile_ms(quantile));
-        let outcomes = other
-            .outcomes
-            .iter()
-            .filter_map(|(outcome, count)| match outcome {
-                Outcome::Expected => None,
-                Outcome::Status(status) => Some(format!("{count} × {status}")),
-                _ => Some(format!("{count} × {outcome:?}")),
-            });
+        let outcomes = other.outcomes.iter().filter_map(|(outcome, count)| match outcome {
+            Outcome::Expected => None,
+            Outcome::Status(status) => Some(format!("{count} × {status}")),
+            _ => Some(format!("{count} × {outcome:?}")),
+        });
         format!(
             "| {name} | {p50:.2} | {p99:.2} | {max:.1} | {:.1} | {} | {:.1} | {:.2} | {:.0} | \
              {:.0} | {} |",
             p99 / baseline_ms,
             victim.results.failures(),
             other.outcomes.values().sum::<u64>() as f64 / victim.elapsed.as_secs_f64(),
-            other
-                .fastest
-                .map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e3),
+            other.fastest.map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e3),
             mib(memory.buffer_bytes),
             mib(memory.growth_bytes),
             outcomes.collect::<Vec<_>>().join(", "),

@@ -66,14 +66,9 @@ impl NoisyClient {
         let mut tally = OutcomeCounts::default();
         loop {
             let start = Instant::now();
-            let outcome = timeout(TIMEOUT, self.exchange())
-                .await
-                .unwrap_or(Outcome::TimedOut);
+            let outcome = timeout(TIMEOUT, self.exchange()).await.unwrap_or(Outcome::TimedOut);
             let fastest = (outcome == Outcome::Expected).then(|| start.elapsed());
-            tally.merge(OutcomeCounts {
-                outcomes: [(outcome, 1)].into(),
-                fastest,
-            });
+            tally.merge(OutcomeCounts { outcomes: [(outcome, 1)].into(), fastest });
             if fastest.is_some() {
                 let refill = self.api.put_keys(self.scenario.keys, SMALL_VALUE_BYTES);
                 timeout_at(end.into(), refill).await.unwrap_or(Ok(()))?;

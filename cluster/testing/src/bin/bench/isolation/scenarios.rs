@@ -23,12 +23,7 @@ pub struct Scenario {
 
 impl Scenario {
     fn new(name: &'static str, request: Request) -> Self {
-        Self {
-            name,
-            keys: 0,
-            request,
-            status: 200,
-        }
+        Self { name, keys: 0, request, status: 200 }
     }
 }
 
@@ -46,24 +41,12 @@ pub fn all() -> Vec<Scenario> {
         Scenario::new("put-1mib", put(MIB)),
         // The largest put that is not paced.
         Scenario::new("put-unpaced", put(MIB / 2)),
-        Scenario::new(
-            "txn-write-4mib",
-            Request::txn(&large_puts(TXN_OPERATIONS_MAX)),
-        ),
-        Scenario::new(
-            "batch-write-4mib",
-            Request::batch(&large_puts(BATCH_OPERATIONS_MAX)),
-        ),
-        Scenario {
-            status: 413,
-            ..Scenario::new("batch-too-many", Request::batch(&too_many))
-        },
+        Scenario::new("txn-write-4mib", Request::txn(&large_puts(TXN_OPERATIONS_MAX))),
+        Scenario::new("batch-write-4mib", Request::batch(&large_puts(BATCH_OPERATIONS_MAX))),
+        Scenario { status: 413, ..Scenario::new("batch-too-many", Request::batch(&too_many)) },
         Scenario {
             keys: PREFIX_DELETE_KEYS_MAX,
-            ..Scenario::new(
-                "prefix-delete-largest",
-                Request::delete("v1/kv?prefix=data/"),
-            )
+            ..Scenario::new("prefix-delete-largest", Request::delete("v1/kv?prefix=data/"))
         },
     ]
 }

@@ -29,14 +29,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     let writers = requests::connect(&[node.http], connections, Operation::Put, VALUE_BYTES).await?;
     let mut writes = Load::start(writers, keys);
 
-    let header = [
-        "puts/s",
-        "live MiB",
-        "history MiB",
-        "state MiB",
-        "log MiB",
-        "ratio",
-    ];
+    let header = ["puts/s", "live MiB", "history MiB", "state MiB", "log MiB", "ratio"];
     let (mut table, mut ratios) = (output::table(0, header), Vec::new());
     for _ in 0..ROWS {
         let (mut peak_ratio, mut peak_mib) = (0.0, [0.0; 4]);
@@ -53,10 +46,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
             }
         }
         let rate = writes.take_window().ensure_no_errors()?.rate();
-        let columns = [rate]
-            .into_iter()
-            .chain(peak_mib)
-            .map(|value| format!("{value:.0}"));
+        let columns = [rate].into_iter().chain(peak_mib).map(|value| format!("{value:.0}"));
         table.add_row(columns.chain([format!("{peak_ratio:.2}")]));
     }
     let peak_ratio = ratios.iter().copied().fold(0.0, f64::max);

@@ -100,9 +100,7 @@ struct MemoryCgroup(PathBuf);
 impl MemoryCgroup {
     fn create(bytes_max: u64) -> Result<Self> {
         let memberships = fs::read_to_string("/proc/self/cgroup")?;
-        let version_1 = memberships
-            .lines()
-            .find_map(|line| line.split_once(":memory:"));
+        let version_1 = memberships.lines().find_map(|line| line.split_once(":memory:"));
         // In version 2, a cgroup that contains processes cannot pass the controller to a child.
         let (parent, limit_file) = match version_1 {
             Some((_, own)) => (format!("memory{own}"), "memory.limit_in_bytes"),

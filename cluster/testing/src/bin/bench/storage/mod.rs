@@ -36,12 +36,7 @@ const REPEATS: usize = 3;
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Scenarios to run, in order.
-    #[arg(
-        long,
-        value_enum,
-        value_delimiter = ',',
-        default_value = "recovery,small-keys,disk"
-    )]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "recovery,small-keys,disk")]
     only: Vec<Scenario>,
     /// Number of clusters per system in `recovery` and `small-keys`. The tables show medians.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=100))]
@@ -179,9 +174,8 @@ fn command(program: &Path, arguments: &[&str]) -> Command {
 /// Runs a command that must succeed, and returns its duration in seconds.
 fn time_command(command: &mut Command) -> Result<f64> {
     let started = Instant::now();
-    let output = command
-        .output()
-        .with_context(|| format!("run {}", command.get_program().display()))?;
+    let output =
+        command.output().with_context(|| format!("run {}", command.get_program().display()))?;
     ensure!(
         output.status.success(),
         "{} failed with {}: {}",

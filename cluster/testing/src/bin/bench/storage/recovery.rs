@@ -110,14 +110,10 @@ fn measure_restore(
         let tool =
             |name, action| command(&arguments.etcd.with_file_name(name), &["snapshot", action]);
         let mut save = tool("etcdctl", "save");
-        save.arg(&file)
-            .arg(format!("--endpoints={}", target.address(0)));
+        save.arg(&file).arg(format!("--endpoints={}", target.address(0)));
         (save, tool("etcdutl", "restore"))
     } else {
-        (
-            backup_command(target.address(0), &file)?,
-            command(binary::hearthd()?, &["restore"]),
-        )
+        (backup_command(target.address(0), &file)?, command(binary::hearthd()?, &["restore"]))
     };
     let backup_seconds = time_command(&mut save)?;
     restore.arg(&file).arg("--data-dir").arg(&restored);

@@ -20,26 +20,13 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     println!("\n{} keys with 256-byte values", arguments.keys);
     let mut systems = vec![(System::Hearth, binary::hearthd()?)];
-    systems.extend(
-        arguments
-            .before
-            .as_deref()
-            .map(|before| (System::Baseline, before)),
-    );
-    let servers = ServerArguments {
-        flags: arguments.servers.options(3, &[CHECKPOINT_FLAG]).flags,
-    };
-    let quantities = [
-        ("restart after kill -9, s", Some(1.5)),
-        ("anonymous memory after restart, MiB", None),
-    ];
-    compare(
-        &systems,
-        &servers,
-        arguments.rounds,
-        quantities,
-        async |target, _| measure(arguments.keys, target).await,
-    )
+    systems.extend(arguments.before.as_deref().map(|before| (System::Baseline, before)));
+    let servers = ServerArguments { flags: arguments.servers.options(3, &[CHECKPOINT_FLAG]).flags };
+    let quantities =
+        [("restart after kill -9, s", Some(1.5)), ("anonymous memory after restart, MiB", None)];
+    compare(&systems, &servers, arguments.rounds, quantities, async |target, _| {
+        measure(arguments.keys, target).await
+    })
     .await
 }
 
@@ -47,9 +34,7 @@ async fn measure(keys: u32, target: &mut TargetCluster) -> Result<[f64; 2]> {
     let writers = target.connect(Operation::Batch, FILL_CONNECTIONS).await?;
     requests::send_each(writers, 0..keys / u32::try_from(BATCH_PUTS)?).await?;
     let cluster = target.hearth().context("the system is not Hearth")?;
-    CheckpointMonitor::start(&cluster.clients())
-        .wait_checkpointed(CHECKPOINT_TIMEOUT)
-        .await?;
+    CheckpointMonitor::start(&cluster.clients()).wait_checkpointed(CHECKPOINT_TIMEOUT).await?;
     let follower = (target.leader().await? + 1) % 3;
     Ok(measure_restarts(target, follower).await?.into())
 }

@@ -89,18 +89,12 @@ pub struct Channel {
 
 impl Channel {
     pub async fn open(address: SocketAddr, path: &str) -> Result<Self> {
-        let stream = TcpStream::connect(address)
-            .await
-            .with_context(|| format!("connect to {address}"))?;
+        let stream =
+            TcpStream::connect(address).await.with_context(|| format!("connect to {address}"))?;
         stream.set_nodelay(true).context("set TCP_NODELAY")?;
         let mut builder = h2::client::Builder::new();
-        builder
-            .initial_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES);
-        let (requests, connection) = builder
-            .handshake(stream)
-            .await
-            .context("HTTP/2 handshake")?;
+        builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
+        let (requests, connection) = builder.handshake(stream).await.context("HTTP/2 handshake")?;
         // The task exits when `requests` is dropped or the server disconnects. Callers see any
         // error on their next request.
         tokio::spawn(async move { drop(connection.await) });
@@ -137,17 +131,10 @@ impl Channel {
             }
         }
         let trailers = body.trailers().await?.unwrap_or_default();
-        if trailers
-            .get("grpc-status")
-            .is_none_or(|status| status != "0")
-        {
+        if trailers.get("grpc-status").is_none_or(|status| status != "0") {
             return Err(status_failure(head.status, &trailers));
         }
-        decode_frame(if received.is_empty() {
-            first_chunk
-        } else {
-            received.freeze()
-        })
+        decode_frame(if received.is_empty() { first_chunk } else { received.freeze() })
     }
 
     /// Starts a bidirectional call with a first framed message.
@@ -159,11 +146,7 @@ impl Channel {
         if head.status != StatusCode::OK || head.headers.contains_key("grpc-status") {
             return Err(status_failure(head.status, &head.headers));
         }
-        Ok(Stream {
-            requests,
-            responses,
-            received: BytesMut::new(),
-        })
+        Ok(Stream { requests, responses, received: BytesMut::new() })
     }
 }
 
@@ -195,9 +178,7 @@ impl Stream {
                 let trailers = self.responses.trailers().await?.unwrap_or_default();
                 return Err(status_failure(StatusCode::OK, &trailers));
             };
-            self.responses
-                .flow_control()
-                .release_capacity(chunk.len())?;
+            self.responses.flow_control().release_capacity(chunk.len())?;
             self.received.extend_from_slice(&chunk);
         }
     }
@@ -205,9 +186,7 @@ impl Stream {
 
 fn status_failure(status: StatusCode, headers: &HeaderMap) -> CallError {
     let text = |name| {
-        headers
-            .get(name)
-            .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
+        headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
     };
     let (code, message) = (text("grpc-status"), text("grpc-message"));
     CallError::Rejected(format!(
@@ -223,22 +202,12 @@ mod tests {
 
     #[test]
     fn body_must_contain_one_uncompressed_message() {
-        assert_eq!(
-            decode_frame(Bytes::from_static(b"\0\0\0\0\x02ab")).unwrap(),
-            "ab"
-        );
+        assert_eq!(decode_frame(Bytes::from_static(b"\0\0\0\0\x02ab")).unwrap(), "ab");
         assert_eq!(decode_frame(Bytes::from_static(b"\0\0\0\0\0")).unwrap(), "");
-        for invalid in [
-            &b""[..],
-            b"\0\0\0\0",
-            b"\0\0\0\0\x02a",
-            b"\0\0\0\0\x02abc",
-            b"\x01\0\0\0\x02ab",
-        ] {
-            assert!(
-                decode_frame(Bytes::copy_from_slice(invalid)).is_err(),
-                "{invalid:?}"
-            );
+        for invalid in
+            [&b""[..], b"\0\0\0\0", b"\0\0\0\0\x02a", b"\0\0\0\0\x02abc", b"\x01\0\0\0\x02ab"]
+        {
+            assert!(decode_frame(Bytes::copy_from_slice(invalid)).is_err(), "{invalid:?}");
         }
     }
 }

@@ -29,11 +29,8 @@ impl CpuUsage {
     /// # Errors
     /// Fails if a process has exited.
     pub fn sample(loaded: &TargetCluster, all: &[TargetCluster]) -> Result<Self> {
-        let mut usage = Self {
-            client: cpu_time("self")?,
-            machine: machine_cpu_time()?,
-            ..Self::default()
-        };
+        let mut usage =
+            Self { client: cpu_time("self")?, machine: machine_cpu_time()?, ..Self::default() };
         for servers in all {
             let sum = if servers.system == loaded.system {
                 &mut usage.loaded_servers
@@ -47,8 +44,7 @@ impl CpuUsage {
 
     /// Returns the CPU time of unrelated processes, which is measurement noise.
     pub fn unrelated(&self) -> Duration {
-        self.machine
-            .saturating_sub(self.loaded_servers + self.idle_servers + self.client)
+        self.machine.saturating_sub(self.loaded_servers + self.idle_servers + self.client)
     }
 }
 

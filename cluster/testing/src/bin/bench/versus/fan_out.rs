@@ -71,10 +71,7 @@ impl FanOut {
             let delivered = timeout(TIMEOUT, self.deliver(&recorder)).await;
             delivered.context("a watcher did not receive a put")??;
         }
-        Ok(Window {
-            elapsed: started.elapsed(),
-            results: recorder.take(),
-        })
+        Ok(Window { elapsed: started.elapsed(), results: recorder.take() })
     }
 
     async fn deliver(&mut self, recorder: &Recorder) -> Result<()> {
@@ -82,10 +79,7 @@ impl FanOut {
         let put = async { self.writer.call(self.put.clone()).await.context("put") };
         let deliveries = self.watchers.iter_mut().map(|watcher| async move {
             let response = WatchResponse::decode(watcher.receive().await?)?;
-            ensure!(
-                response.events.len() == 1,
-                "expected one event: {response:?}"
-            );
+            ensure!(response.events.len() == 1, "expected one event: {response:?}");
             recorder.record_success(0, sent.elapsed(), false);
             Ok(())
         });

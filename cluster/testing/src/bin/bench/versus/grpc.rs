@@ -114,10 +114,8 @@ impl Connection {
     /// succeeded. In either case, the response has the key's current revision.
     async fn swap(&mut self, channel: &mut Channel, key: u32) -> Result<bool, CallError> {
         let (key, revision) = &mut self.cas_keys[(key % CAS_KEYS) as usize];
-        let read = TxnRequestOp::Range(RangeRequest {
-            key: key.clone(),
-            ..RangeRequest::default()
-        });
+        let read =
+            TxnRequestOp::Range(RangeRequest { key: key.clone(), ..RangeRequest::default() });
         let request = encode_frame(&TxnRequest {
             compare: vec![Compare {
                 result: CompareResult::Equal.into(),
@@ -127,9 +125,7 @@ impl Connection {
                 operand: Some(Operand::ModRevision(*revision)),
             }],
             success: vec![put_op(key.clone(), &self.value)],
-            failure: vec![RequestOp {
-                request: Some(read),
-            }],
+            failure: vec![RequestOp { request: Some(read) }],
         });
         let mut response = TxnResponse::decode(channel.call(request.into()).await?)?;
         *revision = match response.responses.pop().and_then(|op| op.response) {
@@ -190,17 +186,11 @@ impl Lease {
 
 /// Returns a put without options.
 pub fn put(key: Bytes, value: &Bytes) -> PutRequest {
-    PutRequest {
-        key,
-        value: value.clone(),
-        ..PutRequest::default()
-    }
+    PutRequest { key, value: value.clone(), ..PutRequest::default() }
 }
 
 fn put_op(key: Bytes, value: &Bytes) -> RequestOp {
-    RequestOp {
-        request: Some(TxnRequestOp::Put(put(key, value))),
-    }
+    RequestOp { request: Some(TxnRequestOp::Put(put(key, value))) }
 }
 
 fn template(operation: Operation, value: &Bytes) -> Template {

@@ -71,14 +71,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     setup::print_machine()?;
     let targets = start(&arguments, directory.path()).await?;
     for target in &targets {
-        preload(target, arguments.keys)
-            .await
-            .with_context(|| target.log_tails())?;
+        preload(target, arguments.keys).await.with_context(|| target.log_tails())?;
     }
-    let programs = targets
-        .iter()
-        .map(|target| target.version.clone())
-        .collect();
+    let programs = targets.iter().map(|target| target.version.clone()).collect();
     let report = Report {
         programs,
         subject: targets[0].system,
@@ -92,11 +87,7 @@ async fn start(arguments: &Arguments, directory: &Path) -> Result<Vec<TargetClus
     let start =
         |system, program| TargetCluster::start(system, program, directory, &arguments.servers);
     let hearthd = binary::hearthd()?;
-    let subject = if arguments.etcd_api {
-        System::Grpc
-    } else {
-        System::Hearth
-    };
+    let subject = if arguments.etcd_api { System::Grpc } else { System::Hearth };
     let mut targets = vec![start(subject, hearthd).await?];
     if let Some(before) = &arguments.before {
         targets.push(start(System::Baseline, before).await?);
@@ -116,22 +107,12 @@ async fn start(arguments: &Arguments, directory: &Path) -> Result<Vec<TargetClus
 
 async fn preload(target: &TargetCluster, keys: u32) -> Result<()> {
     let start = Instant::now();
-    requests::send_each(
-        target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?,
-        0..keys,
-    )
-    .await?;
-    eprintln!(
-        "{}: {keys} keys written in {:.1} s",
-        target.version,
-        start.elapsed().as_secs_f64()
-    );
+    requests::send_each(target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?, 0..keys)
+        .await?;
+    eprintln!("{}: {keys} keys written in {:.1} s", target.version, start.elapsed().as_secs_f64());
     // etcd takes a snapshot at about 100,000 writes. Trigger it now, or the first round would pay
     // for it.
-    let mut load = Load::start(
-        target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?,
-        keys,
-    );
+    let mut load = Load::start(target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?, keys);
     load.run_for(Duration::from_secs(1)).await;
     load.stop().await.map(drop)
 }
@@ -142,9 +123,8 @@ async fn measure(arguments: &Arguments, targets: &[TargetCluster]) -> Result<Vec
     for &operation in &arguments.only {
         for &connections in &arguments.connections {
             for number in 1..=arguments.rounds {
-                for target in targets
-                    .iter()
-                    .filter(|target| is_supported_by(operation, target.system))
+                for target in
+                    targets.iter().filter(|target| is_supported_by(operation, target.system))
                 {
                     let round =
                         Round::measure(arguments, operation, connections, number, target, targets);

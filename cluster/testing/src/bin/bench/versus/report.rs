@@ -69,13 +69,8 @@ impl Report {
             }
             seen_cells.push(cell);
             let hearth = self.matching_rounds(cell.0, cell.1, self.subject);
-            let others = [
-                System::Baseline,
-                System::PeerTls,
-                System::Https,
-                System::Etcd,
-            ]
-            .map(|system| self.matching_rounds(cell.0, cell.1, system));
+            let others = [System::Baseline, System::PeerTls, System::Https, System::Etcd]
+                .map(|system| self.matching_rounds(cell.0, cell.1, system));
             for rounds in std::iter::once(&hearth).chain(&others) {
                 if let Some(first) = rounds.first() {
                     table.add_row(measured_row(first, rounds));
@@ -95,36 +90,24 @@ impl Report {
 
     /// Returns a table of the targets for the etcd API that this run has measured.
     fn targets(&self) -> Table {
-        targets_table(
-            ETCD_API_TARGETS
-                .into_iter()
-                .filter_map(|(operation, metric, target)| {
-                    let results = [System::Grpc, System::Etcd].map(|system| {
-                        medians(&self.matching_rounds(operation, TARGET_CONNECTIONS, system))
-                            [metric]
-                    });
-                    let name = format!("{operation}, {}", METRICS[metric].0);
-                    let is_measured = results.iter().all(|result| result.is_finite());
-                    is_measured.then_some((name, results, target))
-                }),
-        )
+        targets_table(ETCD_API_TARGETS.into_iter().filter_map(|(operation, metric, target)| {
+            let results = [System::Grpc, System::Etcd].map(|system| {
+                medians(&self.matching_rounds(operation, TARGET_CONNECTIONS, system))[metric]
+            });
+            let name = format!("{operation}, {}", METRICS[metric].0);
+            let is_measured = results.iter().all(|result| result.is_finite());
+            is_measured.then_some((name, results, target))
+        }))
     }
 
     /// Returns warnings about conditions that may have distorted the results.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for round in &self.rounds {
-            let Round {
-                operation,
-                connections,
-                system,
-                number,
-                ..
-            } = round;
+            let Round { operation, connections, system, number, .. } = round;
             let mut warn = |text: String| {
-                warnings.push(format!(
-                    "{operation} {connections} {system}, round {number}: {text}"
-                ));
+                warnings
+                    .push(format!("{operation} {connections} {system}, round {number}: {text}"));
             };
             if let Some(error) = &round.first_error {
                 warn(format!("{} errors, first: {error}", round.errors));
@@ -136,16 +119,10 @@ impl Report {
                 ));
             }
             if round.idle_servers_cores > NOISE_CORES_MAX {
-                warn(format!(
-                    "idle servers used {:.2} cores",
-                    round.idle_servers_cores
-                ));
+                warn(format!("idle servers used {:.2} cores", round.idle_servers_cores));
             }
             if round.unrelated_cores > NOISE_CORES_MAX {
-                warn(format!(
-                    "unrelated processes used {:.2} cores",
-                    round.unrelated_cores
-                ));
+                warn(format!("unrelated processes used {:.2} cores", round.unrelated_cores));
             }
             if round.leader_changed {
                 warn("the leader changed".to_owned());
@@ -171,15 +148,10 @@ impl fmt::Display for Report {
 
 fn measured_row(first: &Round, rounds: &[&Round]) -> Vec<String> {
     let throughputs = || rounds.iter().map(|round| round.metrics[0]);
-    let (min, max) = (
-        throughputs().fold(f64::INFINITY, f64::min),
-        throughputs().fold(0.0_f64, f64::max),
-    );
-    let mut row = vec![
-        first.operation.to_string(),
-        first.connections.to_string(),
-        first.system.to_string(),
-    ];
+    let (min, max) =
+        (throughputs().fold(f64::INFINITY, f64::min), throughputs().fold(0.0_f64, f64::max));
+    let mut row =
+        vec![first.operation.to_string(), first.connections.to_string(), first.system.to_string()];
     let mut medians = METRICS
         .iter()
         .zip(medians(rounds))
@@ -197,11 +169,7 @@ fn ratio_row(
     hearth: &[&Round],
     other: &[&Round],
 ) -> Vec<String> {
-    let mut row = vec![
-        cell.0.to_string(),
-        cell.1.to_string(),
-        format!("hearth/{other_system}"),
-    ];
+    let mut row = vec![cell.0.to_string(), cell.1.to_string(), format!("hearth/{other_system}")];
     let mut ratios = medians(hearth)
         .into_iter()
         .zip(medians(other))
@@ -221,11 +189,7 @@ fn medians(rounds: &[&Round]) -> [f64; METRICS.len()] {
 
 fn format_ratio(ours: f64, theirs: f64) -> String {
     let ratio = ours / theirs;
-    if ratio.is_finite() {
-        format!("{ratio:.2}")
-    } else {
-        "-".to_owned()
-    }
+    if ratio.is_finite() { format!("{ratio:.2}") } else { "-".to_owned() }
 }
 
 /// Formats the total number of errors in all rounds, marking the result as invalid if there are too
@@ -235,11 +199,7 @@ fn format_errors(rounds: &[&Round]) -> String {
     let operations: u64 = rounds.iter().map(|round| round.operations).sum();
     let is_valid =
         operations > 0 && errors as f64 <= (operations + errors) as f64 * ERROR_RATIO_MAX;
-    if is_valid {
-        errors.to_string()
-    } else {
-        format!("{errors} INVALID")
-    }
+    if is_valid { errors.to_string() } else { format!("{errors} INVALID") }
 }
 
 #[cfg(test)]
@@ -278,46 +238,23 @@ mod tests {
         let count = |count| format_errors(&[&round(System::Etcd, 1, 1.0, count)]);
         assert_eq!((count(0), count(10)), ("0".to_owned(), "10".to_owned()));
         assert_eq!(count(11), "11 INVALID");
-        let none = Round {
-            operations: 0,
-            ..round(System::Etcd, 1, 0.0, 0)
-        };
+        let none = Round { operations: 0, ..round(System::Etcd, 1, 0.0, 0) };
         assert_eq!(format_errors(&[&none]), "0 INVALID");
     }
 
     #[test]
     fn rows_show_medians_range_and_ratio() {
         let rounds = [(1, 300.0), (2, 100.0), (3, 200.0)].map(|(number, rate)| {
-            [
-                round(System::Hearth, number, rate, 0),
-                round(System::Etcd, number, rate / 2.0, 0),
-            ]
+            [round(System::Hearth, number, rate, 0), round(System::Etcd, number, rate / 2.0, 0)]
         });
-        let report = Report {
-            programs: Vec::new(),
-            subject: System::Hearth,
-            rounds: rounds.concat(),
-        };
+        let report =
+            Report { programs: Vec::new(), subject: System::Hearth, rounds: rounds.concat() };
         let table = report.table().to_string();
-        let lines: Vec<Vec<&str>> = table
-            .lines()
-            .map(|line| line.split('|').map(str::trim).collect())
-            .collect();
+        let lines: Vec<Vec<&str>> =
+            table.lines().map(|line| line.split('|').map(str::trim).collect()).collect();
         assert_eq!(lines.len(), 5, "{table}");
-        assert_eq!(
-            lines[2][1..7],
-            ["put", "64", "hearth", "200", "100..300", "1.000"],
-            "{table}"
-        );
-        assert_eq!(
-            lines[3][1..7],
-            ["put", "64", "etcd", "100", "50..150", "1.000"],
-            "{table}"
-        );
-        assert_eq!(
-            lines[4][1..7],
-            ["put", "64", "hearth/etcd", "2.00", "", "1.00"],
-            "{table}"
-        );
+        assert_eq!(lines[2][1..7], ["put", "64", "hearth", "200", "100..300", "1.000"], "{table}");
+        assert_eq!(lines[3][1..7], ["put", "64", "etcd", "100", "50..150", "1.000"], "{table}");
+        assert_eq!(lines[4][1..7], ["put", "64", "hearth/etcd", "2.00", "", "1.00"], "{table}");
     }
 }

@@ -112,44 +112,24 @@ impl Round {
 
 impl fmt::Display for Round {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            operation,
-            connections,
-            system,
-            number,
-            errors,
-            ..
-        } = self;
-        write!(
-            out,
-            "{operation:<9} {connections:>4} conn, round {number}, {system:<6}"
-        )?;
+        let Self { operation, connections, system, number, errors, .. } = self;
+        write!(out, "{operation:<9} {connections:>4} conn, round {number}, {system:<6}")?;
         for ((name, decimals), value) in METRICS.iter().zip(self.metrics) {
             write!(out, "  {value:.decimals$} {name}")?;
         }
-        if *errors > 0 {
-            write!(out, "  {errors} errors")
-        } else {
-            Ok(())
-        }
+        if *errors > 0 { write!(out, "  {errors} errors") } else { Ok(()) }
     }
 }
 
 /// Waits for background work from the previous round to finish. On timeout, prints a warning and
 /// continues.
 async fn wait_idle(all: &[TargetCluster]) -> Result<()> {
-    let cpu_time = || {
-        all.iter()
-            .map(TargetCluster::cpu_time)
-            .sum::<Result<Duration>>()
-    };
+    let cpu_time = || all.iter().map(TargetCluster::cpu_time).sum::<Result<Duration>>();
     let deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
         let (start, before) = (Instant::now(), cpu_time()?);
         sleep(IDLE_POLL_INTERVAL).await;
-        let cores = cpu_time()?
-            .saturating_sub(before)
-            .div_duration_f64(start.elapsed());
+        let cores = cpu_time()?.saturating_sub(before).div_duration_f64(start.elapsed());
         if cores <= IDLE_CORES_MAX {
             return Ok(());
         }

@@ -54,11 +54,7 @@ impl TargetCluster {
             System::Etcd => {
                 let flags = [format!("--quota-backend-bytes={ETCD_QUOTA_BYTES}")];
                 let backend = Backend::Etcd(EtcdCluster::start(program, directory, &flags).await?);
-                return Ok(Self {
-                    system,
-                    version,
-                    backend,
-                });
+                return Ok(Self { system, version, backend });
             }
             System::Hearth | System::Baseline => {}
             System::Grpc => options.etcd_api = true,
@@ -66,16 +62,13 @@ impl TargetCluster {
             System::Https => {
                 let identity =
                     rcgen::generate_simple_self_signed([process_loopback().to_string()])?;
-                for (name, pem) in [
-                    ("cert", identity.cert.pem()),
-                    ("key", identity.signing_key.serialize_pem()),
-                ] {
+                for (name, pem) in
+                    [("cert", identity.cert.pem()), ("key", identity.signing_key.serialize_pem())]
+                {
                     let path = directory.join(name);
                     std::fs::write(&path, pem)
                         .with_context(|| format!("write {}", path.display()))?;
-                    options
-                        .flags
-                        .push(format!("--security-tls-{name}={}", path.display()));
+                    options.flags.push(format!("--security-tls-{name}={}", path.display()));
                 }
                 tls = Some(credentials::client_tls(&directory.join("cert"))?);
             }
@@ -86,11 +79,7 @@ impl TargetCluster {
             cluster.spawn(i)?;
         }
         let ready = wait_ready(&mut cluster, tls.as_ref()).await;
-        let target = Self {
-            system,
-            version,
-            backend: Backend::Hearth(cluster, tls),
-        };
+        let target = Self { system, version, backend: Backend::Hearth(cluster, tls) };
         ready.with_context(|| target.log_tails())?;
         Ok(target)
     }
@@ -99,12 +88,9 @@ impl TargetCluster {
     pub fn cpu_time(&self) -> Result<Duration> {
         match &self.backend {
             Backend::Hearth(cluster, _) => setup::cpu_time(cluster),
-            Backend::Etcd(etcd) => etcd
-                .members
-                .iter()
-                .flat_map(|member| &member.process)
-                .map(Process::cpu_time)
-                .sum(),
+            Backend::Etcd(etcd) => {
+                etcd.members.iter().flat_map(|member| &member.process).map(Process::cpu_time).sum()
+            }
         }
     }
 
@@ -176,9 +162,7 @@ impl TargetCluster {
     /// Returns the client addresses of all nodes, starting with the leader's.
     pub async fn addresses(&self) -> Result<Vec<SocketAddr>> {
         let leader = self.leader().await?;
-        Ok((leader..leader + NODES)
-            .map(|i| self.address(i % NODES))
-            .collect())
+        Ok((leader..leader + NODES).map(|i| self.address(i % NODES)).collect())
     }
 
     /// Returns the address of node `i` for the API under test.
@@ -228,9 +212,7 @@ impl TargetCluster {
             Backend::Hearth(cluster, _) => cluster.nodes().iter().map(|node| &node.log).collect(),
             Backend::Etcd(etcd) => etcd.members.iter().map(|member| &member.log).collect(),
         };
-        let tails = logs
-            .iter()
-            .map(|log| format!("--- {}\n{}", log.display(), log_tail(log)));
+        let tails = logs.iter().map(|log| format!("--- {}\n{}", log.display(), log_tail(log)));
         format!("{}\n{}", self.version, tails.collect::<String>())
     }
 }
@@ -257,10 +239,7 @@ async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result
     let ready = wait::until(READY_TIMEOUT, "all nodes ready", async || {
         for i in 0..NODES {
             if let Some(status) = cluster.exit_status(i) {
-                return Ok(Err(anyhow!(
-                    "{} exited with {status}",
-                    cluster.node(i).name
-                )));
+                return Ok(Err(anyhow!("{} exited with {status}", cluster.node(i).name)));
             }
             if !returns_ok(cluster.node(i).http, tls, "/readyz").await? {
                 bail!("{} is not ready", cluster.node(i).name);
@@ -273,12 +252,8 @@ async fn wait_ready(cluster: &mut Cluster, tls: Option<&TlsConnector>) -> Result
 
 async fn returns_ok(address: SocketAddr, tls: Option<&TlsConnector>, path: &str) -> Result<bool> {
     let mut connection = open(address, tls).await?;
-    Ok(
-        tokio::time::timeout(READY_TIMEOUT, connection.send(&http1::get(path)))
-            .await??
-            .status
-            == 200,
-    )
+    Ok(tokio::time::timeout(READY_TIMEOUT, connection.send(&http1::get(path))).await??.status
+        == 200)
 }
 
 async fn open(address: SocketAddr, tls: Option<&TlsConnector>) -> Result<http1::Connection> {
@@ -294,12 +269,7 @@ async fn open(address: SocketAddr, tls: Option<&TlsConnector>) -> Result<http1::
 fn version(program: &Path) -> Result<String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.with_context(|| format!("run {}", program.display()))?;
-    ensure!(
-        output.status.success(),
-        "{} --version: {}",
-        program.display(),
-        output.status
-    );
+    ensure!(output.status.success(), "{} --version: {}", program.display(), output.status);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }

@@ -98,27 +98,17 @@ impl Generator {
                 let hazard = self.pick(&[FailingPuts, FailingRanges, OpenDeletes]);
                 Request::Txn(self.txn(hazard, 0))
             }
-            92..95 => Request::Grant(LeaseGrantRequest {
-                id,
-                ttl: self.pick(&LEASE_TTLS),
-            }),
+            92..95 => Request::Grant(LeaseGrantRequest { id, ttl: self.pick(&LEASE_TTLS) }),
             95 => Request::Revoke(LeaseRevokeRequest { id }),
             96 => Request::KeepAlive(LeaseKeepAliveRequest { id }),
-            97..99 => Request::TimeToLive(LeaseTimeToLiveRequest {
-                id,
-                keys: self.percent(75),
-            }),
+            97..99 => Request::TimeToLive(LeaseTimeToLiveRequest { id, keys: self.percent(75) }),
             _ => Request::Leases,
         }
     }
 
     /// Returns a put that cannot fail.
     pub fn plain_put(&mut self) -> PutRequest {
-        PutRequest {
-            key: self.key(),
-            value: self.value(),
-            ..PutRequest::default()
-        }
+        PutRequest { key: self.key(), value: self.value(), ..PutRequest::default() }
     }
 
     pub fn compaction(&mut self) -> Request {
@@ -177,9 +167,7 @@ impl Generator {
         let ignore_lease = may_fail && self.percent(10);
         // A value or lease together with its `ignore_` option is an error.
         let value = self.optional(if ignore_value { 3 } else { 100 }, Self::value);
-        let lease = self.optional(if ignore_lease { 3 } else { 30 }, |this| {
-            this.pick(&LEASE_IDS)
-        });
+        let lease = self.optional(if ignore_lease { 3 } else { 30 }, |this| this.pick(&LEASE_IDS));
         let is_allowed = self.leases.contains(&lease) || (may_fail && !ignore_value);
         PutRequest {
             key: self.key_or_empty(),
@@ -198,11 +186,7 @@ impl Generator {
         if range_end == OPEN_END && hazard != Hazard::OpenDeletes {
             range_end.clear();
         }
-        DeleteRangeRequest {
-            key,
-            range_end,
-            prev_kv: self.percent(50),
-        }
+        DeleteRangeRequest { key, range_end, prev_kv: self.percent(50) }
     }
 
     fn txn(&mut self, hazard: Hazard, depth: u32) -> TxnRequest {
@@ -229,11 +213,7 @@ impl Generator {
             42..88 => TxnRequestOp::Put(self.put(hazard)),
             _ => TxnRequestOp::DeleteRange(self.delete(hazard)),
         };
-        (0..ops)
-            .map(|_| RequestOp {
-                request: Some(op()),
-            })
-            .collect()
+        (0..ops).map(|_| RequestOp { request: Some(op()) }).collect()
     }
 
     fn compare(&mut self) -> Compare {
@@ -252,20 +232,13 @@ impl Generator {
         };
         let (target, operand) = match self.rng.random_range(0..5) {
             0 => (CompareTarget::Version, Operand::Version(entry.version)),
-            1 => (
-                CompareTarget::Create,
-                Operand::CreateRevision(entry.create_revision),
-            ),
+            1 => (CompareTarget::Create, Operand::CreateRevision(entry.create_revision)),
             2 => (CompareTarget::Mod, Operand::ModRevision(entry.mod_revision)),
             3 => (CompareTarget::Value, Operand::Value(entry.value)),
             _ => (CompareTarget::Lease, Operand::Lease(entry.lease)),
         };
         // Normalising a truncated range blanks some keys.
-        let key = if entry.key.is_empty() && self.percent(99) {
-            self.key()
-        } else {
-            entry.key
-        };
+        let key = if entry.key.is_empty() && self.percent(99) { self.key() } else { entry.key };
         Compare {
             result: self.rng.random_range(0..4),
             target: target.into(),
@@ -285,11 +258,7 @@ impl Generator {
     }
 
     fn key_or_empty(&mut self) -> Bytes {
-        if self.rng.random_ratio(1, 1000) {
-            Bytes::new()
-        } else {
-            self.key()
-        }
+        if self.rng.random_ratio(1, 1000) { Bytes::new() } else { self.key() }
     }
 
     /// Returns the end of a single key, a prefix, an open range, or any range, even inverted.
@@ -309,11 +278,7 @@ impl Generator {
 
     /// Returns a value that may equal another one, or differ from it only in length or at its end.
     fn value(&mut self) -> Bytes {
-        let lengths = if self.percent(20) {
-            LARGE_VALUE_BYTES
-        } else {
-            [0, 1, 2, 3, 20]
-        };
+        let lengths = if self.percent(20) { LARGE_VALUE_BYTES } else { [0, 1, 2, 3, 20] };
         let mut value = vec![self.pick(b"vw"); self.pick(&lengths)];
         if let Some(last) = value.last_mut() {
             *last = self.pick(b"\0vw\xff");
@@ -340,11 +305,7 @@ impl Generator {
 
     /// Returns a generated value with `probability` percent, and otherwise the default value.
     fn optional<T: Default>(&mut self, probability: u32, value: impl FnOnce(&mut Self) -> T) -> T {
-        if self.percent(probability) {
-            value(self)
-        } else {
-            T::default()
-        }
+        if self.percent(probability) { value(self) } else { T::default() }
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {

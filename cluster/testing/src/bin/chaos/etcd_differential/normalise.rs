@@ -25,10 +25,7 @@ pub fn events(etcd: Option<Event>, hearth: Option<Event>) -> [Option<Event>; 2] 
     let is_second_change = |event: &Event| revision(&event.prev_kv) == revision(&event.kv);
     let is_ambiguous = hearth.as_ref().is_some_and(is_second_change);
     [etcd, hearth].map(|event| {
-        event.map(|event| Event {
-            prev_kv: event.prev_kv.filter(|_| !is_ambiguous),
-            ..event
-        })
+        event.map(|event| Event { prev_kv: event.prev_kv.filter(|_| !is_ambiguous), ..event })
     })
 }
 
@@ -82,20 +79,13 @@ pub fn response(request: &Request, response: &mut Response) {
 /// Keeps only the revision of a header.
 pub fn header(header: Option<&mut ResponseHeader>) {
     if let Some(header) = header {
-        *header = ResponseHeader {
-            revision: header.revision,
-            ..ResponseHeader::default()
-        };
+        *header = ResponseHeader { revision: header.revision, ..ResponseHeader::default() };
     }
 }
 
 fn txn(request: &TxnRequest, response: &mut TxnResponse) {
     header(response.header.as_mut());
-    let branch = if response.succeeded {
-        &request.success
-    } else {
-        &request.failure
-    };
+    let branch = if response.succeeded { &request.success } else { &request.failure };
     for (op, result) in branch.iter().zip(&mut response.responses) {
         match (&op.request, &mut result.response) {
             (Some(TxnRequestOp::Range(op)), Some(TxnResponseOp::Range(result))) => {

@@ -67,11 +67,7 @@ pub struct Round {
 impl Round {
     pub async fn start(program: &Path, nodes: usize, seed: u64) -> Result<Self> {
         let directory = TempDir::with_prefix("hearth-differential-")?;
-        let options = Options {
-            nodes,
-            etcd_api: true,
-            ..Options::stable_leader()
-        };
+        let options = Options { nodes, etcd_api: true, ..Options::stable_leader() };
         let (reference, cluster) = tokio::try_join!(
             EtcdCluster::start_without_durability(program, directory.path()),
             Cluster::start(options)
@@ -159,10 +155,7 @@ impl Round {
             && let Some(header) = etcd.header()
             && header.revision == self.generator.revision
         {
-            let filler = PutRequest {
-                key: FILLER_KEY,
-                ..PutRequest::default()
-            };
+            let filler = PutRequest { key: FILLER_KEY, ..PutRequest::default() };
             self.etcd.put(filler).await.context("write the filler")?;
             header.revision += 1;
         }
@@ -175,10 +168,8 @@ impl Round {
     /// Waits until `node` has applied every acknowledged write.
     async fn catch_up(&self, node: usize) -> Result<()> {
         if self.nodes.len() > 1 {
-            let read = self.nodes[node].range(RangeRequest {
-                key: FILLER_KEY,
-                ..RangeRequest::default()
-            });
+            let read =
+                self.nodes[node].range(RangeRequest { key: FILLER_KEY, ..RangeRequest::default() });
             read.await.context("linearizable read")?;
         }
         Ok(())

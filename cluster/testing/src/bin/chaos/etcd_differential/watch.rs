@@ -74,8 +74,7 @@ impl Watches {
     /// Cancels a watch, and returns the outcome for the coverage table. This must follow a
     /// checkpoint, because a server may drop the events that it has not sent yet.
     pub async fn cancel(&mut self, watch_id: i64) -> Result<&'static str> {
-        self.send(WatchCommand::Cancel(WatchCancelRequest { watch_id }))
-            .await?;
+        self.send(WatchCommand::Cancel(WatchCancelRequest { watch_id })).await?;
         if self.open.remove(&watch_id).is_none() {
             // No response is due. If one arrives, it fails a later comparison.
             return Ok("ok: unknown ID");
@@ -89,10 +88,8 @@ impl Watches {
     /// Compares the events up to `revision`, which is the current one, and returns their number. At
     /// least one watch must be open, and none may start after `revision`.
     pub async fn compare_events(&mut self, revision: i64) -> Result<usize> {
-        let (etcd, hearth) = tokio::join!(
-            self.etcd.events_up_to(revision),
-            self.hearth.events_up_to(revision)
-        );
+        let (etcd, hearth) =
+            tokio::join!(self.etcd.events_up_to(revision), self.hearth.events_up_to(revision));
         let (etcd, hearth) = (etcd.context("etcd")?, hearth.context("Hearth")?);
         ensure_equal(&self.etcd.responses, &self.hearth.responses)?;
         for id in etcd.keys().chain(hearth.keys()) {

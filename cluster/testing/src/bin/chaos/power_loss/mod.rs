@@ -97,28 +97,11 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
         }
         let injections: Vec<Injection> = plan.injections(cluster).take(remaining).collect();
         let semantics = plan.semantics(cluster);
-        run_trial(
-            cluster,
-            semantics,
-            &arguments.flags,
-            &injections,
-            &mut report,
-        )
-        .await?;
+        run_trial(cluster, semantics, &arguments.flags, &injections, &mut report).await?;
     }
     println!("{}\n{}", report.table(), report.step_table());
-    println!(
-        "{} rounds, {} failed; seed {}",
-        report.rounds,
-        report.failures,
-        seed::seed()
-    );
-    ensure!(
-        report.failures == 0,
-        "{} of {} rounds failed",
-        report.failures,
-        report.rounds
-    );
+    println!("{} rounds, {} failed; seed {}", report.rounds, report.failures, seed::seed());
+    ensure!(report.failures == 0, "{} of {} rounds failed", report.failures, report.rounds);
     Ok(())
 }
 
@@ -132,32 +115,26 @@ struct Plan {
 
 impl Plan {
     fn new(arguments: &Arguments) -> Self {
-        let targets = arguments
-            .nodes
-            .map_or(vec![FaultTarget::All, FaultTarget::One], |target| {
-                vec![target]
-            });
+        let targets =
+            arguments.nodes.map_or(vec![FaultTarget::All, FaultTarget::One], |target| vec![target]);
         let faults = arguments.fault.iter().copied().map(Fault::from);
         Self {
             phases: arguments.phase.clone(),
             faults: faults
                 .flat_map(|fault| targets.iter().map(move |target| (fault, *target)))
                 .collect(),
-            semantics: arguments.dirent_rules.map_or(
-                vec![DirectorySemantics::Ext4, DirectorySemantics::Strict],
-                |semantics| vec![semantics],
-            ),
+            semantics: arguments
+                .dirent_rules
+                .map_or(vec![DirectorySemantics::Ext4, DirectorySemantics::Strict], |semantics| {
+                    vec![semantics]
+                }),
         }
     }
 
     fn injections(&self, cluster: usize) -> impl Iterator<Item = Injection> {
         self.phases.iter().enumerate().map(move |(number, phase)| {
             let (fault, target) = self.faults[(cluster + number) % self.faults.len()];
-            Injection {
-                phase: *phase,
-                fault,
-                target,
-            }
+            Injection { phase: *phase, fault, target }
         })
     }
 
@@ -175,18 +152,14 @@ async fn run_trial(
     injections: &[Injection],
     report: &mut Report,
 ) -> Result<()> {
-    let options = Options {
-        power_loss: Some(semantics),
-        ..Options::default().flags(flags)
-    };
+    let options = Options { power_loss: Some(semantics), ..Options::default().flags(flags) };
     let mut trial = Trial::new(options, seed::rng(1000 + cluster as u64))?;
     for injection in injections {
         let started = Instant::now();
         let preserved_writes = trial.inject(*injection).await;
         if let Err(error) = &preserved_writes {
-            let data_dir = trial
-                .preserve_data_dir()
-                .context("preserve the data of the failed cluster")?;
+            let data_dir =
+                trial.preserve_data_dir().context("preserve the data of the failed cluster")?;
             println!(
                 "{error:#}\nlogs and disk contents after the last power loss: {}",
                 data_dir.display()
@@ -196,13 +169,7 @@ async fn run_trial(
             report.record_step(injection.phase, step);
         }
         let failed = preserved_writes.is_err();
-        report.record_round(
-            cluster,
-            semantics,
-            *injection,
-            started,
-            preserved_writes.ok(),
-        );
+        report.record_round(cluster, semantics, *injection, started, preserved_writes.ok());
         if failed {
             break;
         }

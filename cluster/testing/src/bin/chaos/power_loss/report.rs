@@ -34,16 +34,10 @@ impl Report {
         self.rounds += 1;
         self.failures += usize::from(preserved_writes.is_none());
         let column = format!("{}, {:?}", injection.fault, injection.target).to_lowercase();
-        let cell = self
-            .cells
-            .entry(injection.phase)
-            .or_default()
-            .entry(column)
-            .or_default();
+        let cell = self.cells.entry(injection.phase).or_default().entry(column).or_default();
         *cell = (cell.0 + 1, cell.1 + usize::from(preserved_writes.is_none()));
-        let result = preserved_writes.map_or("FAILED".to_owned(), |count| {
-            format!("{count} acknowledged writes preserved")
-        });
+        let result = preserved_writes
+            .map_or("FAILED".to_owned(), |count| format!("{count} acknowledged writes preserved"));
         let seconds = started.elapsed().as_secs_f64();
         println!(
             "{} cluster {cluster} ({semantics}): {injection}: {result} ({seconds:.1} s)",
@@ -57,10 +51,7 @@ impl Report {
         let mut words = file.split(['-', '.']);
         let is_name = |word: &&str| word.bytes().all(|byte| byte.is_ascii_lowercase());
         let kind = words.find(is_name).unwrap_or("file");
-        *self
-            .steps
-            .entry((phase, format!("{action} {kind}")))
-            .or_default() += 1;
+        *self.steps.entry((phase, format!("{action} {kind}"))).or_default() += 1;
     }
 
     /// Returns a table of the number of faults that interrupted each step.
@@ -68,11 +59,7 @@ impl Report {
         let mut table = Table::new();
         table.set_header(["phase", "interrupted step", "faults"]);
         for ((phase, step), count) in &self.steps {
-            table.add_row([
-                format!("{phase:?}").to_lowercase(),
-                step.clone(),
-                count.to_string(),
-            ]);
+            table.add_row([format!("{phase:?}").to_lowercase(), step.clone(), count.to_string()]);
         }
         table
     }
