@@ -38,7 +38,8 @@ impl CliRunner {
         let cli = Cli::try_parse_from(args).unwrap();
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         let mut output = Output::to_writers(cli.output, &mut stdout, &mut stderr);
-        let result = commands::run(cli, &mut output).await;
+        // Unboxed, a copy of this large future at every call overflows the stack of a debug build.
+        let result = Box::pin(commands::run(cli, &mut output)).await;
         drop(output);
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (CapturedOutput { stdout: text(stdout), stderr: text(stderr) }, result)
