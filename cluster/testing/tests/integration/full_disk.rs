@@ -491,3 +491,26 @@ async fn damaged_node_without_room_for_a_checkpoint_keeps_its_last_copies() {
     assert!(client.get_key("only").await.unwrap() == Some(only));
     assert!(client.get_key("k30").await.unwrap() == Some("a".repeat(1_000_000)));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a tmpfs"]
+async fn corrupt_checkpoint_makes_room_only_for_an_intact_one() {
+    let mut cluster = start_on_volumes(3, 256, &["--storage-disk-free-min=4MiB"]).await;
+    let client = cluster.client(1);
+    put_eventually(&client, "only", &value_of("only")).await;
+    put_megabytes(&client, 0..30, "a").await;
+    stop_all(&mut cluster).await;
+
+    let manifest = cluster.node(0).data_dir.join("state/manifest");
+    std::fs::write(&manifest, "corrupt").unwrap();
+    fill_leaving(&cluster, 0, 24 * MIB);
+    damage(cluster.node(1), "<only>");
+    damage(cluster.node(2), "<only>");
+    (0..3).for_each(|i| cluster.spawn(i).unwrap());
+    wait_for_text(&cluster.node(0).log, "Overwrite or delete that key").await;
+    assert_eq!(std::fs::read(&manifest).unwrap(), b"corrupt");
+
+    put_eventually(&client, "only", "new").await;
+    cluster.wait_ready().await.unwrap();
+    assert_eq!(cluster.client(0).get_key("only").await.unwrap().unwrap(), "new");
+}

@@ -3,7 +3,8 @@
 //! **Safety.** The node keeps its ID, its vote and its log, and Raft does not run until the repair
 //! is complete. The copy must reach the start of the log, so that the node again has every entry
 //! that it acknowledged. The corrupt files are deleted only when the copy is durable and loads, or
-//! when they cannot be rebuilt and a leader offers a copy that would not fit beside them.
+//! when they cannot be rebuilt, and a leader that has read all of its values offers a copy that would
+//! not fit beside them.
 //!
 //! **No intact member.** If only value files are damaged, this node may have the last copy of a
 //! value, so it accepts only a checkpoint whose values are all intact. If the members that are up
@@ -56,6 +57,10 @@ const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const DISCOVERY_ELECTION_TIMEOUTS: u32 = 4;
 /// Maximum number of members to ask.
 const MEMBERS_MAX: usize = 256;
+/// The admin topic that runs [`verify_values`]. It has no payloads.
+pub(super) const VERIFY_TOPIC: &str = "raft/verify-values";
+/// Time allowed for that: the default data quota at 40 MB/s.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// The addresses and the reachability of the other members.
 struct Members {
@@ -208,9 +213,9 @@ impl CheckpointLoader<'_> {
             let mut reasons = Vec::new();
             for (id, address) in members() {
                 let fetch = async {
-                    let connection = self.connect(id, &address).await?;
+                    let connection = self.connect(Channel::Snapshot, id, &address).await?;
                     others.first_contact.get_or_init(Instant::now);
-                    self.fetch(id, connection, &copy, can_rebuild).await
+                    self.fetch(id, &address, connection, &copy, can_rebuild).await
                 };
                 match fetch.await {
                     Ok(()) => break,
@@ -263,9 +268,9 @@ impl CheckpointLoader<'_> {
         .await?
     }
 
-    async fn connect(&self, id: u64, address: &str) -> io::Result<Connection> {
+    async fn connect(&self, channel: Channel, id: u64, address: &str) -> io::Result<Connection> {
         let Identity { cluster_id, node_id, name, .. } = self.identity;
-        let handshake = HandshakeV1::new(Channel::Snapshot, *cluster_id, *node_id, name, id);
+        let handshake = HandshakeV1::new(channel, *cluster_id, *node_id, name, id);
         let connected = self.registry.connect(address, &handshake).await;
         connected.map_err(io::Error::other)
     }
@@ -275,6 +280,7 @@ impl CheckpointLoader<'_> {
     async fn fetch(
         &self,
         id: u64,
+        address: &str,
         mut connection: Connection,
         copy: &Arc<Checkpoints>,
         must_be_intact: bool,
@@ -304,10 +310,27 @@ impl CheckpointLoader<'_> {
         let state_dir = self.options.data_dir.join(STATE_DIR);
         let is_leader = vote.committed && vote.node_id == id;
         if is_full && is_leader && !must_be_intact && state_dir.exists() {
+            self.check_member_is_intact(id, address).await?;
             tracing::warn!("deleting the corrupt checkpoint to make space for the leader's");
             blocking(move || remove_if_exists(&state_dir)).await??;
         }
         received
+    }
+
+    /// Has member `id` read all of its values, because this node's files may hold the last copy of
+    /// one.
+    async fn check_member_is_intact(&self, id: u64, address: &str) -> io::Result<()> {
+        let mut connection = self.connect(Channel::Admin, id, address).await?;
+        connection.reader.set_read_timeout(VERIFY_TIMEOUT);
+        let request = RequestV1::Admin { topic: VERIFY_TOPIC, payload: &[] };
+        connection.writer.write_all(&frame::encode("request", 0, &request)?).await?;
+        match codec::decode("response", &next_body(&mut connection).await?)? {
+            ResponseV1::Admin(_) => Ok(()),
+            ResponseV1::Failed(reason) => Err(io::Error::other(format!(
+                "{reason}. Overwrite or delete that key, or free disk space on this node"
+            ))),
+            other => Err(invalid_data(format!("unexpected response: {other:?}"))),
+        }
     }
 }
 
@@ -377,7 +400,10 @@ async fn receive(
 
 /// Reads every current value of `view`. A file's hash does not reveal values that were already lost
 /// when it was written.
-fn verify_values(view: &View) -> io::Result<()> {
+pub(super) fn verify_values(view: &View) -> io::Result<()> {
+    if view.is_discarded {
+        return Err(io::Error::other("it is waiting for a snapshot"));
+    }
     let mut records = view.keys.iter().map(|(key, it)| view.pin_record(key, it));
     let read = records.try_for_each(|record| record.read_uncached().map(drop));
     read.map_err(|error| io::Error::other(format!("its checkpoint lacks a value: {error}")))

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -19,6 +20,7 @@ use crate::store::background::{
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::rpc_server::RpcServer;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
+use crate::store::startup::checkpoint_repair::{VERIFY_TOPIC, verify_values};
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
 use crate::store::{Store, background, replicas, rpc_server, verification};
@@ -169,6 +171,10 @@ impl Store {
                 match &*topic {
                     replicas::TOPIC => replicas::respond(&state, &reads, &request).await,
                     replicas::REPORT_TOPIC => replicas::encode_report(report),
+                    VERIFY_TOPIC => {
+                        let verified = reads.run(move || verify_values(&state.view())).await;
+                        verified.map(|()| Bytes::new()).map_err(|error| error.to_string())
+                    }
                     _ => detector.handle_request(&request).await,
                 }
             })
