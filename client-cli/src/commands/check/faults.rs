@@ -169,7 +169,9 @@ impl Cluster {
         seed: u64,
     ) -> Result<Vec<Fault>, Failure> {
         let (mut rng, mut faults) = (StdRng::seed_from_u64(seed), Vec::new());
-        for kind in FaultKind::ALL.into_iter().cycle() {
+        loop {
+            // A fault that could not be injected is tried again.
+            let kind = FaultKind::ALL[faults.len() % FaultKind::ALL.len()];
             sleep(Duration::from_millis(rng.random_range(FAULT_INTERVAL_MS))).await;
             let pause_duration = match kind {
                 FaultKind::KillLeader | FaultKind::KillFollower => Duration::ZERO,

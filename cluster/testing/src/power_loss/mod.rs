@@ -162,7 +162,17 @@ impl Disk {
     }
 
     fn detach(&mut self) -> Result<()> {
-        let result = self.session.take().map_or(Ok(()), BackgroundSession::umount_and_join);
+        let mut result = self.session.take().map_or(Ok(()), BackgroundSession::umount_and_join);
+        // A child that another test has forked holds this process's open files until it executes.
+        for _ in 0..100 {
+            if !result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy) {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(100));
+            if std::process::Command::new("umount").arg(&self.path).output()?.status.success() {
+                result = Ok(());
+            }
+        }
         result.with_context(|| format!("unmount {}", self.path.display()))
     }
 }

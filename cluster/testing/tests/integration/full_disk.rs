@@ -432,8 +432,9 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
     clients[leader].compact().await.unwrap();
     let purged = cluster.wait_purged_past(&[leader][..], last_index.unwrap()).await;
     purged.unwrap();
-    wait_reclaimed(cluster.node(leader), 32 * MIB).await;
-    wait_reclaimed(cluster.node(other), 32 * MIB).await;
+    // A file is not collected while less than a third of it is garbage.
+    wait_reclaimed(cluster.node(leader), 44 * MIB).await;
+    wait_reclaimed(cluster.node(other), 44 * MIB).await;
     fill_leaving(&cluster, follower, 24 * MIB);
     // The follower must hand over its copy before it discards it.
     damage(cluster.node(leader), "<only>");
