@@ -52,3 +52,15 @@ pub(crate) struct StreamLimits {
     /// Idle time after which a stream sends a heartbeat.
     pub(crate) heartbeat_interval: Duration,
 }
+
+/// The flow-control window of an HTTP/2 stream: the data that a client can send before it is read.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
+
+/// Limits of the etcd API, from the `etcd.*` settings. Every member applies those of the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct EtcdLimits {
+    /// Maximum size of a write in protobuf.
+    pub(crate) request_bytes_max: usize,
+    /// Maximum number of compares in a transaction, and of operations in each branch.
+    pub(crate) txn_operations_max: usize,
+}

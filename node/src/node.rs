@@ -30,13 +30,14 @@ use crate::compute::endpoints::Compute;
 use crate::config::descriptors;
 use crate::config::options::NodeOptions;
 use crate::etcd::call::ListenerState;
+use crate::etcd::leader::LeaderMonitor;
 use crate::etcd::metrics::EtcdMetrics;
 use crate::http::router::ApiSurface;
 use crate::http::{router, routes};
-use crate::limits::{ADMIN_CONNECTIONS_MAX, AdmissionLimits};
+use crate::limits::ADMIN_CONNECTIONS_MAX;
 use crate::request::access::AccessControl;
 use crate::request::admission::AdmissionGate;
-use crate::request::app::{App, Telemetry, Timeouts};
+use crate::request::app::{App, ETCD_LIMITS_TOPIC, Telemetry, Timeouts};
 use crate::request::diagnostics::Diagnostics;
 use crate::request::streams::Streams;
 use crate::security::{Security, SecurityMetrics};
@@ -141,7 +142,7 @@ pub async fn run(mut options: NodeOptions) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
     };
-    publish_store(&app, &store, options.admission)?;
+    publish_store(&app, &store, &options)?;
     allocator::purge_after_startup();
     let backups = options.backups.take().zip(backup_directory);
     let backups = backups.map(|(schedule, directory)| {
@@ -283,11 +284,14 @@ fn serve_clients(
         let state = ListenerState {
             progress_notify_interval: etcd.progress_notify_interval,
             body_timeout: options.request_limits.body_timeout,
+            write_timeout: options.request_limits.write_timeout,
+            peer_scheme: security.peers.as_ref().map_or("http", |_| "https"),
+            leader: LeaderMonitor::new(options.etcd_limits, options.store.election_timeout_max),
             has_admin_listener: listeners.admin.is_some(),
             stopped: stopped.clone(),
             member_urls: parking_lot::Mutex::default(),
         };
-        let service = etcd::server::service(state, etcd_metrics);
+        let service = etcd::server::service(app, state, etcd_metrics);
         tasks.push(serve(listener, service, client_limit.clone())?);
     }
     let cors_origins = &options.trust.cors_origins;
@@ -330,11 +334,7 @@ async fn open_store(
 }
 
 /// Makes the open store available to requests and to the other members, and reports readiness.
-fn publish_store(
-    app: &Arc<App>,
-    store: &Arc<Store>,
-    admission: AdmissionLimits,
-) -> anyhow::Result<()> {
+fn publish_store(app: &Arc<App>, store: &Arc<Store>, options: &NodeOptions) -> anyhow::Result<()> {
     let cluster_id = format!("{:032x}", store.identity().cluster_id);
     let info =
         Opts::new("hearth_cluster_info", "Always 1. The label is the ID of this node's cluster.");
@@ -343,12 +343,16 @@ fn publish_store(
     app.registry.register(Box::new(info))?;
     // Leak the ID: every response clones the header value, which is free only if it is static.
     app.cluster_id.get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
-    app.store.set(AdmissionGate::new(Arc::clone(store), admission))?;
+    app.store.set(AdmissionGate::new(Arc::clone(store), options.admission))?;
     // Use a weak reference, so that the store does not keep itself alive.
     let weak_app = Arc::downgrade(app);
+    let etcd_limits = options.etcd_limits;
     store.set_query_handler(move |topic, request| {
         let app = weak_app.upgrade();
         async move {
+            if topic == ETCD_LIMITS_TOPIC {
+                return Ok(serde_json::json!(etcd_limits).to_string().into());
+            }
             routes::handle_member_request(
                 &app.ok_or("the node is shutting down")?,
                 &topic,

@@ -16,7 +16,7 @@ pub(crate) const FORMAT_V2: u8 = 2;
 
 /// Maximum size of a log entry, peer frame or stored row.
 ///
-/// A value is at most 1.5 MiB, and a transaction carries several. A larger record indicates
+/// A request is at most 10 MiB, and a reply 24 MiB. A larger record indicates
 /// corruption or an attack, and is rejected before memory is allocated for it.
 pub const RECORD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 

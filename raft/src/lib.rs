@@ -85,7 +85,9 @@ pub use command::op::{
     SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp,
     VALUE_BYTES_MAX,
 };
-pub use command::op::{SESSION_KEYS_MAX, SESSION_TTL_MS_MAX, is_valid_session_id};
+pub use command::op::{
+    LARGE_VALUE_BYTES_MAX, SESSION_KEYS_MAX, SESSION_TTL_MS_MAX, is_valid_session_id,
+};
 pub use command::query::{
     Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, RangeResult, SortKey,
 };
@@ -115,7 +117,7 @@ pub use store::status::{
 };
 pub use store::verification::verdict::{Finding, Verification, VerifiedMember};
 pub use threads::yielding::yield_to_others;
-pub use types::member::{Member, Role};
+pub use types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
 pub use types::member_change::{
     Change as MemberChange, ChangeMode, ChangeOutcome, ChangeRequest, MemberSummary, quorum,
 };

@@ -36,7 +36,7 @@ const SMALL_VALUE_BYTES_MAX: usize = 300;
 /// Maximum value size accepted by the API, in bytes.
 pub const VALUE_BYTES_MAX: usize = 3 << 19;
 /// Maximum key size accepted by the API, in bytes.
-const KEY_BYTES_MAX: usize = 1024;
+const KEY_BYTES_MAX: usize = 16 * 1024;
 /// Number of concurrent reads during verification.
 const READERS: usize = 16;
 const WRITES_TIMEOUT: Duration = Duration::from_secs(120);
@@ -46,7 +46,7 @@ const WRITES_TIMEOUT: Duration = Duration::from_secs(120);
 pub enum WriteMix {
     /// Ages, and short keys with values of at most 300 bytes.
     Small,
-    /// Ages and keys that stress the storage layer: keys of 1 to 1,024 bytes with long common
+    /// Ages and keys that stress the storage layer: keys of 1 to 16,384 bytes with long common
     /// prefixes, values of 0 bytes to 1.5 MiB (mostly small), deletes, and writes with idempotency
     /// keys that are retried until their outcome is known.
     Varied,

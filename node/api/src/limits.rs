@@ -2,7 +2,7 @@
 //! enforces most of them, and the server does not compile if its values differ.
 
 /// Maximum key length.
-pub const KEY_BYTES_MAX: usize = 1024;
+pub const KEY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum value size.
 pub const VALUE_BYTES_MAX: usize = 1536 * 1024;
 /// Maximum length of a content type.

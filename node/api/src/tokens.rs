@@ -56,7 +56,7 @@ pub struct NewToken {
     /// Prefixes of the keys, age lists, locks and elections that the token may access. Empty means
     /// no restriction. Not allowed for `admin`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 32, min_length = 1, max_length = 1024))]
+    #[cfg_attr(feature = "openapi", schema(max_items = 32, min_length = 1, max_length = 16384))]
     pub prefixes: Vec<String>,
     /// Validity period, such as `30d`. By default, the token is valid until it is revoked.
     #[cfg_attr(feature = "openapi", schema(inline, value_type = Option<TimeToLive>))]

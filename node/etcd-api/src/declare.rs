@@ -70,6 +70,7 @@ macro_rules! messages {
 macro_rules! field_kind {
     ($s:tt $tag:tt int64) => { messages!(@push $s [int64, tag = $tag] i64, i64); };
     ($s:tt $tag:tt uint64) => { messages!(@push $s [uint64, tag = $tag] u64, u64); };
+    ($s:tt $tag:tt uint32) => { messages!(@push $s [uint32, tag = $tag] u32, u32); };
     ($s:tt $tag:tt bool) => { messages!(@push $s [bool, tag = $tag] bool, bool); };
     ($s:tt $tag:tt string) => { messages!(@push $s [string, tag = $tag] String, String); };
     ($s:tt $tag:tt bytes) => { messages!(@push $s [bytes = "bytes", tag = $tag] Bytes, Bytes); };

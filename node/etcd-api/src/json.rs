@@ -213,6 +213,7 @@ macro_rules! scalar_forms {
 scalar_forms! {
     bool: |value, out| out.serialize_bool(*value), bool::deserialize;
     String: |value, out| out.serialize_str(value), String::deserialize;
+    u32: |value, out| out.serialize_u32(*value), |input| read_integer(&[], input);
     i64: |value, out| out.collect_str(value), |input| read_integer(&[], input);
     u64: |value, out| out.collect_str(value), |input| read_integer(&[], input);
     Bytes: |value, out| out.collect_str(&Base64Display::new(value, &STANDARD)), read_base64;

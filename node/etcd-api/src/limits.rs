@@ -38,6 +38,9 @@ pub(crate) const WATCH_CREATE: Limits =
     Limits { shape: Shape::WatchCreate, items_max: WATCH_FILTERS_MAX, items_name: Some("filters") };
 pub(crate) const IMPORT: Limits =
     Limits { shape: Shape::Import, items_max: IMPORT_KEYS_MAX, items_name: Some("keys") };
+pub(crate) const MEMBER_ADD: Limits =
+    Limits { shape: Shape::List(1), items_max: 16, items_name: Some("peer URLs") };
+pub(crate) const MEMBER_UPDATE: Limits = Limits { shape: Shape::List(2), ..MEMBER_ADD };
 
 /// The protobuf messages that contain lists, directly or not.
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +50,8 @@ enum Shape {
     Watch,
     WatchCreate,
     Import,
+    /// A message whose only list has this tag.
+    List(u32),
 }
 
 /// The reason why input failed a check.
@@ -111,6 +116,7 @@ fn count_items(
         }
         let (items, nested) = match (shape, tag) {
             (Shape::Txn, 1) | (Shape::Import, 2 | 3) => (1, None),
+            (Shape::List(list), _) if tag == list => (1, None),
             (Shape::Txn, 2 | 3) => (1, Some((Shape::Operation, depth))),
             (Shape::Operation, 4) => (0, Some((Shape::Txn, depth + 1))),
             (Shape::Watch, 1) => (0, Some((Shape::WatchCreate, depth))),

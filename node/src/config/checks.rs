@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
-use hearth_raft::Member;
+use hearth_raft::{LARGE_VALUE_BYTES_MAX, Member, TXN_TOTAL_OPS_MAX};
 use tokio::sync::Semaphore;
 
 use crate::compute::local_program::config::LocalProgramConfig;
@@ -78,6 +78,14 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
     }
     if s.etcd_advertise.is_some() && s.etcd_listen.is_none() {
         return reject("etcd.advertise", "requires etcd.listen");
+    }
+    for (key, value, max) in [
+        ("etcd.request_bytes_max", s.etcd_request_bytes_max.as_u64(), LARGE_VALUE_BYTES_MAX),
+        ("etcd.txn_operations_max", s.etcd_txn_operations_max as u64, TXN_TOTAL_OPS_MAX),
+    ] {
+        if !(1..=max as u64).contains(&value) {
+            return reject(key, format!("must be between 1 and {max}, got {value}"));
+        }
     }
     check_timeouts(s)?;
     check_members(s)?;

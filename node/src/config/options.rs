@@ -22,7 +22,7 @@ use crate::config::checks::{self, AddressScope, InvalidSetting, reject};
 use crate::config::print::{self, Secrets};
 use crate::config::settings::Settings;
 use crate::config::values::Bootstrap;
-use crate::limits::{AdmissionLimits, RequestLimits, StreamLimits};
+use crate::limits::{AdmissionLimits, EtcdLimits, RequestLimits, StreamLimits};
 use crate::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
 
 /// Default pool size for the bundled program. With a maximum result age of 10 s, this costs 1.6
@@ -72,6 +72,8 @@ pub struct NodeOptions {
     pub(crate) admin_listen: Option<String>,
     /// `None` if the etcd API is disabled.
     pub(crate) etcd: Option<EtcdOptions>,
+    /// A node without the etcd API has them too, because it may lead.
+    pub(crate) etcd_limits: EtcdLimits,
     pub(crate) security: SecurityFiles,
     pub(crate) backups: Option<BackupSchedule>,
     pub(crate) bootstrap_backup: Option<BackupLocation>,
@@ -164,6 +166,13 @@ impl NodeOptions {
                 advertise: s.etcd_advertise.clone().or_else(|| derive_advertise(s, listen)),
                 progress_notify_interval: s.etcd_progress_notify_interval,
             }),
+            etcd_limits: EtcdLimits {
+                request_bytes_max: to_usize_bytes(
+                    "etcd.request_bytes_max",
+                    s.etcd_request_bytes_max,
+                )?,
+                txn_operations_max: s.etcd_txn_operations_max,
+            },
             backups: backup_schedule(s)?,
             bootstrap_backup: s.bootstrap_backup.clone(),
             rejoin: s.rejoin,
@@ -208,7 +217,7 @@ fn request_limits(s: &Settings) -> RequestLimits {
     RequestLimits {
         header_bytes_max: 32 << 10,
         headers_max: 100,
-        uri_bytes_max: 8 << 10,
+        uri_bytes_max: 24 << 10,
         header_timeout: s.http_header_timeout,
         body_timeout: s.http_body_timeout,
         write_timeout: s.http_write_timeout,

@@ -438,6 +438,14 @@ keys! {
         /// Interval between progress notifications for idle etcd watches that request them
         #[arg(default_value = "10m", value_name = "TIME", value_parser = parse_duration)]
         pub etcd_progress_notify_interval: Duration,
+        /// Maximum size of a write through the etcd API, up to 10MiB. Every node applies the
+        /// leader's value, so use the same on all
+        #[arg(default_value = "1536KiB", value_name = "SIZE", value_parser = parse_size)]
+        pub etcd_request_bytes_max: ByteSize,
+        /// Maximum number of compares, or of operations per branch, in an etcd transaction, up to
+        /// 4096. Every node applies the leader's value, so use the same on all
+        #[arg(default_value_t = 128, value_name = "N")]
+        pub etcd_txn_operations_max: usize,
 
         /// Interval between scheduled backups. Use the same value on every node; one node writes
         /// each backup [default: no backups]

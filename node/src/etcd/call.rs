@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 use std::ops::Deref;
+use std::pin::pin;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -9,8 +11,12 @@ use hearth_etcd::proto::ResponseHeader;
 use hearth_raft::{CommittedWrite, KeyRange, Op, View};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tonic::Code;
 
 use crate::etcd::error::{Error, EtcdError};
+use crate::etcd::leader::LeaderMonitor;
+use crate::limits::STREAM_WINDOW_BYTES;
+use crate::request::body::BODY_COPIES;
 use crate::request::buffers::Reservation;
 use crate::request::caller::{Caller, Consistency};
 use crate::request::record::RequestRecord;
@@ -22,12 +28,18 @@ const UNCHARGED_BYTES_MAX: usize = 512;
 /// Maximum size of a message to a public method. Anyone can send one, so it is never charged to the
 /// budget that authenticated clients depend on.
 const PUBLIC_BYTES_MAX: usize = 2048;
+/// Size by which a message may exceed `etcd.request_bytes_max`, as in etcd.
+const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// State shared by all calls on the listener.
 pub(crate) struct ListenerState {
     pub(crate) progress_notify_interval: Duration,
     /// Maximum time from the first byte of a message to its last.
     pub(crate) body_timeout: Duration,
+    pub(crate) write_timeout: Duration,
+    /// The scheme of peer URLs: `https` if the members use TLS.
+    pub(crate) peer_scheme: &'static str,
+    pub(crate) leader: LeaderMonitor,
     /// Whether `http.admin_listen` confines cluster administration to its own address.
     pub(crate) has_admin_listener: bool,
     /// Becomes true when the node stops serving.
@@ -102,16 +114,63 @@ impl Call {
         Ok(self.authorize_range("key", range)?)
     }
 
-    /// Returns whether a request message of `bytes` must be charged to the buffer budget.
+    /// Returns the maximum size of any request in protobuf.
+    pub(super) fn message_bytes_max(&self) -> usize {
+        self.listener.leader.limits().request_bytes_max + MESSAGE_OVERHEAD_BYTES
+    }
+
+    /// Fails if a write exceeds `etcd.request_bytes_max`.
+    pub(super) fn check_write_size(&self, request: &impl prost::Message) -> Result<(), Error> {
+        match request.encoded_len() > self.listener.leader.limits().request_bytes_max {
+            true => Err(EtcdError::RequestTooLarge.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Waits for the memory for a request of `bytes` and the work on it, if it needs any.
+    /// `received_bytes` of it are in memory already.
     ///
     /// # Errors
-    /// Fails if the message is too large for a public method.
-    pub(super) fn is_charged(&self, bytes: usize) -> Result<bool, Error> {
-        match self.is_public {
-            true if bytes > PUBLIC_BYTES_MAX => Err(EtcdError::RequestTooLarge.into()),
-            true => Ok(false),
-            false => Ok(bytes > UNCHARGED_BYTES_MAX),
+    /// Fails if the request is too large for a public method, or the backlog is full.
+    pub(super) async fn reserve_request(
+        &self,
+        bytes: usize,
+        received_bytes: usize,
+    ) -> Result<Option<Reservation>, Error> {
+        if self.is_public && bytes > PUBLIC_BYTES_MAX {
+            return Err(EtcdError::RequestTooLarge.into());
         }
+        if self.is_public || bytes <= UNCHARGED_BYTES_MAX {
+            return Ok(None);
+        }
+        let unread_bytes = bytes.min(STREAM_WINDOW_BYTES as usize + received_bytes);
+        let (buffers, principal) = (&self.store().await?.buffers, self.principal_name());
+        Ok(Some(buffers.reserve_patient_body(principal, bytes * BODY_COPIES, unread_bytes).await?))
+    }
+
+    /// Waits for a part of a request, until `http.body_timeout` has passed since `started`.
+    pub(super) async fn receive<T>(
+        &self,
+        started: Instant,
+        part: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let mut part = pin!(part);
+        if let Poll::Ready(result) =
+            std::future::poll_fn(|cx| Poll::Ready(part.as_mut().poll(cx))).await
+        {
+            return result;
+        }
+        // All unauthenticated clients use a single share.
+        let principal = if self.is_public { Some("") } else { self.principal_name() };
+        let store = self.app.store.get();
+        let _waiting = store.map(|it| it.buffers.join_backlog(principal, 0)).transpose()?;
+        let timeout = self.listener.body_timeout;
+        let part = Box::pin(tokio::time::timeout(timeout.saturating_sub(started.elapsed()), part));
+        part.await.map_err(|_| {
+            let message =
+                format!("request: not fully received within {timeout:?} (http.body_timeout)");
+            Error::new(Code::DeadlineExceeded, message)
+        })?
     }
 
     /// Keeps memory reserved until the next response of this call has been sent.
@@ -122,10 +181,14 @@ impl Call {
         }
     }
 
+    /// Takes the memory from [`Call::hold`].
+    pub(super) fn take_reservation(&self) -> Option<Reservation> {
+        self.reservation.lock().take()
+    }
+
     /// Ties the memory from [`Call::hold`] to an encoded response, and releases any excess.
     pub(super) fn charge(&self, response: Bytes) -> Bytes {
-        let held = self.reservation.lock().take();
-        match held {
+        match self.take_reservation() {
             Some(reservation) => reservation.into_body(response),
             None => response,
         }
@@ -141,8 +204,15 @@ impl Call {
         Ok(self.read(consistency, revision).await?.0)
     }
 
-    /// Calls [`Caller::write`] with the default context. etcd has no idempotency keys.
+    /// Calls [`Caller::write`], and waits until this node has applied the write, so that a
+    /// serializable read sees it. etcd has no idempotency keys.
     pub(super) async fn write(&self, op: &Op) -> Result<CommittedWrite, Error> {
-        Ok(self.caller.write(op, &mut self.write_context(), None).await?)
+        let (store, mut context) = (self.store().await?, self.write_context());
+        if matches!(op, Op::Txn(_)) {
+            context.read_bytes_max = store.txn_read_bytes_max();
+        }
+        let written = self.caller.write(op, &mut context, None).await?;
+        store.wait_for_revision(written.revision).await?;
+        Ok(written)
     }
 }

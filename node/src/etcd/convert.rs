@@ -33,18 +33,15 @@ fn range_bound(bound: &[u8]) -> Key {
 pub(super) fn writable_key(key: &[u8]) -> Result<Key, Error> {
     let message = match key.len() {
         0 => return Err(EtcdError::EmptyKey.into()),
-        bytes if bytes > KEY_BYTES_MAX => key_too_long(bytes),
+        bytes if bytes > KEY_BYTES_MAX => {
+            format!("key: {bytes} bytes exceeds the limit of {KEY_BYTES_MAX}. Use a shorter key")
+        }
         _ if key.starts_with(INTERNAL_KEY_PREFIX.as_bytes()) => {
             format!("key: the prefix {INTERNAL_KEY_PREFIX:?} is reserved. Use another key")
         }
         _ => return Ok(key.into()),
     };
     Err(Error::new(Code::InvalidArgument, message))
-}
-
-/// Returns the error message for a key of `bytes` that exceeds the limit.
-pub(super) fn key_too_long(bytes: usize) -> String {
-    format!("key: {bytes} bytes exceeds the limit of {KEY_BYTES_MAX}. Use a shorter key")
 }
 
 /// Converts a stored record and its value.

@@ -5,6 +5,7 @@ use hearth_etcd::DecodeError;
 use hearth_raft::{ReadError, WriteError};
 use tonic::{Code, Status};
 
+use crate::request::access::CERTIFICATE_EXPIRED;
 use crate::request::problem::{self, Outcome, Problem};
 use crate::request::record::Completion;
 use crate::request::rejections::Limit;
@@ -54,6 +55,14 @@ etcd_errors! {
     Stopped           Unavailable        "server stopped"
     TooManyRequests   ResourceExhausted  "too many requests"
     BadTransferee     FailedPrecondition "bad leader transferee"
+    NotLeader         FailedPrecondition "not leader"
+    MemberNotFound    NotFound           "member not found"
+    MemberBadUrls     InvalidArgument    "given member URLs are invalid"
+    PeerUrlExists     FailedPrecondition "Peer URLs already exists"
+    TooManyLearners   FailedPrecondition "too many learner members in cluster"
+    MemberNotLearner  FailedPrecondition "can only promote a learner member"
+    LearnerNotReady   FailedPrecondition "can only promote a learner member which is in sync with leader"
+    NotEnoughStarted  Unknown            "re-configuration failed due to not enough started members"
 }
 
 /// A failed call.
@@ -63,7 +72,7 @@ pub(super) struct Error {
     /// The equivalent error of the HTTP API, if there is one.
     cause: Option<problem::Code>,
     /// The limit that the call exceeded, if any.
-    pub(super) limit: Option<Limit>,
+    limit: Option<Limit>,
 }
 
 impl Error {
@@ -79,6 +88,16 @@ impl Error {
             converted.status = Status::new(error.code(), error.message());
         }
         converted
+    }
+
+    /// Returns whether the call failed because no leader was reachable, and had no effect.
+    pub(super) fn is_leaderless(&self) -> bool {
+        self.cause == Some(problem::Code::NoLeader)
+    }
+
+    /// Replaces the gRPC code, and keeps the text.
+    pub(super) fn with_code(self, code: Code) -> Self {
+        Self { status: Status::new(code, self.status.message()), ..self }
     }
 
     pub(super) fn status(&self) -> &Status {
@@ -138,7 +157,10 @@ impl From<Problem> for Error {
             // The only text after which etcd's clients assume that a write may have been applied.
             _ if cause.outcome() == Outcome::Unknown => etcd(EtcdError::Timeout),
             Cause::RevisionNotReached => etcd(EtcdError::Timeout),
-            Cause::NoLeader | Cause::NoQuorum => etcd(EtcdError::NoLeader),
+            // After "no leader", the Go client ends a watch for good.
+            Cause::NoLeader | Cause::NoQuorum => etcd(EtcdError::Timeout),
+            // The client reconnects, possibly with a renewed certificate.
+            Cause::Unauthenticated if detail == CERTIFICATE_EXPIRED => Status::unavailable(detail),
             Cause::Unauthenticated => etcd(EtcdError::InvalidAuthToken),
             Cause::Forbidden => etcd(EtcdError::PermissionDenied),
             Cause::Compacted => etcd(EtcdError::Compacted),
@@ -146,7 +168,11 @@ impl From<Problem> for Error {
             Cause::StorageFull => etcd(EtcdError::NoSpace),
             Cause::BodyTooLarge => etcd(EtcdError::RequestTooLarge),
             Cause::SessionNotFound => etcd(EtcdError::LeaseNotFound),
-            Cause::MemberNotFound => etcd(EtcdError::BadTransferee),
+            Cause::MemberNotFound => etcd(EtcdError::MemberNotFound),
+            Cause::AddressTaken => etcd(EtcdError::PeerUrlExists),
+            Cause::Overloaded if matches!(limit, Some(Limit::Streams)) => {
+                Status::resource_exhausted(detail)
+            }
             Cause::Overloaded | Cause::TooManyAttempts => etcd(EtcdError::TooManyRequests),
             Cause::ResultTooLarge => Status::resource_exhausted(detail),
             Cause::ClientTimeout => Status::deadline_exceeded(detail),
@@ -194,7 +220,7 @@ mod tests {
         let rejected = WriteError::Rejected;
         for (error, code, text) in [
             (WriteError::OutcomeUnknown { reason }, 14, "request timed out"),
-            (WriteError::NoLeader { waited }, 14, "no leader"),
+            (WriteError::NoLeader { waited }, 14, "request timed out"),
             (WriteError::Overloaded, 8, "too many requests"),
             (rejected(Rejection::TokenRevoked), 16, "invalid auth token"),
             (rejected(Rejection::QuotaExceeded(1)), 8, "mvcc: database space exceeded"),

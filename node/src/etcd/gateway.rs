@@ -6,14 +6,16 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Instant;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use hearth_etcd::proto::RangeResponse;
 use hearth_etcd::{JsonScanner, Message};
 use http_body_util::BodyExt;
 use serde::Serialize;
@@ -22,19 +24,18 @@ use tonic::{Code, Status};
 
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
-use crate::request::body::{BODY_COPIES, ChunkBuffer};
+use crate::etcd::kv::read::UnreadPairs;
+use crate::etcd::pieces;
+use crate::request::body::ChunkBuffer;
 use crate::request::buffers::Reservation;
 use crate::request::pacer::Cost;
-
-/// Maximum size of a request in JSON: etcd's 1.5 MiB in base64, and 512 KiB for the member names
-/// of a large transaction.
-const REQUEST_BYTES_MAX: usize = (2048 + 512) * 1024;
 
 /// Receives the request of a unary call. An empty body is the default message. Its memory stays
 /// reserved through [`Call::hold`].
 pub(super) async fn read_request<M: Message>(call: &Call, mut body: Body) -> Result<M, Error> {
-    let mut text = RequestText::default();
-    while let Some(data) = next_data(&mut body).await? {
+    let mut text = RequestText::new();
+    text.reserve(call, usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX)).await?;
+    while let Some(data) = call.receive(text.started, next_data(&mut body)).await? {
         text.push(call, data).await?;
     }
     // Before parsing, which is expensive even if the request is then rejected.
@@ -59,13 +60,7 @@ pub(super) fn request_stream<M: Message>(
             };
             pending = data;
         }
-        let timeout = call.listener.body_timeout;
-        let read = tokio::time::timeout(timeout, read_object(&call, &mut body, &mut pending));
-        let text = read.await.map_err(|_| {
-            let message =
-                format!("body: not fully received within {timeout:?} (http.body_timeout)");
-            Error::new(Code::DeadlineExceeded, message)
-        })??;
+        let text = read_object(&call, &mut body, &mut pending).await?;
         let (request, _reservation) = text.parse()?;
         Ok(Some((request, (call, body, pending))))
     });
@@ -79,14 +74,14 @@ async fn read_object(
     body: &mut Body,
     pending: &mut Bytes,
 ) -> Result<RequestText, Error> {
-    let (mut text, mut boundary) = (RequestText::default(), ObjectBoundary::default());
+    let (mut text, mut boundary) = (RequestText::new(), ObjectBoundary::default());
     loop {
         if let Some(end) = boundary.find(pending) {
             text.push(call, pending.split_to(end)).await?;
             return Ok(text);
         }
         text.push(call, std::mem::take(pending)).await?;
-        match next_data(body).await? {
+        match call.receive(text.started, next_data(body)).await? {
             Some(data) => *pending = data,
             None => return Ok(text),
         }
@@ -127,29 +122,45 @@ impl ObjectBoundary {
     }
 }
 
-/// The text of one request, limited in size and charged to the buffer budget as it arrives.
-#[derive(Default)]
+/// The text of one request, limited in size and charged to the buffer budget.
 struct RequestText {
     chunks: ChunkBuffer,
     bytes: usize,
+    /// The size that `reservation` covers.
+    reserved_bytes: usize,
     reservation: Option<Reservation>,
+    /// The start of the body timeout, which excludes waits for memory.
+    started: Instant,
 }
 
 impl RequestText {
-    async fn push(&mut self, call: &Call, data: Bytes) -> Result<(), Error> {
-        self.bytes += data.len();
-        if self.bytes > REQUEST_BYTES_MAX {
+    fn new() -> Self {
+        let (chunks, started) = (ChunkBuffer::default(), Instant::now());
+        Self { chunks, bytes: 0, reserved_bytes: 0, reservation: None, started }
+    }
+
+    /// Makes room for a text of `bytes`.
+    async fn reserve(&mut self, call: &Call, bytes: usize) -> Result<(), Error> {
+        // Base64 takes four bytes for three.
+        let bytes_max = call.message_bytes_max() / 3 * 4;
+        if bytes > bytes_max {
             return Err(EtcdError::RequestTooLarge.into());
         }
-        if call.is_charged(self.bytes)? {
-            let reservation = match &mut self.reservation {
-                Some(reservation) => reservation,
-                none => none.insert(call.reserve_body().await?),
-            };
-            call.grow(reservation, data.len() * BODY_COPIES).await?;
+        if bytes > self.reserved_bytes {
+            // Requests that kept their memory while they wait for more could block each other.
+            self.reservation = None;
+            self.reserved_bytes = (2 * self.reserved_bytes).clamp(bytes, bytes_max);
+            let waiting_since = Instant::now();
+            self.reservation = call.reserve_request(self.reserved_bytes, self.bytes).await?;
+            self.started += waiting_since.elapsed();
         }
-        self.chunks.push(data);
         Ok(())
+    }
+
+    async fn push(&mut self, call: &Call, data: Bytes) -> Result<(), Error> {
+        self.bytes += data.len();
+        self.chunks.push(data);
+        self.reserve(call, self.bytes).await
     }
 
     /// Returns the request, and the reservation that covers it and the work on it.
@@ -165,6 +176,28 @@ impl RequestText {
 /// Returns the response of a unary call.
 pub(super) fn response<M: Message>(call: &Call, message: &M) -> Result<Response, Error> {
     Ok(json_response(StatusCode::OK, encode(call, message)?.into()))
+}
+
+/// Returns the response that consists of `head`, which has a header, and `pairs`.
+pub(super) fn range_response(
+    call: &Call,
+    head: &RangeResponse,
+    pairs: UnreadPairs,
+) -> Result<Response, Error> {
+    let mut start = to_json(head)?;
+    start.pop();
+    start.extend_from_slice(br#","kvs":"#);
+    // Joins the arrays of the batches into one.
+    let items = pairs.read(call).enumerate().map(|(index, kvs)| {
+        let mut array = to_json(&kvs?)?;
+        array.pop();
+        array[0] = if index == 0 { b'[' } else { b',' };
+        Ok(Bytes::from(array))
+    });
+    let parts =
+        stream::iter([Ok(start.into())]).chain(items).chain(stream::iter([Ok("]}\n".into())]));
+    let body = Body::from_stream(pieces::split(call, parts.boxed(), false).map_err(Status::from));
+    Ok(json_response(StatusCode::OK, body))
 }
 
 /// Returns the response of a streaming call, once its first message is ready. If that is an error,
@@ -201,10 +234,14 @@ pub(super) fn error_response(status: &Status) -> Response {
     json_response(http_status(status.code()), body.into())
 }
 
+fn to_json(value: &impl Serialize) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(value)
+        .map_err(|error| Error::new(Code::Internal, format!("response: {error}")))
+}
+
 /// Encodes a response of `call` as one line.
 fn encode(call: &Call, message: &impl Serialize) -> Result<Bytes, Error> {
-    let mut line = serde_json::to_vec(message)
-        .map_err(|error| Error::new(Code::Internal, format!("response: {error}")))?;
+    let mut line = to_json(message)?;
     line.push(b'\n');
     // The buffer budget covers the length, and growth by doubling leaves up to as much again.
     line.shrink_to_fit();

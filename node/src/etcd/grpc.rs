@@ -1,34 +1,38 @@
 //! gRPC over HTTP/2: length-prefixed protobuf messages, followed by a status in the trailers.
 //!
 //! tonic's framing would allocate two buffers for every call, and the announced length of a message
-//! before it arrives. Here a message is charged to the buffer budget as it arrives, and is not
-//! copied if it arrives in one piece.
+//! before it arrives. Here a message is read only once its memory is reserved, so that flow control
+//! holds the client back. It is not copied if it arrives in one piece.
 
 use std::convert::Infallible;
+use std::io::Read;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, ORIGIN};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use axum::response::Response;
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes};
+use flate2::bufread::MultiGzDecoder;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use hearth_etcd::Message;
+use hearth_etcd::proto::RangeResponse;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame};
 use tonic::{Code, Status};
 
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
-use crate::request::body::{BODY_COPIES, ChunkBuffer};
+use crate::etcd::kv::read::UnreadPairs;
+use crate::etcd::pieces::{self, PIECE_BYTES_MAX};
+use crate::request::body::ChunkBuffer;
 use crate::request::buffers::Reservation;
 
-/// Maximum size of a received message, as in etcd.
-const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Size of a message's prefix: a compression flag and a big-endian length.
 const PREFIX_BYTES: usize = 5;
 
@@ -52,7 +56,7 @@ pub(super) fn is_grpc(request: &Request) -> bool {
 pub(super) async fn read_request<M: Message>(call: &Call, body: Body) -> Result<M, Error> {
     let mut reader = MessageReader::new(body);
     let (message, reservation) = reader.read(call).await?;
-    if reader.wait_for_data().await? {
+    if call.receive(Instant::now(), reader.wait_for_data()).await? {
         let message = "a unary call must have exactly one request message";
         return Err(Error::new(Code::Internal, message));
     }
@@ -72,13 +76,7 @@ pub(super) fn request_stream<M: Message>(
         if !reader.wait_for_data().await? {
             return Ok::<_, Error>(None);
         }
-        let timeout = call.listener.body_timeout;
-        let read = tokio::time::timeout(timeout, reader.read(&call)).await;
-        let (message, _reservation) = read.map_err(|_| {
-            let message =
-                format!("message: not fully received within {timeout:?} (http.body_timeout)");
-            Error::new(Code::DeadlineExceeded, message)
-        })??;
+        let (message, _reservation) = reader.read(&call).await?;
         // Copied, so that a key that the handler retains does not pin the connection's buffer.
         let message = M::from_protobuf(Bytes::copy_from_slice(&message))?;
         Ok(Some((message, (call, reader))))
@@ -113,73 +111,95 @@ impl MessageReader {
         Ok(true)
     }
 
-    /// Consumes between 1 and `bytes_max` bytes.
-    async fn take(&mut self, bytes_max: usize) -> Result<Bytes, Error> {
-        if !self.wait_for_data().await? {
-            let message = "the request ended before its message was complete";
-            return Err(Error::new(Code::Internal, message));
+    /// Consumes exactly `bytes`.
+    async fn take(&mut self, mut bytes: usize) -> Result<Bytes, Error> {
+        let mut chunks = ChunkBuffer::default();
+        while bytes > 0 {
+            if !self.wait_for_data().await? {
+                let message = "the request ended before its message was complete";
+                return Err(Error::new(Code::Internal, message));
+            }
+            let part = self.pending.split_to(bytes.min(self.pending.len()));
+            bytes -= part.len();
+            chunks.push(part);
         }
-        Ok(self.pending.split_to(bytes_max.min(self.pending.len())))
+        Ok(chunks.into_bytes())
     }
 
     /// Reads one message. The reservation covers the message and the work on it.
     async fn read(&mut self, call: &Call) -> Result<(Bytes, Option<Reservation>), Error> {
-        let (mut prefix, mut filled) = ([0; PREFIX_BYTES], 0);
-        while filled < PREFIX_BYTES {
-            let part = self.take(PREFIX_BYTES - filled).await?;
-            prefix[filled..][..part.len()].copy_from_slice(&part);
-            filled += part.len();
+        let mut prefix = call.receive(Instant::now(), self.take(PREFIX_BYTES)).await?;
+        let (is_compressed, bytes) = (prefix.get_u8() != 0, check_length(call, prefix.get_u32())?);
+        let reservation = call.reserve_request(bytes, self.pending.len()).await?;
+        let message = call.receive(Instant::now(), self.take(bytes)).await?;
+        if !is_compressed {
+            return Ok((message, reservation));
         }
-        let mut remaining = parse_prefix(prefix)?;
-        let mut reservation = None;
-        if call.is_charged(remaining)? {
-            reservation = Some(call.reserve_body().await?);
-        }
-        let mut chunks = ChunkBuffer::default();
-        while remaining > 0 {
-            let part = self.take(remaining).await?;
-            remaining -= part.len();
-            if let Some(reservation) = &mut reservation {
-                call.grow(reservation, part.len() * BODY_COPIES).await?;
-            }
-            chunks.push(part);
-        }
-        Ok((chunks.into_bytes(), reservation))
+        drop(reservation);
+        Box::pin(decompress(call, message)).await
     }
 }
 
-/// Returns the length of the message that follows `prefix`.
-fn parse_prefix([compression, length @ ..]: [u8; PREFIX_BYTES]) -> Result<usize, Error> {
-    if compression != 0 {
-        let message = "compressed messages are not supported. Disable compression in the client";
-        return Err(Error::new(Code::Unimplemented, message));
-    }
-    let length = u32::from_be_bytes(length) as usize;
-    if length > MESSAGE_BYTES_MAX {
-        let message =
-            format!("grpc: received message larger than max ({length} vs. {MESSAGE_BYTES_MAX})");
+fn check_length(call: &Call, bytes: u32) -> Result<usize, Error> {
+    let (bytes, bytes_max) = (bytes as usize, call.message_bytes_max());
+    if bytes > bytes_max {
+        let message = format!("grpc: received message larger than max ({bytes} vs. {bytes_max})");
         return Err(Error::new(Code::ResourceExhausted, message));
     }
-    Ok(length)
+    Ok(bytes)
 }
 
-/// Encodes a response of `call` with its prefix.
-fn encode<M: Message>(call: &Call, message: &M) -> Result<Bytes, Error> {
+/// Decompresses a message in gzip format, which ends with its original size (RFC 1952).
+async fn decompress(call: &Call, data: Bytes) -> Result<(Bytes, Option<Reservation>), Error> {
+    let Some(size) = data.last_chunk().filter(|_| data.starts_with(b"\x1f\x8b")) else {
+        let message = "the message's compression is not supported. Use gzip or none";
+        return Err(Error::new(Code::Unimplemented, message));
+    };
+    let bytes = check_length(call, u32::from_le_bytes(*size))?;
+    let reservation = call.reserve_request(bytes.max(data.len()), data.len()).await?;
+    let mut message = Vec::with_capacity(bytes);
+    let reason = match MultiGzDecoder::new(&*data).take(bytes as u64 + 1).read_to_end(&mut message)
+    {
+        Ok(read) if read == bytes => return Ok((message.into(), reservation)),
+        Ok(_) => "its size differs from that in its trailer".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(Error::new(Code::Internal, format!("grpc: failed to decompress the message: {reason}")))
+}
+
+/// Encodes `message`, with a prefix that announces `more_bytes` after it.
+fn encode<M: Message>(message: &M, more_bytes: usize) -> Result<Bytes, Error> {
     let bytes = message.encoded_len();
-    let length = u32::try_from(bytes).map_err(|_| {
-        let message = format!("the response has {bytes} bytes; gRPC allows 4 GiB. Set a limit");
-        Error::new(Code::ResourceExhausted, message)
+    let length = u32::try_from(bytes + more_bytes).map_err(|_| {
+        Error::new(Code::ResourceExhausted, "the response exceeds gRPC's 4 GiB. Set a limit")
     })?;
     let mut data = Vec::with_capacity(PREFIX_BYTES + bytes);
     data.put_u8(0);
     data.put_u32(length);
     message.encode(&mut data).map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-    Ok(call.charge(data.into()))
+    Ok(data.into())
 }
 
 /// Returns the response of a unary call.
 pub(super) fn response<M: Message>(call: &Call, message: &M) -> Result<Response, Error> {
-    Ok(respond_with(stream::iter([Ok(encode(call, message)?)])))
+    let data = call.charge(encode(message, 0)?);
+    Ok(match data.len() {
+        ..=PIECE_BYTES_MAX => respond_with(stream::iter([Ok(data)])),
+        _ => respond_with(pieces::split(call, stream::iter([Ok(data)]).boxed(), false)),
+    })
+}
+
+/// Returns the response that consists of `head` and `pairs`. Protobuf merges consecutive messages.
+pub(super) fn range_response(
+    call: &Call,
+    head: &RangeResponse,
+    pairs: UnreadPairs,
+) -> Result<Response, Error> {
+    let head = encode(head, pairs.encoded_bytes())?;
+    let rest = pairs.read(call).map_ok(|kvs| {
+        prost::Message::encode_to_vec(&RangeResponse { kvs, ..RangeResponse::default() }).into()
+    });
+    Ok(respond_with(pieces::split(call, stream::iter([Ok(head)]).chain(rest).boxed(), false)))
 }
 
 /// Returns the response of a streaming call. The first error ends it.
@@ -187,7 +207,16 @@ pub(super) fn stream_response<M: Message>(
     call: Arc<Call>,
     messages: BoxStream<'static, Result<M, Error>>,
 ) -> Response {
-    respond_with(messages.map(move |message| encode(&call, &message?)))
+    respond_with(messages.flat_map(move |message| match message.and_then(|it| encode(&it, 0)) {
+        Ok(data) if data.len() > PIECE_BYTES_MAX => {
+            pieces::split(&call, stream::iter([Ok(call.charge(data))]).boxed(), true).left_stream()
+        }
+        small => {
+            // The stream's permit covers one piece.
+            drop(call.take_reservation());
+            stream::iter([small]).right_stream()
+        }
+    }))
 }
 
 /// Returns a response without messages, whose headers double as its trailers.

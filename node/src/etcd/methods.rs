@@ -11,7 +11,7 @@ use tonic::Code;
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
 use crate::etcd::transport::Transport;
-use crate::etcd::{auth, cluster, import, kv, lease, watch};
+use crate::etcd::{auth, concurrency, import, kv, lease, maintenance, members, probes, watch};
 use crate::security::grant::Role::{self, Admin, Read, Write};
 
 /// One method of the API.
@@ -34,19 +34,27 @@ pub(super) enum Handler {
 
 type ResponseFuture<'a> = BoxFuture<'a, Result<Response, Error>>;
 
-/// Maximum size of a request in protobuf, as in etcd.
-const REQUEST_BYTES_MAX: usize = 1536 * 1024;
-
 macro_rules! unary {
     ($handler:path) => {
-        unary!($handler, REQUEST_BYTES_MAX)
+        unary!($handler, response)
     };
-    ($handler:path, $bytes_max:expr) => {
+    ($handler:path, $encode:ident) => {
         Handler::Unary(|call, transport, body| {
             Box::pin(async move {
-                let request = transport.read_request(call, body, $bytes_max).await?;
-                let response = $handler(call, request).await?;
-                transport.response(call, response)
+                let response = $handler(call, transport.read_request(call, body).await?).await?;
+                transport.$encode(call, response)
+            })
+        })
+    };
+}
+
+/// A unary method that may wait indefinitely, like a stream.
+macro_rules! waiting {
+    ($handler:path) => {
+        Handler::Stream(|call, transport, body| {
+            Box::pin(async move {
+                let response = $handler(&call, transport.read_request(&call, body).await?).await?;
+                transport.response(&call, response)
             })
         })
     };
@@ -77,7 +85,7 @@ macro_rules! methods {
 
 /// All methods, the most frequent first.
 pub(super) static METHODS: &[Method] = methods! {
-    RANGE              ["kv/range"]               Some(Read)  => unary!(kv::range);
+    RANGE              ["kv/range"]               Some(Read)  => unary!(kv::range, range_response);
     PUT                ["kv/put"]                 Some(Write) => unary!(kv::put);
     // The handler requires the write role for each write.
     TXN                ["kv/txn"]                 Some(Read)  => unary!(kv::txn);
@@ -92,32 +100,38 @@ pub(super) static METHODS: &[Method] = methods! {
                                                   Some(Read)  => unary!(lease::time_to_live);
     LEASE_LEASES       ["lease/leases", "kv/lease/leases"]
                                                   Some(Read)  => unary!(lease::leases);
-    MEMBER_LIST        ["cluster/member/list"]    Some(Read)  => unary!(cluster::member_list);
-    STATUS             ["maintenance/status"]     Some(Read)  => unary!(cluster::status);
-    ALARM              ["maintenance/alarm"]      Some(Read)  => unary!(cluster::alarm);
+    MEMBER_LIST        ["cluster/member/list"]    Some(Read)  => unary!(members::list);
+    MEMBER_ADD         ["cluster/member/add"]     Some(Admin) => unary!(members::add);
+    MEMBER_REMOVE      ["cluster/member/remove"]  Some(Admin) => unary!(members::remove);
+    MEMBER_UPDATE      ["cluster/member/update"]  Some(Admin) => unary!(members::update);
+    MEMBER_PROMOTE     ["cluster/member/promote"] Some(Admin) => unary!(members::promote);
+    HASH               ["maintenance/hash"]       Some(Admin) => unary!(maintenance::hash);
+    HASH_KV            ["maintenance/hashkv"]     Some(Admin) => unary!(maintenance::hash_kv);
+    DEFRAGMENT         ["maintenance/defragment"] Some(Admin) => unary!(maintenance::defragment);
+    LOCK               ["lock/lock"]              Some(Write) => waiting!(concurrency::lock);
+    UNLOCK             ["lock/unlock"]            Some(Write) => unary!(concurrency::unlock);
+    CAMPAIGN           ["election/campaign"]      Some(Write) => waiting!(concurrency::campaign);
+    PROCLAIM           ["election/proclaim"]      Some(Write) => unary!(concurrency::proclaim);
+    RESIGN             ["election/resign"]        Some(Write) => unary!(concurrency::resign);
+    LEADER             ["election/leader"]        Some(Read)  => unary!(concurrency::leader);
+    OBSERVE            ["election/observe"]       Some(Read)  => stream!(concurrency::observe);
+    STATUS             ["maintenance/status"]     Some(Read)  => unary!(maintenance::status);
+    ALARM              ["maintenance/alarm"]      Some(Read)  => unary!(maintenance::alarm);
     MOVE_LEADER        ["maintenance/transfer-leadership"]
-                                                  Some(Admin) => unary!(cluster::move_leader);
+                                                  Some(Admin) => unary!(members::move_leader);
     AUTHENTICATE       ["auth/authenticate"]      None        => unary!(auth::authenticate);
-    HEALTH_CHECK       []                         None        => unary!(cluster::health_check);
-    HEALTH_WATCH       []                         None        => stream!(cluster::health_watch);
-    // The largest key that etcd accepts does not fit the usual limit together with its metadata.
-    IMPORT             []                         Some(Admin) => unary!(import::import, usize::MAX);
+    HEALTH_CHECK       []                         None        => unary!(probes::health_check);
+    HEALTH_WATCH       []                         None        => stream!(probes::health_watch);
+    IMPORT             []                         Some(Admin) => unary!(import::import);
 };
 
 /// Methods that Hearth lacks: the start of the gRPC path and of the gateway path, and the command
 /// to use instead. The first match applies.
 #[rustfmt::skip]
-const REPLACEMENTS: [(&str, &str, &str); 10] = [
-    ("/etcdserverpb.Cluster/MemberAdd",     "cluster/member/add",     "cluster add"),
-    ("/etcdserverpb.Cluster/MemberRemove",  "cluster/member/remove",  "cluster remove"),
-    ("/etcdserverpb.Cluster/MemberUpdate",  "cluster/member/update",  "cluster update-address"),
-    ("/etcdserverpb.Cluster/MemberPromote", "cluster/member/promote", "cluster promote"),
+const REPLACEMENTS: [(&str, &str, &str); 3] = [
     ("/etcdserverpb.Maintenance/Snapshot",  "maintenance/snapshot",   "backup save"),
-    ("/etcdserverpb.Maintenance/Hash",      "maintenance/hash",       "cluster verify"),
     ("/etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade",  "cluster upgrade --help"),
     ("/etcdserverpb.Auth/",                 "auth/",                  "token"),
-    ("/v3lockpb.Lock/",                     "lock/",                  "lock"),
-    ("/v3electionpb.Election/",             "election/",              "elect"),
 ];
 
 impl Method {
@@ -130,9 +144,17 @@ impl Method {
         }
     }
 
-    /// Returns whether a call is rejected unread while no write can be admitted.
-    pub(super) fn is_write(&self) -> bool {
-        self.role >= Some(Write) || self.path == path::TXN
+    /// Returns whether a call waits for other clients, so that its duration is not a latency.
+    pub(super) fn waits_for_turn(&self) -> bool {
+        matches!(self.path, path::LOCK | path::CAMPAIGN)
+    }
+
+    /// Returns `error` as the method reports it. etcd's Lock and Election services lose the code.
+    pub(super) fn report(&self, error: Error) -> Error {
+        match self.path.starts_with("/v3") && error.status().code() != Code::Unavailable {
+            true => error.with_code(Code::Unknown),
+            false => error,
+        }
     }
 }
 
@@ -170,10 +192,6 @@ pub(super) fn unknown_method(transport: Transport, path: &str) -> Error {
         (Some((_, _, command)), _) => Error::new(
             Code::Unimplemented,
             format!("Hearth does not implement {path}. Use `hearth {command}`"),
-        ),
-        (None, _) if path.to_ascii_lowercase().ends_with("maintenance/defragment") => Error::new(
-            Code::Unimplemented,
-            "Hearth needs no defragmentation: it frees disk space in the background",
         ),
         (None, Transport::Grpc) => Error::new(
             Code::Unimplemented,

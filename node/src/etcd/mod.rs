@@ -4,8 +4,10 @@
 //! The listener is a [`Server`](crate::server::Server) like that of the HTTP API, with another
 //! service. [`server`] finds the call in the table of [`methods`], authenticates it with [`auth`]
 //! and records [`metrics`]. The [`transport`] is [`grpc`] or the JSON [`gateway`]. The handlers in
-//! [`kv`], [`watch`], [`lease`], [`cluster`] and [`import`] know neither: they take a [`call`] and
-//! a message, and return a message or an [`error`].
+//! [`kv`], [`watch`], [`lease`], [`concurrency`], [`members`], [`maintenance`] and [`import`] know
+//! neither: they take a [`call`] and a message, and return a message or an [`error`]. A large
+//! response is sent in [`pieces`]. etcd's clients do not retry, so every call is
+//! [patient](crate::request::buffers).
 //!
 //! **Invariants.** The adapter stores nothing: both APIs share one key space, and leases are
 //! sessions. An error has etcd's exact code and text wherever etcd has one, because clients match
@@ -13,16 +15,21 @@
 
 mod auth;
 pub(crate) mod call;
-mod cluster;
+mod concurrency;
 mod convert;
 mod error;
 mod gateway;
 mod grpc;
 mod import;
 mod kv;
+pub(crate) mod leader;
 mod lease;
+mod maintenance;
+mod members;
 mod methods;
 pub(crate) mod metrics;
+mod pieces;
+mod probes;
 pub(crate) mod server;
 mod transport;
 mod watch;

@@ -14,13 +14,13 @@ use tonic::Code;
 
 use crate::etcd::call::{Call, ListenerState};
 use crate::etcd::error::{Error, EtcdError};
+use crate::etcd::leader::LeaderContact;
 use crate::etcd::methods::{self, Handler, METHODS, Method};
 use crate::etcd::metrics::{EtcdMetrics, MethodMetrics};
 use crate::etcd::transport::Transport;
-use crate::etcd::{auth, cluster, grpc};
+use crate::etcd::{auth, grpc, maintenance, probes};
 use crate::request::app::App;
 use crate::request::caller::Caller;
-use crate::request::health::leader_contact_error;
 use crate::request::record::{Completion, RequestRecord};
 use crate::security::grant::Role;
 use crate::server::Service;
@@ -38,18 +38,24 @@ struct Server {
 }
 
 /// Returns the etcd API, for a server to serve.
-pub(crate) fn service(state: ListenerState, metrics: EtcdMetrics) -> Service {
+pub(crate) fn service(app: &Arc<App>, state: ListenerState, metrics: EtcdMetrics) -> Service {
     // Leaked, because all threads would contend for a reference count.
     let server: &'static Server = Box::leak(Box::new(Server {
         state,
         metrics: METHODS.iter().map(|method| metrics.for_method(method.name())).collect(),
         other_metrics: metrics.for_method("other"),
     }));
+    let (app, mut stopped) = (Arc::clone(app), server.state.stopped.clone());
+    tokio::spawn(async move {
+        tokio::select! {
+            () = server.state.leader.run(&app) => {}
+            _ = stopped.wait_for(|stopped| *stopped) => {}
+        }
+    });
     let service = tower::service_fn(move |request| server.handle(request).map(Ok::<_, Infallible>));
     Service {
         router: Router::new().fallback_service(service),
         serves_grpc: true,
-        is_request_stream: methods::is_stream,
         is_long_poll: |uri| methods::is_stream(uri.path()),
     }
 }
@@ -88,6 +94,7 @@ impl Server {
             method.is_none_or(|method| method.role.is_none()),
             requires_leader(&parts.headers),
         );
+        call.caller.connection = Some(Arc::clone(&connection.buffer_share));
         let result = match (validated, method) {
             (Err(problem), _) => Err(problem.into()),
             (Ok(()), None) => Box::pin(respond_without_method(app, transport, &parts)).await,
@@ -95,16 +102,31 @@ impl Server {
                 let admitted = admit(&mut call, &connection, method, parts).await;
                 match (admitted, &method.handler) {
                     (Err(error), _) => Err(error),
-                    (Ok(()), Handler::Unary(handler)) => handler(&call, transport, body).await,
+                    (Ok(()), Handler::Unary(handler)) => {
+                        match handler(&call, transport, body).await {
+                            Err(error) if call.requires_leader && error.is_leaderless() => {
+                                Err(EtcdError::NoLeader.into())
+                            }
+                            result => result,
+                        }
+                    }
                     (Ok(()), Handler::Stream(handler)) => {
                         let call = Arc::new(call);
                         let result = handler(Arc::clone(&call), transport, body).await;
-                        return finish(&call.record, &connection, metrics, transport, result).await;
+                        return finish(
+                            &call.record,
+                            &connection,
+                            Some(method),
+                            metrics,
+                            transport,
+                            result,
+                        )
+                        .await;
                     }
                 }
             }
         };
-        finish(&call.into_record(), &connection, metrics, transport, result).await
+        finish(&call.into_record(), &connection, method, metrics, transport, result).await
     }
 }
 
@@ -112,14 +134,22 @@ impl Server {
 async fn finish(
     record: &RequestRecord<'_>,
     connection: &Connection,
+    method: Option<&Method>,
     metrics: &MethodMetrics,
     transport: Transport,
     result: Result<Response, Error>,
 ) -> Response {
-    let (code, completion) = match &result {
+    let result = match method {
+        Some(method) => result.map_err(|error| method.report(error)),
+        None => result,
+    };
+    let (code, mut completion) = match &result {
         Ok(_) => (Code::Ok, Completion::default()),
         Err(error) => (error.status().code(), error.completion()),
     };
+    if method.is_some_and(Method::waits_for_turn) {
+        completion.requested_wait.0 = record.started.elapsed();
+    }
     let elapsed = record.finish(&connection.server.app, &connection.throttle, completion);
     metrics.record(code, elapsed.await);
     result.unwrap_or_else(|error| transport.error_response(&error))
@@ -140,8 +170,11 @@ async fn respond_without_method(
     parts: &Parts,
 ) -> Result<Response, Error> {
     match (parts.method.is_safe(), parts.uri.path()) {
-        (true, "/version") => Ok(cluster::version()),
-        (true, "/health") => cluster::health(app, &parts.uri).await,
+        (true, "/version") => Ok(maintenance::version()),
+        (true, "/health") => probes::health(app, &parts.uri).await,
+        (true, path) if path.starts_with("/livez") || path.starts_with("/readyz") => {
+            probes::check(app, &parts.uri).await
+        }
         (_, path) => Err(methods::unknown_method(transport, path)),
     }
 }
@@ -163,7 +196,7 @@ async fn admit(
         let identity = auth::identify(access, connection, call.record.address, &parts.headers);
         let identity = Box::pin(identity).await?;
         call.record.principal = Some(Arc::clone(&identity.principal));
-        call.caller = Caller::new(Arc::clone(app), Some(identity));
+        call.caller.identity = Some(identity);
     }
     if let Some(role) = method.role {
         call.authorize_role(role)?;
@@ -172,15 +205,13 @@ async fn admit(
         // The handler may name a more specific object.
         call.record.audit("cluster".to_owned());
     }
-    if call.requires_leader {
-        let store = call.app.store.get().ok_or(EtcdError::NoLeader)?;
-        // Most elections end within this check's timeout.
-        if store.leader().is_none() && Box::pin(leader_contact_error(&call.app)).await.is_some() {
+    let leader = &call.listener.leader;
+    if call.requires_leader && leader.contact() != LeaderContact::Confirmed {
+        let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
+        let settled = Box::pin(leader.wait_for(|it| it != LeaderContact::Overdue));
+        if settled.await != LeaderContact::Confirmed {
             return Err(EtcdError::NoLeader.into());
         }
-    }
-    if method.is_write() && matches!(method.handler, Handler::Unary(_)) {
-        call.store().await?.precheck_write()?;
     }
     Ok(())
 }

@@ -8,18 +8,16 @@ use axum::response::Response;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
 use hearth_etcd::Message;
+use hearth_etcd::proto::RangeResponse;
 
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
+use crate::etcd::kv::read::UnreadPairs;
+use crate::etcd::leader::LeaderContact;
 use crate::etcd::{gateway, grpc};
 use crate::request::access::REVALIDATION_INTERVAL;
-use crate::request::health::leader_contact_error;
 use crate::request::pacer::Cost;
 use crate::request::streams::IsStream;
-
-/// Number of consecutive failed checks, about a second apart, that end a stream which requires a
-/// leader. An ordinary election does not end it.
-const LEADER_FAILURES_MAX: u32 = 3;
 
 /// The encoding of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,23 +27,18 @@ pub(super) enum Transport {
 }
 
 impl Transport {
-    /// Receives the request of a unary call. `bytes_max` limits its size in protobuf.
+    /// Receives the request of a unary call.
     pub(super) async fn read_request<M: Message>(
         self,
         call: &Call,
         body: Body,
-        bytes_max: usize,
     ) -> Result<M, Error> {
         let request: M = match self {
             Self::Grpc => grpc::read_request(call, body).await?,
             // Boxed, so that it does not enlarge the future of every gRPC call.
             Self::Gateway => Box::pin(gateway::read_request(call, body)).await?,
         };
-        let bytes = request.encoded_len();
-        if bytes > bytes_max {
-            return Err(EtcdError::RequestTooLarge.into());
-        }
-        call.pace(Cost::of_bytes(bytes)).await?;
+        call.pace(Cost::of_bytes(request.encoded_len())).await?;
         Ok(request)
     }
 
@@ -53,6 +46,19 @@ impl Transport {
         match self {
             Self::Grpc => grpc::response(call, &message),
             Self::Gateway => gateway::response(call, &message),
+        }
+    }
+
+    /// Returns a range response, whose pairs may be read only as the client receives them.
+    pub(super) fn range_response(
+        self,
+        call: &Call,
+        (head, pairs): (RangeResponse, Option<UnreadPairs>),
+    ) -> Result<Response, Error> {
+        match (self, pairs) {
+            (_, None) => self.response(call, head),
+            (Self::Grpc, Some(pairs)) => grpc::range_response(call, &head, pairs),
+            (Self::Gateway, Some(pairs)) => gateway::range_response(call, &head, pairs),
         }
     }
 
@@ -128,25 +134,24 @@ fn until_interrupted<M: Message>(
 
 /// Waits until a stream must end: the node stops, the credentials become invalid, or the leader
 /// that the call requires is lost.
-async fn interruption(call: Arc<Call>) -> Error {
+pub(super) async fn interruption(call: Arc<Call>) -> Error {
     let mut stopped = call.listener.stopped.clone();
-    let failed_check = async {
-        let mut leader_failures = 0;
-        while leader_failures < LEADER_FAILURES_MAX {
+    let revoked = async {
+        loop {
             tokio::time::sleep(REVALIDATION_INTERVAL).await;
             if let Err(problem) = call.revalidate() {
                 return Error::from(problem);
             }
-            match call.requires_leader && leader_contact_error(&call.app).await.is_some() {
-                true => leader_failures += 1,
-                false => leader_failures = 0,
-            }
         }
-        EtcdError::NoLeader.into()
+    };
+    let (contact, error) = match call.requires_leader {
+        true => (LeaderContact::LongLost, EtcdError::NoLeader),
+        false => (LeaderContact::Removed, EtcdError::Stopped),
     };
     tokio::select! {
         // Also completes if the sender is dropped.
         _ = stopped.wait_for(|stopped| *stopped) => EtcdError::Stopped.into(),
-        error = failed_check, if call.requires_leader || call.principal().is_some() => error,
+        _ = call.listener.leader.wait_for(|it| it >= contact) => error.into(),
+        error = revoked, if call.principal().is_some() => error,
     }
 }

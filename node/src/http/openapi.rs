@@ -10,7 +10,7 @@
 //! /// Explanation for users.          (the description)
 //! #[utoipa::path(
 //!     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
-//!     params(("key" = String, Path, description = "1 to 1,024 bytes of UTF-8")),
+//!     params(("key" = String, Path, description = "1 to 16,384 bytes of UTF-8")),
 //!     responses(
 //!         (status = 200, description = "Overwritten", body = PutResponse),
 //!         PutErrors,

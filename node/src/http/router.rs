@@ -92,7 +92,6 @@ pub(crate) fn service(
     Ok(server::Service {
         router,
         serves_grpc: false,
-        is_request_stream: |_| false,
         is_long_poll: |uri| matches!(first_value(uri, "wait"), Ok(Some(_))),
     })
 }

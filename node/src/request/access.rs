@@ -22,6 +22,7 @@ use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use tokio::time::Instant;
 
 use crate::request::admission::AdmissionGate;
+use crate::request::buffers::Requester;
 use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
 use crate::security::grant::{Grant, Role};
@@ -38,6 +39,9 @@ const FAILURES_PERIOD: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: usize = 10_000;
 /// Maximum number of series of the token expiry metric.
 const EXPIRING_TOKENS_MAX: usize = 32;
+
+/// The detail of the 401 for a connection that has outlived its client certificate.
+pub(crate) const CERTIFICATE_EXPIRED: &str = "the client certificate has expired. Renew it";
 
 /// The token of a request, if it has one, or the reason why its credentials are ambiguous.
 pub(crate) type PresentedToken<'a> = Result<Option<&'a str>, &'static str>;
@@ -136,8 +140,7 @@ impl AccessControl {
         let Some(token) = token.map_err(|detail| self.deny_credentials(detail))? else {
             return match client_cert {
                 Some(Ok((_, expires_at))) if *expires_at <= SystemTime::now() => {
-                    Err(self
-                        .deny(AuthFailure::Invalid, "the client certificate has expired. Renew it"))
+                    Err(self.deny(AuthFailure::Invalid, CERTIFICATE_EXPIRED))
                 }
                 Some(Ok((grant, _))) if self.is_revoked(grant) => Err(self
                     .deny(AuthFailure::Invalid, CredentialError::CertificateRevoked.to_string())),
@@ -190,7 +193,9 @@ impl AccessControl {
         if let (TokenLookup::UnknownId, Some(token)) = (&lookup, token) {
             let store = store.wait_until_open().await?;
             // All unauthenticated clients use a single share of the read budget.
-            let view = store.linearizable_view(Some("")).await?;
+            let view = store
+                .linearizable_view(Requester { principal: Some(""), connection: None })
+                .await?;
             lookup = look_up_replicated(&token, &view, store.clock_ms(&view));
             if let TokenLookup::Valid(identity) = lookup {
                 return Ok(identity);
@@ -402,7 +407,7 @@ impl AccessControl {
 pub(crate) enum CredentialError {
     #[error(transparent)]
     Token(#[from] Rejection),
-    #[error("the client certificate has expired. Renew it")]
+    #[error("{CERTIFICATE_EXPIRED}")]
     CertificateExpired,
     #[error("the client certificate was revoked. Request a new one from an administrator")]
     CertificateRevoked,

@@ -5,7 +5,8 @@
 //! each may be in flight, a limited number may wait with a timeout, and the rest are rejected
 //! immediately and told to retry. Client requests therefore queue here, at a few hundred bytes
 //! each, and not inside Raft. Raft's own traffic, health checks, metrics, compute requests and
-//! local reads are exempt from admission control.
+//! local reads are exempt from admission control. [Patient](crate::request::buffers) requests wait
+//! for as long as their client does.
 //!
 //! A write that would be rejected is rejected before its body is read (see
 //! [`AdmissionGate::precheck_write`]).
@@ -22,7 +23,7 @@ use hearth_raft::{Store, View};
 
 use crate::limits::AdmissionLimits;
 use crate::request::budget::{Budget, Permit};
-use crate::request::buffers::Buffers;
+use crate::request::buffers::{Buffers, Requester};
 use crate::request::pacer::{BulkPermit, Cost, Pacer};
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
@@ -110,9 +111,10 @@ impl AdmissionGate {
     /// Returns 429 if the work cannot wait, or is not admitted within `http.queue_timeout`.
     pub(crate) async fn admit(
         &self,
-        principal: Option<&str>,
+        requester: Requester<'_>,
         work: Work,
     ) -> Result<Permit, Problem> {
+        let principal = requester.principal;
         let (budget, principal, units) = match work {
             Work::Write => (&self.writes, principal, 1),
             Work::Read => (&self.reads, principal, 1),
@@ -135,7 +137,8 @@ impl AdmissionGate {
                 return Err(Problem::new(Code::Overloaded, detail));
             }
         };
-        let _queued = if matches!(work, Work::Write | Work::Read) {
+        let _queued = if matches!(work, Work::Write | Work::Read) && requester.connection.is_none()
+        {
             let queued = self.queue.try_acquire(principal, 1);
             Some(queued.ok_or_else(|| self.queue_full_error(principal, budget, limit))?)
         } else {
@@ -143,8 +146,9 @@ impl AdmissionGate {
         };
         let timeout = self.limits.queue_timeout;
         // Boxed, so that the rare wait does not enlarge the future of every request.
-        let wait = Box::pin(tokio::time::timeout(timeout, budget.acquire(principal, units)));
-        wait.await.map_err(|_| {
+        let wait =
+            Box::pin(self.buffers.wait(requester, timeout, budget.acquire(principal, units)));
+        wait.await?.ok_or_else(|| {
             let max = budget.limit(principal);
             let cause = match work {
                 Work::Batch { .. } => {
@@ -163,24 +167,26 @@ impl AdmissionGate {
     /// Waits until a bulk request may run.
     pub(super) async fn pace(
         &self,
-        principal: Option<&str>,
+        requester: Requester<'_>,
         cost: Cost,
     ) -> Result<BulkPermit, Problem> {
         let timeout = self.limits.bulk_timeout;
-        Box::pin(tokio::time::timeout(timeout, self.pacer.admit(principal, cost))).await.map_err(
-            |_| {
-                let detail = format!(
-                    "bulk request timed out after {timeout:?} in the queue. Send fewer at once, or \
+        let turn = Box::pin(self.pacer.admit(requester.principal, cost));
+        Box::pin(self.buffers.wait(requester, timeout, turn)).await?.ok_or_else(|| {
+            let detail = format!(
+                "bulk request timed out after {timeout:?} in the queue. Send fewer at once, or \
                  raise http.bulk_share_percent"
-                );
-                Problem::new(Code::Overloaded, detail).with_limit(Limit::BulkShare)
-            },
-        )
+            );
+            Problem::new(Code::Overloaded, detail).with_limit(Limit::BulkShare)
+        })
     }
 
-    /// Calls [`Store::linearizable_view`] within the read limit. Does not authorize `principal`.
-    pub(crate) async fn linearizable_view(&self, principal: Option<&str>) -> Result<View, Problem> {
-        let _permit = self.admit(principal, Work::Read).await?;
+    /// Calls [`Store::linearizable_view`] within the read limit. Does not authorize the client.
+    pub(crate) async fn linearizable_view(
+        &self,
+        requester: Requester<'_>,
+    ) -> Result<View, Problem> {
+        let _permit = self.admit(requester, Work::Read).await?;
         Ok(self.store.linearizable_view().await?)
     }
 

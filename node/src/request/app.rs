@@ -25,6 +25,8 @@ use crate::request::streams::Streams;
 
 /// Topic of the member RPC that returns the URL of the etcd API, or nothing if it is disabled.
 pub(crate) const ETCD_URL_TOPIC: &str = "etcd_url";
+/// Topic of the member RPC that returns its [`EtcdLimits`](crate::limits::EtcdLimits) in JSON.
+pub(crate) const ETCD_LIMITS_TOPIC: &str = "etcd_limits";
 /// The capacity of [`App::diagnostic_buffers`].
 const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 

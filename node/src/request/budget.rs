@@ -50,6 +50,11 @@ impl Budget {
         self.total.available_permits() == 0
     }
 
+    /// Returns whether the total or the share of any principal is used up.
+    pub(crate) fn has_exhausted_share(&self) -> bool {
+        self.is_exhausted() || self.shares.lock().values().any(|it| it.available_permits() == 0)
+    }
+
     /// Takes `units` if they are available now. A request above [`Budget::limit`] takes the limit.
     pub(crate) fn try_acquire(&self, principal: Option<&str>, units: usize) -> Option<Permit> {
         let units = self.clamp(principal, units);

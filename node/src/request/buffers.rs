@@ -8,10 +8,17 @@
 //! Large read responses may use half of the budget and small ones a quarter, so unread responses
 //! cannot starve writes. Large writes may use three quarters, so they cannot starve the other
 //! requests.
+//!
+//! **Patient requests** wait without a timeout, because their clients do not retry. The *backlog*
+//! bounds the memory of those that wait. They cannot deadlock: each reserves its whole body at once
+//! and then its whole response, all their bodies together take at most half of the budget, and so
+//! does any one response.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::request::budget::{Budget, Permit};
 use crate::request::problem::{Code, Problem};
@@ -21,13 +28,42 @@ use crate::request::rejections::Limit;
 const UNIT_BYTES: usize = 1024;
 /// Maximum size of a small reservation.
 const SMALL_BYTES_MAX: usize = 64 * 1024;
+/// The backlog is as large as the budget, within these bounds.
+const BACKLOG_BYTES_MIN: usize = 64 << 20;
+pub(crate) const BACKLOG_BYTES_MAX: usize = 256 << 20;
+/// Approximate memory of a waiting request without its body: the task, the future and the stream.
+const WAITER_BYTES: usize = 8 * 1024;
+/// One connection's patient requests may use a budget for reads divided by this.
+const CONNECTION_SHARE_DIVISOR: usize = 4;
 
-/// A memory budget. Methods that wait fail with 429 `overloaded` after the timeout.
+/// The client on whose behalf a request waits.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Requester<'a> {
+    pub(crate) principal: Option<&'a str>,
+    /// Set if the request is patient.
+    pub(crate) connection: Option<&'a ConnectionShare>,
+}
+
+/// One connection's part of the budgets for small and for large reads. A client that stops reading
+/// therefore delays no other.
+#[derive(Default)]
+pub(crate) struct ConnectionShare([OnceLock<Arc<Semaphore>>; 2]);
+
+impl ConnectionShare {
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.0.iter().filter_map(OnceLock::get).any(|share| share.available_permits() == 0)
+    }
+}
+
+/// A memory budget. Methods that wait fail with 429 `overloaded`: after the timeout or, for a
+/// patient request, if the backlog is full.
 pub(crate) struct Buffers {
     total: Budget,
-    small_reads: Budget,
-    large_reads: Budget,
+    /// For small and for large reservations.
+    reads: [Budget; 2],
+    patient_bodies: [Budget; 2],
     large_writes: Budget,
+    backlog: Budget,
     timeout: Duration,
 }
 
@@ -35,22 +71,50 @@ pub(crate) struct Buffers {
 pub(crate) struct Reservation {
     bytes: usize,
     total: Permit,
-    /// The same memory in the budgets for reads.
-    read_permits: Vec<Permit>,
-    /// The same memory in the budget for large writes.
-    large_write_permit: Option<Permit>,
+    /// The same memory in the budgets for reads, and in the connection's share.
+    read_permits: Vec<(Permit, Option<OwnedSemaphorePermit>)>,
+    /// The same memory in a budget for request bodies.
+    body_permit: Option<Permit>,
 }
 
 impl Buffers {
     pub(crate) fn new(bytes_max: usize, timeout: Duration) -> Self {
-        let quarters = |count: usize| Budget::new((bytes_max / UNIT_BYTES * count / 4).max(1));
+        let eighths = |count: usize| Budget::new((bytes_max / UNIT_BYTES * count / 8).max(1));
         Self {
-            total: quarters(4),
-            small_reads: quarters(1),
-            large_reads: quarters(2),
-            large_writes: quarters(3),
+            total: eighths(8),
+            reads: [2, 4].map(eighths),
+            patient_bodies: [1, 3].map(eighths),
+            large_writes: eighths(6),
+            backlog: Budget::new(units(bytes_max.clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX))),
             timeout,
         }
+    }
+
+    /// Counts a waiting request that holds `bytes` of unreserved data, until the permit is dropped.
+    pub(crate) fn join_backlog(
+        &self,
+        principal: Option<&str>,
+        bytes: usize,
+    ) -> Result<Permit, Problem> {
+        self.backlog.try_acquire(principal, units(WAITER_BYTES + bytes)).ok_or_else(|| {
+            let bytes = self.backlog.limit(principal) * UNIT_BYTES;
+            let detail = format!("waiting requests already take {bytes} bytes. Send fewer at once");
+            Problem::new(Code::Overloaded, detail).with_limit(Limit::BufferBytes)
+        })
+    }
+
+    /// Waits for `future`. Returns `None` after `timeout`, unless the request is patient.
+    pub(super) async fn wait<T>(
+        &self,
+        requester: Requester<'_>,
+        timeout: Duration,
+        future: impl Future<Output = T>,
+    ) -> Result<Option<T>, Problem> {
+        if requester.connection.is_none() {
+            return Ok(tokio::time::timeout(timeout, future).await.ok());
+        }
+        let _waiting = self.join_backlog(requester.principal, 0)?;
+        Ok(Some(future.await))
     }
 
     /// Reserves `bytes` of the total budget.
@@ -59,12 +123,8 @@ impl Buffers {
         principal: Option<&str>,
         bytes: usize,
     ) -> Result<Reservation, Problem> {
-        Ok(Reservation {
-            bytes,
-            total: self.acquire_from(&self.total, principal, units(bytes)).await?,
-            read_permits: Vec::new(),
-            large_write_permit: None,
-        })
+        let total = self.acquire_from(&self.total, principal, units(bytes)).await?;
+        Ok(Reservation { bytes, total, read_permits: Vec::new(), body_permit: None })
     }
 
     /// Adds `bytes` to the reservation of a write by the same principal.
@@ -76,12 +136,12 @@ impl Buffers {
     ) -> Result<(), Problem> {
         reservation.bytes = reservation.bytes.saturating_add(bytes);
         let needed = units(reservation.bytes).min(self.large_writes.limit(principal));
-        let held = reservation.large_write_permit.as_ref().map_or(0, Permit::units);
+        let held = reservation.body_permit.as_ref().map_or(0, Permit::units);
         if reservation.bytes > SMALL_BYTES_MAX && needed > held {
             let more = self.acquire_from(&self.large_writes, principal, needed - held).await?;
-            match &mut reservation.large_write_permit {
+            match &mut reservation.body_permit {
                 Some(permit) => permit.merge(more),
-                None => reservation.large_write_permit = Some(more),
+                None => reservation.body_permit = Some(more),
             }
         }
         let missing = needed.saturating_sub(reservation.total.units());
@@ -91,43 +151,87 @@ impl Buffers {
         Ok(())
     }
 
-    /// Reserves `bytes` for data that a client reads.
-    pub(super) async fn reserve_read(
+    /// Reserves `bytes` for the whole body of a patient request, which may receive `unread_bytes`
+    /// while it waits. The request must hold no other reservation.
+    pub(crate) async fn reserve_patient_body(
         &self,
         principal: Option<&str>,
         bytes: usize,
+        unread_bytes: usize,
     ) -> Result<Reservation, Problem> {
-        let read = self.acquire_from(self.read_budget(bytes), principal, units(bytes)).await?;
-        Ok(Reservation {
-            bytes,
-            total: self.acquire_from(&self.total, principal, read.units()).await?,
-            read_permits: vec![read],
-            large_write_permit: None,
-        })
+        let bodies = &self.patient_bodies[size_class(bytes)];
+        let at_once = bodies.try_acquire(principal, units(bytes));
+        let at_once =
+            at_once.and_then(|it| Some((self.total.try_acquire(principal, it.units())?, it)));
+        let (total, body) = match at_once {
+            Some(permits) => permits,
+            None => {
+                let _waiting = self.join_backlog(principal, unread_bytes)?;
+                let body = bodies.acquire(principal, units(bytes)).await;
+                (self.total.acquire(principal, body.units()).await, body)
+            }
+        };
+        Ok(Reservation { bytes, total, read_permits: Vec::new(), body_permit: Some(body) })
+    }
+
+    /// Reserves `bytes` for data that a client reads. A patient request must hold no other
+    /// reservation for reads.
+    pub(super) async fn reserve_read(
+        &self,
+        requester: Requester<'_>,
+        bytes: usize,
+    ) -> Result<Reservation, Problem> {
+        if let Some(reservation) = self.try_reserve_read(requester, bytes) {
+            return Ok(reservation);
+        }
+        let (budget, principal) = (&self.reads[size_class(bytes)], requester.principal);
+        let reserve = async {
+            let share = match self.connection_share(requester, bytes) {
+                // The semaphore is never closed.
+                Some((share, units)) => share.acquire_many_owned(units).await.ok(),
+                None => None,
+            };
+            let read = budget.acquire(principal, units(bytes)).await;
+            let total = self.total.acquire(principal, read.units()).await;
+            Reservation { bytes, total, read_permits: vec![(read, share)], body_permit: None }
+        };
+        let reserved = self.wait(requester, self.timeout, Box::pin(reserve));
+        Box::pin(reserved).await?.ok_or_else(|| exhausted(budget, principal))
     }
 
     /// Like [`Buffers::reserve_read`], but does not wait.
     pub(crate) fn try_reserve_read(
         &self,
-        principal: Option<&str>,
+        requester: Requester<'_>,
         bytes: usize,
     ) -> Option<Reservation> {
-        let read = self.read_budget(bytes).try_acquire(principal, units(bytes))?;
-        Some(Reservation {
-            bytes,
-            total: self.total.try_acquire(principal, read.units())?,
-            read_permits: vec![read],
-            large_write_permit: None,
-        })
+        let share = self.connection_share(requester, bytes);
+        let share = share.map(|(it, units)| it.try_acquire_many_owned(units)).transpose().ok()?;
+        let read = self.reads[size_class(bytes)].try_acquire(requester.principal, units(bytes))?;
+        let total = self.total.try_acquire(requester.principal, read.units())?;
+        Some(Reservation { bytes, total, read_permits: vec![(read, share)], body_permit: None })
+    }
+
+    /// Returns the share of a patient request's connection, and the units of it that `bytes` take.
+    fn connection_share(
+        &self,
+        requester: Requester<'_>,
+        bytes: usize,
+    ) -> Option<(Arc<Semaphore>, u32)> {
+        let capacity = self.reads[size_class(bytes)].limit(None).div_ceil(CONNECTION_SHARE_DIVISOR);
+        let share = &requester.connection?.0[size_class(bytes)];
+        let share = share.get_or_init(|| Arc::new(Semaphore::new(capacity)));
+        Some((Arc::clone(share), u32::try_from(units(bytes).min(capacity)).unwrap_or(u32::MAX)))
+    }
+
+    /// Returns whether a read by some principal would have to wait for memory.
+    pub(crate) fn is_short_for_reads(&self) -> bool {
+        self.reads.iter().chain([&self.total]).any(Budget::has_exhausted_share)
     }
 
     /// Returns the amount of reserved memory.
     pub(crate) fn reserved_bytes(&self) -> usize {
         self.total.used() * UNIT_BYTES
-    }
-
-    fn read_budget(&self, bytes: usize) -> &Budget {
-        if bytes <= SMALL_BYTES_MAX { &self.small_reads } else { &self.large_reads }
     }
 
     async fn acquire_from(
@@ -141,17 +245,23 @@ impl Buffers {
             return Ok(permit);
         }
         // Boxed, so that the rare wait does not enlarge the future of every request.
-        Box::pin(tokio::time::timeout(self.timeout, budget.acquire(principal, units)))
-            .await
-            .map_err(|_| {
-                let bytes = budget.limit(principal) * UNIT_BYTES;
-                let detail = format!(
-                    "other requests hold the {bytes} bytes of buffers that this request may use. \
-                 Retry later, or raise http.buffer_bytes_max"
-                );
-                Problem::new(Code::Overloaded, detail).with_limit(Limit::BufferBytes)
-            })
+        let wait = Box::pin(tokio::time::timeout(self.timeout, budget.acquire(principal, units)));
+        wait.await.map_err(|_| exhausted(budget, principal))
     }
+}
+
+fn exhausted(budget: &Budget, principal: Option<&str>) -> Problem {
+    let bytes = budget.limit(principal) * UNIT_BYTES;
+    let detail = format!(
+        "other requests hold the {bytes} bytes of buffers that this request may use. Retry later, \
+         or raise http.buffer_bytes_max"
+    );
+    Problem::new(Code::Overloaded, detail).with_limit(Limit::BufferBytes)
+}
+
+/// Returns 0 for a small reservation, and 1 for a large one.
+fn size_class(bytes: usize) -> usize {
+    usize::from(bytes > SMALL_BYTES_MAX)
 }
 
 fn units(bytes: usize) -> usize {
@@ -169,21 +279,19 @@ impl Reservation {
     /// Returns a body that keeps the memory for `data` reserved until it is sent. The rest is
     /// released.
     pub(crate) fn into_body(mut self, data: Bytes) -> Bytes {
-        for permit in self
-            .read_permits
-            .iter_mut()
-            .chain(&mut self.large_write_permit)
-            .chain([&mut self.total])
-        {
-            permit.truncate(units(data.len()));
+        let units = units(data.len());
+        for (permit, share) in &mut self.read_permits {
+            permit.truncate(units);
+            drop(share.as_mut().map(|it| it.split(it.num_permits().saturating_sub(units))));
         }
+        self.body_permit.iter_mut().chain([&mut self.total]).for_each(|it| it.truncate(units));
         Bytes::from_owner(ReservedBytes { data, _reservation: self })
     }
 
     /// Returns the memory that is reserved for reads. The rest of a write's reservation is for its
     /// request body.
     pub(crate) fn read_bytes(&self) -> usize {
-        self.read_permits.iter().map(Permit::units).sum::<usize>() * UNIT_BYTES
+        self.read_permits.iter().map(|(permit, _)| permit.units()).sum::<usize>() * UNIT_BYTES
     }
 }
 
@@ -231,7 +339,8 @@ mod tests {
     async fn reads_leave_memory_for_writes() {
         let buffers = buffers(1024);
         let fill = |bytes| {
-            std::iter::from_fn(|| buffers.try_reserve_read(None, bytes)).collect::<Vec<_>>()
+            std::iter::from_fn(|| buffers.try_reserve_read(Requester::default(), bytes))
+                .collect::<Vec<_>>()
         };
         let (large, small) = (fill(128 * UNIT_BYTES), fill(UNIT_BYTES));
         assert_eq!((large.len(), small.len()), (4, 256));
@@ -241,7 +350,7 @@ mod tests {
     #[tokio::test]
     async fn response_is_charged_until_last_byte_is_dropped() {
         let buffers = buffers(100);
-        let reservation = buffers.reserve_read(None, 9000).await.unwrap();
+        let reservation = buffers.reserve_read(Requester::default(), 9000).await.unwrap();
         let rest = reservation.into_body(vec![0; 3002].into()).slice(3000..);
         assert_eq!(buffers.reserved_bytes(), 3 * UNIT_BYTES);
         drop(rest);

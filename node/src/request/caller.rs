@@ -17,10 +17,14 @@ use crate::request::access::ClientIdentity;
 use crate::request::admission::{AdmissionGate, Work};
 use crate::request::app::App;
 use crate::request::budget::Permit;
-use crate::request::buffers::Reservation;
+use crate::request::buffers::{ConnectionShare, Requester, Reservation};
 use crate::request::pacer::{BulkPermit, Cost};
 use crate::request::problem::{Code, Problem};
+use crate::request::rejections::Limit;
 use crate::security::grant::Role;
+
+/// Delay before a patient write is offered again to a leader that is at `raft.proposals_max`.
+const BUSY_LEADER_DELAY: Duration = Duration::from_millis(10);
 
 /// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +66,9 @@ impl ResultSize {
 /// The client of one request. It has no principal if authentication is disabled.
 pub(crate) struct Caller {
     pub(crate) app: Arc<App>,
-    identity: Option<ClientIdentity>,
+    pub(crate) identity: Option<ClientIdentity>,
+    /// Set if the request is [patient](crate::request::buffers).
+    pub(crate) connection: Option<Arc<ConnectionShare>>,
     /// Set when the request turns out to be a bulk request.
     bulk_permit: OnceLock<BulkPermit>,
 }
@@ -74,7 +80,11 @@ pub(crate) fn not_authenticated() -> Problem {
 
 impl Caller {
     pub(crate) fn new(app: Arc<App>, identity: Option<ClientIdentity>) -> Self {
-        Self { app, identity, bulk_permit: OnceLock::new() }
+        Self { app, identity, connection: None, bulk_permit: OnceLock::new() }
+    }
+
+    pub(crate) fn requester(&self) -> Requester<'_> {
+        Requester { principal: self.principal_name(), connection: self.connection.as_deref() }
     }
 
     pub(crate) fn principal(&self) -> Option<&Principal> {
@@ -105,7 +115,7 @@ impl Caller {
     /// actions that bypass the state machine.
     pub(crate) async fn revalidate_with_leader(&self) -> Result<(), Problem> {
         if self.principal().is_some_and(|principal| principal.token_id.is_some()) {
-            self.store().await?.linearizable_view(self.principal_name()).await?;
+            self.store().await?.linearizable_view(self.requester()).await?;
         }
         self.revalidate()
     }
@@ -151,7 +161,7 @@ impl Caller {
 
     /// Admits `work` within the principal's share. See [`AdmissionGate::admit`].
     pub(crate) async fn admit(&self, work: Work) -> Result<Permit, Problem> {
-        self.store().await?.admit(self.principal_name(), work).await
+        self.store().await?.admit(self.requester(), work).await
     }
 
     /// Returns the context of a write by this principal.
@@ -168,7 +178,16 @@ impl Caller {
     ) -> Result<CommittedWrite, Problem> {
         let _permit = self.admit(Work::Write).await?;
         context.bulk = self.is_bulk();
-        self.write_admitted(op, context, idempotency).await
+        loop {
+            match self.write_admitted(op, context, idempotency).await {
+                // The leader did not propose the write.
+                Err(problem)
+                    if self.connection.is_some()
+                        && matches!(problem.limit(), Some(Limit::Proposals)) => {}
+                result => return result,
+            }
+            Box::pin(tokio::time::sleep(BUSY_LEADER_DELAY)).await;
+        }
     }
 
     /// Writes `op`, for which the caller holds a permit.
@@ -225,7 +244,7 @@ impl Caller {
 
     /// Returns a linearizable view in which the credentials are valid.
     pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
-        let view = self.store().await?.linearizable_view(self.principal_name()).await?;
+        let view = self.store().await?.linearizable_view(self.requester()).await?;
         self.revalidate().map(|()| view)
     }
 
@@ -239,7 +258,7 @@ impl Caller {
     /// Reserves `bytes` for data that the client will read.
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, Problem> {
         let buffers = &self.store().await?.buffers;
-        buffers.reserve_read(self.principal_name(), bytes).await
+        buffers.reserve_read(self.requester(), bytes).await
     }
 
     /// Starts the reservation for a request body and the work on it. See [`Caller::grow`].
@@ -272,14 +291,14 @@ impl Caller {
         E: From<Problem>,
         F: Future<Output = Result<(T, ResultSize), E>>,
     {
-        let (store, principal) = (self.store().await?, self.principal_name());
+        let store = self.store().await?;
         let mut reserved = None;
         loop {
             let revision = view.revision();
             let (result, ResultSize { bytes: needed, cost }) = read(view).await?;
             let (reservation, next_bytes) = match reserved.take() {
                 None if cost > Cost::ORDINARY_MAX => (None, needed),
-                None => (store.buffers.try_reserve_read(principal, needed), needed),
+                None => (store.buffers.try_reserve_read(self.requester(), needed), needed),
                 // Doubling ends the loop even if the result keeps growing.
                 Some((reservation, bytes)) => {
                     ((needed <= bytes).then_some(reservation), 2 * needed)
@@ -299,7 +318,7 @@ impl Caller {
     /// is dropped.
     pub(crate) async fn pace(&self, cost: Cost) -> Result<(), Problem> {
         if cost > Cost::ORDINARY_MAX && !self.is_bulk() {
-            let permit = self.store().await?.pace(self.principal_name(), cost).await?;
+            let permit = self.store().await?.pace(self.requester(), cost).await?;
             self.bulk_permit.get_or_init(|| permit);
         }
         Ok(())

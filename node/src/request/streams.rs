@@ -71,6 +71,10 @@ impl Streams {
         self.write_timeouts.inc();
     }
 
+    pub(crate) fn streams_max(&self) -> usize {
+        self.limits.streams_max
+    }
+
     /// Returns how long a stream may be idle before it sends a heartbeat.
     pub(crate) fn heartbeat_interval(&self) -> Duration {
         self.limits.heartbeat_interval

@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tower::Service;
 
+use crate::request::buffers::ConnectionShare;
 use crate::request::throttle::Throttle;
 use crate::security::https::ClientCertIdentity;
 use crate::server::Server;
@@ -67,6 +68,7 @@ pub(crate) struct Connection {
     /// being written: a lock wait, or a stream without heartbeats.
     pub(super) is_long_poll: AtomicBool,
     pub(crate) throttle: Throttle,
+    pub(crate) buffer_share: Arc<ConnectionShare>,
     /// Upper bound on how long the next request has waited to be read.
     pub(super) read_delay: ReadDelay,
     /// Identity from the client's TLS certificate. Set when the handshake completes.
@@ -95,6 +97,7 @@ impl Connection {
             is_stream: AtomicBool::default(),
             is_long_poll: AtomicBool::default(),
             throttle: Throttle::new(),
+            buffer_share: Arc::default(),
             read_delay,
             client_identity: OnceLock::new(),
         })

@@ -23,7 +23,7 @@ pub(super) async fn handle(
     let (server, uri) = (&connection.server, request.uri());
     let is_long_poll = (server.service.is_long_poll)(uri);
     connection.is_long_poll.store(is_long_poll, Ordering::Relaxed);
-    let body_timeout = server.body_timeout(uri);
+    let body_timeout = server.body_timeout();
     // A client that sends `Expect` withholds the body until it gets 100 Continue, which reading
     // would trigger.
     let is_body_sent = !request.headers().contains_key(EXPECT);

@@ -4,16 +4,18 @@
 //! The HTTP/1 connection limits also apply here. hyper limits concurrent requests and header size,
 //! and [`RequestBody`] enforces the body timeout. [`ActivityTracker`] tracks the rest: a connection
 //! is closed if it is idle, if the client stops reading a response, or if the client cancels
-//! requests at an abusive rate.
+//! requests at an abusive rate. A gRPC stream may stay unread indefinitely, because closing its
+//! connection would end all watches and leases of the client.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
+use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, Response};
 use bytes::{Buf, Bytes};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
@@ -24,7 +26,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::limits::RequestLimits;
+use crate::limits::{RequestLimits, STREAM_WINDOW_BYTES};
+use crate::request::buffers::BACKLOG_BYTES_MAX;
 use crate::request::streams::IsStream;
 use crate::server::authority_repair::AuthorityRepair;
 use crate::server::body::{DrainLimits, RequestBody, UnreadBodySlot};
@@ -37,30 +40,46 @@ use crate::server::write_batcher::WriteBatcher;
 struct ConnectionLimits {
     /// Maximum number of concurrent requests.
     streams_max: u32,
-    /// Flow-control window of each request.
-    stream_window_bytes: u32,
     /// Flow-control window of the connection. It bounds the data that no handler has read yet.
     window_bytes: u32,
-    /// Maximum number of requests that a client may cancel per second before its connection is
-    /// closed. A cancelled request costs the node more than the client.
-    resets_per_second_max: u32,
+    /// Maximum number of requests that a client may cancel per `reset_period` before its connection
+    /// is closed. A cancelled request costs the node more than the client.
+    resets_max: u32,
+    reset_period: Duration,
+    /// Whether a cancellation counts only if the client has not waited for the response.
+    allows_late_resets: bool,
 }
 
 /// 100 streams is the minimum that RFC 9113 recommends. The windows match the HTTP/1 buffer size.
 const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     streams_max: 100,
-    stream_window_bytes: 64 * 1024,
-    window_bytes: 64 * 1024,
-    resets_per_second_max: 200,
+    window_bytes: STREAM_WINDOW_BYTES,
+    resets_max: 200,
+    reset_period: Duration::from_secs(1),
+    allows_late_resets: false,
 };
-/// A gRPC client sends all its calls over one connection, and ends a stream by cancelling it. One
-/// stream that is not being read must not use up the window of the others.
+/// A gRPC client sends all its calls over one connection, and ends a stream by cancelling it.
 const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
-    streams_max: 1024,
-    stream_window_bytes: 256 * 1024,
-    window_bytes: 512 * 1024,
-    resets_per_second_max: 2048,
+    // In addition to `watch.streams_max`. A client queues calls silently at this limit, so the
+    // backlog, which fails explicitly, is reached first.
+    streams_max: 49_152,
+    // The calls in the backlog must leave a window for those that are being read. h2 0.4.20 also
+    // closes a connection that has more unread small frames than a 512th of this window.
+    window_bytes: 320 << 20,
+    resets_max: 20_000,
+    reset_period: Duration::from_secs(10),
+    allows_late_resets: true,
 };
+const _: () = assert!(GRPC_LIMITS.window_bytes as usize > BACKLOG_BYTES_MAX);
+/// A request that is cancelled later than this has been waited for.
+const EARLY_RESET_AGE_MAX: Duration = Duration::from_millis(10);
+/// Maximum number of stream errors in the life of a gRPC connection. h2 counts every frame that
+/// was in transit when a call was refused.
+const GRPC_STREAM_ERRORS_MAX: usize = 1 << 20;
+/// Number of unread chunks of unary responses that a gRPC connection may keep indefinitely.
+const GRPC_UNREAD_CHUNKS_MAX: usize = 64;
+/// Time before the expiry of a client certificate at which the client is asked to reconnect.
+const CERTIFICATE_MARGIN: Duration = Duration::from_secs(3);
 /// Maximum number of bytes buffered per response while the client is not reading.
 const SEND_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Time that a client has to close the connection after GOAWAY.
@@ -77,29 +96,39 @@ where
     S: ClientStream + Send + 'static,
 {
     connection.set_multiplexed();
-    let limits = match connection.server.service.serves_grpc {
-        true => GRPC_LIMITS,
-        false => HTTP_LIMITS,
-    };
-    let activity = Arc::new(ActivityTracker::new(limits.resets_per_second_max));
-    let mut builder = http2_builder(&connection.server.limits, limits);
-    if connection.server.service.serves_grpc {
-        // A burst of calls whose deadlines have passed must not end the client's watches.
-        builder.max_pending_accept_reset_streams(limits.streams_max as usize);
+    let (server, is_grpc) = (&connection.server, connection.server.service.serves_grpc);
+    let limits = if is_grpc { GRPC_LIMITS } else { HTTP_LIMITS };
+    let activity = Arc::new(ActivityTracker::new(limits));
+    let mut builder = http2_builder(&server.limits, limits);
+    if is_grpc {
+        let watches_max = u32::try_from(server.app.streams.streams_max()).unwrap_or(u32::MAX);
+        builder
+            .max_concurrent_streams(limits.streams_max.saturating_add(watches_max))
+            .max_local_error_reset_streams(GRPC_STREAM_ERRORS_MAX)
+            // A burst of calls whose deadlines have passed must not end the client's watches.
+            .max_pending_accept_reset_streams(limits.resets_max as usize);
     }
+    let may_stall = || {
+        is_grpc
+            && activity.state().chunks.len() <= GRPC_UNREAD_CHUNKS_MAX
+            && !server.app.store.get().is_some_and(|store| store.buffers.is_short_for_reads())
+    };
+    let mut expiry = pin!(certificate_expiry(&connection));
     let service = {
         let (connection, activity) = (Arc::clone(&connection), Arc::clone(&activity));
         service_fn(move |request| {
             handle_stream(Arc::clone(&connection), Arc::clone(&activity), request)
         })
     };
-    let is_grpc = connection.server.service.serves_grpc;
     let stream = WriteBatcher::new(AuthorityRepair::new(stream, is_grpc), is_grpc);
     let mut connection_future = pin!(builder.serve_connection(TokioIo::new(stream), service));
     let mut closing_since = None;
     loop {
         let now = Instant::now();
         let wake_at = match activity.pending_event(connection.server.limits.write_timeout) {
+            PendingEvent::WriteProgress { deadline, .. } if deadline <= now && may_stall() => {
+                now + TIMEOUT_CHECK_INTERVAL
+            }
             PendingEvent::WriteProgress { deadline, is_stream } if deadline <= now => {
                 if is_stream {
                     connection.server.app.streams.record_write_timeout();
@@ -131,8 +160,26 @@ where
                 connection_future.as_mut().graceful_shutdown();
                 closing_since = Some(Instant::now());
             }
+            () = expiry.as_mut(), if closing_since.is_none() => {
+                connection_future.as_mut().graceful_shutdown();
+                closing_since = Some(Instant::now());
+            }
             () = tokio::time::sleep_until(wake_at.min(now + TIMEOUT_CHECK_INTERVAL)) => {}
         }
+    }
+}
+
+/// Waits until the client should reconnect, in order to present a renewed certificate.
+async fn certificate_expiry(connection: &Connection) {
+    let Some(Ok((_, expires_at))) = connection.certificate() else {
+        return std::future::pending().await;
+    };
+    let left = || expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+    // A client that has no other certificate must not reconnect in a loop.
+    let margin = if left() > CERTIFICATE_MARGIN { CERTIFICATE_MARGIN } else { Duration::ZERO };
+    while left() > margin {
+        // The wall clock may jump.
+        tokio::time::sleep(left().saturating_sub(margin).min(TIMEOUT_CHECK_INTERVAL)).await;
     }
 }
 
@@ -144,7 +191,7 @@ fn http2_builder(
     builder
         .max_concurrent_streams(connection.streams_max)
         .max_header_list_size(u32::try_from(limits.header_bytes_max).unwrap_or(u32::MAX))
-        .initial_stream_window_size(connection.stream_window_bytes)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(connection.window_bytes)
         .max_send_buf_size(SEND_BUFFER_BYTES_MAX);
     builder
@@ -157,7 +204,7 @@ async fn handle_stream(
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, Infallible> {
     let guard = RequestGuard::new(activity);
-    let body_timeout = connection.server.body_timeout(request.uri());
+    let body_timeout = connection.server.body_timeout();
     let unread = Arc::<UnreadBodySlot>::default();
     let request = request.map(|body| match body.is_end_stream() {
         true => Body::empty(),
@@ -170,13 +217,15 @@ async fn handle_stream(
         tokio::spawn(DrainLimits::LINGER.drain(rest));
     }
     let is_stream = response.extensions().get::<IsStream>().is_some();
-    Ok(response.map(|body| ResponseBody { body, guard, is_stream }))
+    let is_timed = !is_stream
+        || response.headers().get(CONTENT_TYPE).is_none_or(|it| it != "application/grpc");
+    Ok(response.map(|body| ResponseBody { body, guard, is_stream, is_timed }))
 }
 
 /// Tracks the activity on a connection in order to enforce its timeouts and reset limit.
 struct ActivityTracker {
     state: Mutex<ActivityState>,
-    resets_per_second_max: u32,
+    limits: ConnectionLimits,
     too_many_resets: Notify,
 }
 
@@ -209,7 +258,7 @@ enum PendingEvent {
 }
 
 impl ActivityTracker {
-    fn new(resets_per_second_max: u32) -> Self {
+    fn new(limits: ConnectionLimits) -> Self {
         let now = Instant::now();
         let state = ActivityState {
             in_flight_requests: 0,
@@ -219,7 +268,7 @@ impl ActivityTracker {
             resets: 0,
             window_start: now,
         };
-        Self { state: Mutex::new(state), resets_per_second_max, too_many_resets: Notify::new() }
+        Self { state: Mutex::new(state), limits, too_many_resets: Notify::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, ActivityState> {
@@ -246,11 +295,11 @@ impl ActivityTracker {
 
     fn record_reset(&self) {
         let mut state = self.state();
-        if state.window_start.elapsed() > Duration::from_secs(1) {
+        if state.window_start.elapsed() > self.limits.reset_period {
             (state.resets, state.window_start) = (0, Instant::now());
         }
         state.resets += 1;
-        if state.resets > self.resets_per_second_max {
+        if state.resets > self.limits.resets_max {
             self.too_many_resets.notify_one();
         }
     }
@@ -259,19 +308,24 @@ impl ActivityTracker {
 /// Guard that tracks a request from its headers until the whole response has been passed to hyper.
 struct RequestGuard {
     activity: Arc<ActivityTracker>,
+    started: Instant,
+    /// Whether dropping the guard does not count as a cancellation.
     is_complete: bool,
 }
 
 impl RequestGuard {
     fn new(activity: Arc<ActivityTracker>) -> Self {
         activity.state().in_flight_requests += 1;
-        Self { activity, is_complete: false }
+        Self { activity, started: Instant::now(), is_complete: false }
     }
 }
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        if !self.is_complete {
+        let is_late = || {
+            self.activity.limits.allows_late_resets && self.started.elapsed() > EARLY_RESET_AGE_MAX
+        };
+        if !self.is_complete && !is_late() {
             self.activity.record_reset();
         }
         let mut state = self.activity.state();
@@ -285,6 +339,8 @@ struct ResponseBody {
     body: Body,
     guard: RequestGuard,
     is_stream: bool,
+    /// Whether the write timeout applies.
+    is_timed: bool,
 }
 
 impl HttpBody for ResponseBody {
@@ -296,9 +352,12 @@ impl HttpBody for ResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<ResponseChunk>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        self.guard.is_complete |= frame.is_none();
+        self.guard.is_complete |= frame.is_none() || self.guard.activity.limits.allows_late_resets;
         let (activity, is_stream) = (&self.guard.activity, self.is_stream);
-        let to_chunk = |bytes| ResponseChunk::new(bytes, Arc::clone(activity), is_stream);
+        let to_chunk = |bytes| match self.is_timed {
+            true => ResponseChunk::new(bytes, Arc::clone(activity), is_stream),
+            false => ResponseChunk { bytes, activity: Arc::clone(activity), id: u64::MAX },
+        };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(to_chunk))))
     }
 
@@ -321,6 +380,7 @@ impl Drop for ResponseBody {
 struct ResponseChunk {
     bytes: Bytes,
     activity: Arc<ActivityTracker>,
+    /// The key in [`ActivityState::chunks`], or `u64::MAX` if the chunk is not tracked.
     id: u64,
 }
 

@@ -67,10 +67,8 @@ pub(crate) struct Service {
     /// Handles every request. See [`Connection::take`](connection::Connection::take).
     pub(crate) router: Router,
     /// Whether the clients use gRPC. Each sends all its calls over one connection that it keeps
-    /// open, and its streams have no heartbeats.
+    /// open, and its streams have no heartbeats. The service times the request bodies itself.
     pub(crate) serves_grpc: bool,
-    /// Returns whether the request body on a path may stay open indefinitely.
-    pub(crate) is_request_stream: fn(&str) -> bool,
     /// Returns whether a request may wait for long without writing. It is cancelled if its client
     /// disconnects.
     pub(crate) is_long_poll: fn(&Uri) -> bool,
@@ -100,13 +98,9 @@ impl Server {
         })
     }
 
-    /// Returns the maximum time to receive the body of a request for `uri`.
-    fn body_timeout(&self, uri: &Uri) -> Duration {
-        if (self.service.is_request_stream)(uri.path()) {
-            Duration::MAX
-        } else {
-            self.limits.body_timeout
-        }
+    /// Returns the maximum time to receive the body of a request.
+    fn body_timeout(&self) -> Duration {
+        if self.service.serves_grpc { Duration::MAX } else { self.limits.body_timeout }
     }
 
     /// Warns, once, that another node is using this port as a peer port. That node keeps retrying,

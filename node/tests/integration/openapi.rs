@@ -384,7 +384,7 @@ fn body_validation_matches_schema() {
     let mut values: Vec<Value> = SAMPLE_INPUTS.map(Value::from).to_vec();
     let others = json!([null, true, [], {}, 0, -1, 1.0, 1.5, 150, 151]);
     values.extend_from_slice(others.as_array().unwrap());
-    values.extend([256, 257, 1024, 1025].map(long));
+    values.extend([256, 257, 16384, 16385].map(long));
     let (mut failures, mut cases) = (String::new(), 0);
     for (line, schema, base) in valid_bodies() {
         let schema = json!({"$ref": format!("#/components/schemas/{schema}")});

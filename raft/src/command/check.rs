@@ -11,13 +11,14 @@ use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
 use crate::command::Command;
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::key::Key;
-use crate::command::level::LEVEL_OLDEST;
+use crate::command::level::{LEVEL_8, LEVEL_OLDEST};
 use crate::command::op::{
     AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX, IDEMPOTENCY_KEY_BYTES_MAX,
     IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey, KEY_BYTES_MAX,
-    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op, Precondition, Predicate,
-    SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_OPS_MAX,
-    TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX, is_valid_session_id,
+    LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX,
+    NAME_BYTES_MAX, Op, Precondition, Predicate, SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS,
+    SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp,
+    VALUE_BYTES_MAX, is_valid_session_id,
 };
 use crate::command::query::{KeyValue, Operand, RangeQuery};
 use crate::command::wire::OpV1;
@@ -30,6 +31,21 @@ const REVISIONS_MAX: usize = 1024;
 /// Maximum size of a command. It leaves space for the header of the replication frame, which is
 /// also subject to the record limit.
 const COMMAND_BYTES_MAX: u64 = RECORD_BYTES_MAX - 1024;
+
+/// The maximum sizes that depend on the feature level.
+struct Limits {
+    key_bytes: usize,
+    value_bytes: usize,
+    txn_ops: usize,
+}
+
+const OLDEST_LIMITS: Limits =
+    Limits { key_bytes: 1024, value_bytes: VALUE_BYTES_MAX, txn_ops: TXN_OPS_MAX };
+const LEVEL_8_LIMITS: Limits = Limits {
+    key_bytes: KEY_BYTES_MAX,
+    value_bytes: LARGE_VALUE_BYTES_MAX,
+    txn_ops: TXN_TOTAL_OPS_MAX,
+};
 
 /// Reason why a command must not enter the log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -76,21 +92,24 @@ impl Command {
         idempotency.iter().try_for_each(Idempotency::check)?;
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         let (level, op) = (op.required_level(), op.into_op(self.bytes()));
-        op.check()?;
-        Ok((level, op))
+        if context.read_bytes_max <= TXN_READ_BYTES_MAX && op.check(&OLDEST_LIMITS).is_ok() {
+            return Ok((level, op));
+        }
+        op.check(&LEVEL_8_LIMITS)?;
+        Ok((level.max(LEVEL_8), op))
     }
 }
 
 impl WriteContext {
     fn check(&self) -> CheckResult {
         if let Some(principal) = &self.principal {
-            check_text("principal", &principal.name, KEY_BYTES_MAX)?;
+            check_text("principal", &principal.name, OLDEST_LIMITS.key_bytes)?;
             principal
                 .token_id
                 .iter()
                 .try_for_each(|id| check_text("token_id", id, NAME_BYTES_MAX))?;
         }
-        check_max("read_bytes_max", self.read_bytes_max, TXN_READ_BYTES_MAX)?;
+        check_max("read_bytes_max", self.read_bytes_max, LARGE_TXN_READ_BYTES_MAX)?;
         check_max("fences", self.fences.len(), FENCES_MAX)?;
         check_each("fences", &self.fences, |fence| check_lock_name(&fence.lock))
     }
@@ -141,15 +160,16 @@ impl OpV1<'_> {
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }
             | Self::Compact { .. } => LEVEL_OLDEST,
+            Self::CompactWithDeletions { .. } => LEVEL_8,
         }
     }
 }
 
 impl Op {
-    fn check(&self) -> CheckResult {
+    fn check(&self, limits: &Limits) -> CheckResult {
         match self {
             Self::Put { key, value, content_type, expiry, only_if } => {
-                check_put(key, value, content_type, expiry.ttl_ms())?;
+                check_put(limits, key, value, content_type, expiry.ttl_ms())?;
                 check_preconditions(only_if)
             }
             Self::AgeAppend { name, age } => {
@@ -157,21 +177,21 @@ impl Op {
                 check_max("age", *age, AGE_YEARS_MAX)
             }
             Self::Delete { key, only_if } | Self::Add { key, only_if, .. } => {
-                check_text("key", key, KEY_BYTES_MAX)?;
+                check_text("key", key, limits.key_bytes)?;
                 check_preconditions(only_if)
             }
-            Self::DeletePrefix { prefix } => check_text("prefix", prefix, KEY_BYTES_MAX),
+            Self::DeletePrefix { prefix } => check_text("prefix", prefix, limits.key_bytes),
             Self::Txn(txn) => {
                 check_max("operations and conditions", txn.total_ops(), TXN_TOTAL_OPS_MAX)?;
-                txn.check()
+                txn.check(limits)
             }
             Self::Import { revision_min, revision_max, puts, deletes } => {
                 check_max("revision_min", *revision_min, IMPORT_REVISION_MAX)?;
                 check_max("revision_max", *revision_max, i64::MAX.cast_unsigned())?;
                 let keys = puts.len() + deletes.len();
                 check_max("puts and deletes", keys, IMPORT_KEYS_MAX)?;
-                check_each("puts", puts, check_imported_entry)?;
-                check_each("deletes", deletes, check_imported_key)
+                check_each("puts", puts, |it| check_imported_entry(limits, it))?;
+                check_each("deletes", deletes, |it| check_imported_key(limits, it))
             }
             Self::AgeDelete { name, only_if } => {
                 check_text("name", name, NAME_BYTES_MAX)?;
@@ -185,10 +205,10 @@ impl Op {
                 check_session_ttl(*ttl_ms)?;
                 check_max("metadata", metadata.len(), SESSION_METADATA_BYTES_MAX)
             }
-            Self::HashCheck
-            | Self::EndSession { .. }
-            | Self::ExpireSession { .. }
-            | Self::Compact { .. } => Ok(()),
+            Self::HashCheck | Self::EndSession { .. } | Self::ExpireSession { .. } => Ok(()),
+            Self::Compact { deletions, .. } => {
+                check_max("deletions", deletions.len(), VALUE_BYTES_MAX)
+            }
             Self::AcquireLock { lock, permits, value, .. } => {
                 check_lock_name(lock)?;
                 if *permits == 0 {
@@ -201,7 +221,7 @@ impl Op {
             Self::CreateToken { id, name, ttl_ms, data } => {
                 check_text("id", id, NAME_BYTES_MAX)?;
                 check_text("name", name, NAME_BYTES_MAX)?;
-                check_put(id.as_bytes(), data, "", *ttl_ms)
+                check_put(limits, id.as_bytes(), data, "", *ttl_ms)
             }
             Self::RevokeToken { name_or_id } => check_text("token", name_or_id, NAME_BYTES_MAX),
         }
@@ -219,77 +239,77 @@ impl Txn {
     }
 
     /// Decoding has already limited the depth.
-    fn check(&self) -> CheckResult {
-        check_max("if", self.conditions.len(), TXN_OPS_MAX)?;
-        check_each("if", &self.conditions, Condition::check)?;
+    fn check(&self, limits: &Limits) -> CheckResult {
+        check_max("if", self.conditions.len(), limits.txn_ops)?;
+        check_each("if", &self.conditions, |it| it.check(limits))?;
         for (branch, ops) in [("then", &self.then), ("else", &self.or_else)] {
-            check_max(branch, ops.len(), TXN_OPS_MAX)?;
-            check_each(branch, ops, TxnOp::check)?;
+            check_max(branch, ops.len(), limits.txn_ops)?;
+            check_each(branch, ops, |it| it.check(limits))?;
         }
         Ok(())
     }
 }
 
 impl Condition {
-    fn check(&self) -> CheckResult {
+    fn check(&self, limits: &Limits) -> CheckResult {
         let key = &self.key;
         if !matches!(self.predicate, Predicate::Compare(_)) {
-            check_text("key", key, KEY_BYTES_MAX)?;
+            check_text("key", key, limits.key_bytes)?;
         }
         match &self.predicate {
             Predicate::Precondition(expect) => check_preconditions(std::slice::from_ref(expect)),
             Predicate::Version(_) => Ok(()),
-            Predicate::Value(value) => check_max("value", value.len(), VALUE_BYTES_MAX),
+            Predicate::Value(value) => check_max("value", value.len(), limits.value_bytes),
             Predicate::Compare(comparison) => {
                 if let Operand::Value(value) = &comparison.operand {
-                    check_max("value", value.len(), VALUE_BYTES_MAX)?;
+                    check_max("value", value.len(), limits.value_bytes)?;
                 }
-                check_range(key, comparison.end.as_deref())
+                check_range(limits, key, comparison.end.as_deref())
             }
         }
     }
 }
 
 impl TxnOp {
-    fn check(&self) -> CheckResult {
+    fn check(&self, limits: &Limits) -> CheckResult {
         match self {
             Self::Put { ttl_ms: Some(_), session: Some(_), .. } => {
                 Err(InvalidCommand::new("session", "cannot be combined with ttl"))
             }
             Self::Put { key, value, content_type, ttl_ms, .. } => {
-                check_put(key, value, content_type, *ttl_ms)
+                check_put(limits, key, value, content_type, *ttl_ms)
             }
             Self::Delete { key } | Self::Get { key } | Self::Add { key, .. } => {
-                check_text("key", key, KEY_BYTES_MAX)
+                check_text("key", key, limits.key_bytes)
             }
             Self::Set { key, value, .. } => {
-                check_put(key, value.as_deref().unwrap_or_default(), "", None)
+                check_put(limits, key, value.as_deref().unwrap_or_default(), "", None)
             }
             Self::DeleteRange { range, .. } | Self::Range(RangeQuery { range, .. }) => {
-                check_range(&range.start, range.end.as_deref())
+                check_range(limits, &range.start, range.end.as_deref())
             }
-            Self::Txn(txn) => txn.check(),
+            Self::Txn(txn) => txn.check(limits),
         }
     }
 }
 
 /// The extra byte allows for the successor of the longest key.
-fn check_range(start: &[u8], end: Option<&[u8]>) -> CheckResult {
-    let bytes_max = KEY_BYTES_MAX + 1;
+fn check_range(limits: &Limits, start: &[u8], end: Option<&[u8]>) -> CheckResult {
+    let bytes_max = limits.key_bytes + 1;
     check_max("start", start.len(), bytes_max)?;
     check_max("end", end.unwrap_or_default().len(), bytes_max)
 }
 
-fn check_imported_key(key: &Key) -> CheckResult {
+fn check_imported_key(limits: &Limits, key: &Key) -> CheckResult {
     if key.is_internal() {
         return Err(InvalidCommand::new("key", "must not be an internal key"));
     }
-    check_text("key", key, KEY_BYTES_MAX)
+    check_text("key", key, limits.key_bytes)
 }
 
-fn check_imported_entry(entry: &KeyValue) -> CheckResult {
-    check_imported_key(&entry.key)?;
-    check_max("value", entry.value.len(), VALUE_BYTES_MAX)?;
+fn check_imported_entry(limits: &Limits, entry: &KeyValue) -> CheckResult {
+    check_imported_key(limits, &entry.key)?;
+    check_max("value", entry.value.len(), limits.value_bytes)?;
     for (field, number, max) in [
         ("revision", entry.revision, IMPORT_REVISION_MAX),
         ("created_revision", entry.created_revision, entry.revision),
@@ -304,13 +324,14 @@ fn check_imported_entry(entry: &KeyValue) -> CheckResult {
 }
 
 fn check_put(
+    limits: &Limits,
     key: &[u8],
     value: &[u8],
     content_type: &str,
     ttl_ms: Option<NonZeroU64>,
 ) -> CheckResult {
-    check_text("key", key, KEY_BYTES_MAX)?;
-    check_max("value", value.len(), VALUE_BYTES_MAX)?;
+    check_text("key", key, limits.key_bytes)?;
+    check_max("value", value.len(), limits.value_bytes)?;
     check_max("content_type", content_type.len(), CONTENT_TYPE_BYTES_MAX)?;
     // The content type is returned as a header on every read.
     if !content_type.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
@@ -410,8 +431,10 @@ mod tests {
         assert_results([
             (put(1024, VALUE_BYTES_MAX, &"t".repeat(256)), "level 7"),
             (put(0, 0, ""), "key: must not be empty"),
-            (put(1025, 0, ""), "key: 1025 exceeds the limit of 1024"),
-            (put(1, VALUE_BYTES_MAX + 1, ""), "value: 1572865 exceeds the limit of 1572864"),
+            (put(1025, 0, ""), "level 8"),
+            (put(16385, 0, ""), "key: 16385 exceeds the limit of 16384"),
+            (put(1, VALUE_BYTES_MAX + 1, ""), "level 8"),
+            (put(1, (10 << 20) + 1, ""), "value: 10485761 exceeds the limit of 10485760"),
             (put(1, 1, &"t".repeat(257)), "content_type: 257 exceeds the limit of 256"),
             (put(1, 1, "a\nb"), "content_type: must be visible ASCII"),
             (age(&"n".repeat(256), 150), "level 7"),
@@ -428,7 +451,7 @@ mod tests {
                 only_if(vec![Precondition::Revisions(vec![1; 1025])]),
                 "revisions: 1025 exceeds the limit of 1024",
             ),
-            (Op::Compact { revision: u64::MAX }, "level 7"),
+            (Op::compact(u64::MAX), "level 7"),
         ]);
     }
 
@@ -483,8 +506,9 @@ mod tests {
         let has_version = |key| txn(vec![condition(key, Predicate::Version(1))], vec![], vec![]);
         assert_results([
             (sized(128, 127, "a"), "level 7"),
-            (sized(129, 0, "a"), "if: 129 exceeds the limit of 128"),
-            (sized(0, 128, "a"), "then: 129 exceeds the limit of 128"),
+            (sized(129, 0, "a"), "level 8"),
+            (sized(0, 128, "a"), "level 8"),
+            (sized(0, 4096, "a"), "operations and conditions: 4097 exceeds the limit of 4096"),
             (sized(0, 2, ""), "then[2].key: must not be empty"),
             (has_version("k"), "level 7"),
             (has_version(""), "if[0].key: must not be empty"),

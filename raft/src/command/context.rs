@@ -16,7 +16,8 @@ pub struct WriteContext {
     pub principal: Option<Principal>,
     /// The locks that must be held, at most [`FENCES_MAX`].
     pub fences: Vec<Fence>,
-    /// Maximum total size of the values that a transaction reads, up to [`TXN_READ_BYTES_MAX`].
+    /// Maximum total size of the values that a transaction reads, up to
+    /// [`Store::txn_read_bytes_max`](crate::Store::txn_read_bytes_max).
     pub read_bytes_max: u64,
     /// Whether the write belongs to a bulk request. Nodes pace bulk requests while they apply other
     /// writes.

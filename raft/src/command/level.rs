@@ -6,8 +6,12 @@
 /// Levels 1 to 6 belonged to unreleased builds and must not be reused. Release 0.2.0 has level 7.
 pub(crate) const LEVEL_OLDEST: u16 = 7;
 
+/// Adds larger keys, values, transactions and replies, range deletes of any number of keys, and
+/// compactions with a summary of their deletions.
+pub(crate) const LEVEL_8: u16 = 8;
+
 /// The newest level that this build supports.
-pub(crate) const LEVEL_LATEST: u16 = 7;
+pub(crate) const LEVEL_LATEST: u16 = LEVEL_8;
 
 #[cfg(test)]
 mod tests {

@@ -12,9 +12,13 @@ use crate::command::key::{Key, KeyRange};
 use crate::command::query::{Comparison, KeyValue, RangeQuery};
 
 /// Maximum length of a key or key prefix.
-pub const KEY_BYTES_MAX: usize = 1024;
-/// Maximum size of a value: 1.5 MiB, which is etcd's default limit for a request.
+pub const KEY_BYTES_MAX: usize = 16 * 1024;
+/// Maximum size of a value at every feature level: 1.5 MiB, etcd's default limit for a request.
 pub const VALUE_BYTES_MAX: usize = 1536 * 1024;
+/// Maximum size of a value from feature level 8 on. It is the largest request that etcd recommends.
+pub const LARGE_VALUE_BYTES_MAX: usize = 10 << 20;
+/// Maximum size of a transaction's reply from feature level 8 on. It must fit in a peer frame.
+pub(crate) const LARGE_TXN_READ_BYTES_MAX: u64 = 24 << 20;
 /// Maximum length of a media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 /// Maximum length of the name of an age list, lock or token.
@@ -24,7 +28,8 @@ pub const AGE_YEARS_MAX: u8 = 150;
 /// Maximum TTL, in milliseconds (100 years). Also limits how long a response is cached under an
 /// idempotency key.
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
-/// Maximum number of conditions of a transaction, and of operations in each branch.
+/// Maximum number of conditions of a transaction, and of operations in each branch, at every
+/// feature level. From level 8 on, only [`TXN_TOTAL_OPS_MAX`] applies.
 pub const TXN_OPS_MAX: usize = 128;
 /// Maximum number of conditions and operations of a transaction and all those within it.
 pub const TXN_TOTAL_OPS_MAX: usize = 4096;
@@ -32,7 +37,8 @@ pub const TXN_TOTAL_OPS_MAX: usize = 4096;
 pub const IMPORT_KEYS_MAX: usize = 1000;
 /// Maximum imported revision or version. Later ones stay exact as JSON numbers.
 pub(crate) const IMPORT_REVISION_MAX: u64 = 1 << 52;
-/// Maximum total size of the values and entries that one transaction returns.
+/// Maximum total size of the values and entries that one transaction returns, at every feature
+/// level.
 pub const TXN_READ_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Maximum total size of the values read by a transaction with an idempotency key, whose reply is
 /// cached.
@@ -211,6 +217,9 @@ pub enum Op {
     Compact {
         /// The oldest revision that stays readable.
         revision: u64,
+        /// An encoded summary of the deletions that are discarded, or empty. Only the leader's own
+        /// compactions have one.
+        deletions: Bytes,
     },
     /// Ends a session that was not renewed. Only the leader submits this operation.
     ExpireSession {
@@ -278,6 +287,11 @@ impl Op {
     /// Returns an [`Op::Delete`] without preconditions.
     pub fn delete(key: impl Into<Key>) -> Self {
         Self::Delete { key: key.into(), only_if: Vec::new() }
+    }
+
+    /// Returns an [`Op::Compact`] that ends every watch from before `revision`.
+    pub fn compact(revision: u64) -> Self {
+        Self::Compact { revision, deletions: Bytes::new() }
     }
 
     /// Returns an [`Op::AgeDelete`] without preconditions.

@@ -135,6 +135,11 @@ pub(super) enum OpV1<'a> {
         content_type: &'a str,
         only_if: Vec<Precondition>,
     },
+    CompactWithDeletions {
+        revision: u64,
+        #[serde(with = "serde_bytes")]
+        deletions: &'a [u8],
+    },
 }
 
 impl<'a> From<&'a Op> for OpV1<'a> {
@@ -179,7 +184,10 @@ impl<'a> From<&'a Op> for OpV1<'a> {
                 Self::CreateToken { id, name, ttl_ms: *ttl_ms, data }
             }
             Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
-            &Op::Compact { revision } => Self::Compact { revision },
+            &Op::Compact { revision, ref deletions } => match &deletions[..] {
+                [] => Self::Compact { revision },
+                deletions => Self::CompactWithDeletions { revision, deletions },
+            },
         }
     }
 }
@@ -269,7 +277,10 @@ impl<'a> OpV1<'a> {
             Self::RevokeToken { name_or_id } => {
                 Op::RevokeToken { name_or_id: name_or_id.to_owned() }
             }
-            Self::Compact { revision } => Op::Compact { revision },
+            Self::Compact { revision } => Op::compact(revision),
+            Self::CompactWithDeletions { revision, deletions } => {
+                Op::Compact { revision, deletions: command.slice_ref(deletions) }
+            }
         }
     }
 }

@@ -27,7 +27,8 @@ pub(crate) fn change_bytes(op: &Op, state: &StateHandle) -> usize {
         } else {
             let view = state.view();
             let keys = view.client_keys(range);
-            CHANGE_BYTES * keys.take(BATCH_CHANGE_BYTES_MAX / CHANGE_BYTES).count()
+            let keys = keys.take(BATCH_CHANGE_BYTES_MAX / CHANGE_BYTES);
+            keys.map(|(key, _)| key.len().max(CHANGE_BYTES)).sum()
         }
     };
     match op {

@@ -12,6 +12,7 @@ use crate::command::key::{Key, KeyRange};
 use crate::command::query::RangeQuery;
 use crate::mvcc::changes::{ChangeReader, fetch_record};
 use crate::state::contents::State;
+use crate::state::deletion_summary::DeletionSummaryV1;
 use crate::state::query::Selection;
 use crate::state::record::{PinnedRecord, Record};
 
@@ -197,6 +198,30 @@ pub(crate) fn read_query(
         prefixes: Vec::new(),
         count: Some(count),
     })
+}
+
+/// Returns the sum of the hashes of all keys at `revision`, which must be readable.
+pub(crate) fn hash_keys(state: &State, revision: u64) -> io::Result<u64> {
+    let mut record_of = record_reader(state, revision);
+    keys_at(state, &KeyRange::all(), revision, false, None)
+        .try_fold(0, |sum: u64, (key, source)| Ok(sum.wrapping_add(record_of(key, source)?.hash)))
+}
+
+/// Returns whether it is certain that no key in `range` changed between revision `after` and the
+/// compacted revision.
+pub(crate) fn was_quiet(state: &State, range: &KeyRange, after: u64) -> io::Result<bool> {
+    let (summary, revision) = (DeletionSummaryV1::of(state)?, state.compacted_revision());
+    if !summary.covers(after) || state.history.log.lost_revision() > revision {
+        return Ok(false);
+    }
+    let (mut record_of, mut has_key) = (record_reader(state, revision), false);
+    for (key, source) in keys_at(state, range, revision, false, None) {
+        if record_of(key, source)?.revision > after {
+            return Ok(false);
+        }
+        has_key = true;
+    }
+    Ok(has_key && range.is_single() || !summary.may_have_deletion(range, after))
 }
 
 /// Returns a function that reads the record that a key had at `revision`.

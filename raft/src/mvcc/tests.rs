@@ -310,6 +310,7 @@ fn random_op(rng: &mut StdRng, state: &State) -> Op {
     let session = state.sessions_after(0).next().map(|session| session.id);
     match (rng.random_range(0..200), session) {
         (0..2, _) => Op::Compact {
+            deletions: Default::default(),
             revision: rng.random_range(state.compacted_revision()..=state.revision()),
         },
         (2..4, _) => Op::DeletePrefix { prefix: random_key(rng) },

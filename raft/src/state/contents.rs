@@ -8,11 +8,13 @@ use smol_str::SmolStr;
 
 use crate::command::key::Key;
 use crate::state::ages::AgeList;
+use crate::state::deletion_summary::SUMMARY_KEY;
 use crate::state::dirty_set::DirtySet;
 use crate::state::history::History;
 use crate::state::idempotency_table::IdempotencyTable;
 use crate::state::record::Record;
 use crate::state::usage::SessionIndex;
+use crate::types::member_change::cluster_feature_level;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
 
 /// An immutable view of the state. Cheap to clone and safe to retain.
@@ -78,6 +80,16 @@ impl State {
             0 => 0,
             compacted => (compacted + 1).min(self.revision),
         }
+    }
+
+    /// Returns the feature level of the last membership that was applied.
+    pub(crate) fn feature_level(&self) -> u16 {
+        cluster_feature_level(self.membership.nodes().map(|(_, member)| member))
+    }
+
+    /// Returns the number of keys, sessions, lock entries and tokens.
+    pub(crate) fn key_count(&self) -> u64 {
+        (self.keys.len() - usize::from(self.get(SUMMARY_KEY).is_some())) as u64
     }
 
     /// Returns the log index of the last applied entry, or 0 if there is none.

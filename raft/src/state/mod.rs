@@ -23,6 +23,7 @@ pub(crate) mod ages;
 mod apply;
 pub(crate) mod auth;
 pub(crate) mod contents;
+pub(crate) mod deletion_summary;
 pub(crate) mod dirty_set;
 pub(crate) mod event;
 pub(crate) mod hash;

@@ -8,7 +8,7 @@ use crate::value_log::ValueRef;
 
 /// Maximum size of the values that are read before one command: twice as much as it may use,
 /// because they cover all of its branches.
-const DECIDING_BYTES_MAX: usize = 16 << 20;
+const DECIDING_BYTES_MAX: usize = 48 << 20;
 
 impl State {
     /// Returns the record of `key`.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::command::key::{Key, KeyRange};
-use crate::command::op::{Attachment, Txn, TxnOp};
+use crate::command::level::LEVEL_8;
+use crate::command::op::{Attachment, PREFIX_KEYS_MAX, Txn, TxnOp};
 use crate::command::query::{KeyValue, RangeQuery, RangeResult};
 use crate::command::reply::{Reply, SessionError, TxnError, TxnResult, TxnValue};
 use crate::state::contents::State;
@@ -17,6 +18,7 @@ use crate::state::record::Record;
 use crate::state::txn_budget::{Failure, TxnBudget};
 use crate::state::txn_path::Path;
 use crate::state::value_reads::ReadMode;
+use crate::threads::blocking::in_place;
 
 /// Maximum length of a 64-bit integer in decimal, including the sign.
 const INTEGER_BYTES_MAX: usize = 20;
@@ -212,15 +214,26 @@ impl State {
         budget: &mut TxnBudget,
     ) -> Result<TxnResult, Failure> {
         let (mut keys, mut previous) = (Vec::new(), Vec::new());
+        let is_count_limited = self.feature_level() < LEVEL_8;
         for (key, record) in self.client_keys(range) {
-            budget.visit_key()?;
+            if is_count_limited {
+                budget.visit_key()?;
+            }
+            budget.delete_key(key.len(), keys.len())?;
             keys.push(key.clone());
             if return_previous {
                 previous.push(self.read_entry(changes, key, record, false, budget)?);
             }
         }
-        for key in &keys {
-            self.remove(changes, key, Removal::Deleted);
+        let mut remove = || {
+            for key in &keys {
+                self.remove(changes, key, Removal::Deleted);
+            }
+        };
+        if keys.len() > PREFIX_KEYS_MAX {
+            in_place(remove)
+        } else {
+            remove()
         }
         let keys = keys.len() as u64;
         Ok(TxnResult::RangeDeleted { keys, previous })

@@ -5,10 +5,16 @@
 use std::io;
 
 use crate::command::op::{PREFIX_KEYS_MAX, TXN_READ_BYTES_MAX};
+use crate::command::query::ENTRY_OVERHEAD_BYTES;
 use crate::command::reply::TxnError;
 
-/// Maximum total size of the stored values that one transaction compares, keeps or returns.
+/// Maximum total size of the stored values that one transaction compares, keeps or returns, unless
+/// its reply may be larger.
 const STORED_BYTES_MAX: u64 = 2 * TXN_READ_BYTES_MAX;
+
+/// Maximum size of the keys that one transaction deletes. A value file lists its deletions in one
+/// frame of at most 4 GiB.
+const DELETED_BYTES_MAX: u64 = 3 << 30;
 
 /// The reason why a transaction stopped.
 #[derive(Debug)]
@@ -34,6 +40,7 @@ pub(crate) struct TxnBudget {
     result_bytes_max: u64,
     stored_bytes: u64,
     stored_bytes_max: u64,
+    deleted_bytes: u64,
 }
 
 impl TxnBudget {
@@ -45,7 +52,8 @@ impl TxnBudget {
             result_bytes: 0,
             result_bytes_max,
             stored_bytes: 0,
-            stored_bytes_max: STORED_BYTES_MAX,
+            stored_bytes_max: STORED_BYTES_MAX.max(result_bytes_max),
+            deleted_bytes: 0,
         }
     }
 
@@ -61,6 +69,12 @@ impl TxnBudget {
             keys_max if self.keys > keys_max => Err(TxnError::TooManyKeys { keys_max }),
             _ => Ok(()),
         }
+    }
+
+    /// Counts a key of `bytes` that a range delete removes, after `count` others.
+    pub(super) fn delete_key(&mut self, bytes: usize, count: usize) -> Result<(), TxnError> {
+        add_bytes(&mut self.deleted_bytes, ENTRY_OVERHEAD_BYTES + bytes, DELETED_BYTES_MAX)
+            .map_err(|_| TxnError::TooManyKeys { keys_max: count as u64 })
     }
 
     /// Counts a part of the reply.

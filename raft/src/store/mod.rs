@@ -96,6 +96,7 @@ pub struct Store {
     state: StateHandle,
     watches: Arc<Watches>,
     checkpoints: Arc<Checkpoints>,
+    collection_requests: background::history::CollectionRequests,
     scans: BlockingPool,
     router: Arc<LeaderRouter>,
     membership: Arc<MembershipManager>,
@@ -244,6 +245,33 @@ impl Store {
         tokio::time::timeout(self.options.request_timeout, reached).await.map_err(|_| {
             ReadError::RevisionNotReached { requested: revision, applied: self.revision() }
         })
+    }
+
+    /// Waits until this node has applied `revision`. Fails like [`Store::view_at_least`], but is
+    /// cheaper because it takes no view.
+    pub async fn wait_for_revision(&self, revision: u64) -> Result<(), ReadError> {
+        if self.revision() >= revision {
+            return Ok(());
+        }
+        let mut applied = self.state.subscribe();
+        let reached = applied.wait_for(|_| self.revision() >= revision);
+        tokio::time::timeout(self.options.request_timeout, reached).await.map(drop).map_err(|_| {
+            ReadError::RevisionNotReached { requested: revision, applied: self.revision() }
+        })
+    }
+
+    /// Waits, without a timeout, until a leader with a quorum responds.
+    ///
+    /// # Errors
+    /// [`ReadError::Removed`].
+    pub async fn wait_for_leader(&self) -> Result<(), ReadError> {
+        while !matches!(self.read_barrier.read_index.request().await, Some(Ok(_))) {
+            if let Some(reason) = self.membership.removal_reason() {
+                return Err(ReadError::Removed(reason));
+            }
+            self.router.wait_before_retry().await;
+        }
+        Ok(())
     }
 
     /// Performs a write through the current leader.

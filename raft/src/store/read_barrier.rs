@@ -18,7 +18,7 @@ pub(super) const FRESHNESS_REFRESH_AGE: Duration = Duration::from_millis(250);
 
 /// Serves linearizable reads and records when they last confirmed this node's freshness.
 pub(crate) struct ReadBarrier {
-    read_index: Coalescer<Result<u64, ()>>,
+    pub(super) read_index: Coalescer<Result<u64, ()>>,
     state: StateHandle,
     pub(super) freshness: Freshness,
     is_refreshing: AtomicBool,

@@ -51,6 +51,8 @@ pub(super) const CONCURRENCY_MAX: usize = 16;
 /// disk, which needs 10 ms per seek, must read them within [`TIMEOUT`].
 const CHECK_RECORDS_MAX: usize = 64;
 const CHECK_BYTES_MAX: usize = 4 << 20;
+/// Size of the keys at which such a request ends. With one more key, it fits in an admin frame.
+const CHECK_KEY_BYTES_MAX: usize = 32 << 10;
 
 /// Delivers `calls` until the future is dropped.
 pub(super) async fn deliver(
@@ -177,14 +179,18 @@ pub(super) async fn check_values_exist(
 
 /// Returns the keys and revisions of the next records with a stored value, for one request.
 fn next_stored_records(state: &State, start: Bound<Key>) -> Vec<(Key, u64)> {
-    let (mut records, mut bytes) = (Vec::new(), 0);
+    let (mut records, mut bytes, mut key_bytes) = (Vec::new(), 0, 0);
     for (key, record) in state.keys.range::<_, Key>((start, Bound::Unbounded)) {
         let Some(value) = record.stored_value() else {
             continue;
         };
         records.push((key.clone(), record.revision));
         bytes += value.bytes as usize;
-        if records.len() == CHECK_RECORDS_MAX || bytes >= CHECK_BYTES_MAX {
+        key_bytes += key.len();
+        if records.len() == CHECK_RECORDS_MAX
+            || key_bytes >= CHECK_KEY_BYTES_MAX
+            || bytes >= CHECK_BYTES_MAX
+        {
             break;
         }
     }

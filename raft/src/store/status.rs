@@ -198,7 +198,7 @@ impl StatusReporter {
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: state.applied_index(),
             revision: state.revision(),
-            keys: state.keys.len() as u64,
+            keys: state.key_count(),
             data_bytes: state.data_bytes,
             disk_free_bytes: self.disk.free_bytes(),
             state_hash: state.hash,

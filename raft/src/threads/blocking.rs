@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
@@ -15,6 +16,14 @@ pub(crate) fn blocking<T: Send + 'static>(
         return tokio::spawn(async { work() });
     }
     tokio::task::spawn_blocking(work)
+}
+
+/// Runs `work` on this thread, after moving its other async tasks to another, if the runtime can.
+pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
 }
 
 /// Limits the number of blocking tasks of one kind, and so their threads and open files. Clones

@@ -4,6 +4,10 @@ use std::fmt;
 
 use crate::command::level::LEVEL_OLDEST;
 
+/// The start of the name of a member that was reserved only by its peer address. The node that joins
+/// from that address takes its ID and renames it.
+pub const UNNAMED_MEMBER_PREFIX: &str = "unstarted-";
+
 /// A cluster member, as recorded in the replicated membership.
 ///
 /// Addresses are stored as configured, including host names, and are resolved on each connection
@@ -41,6 +45,12 @@ pub enum Role {
 }
 
 impl Member {
+    /// Returns whether the member was reserved [without a name](UNNAMED_MEMBER_PREFIX).
+    #[must_use]
+    pub fn is_unnamed(&self) -> bool {
+        self.reserved && self.name.starts_with(UNNAMED_MEMBER_PREFIX)
+    }
+
     /// A voter with only a name and a peer address, at the oldest supported feature level.
     #[must_use]
     pub fn new(name: impl Into<String>, peer: impl Into<String>) -> Self {

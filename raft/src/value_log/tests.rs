@@ -56,7 +56,7 @@ fn compact_all(disk: &Disk, state: &mut State) -> u64 {
     disk.persist(state);
     let revision = state.revision();
     apply_next(state, put("newest", b""));
-    apply_next(state, Op::Compact { revision });
+    apply_next(state, Op::compact(revision));
     disk.persist(state);
     revision
 }

@@ -58,7 +58,7 @@ impl Node {
     }
 
     fn compact(&mut self, revision: u64) {
-        self.apply(&Op::Compact { revision });
+        self.apply(&Op::compact(revision));
     }
 
     fn reader(&self, range: KeyRange, after: &str) -> Reader {
@@ -291,7 +291,7 @@ async fn watchers_continue_after_a_snapshot_that_has_their_events() {
     assert_eq!(reader.take_wakeups(), 1);
     assert_eq!(reader.next_events().await, ["1 a"]);
     node.write_unrecorded(&["a"]);
-    events_of(&mut node.state, &Op::Compact { revision: 2 });
+    events_of(&mut node.state, &Op::compact(2));
     node.watches.restart(&node.state).wake();
     assert_eq!(reader.read(9).await, Some(WatchOutcome::Overflow));
     assert_eq!(reader.position(), "1");

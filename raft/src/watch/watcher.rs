@@ -44,6 +44,7 @@ pub struct Watcher {
     queue: VecDeque<Event>,
     /// The position up to which all matching events were delivered.
     delivered: EventId,
+    ends_if_stale: bool,
     disk_read: Option<JoinHandle<io::Result<EventBatch>>>,
 }
 
@@ -73,12 +74,18 @@ impl Watches {
             scanned: after,
             queue: VecDeque::new(),
             delivered: after,
+            ends_if_stale: true,
             disk_read: None,
         })
     }
 }
 
 impl Watcher {
+    /// Makes the watcher wait through an outage, instead of ending with [`WatchOutcome::Stale`].
+    pub fn outlive_outages(&mut self) {
+        self.ends_if_stale = false;
+    }
+
     /// Polls for the next events and appends at most `events_max` of them to `events`, which must
     /// be empty. Stays pending until there is at least one.
     ///
@@ -135,7 +142,7 @@ impl Watcher {
         if registry.stopped {
             return Poll::Ready(Err(WatchOutcome::Stopped));
         }
-        if self.id < registry.first_active_watcher_id {
+        if self.ends_if_stale && self.id < registry.first_active_watcher_id {
             return Poll::Ready(Err(WatchOutcome::Stale));
         }
         if let Some(disk_read) = &mut self.disk_read {

@@ -157,7 +157,7 @@ async fn watch_waits_for_future_revision_and_rejects_compacted_one() {
     drop(watcher);
 
     let revision = store.revision();
-    store.write(&Op::Compact { revision }).await.unwrap();
+    store.write(&Op::compact(revision)).await.unwrap();
     let error =
         store.watch(KeyRange::all(), Some(EventId::end_of(written.revision))).await.err().unwrap();
     let WatchError::Compacted { oldest, .. } = error else { panic!("{error}") };

@@ -1,6 +1,6 @@
 //! Key-value operations: `/v1/kv/{key}` and `/v1/compact`.
 //!
-//! A key is 1..=1024 bytes of UTF-8 and may contain slashes. A value is up to 1.5 MiB of
+//! A key is 1..=16384 bytes of UTF-8 and may contain slashes. A value is up to 1.5 MiB of
 //! arbitrary bytes. The store's revision increases with every change to its data, and a key's
 //! revision is that of its last write. Past revisions stay readable until they are compacted.
 

@@ -350,7 +350,7 @@ mod tests {
             }
         }
         let expected = format!(
-            "3 keys: \"{}…\" (key of 1025 bytes, maximum 1024), \
+            "3 keys: \"{}…\" (key of 16385 bytes, maximum 16384), \
              \"\\x00hearth/x\" (the prefix \"\\x00hearth/\" is reserved), \
              \"\\xff\" (value of 1572865 bytes, maximum 1572864)",
             "k".repeat(100)

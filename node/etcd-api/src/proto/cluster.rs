@@ -1,6 +1,7 @@
 //! Messages about members, alarms, authentication and health.
 
 use crate::declare::{enums, messages};
+use crate::limits;
 use crate::proto::kv::ResponseHeader;
 
 messages! {
@@ -30,6 +31,63 @@ messages! {
         header: ResponseHeader = 1,
         /// All members.
         members: repeated Member = 2,
+    }
+
+    /// Reserves an ID for a new member.
+    MemberAddRequest limited by limits::MEMBER_ADD {
+        /// URLs at which other members reach it.
+        peer_urls as "peerURLs": repeated string = 1,
+        /// Whether it stays a learner until it is promoted.
+        is_learner as "isLearner": bool = 2,
+    }
+
+    /// The result of a [`MemberAddRequest`].
+    MemberAddResponse {
+        /// The responding member and its revision.
+        header: ResponseHeader = 1,
+        /// The new member.
+        member: Member = 2,
+        /// All members.
+        members: repeated Member = 3,
+    }
+
+    /// Removes or promotes a member. The result is a [`MemberListResponse`].
+    MemberRequest {
+        /// ID of the member.
+        id as "ID": uint64 = 1,
+    }
+
+    /// Moves a member. The result is a [`MemberListResponse`].
+    MemberUpdateRequest limited by limits::MEMBER_UPDATE {
+        /// ID of the member.
+        id as "ID": uint64 = 1,
+        /// URLs at which other members reach it.
+        peer_urls as "peerURLs": repeated string = 2,
+    }
+
+    /// The request of every other method without arguments.
+    EmptyRequest {}
+
+    /// The response of every method without a result.
+    EmptyResponse {
+        /// The responding member and its revision.
+        header: ResponseHeader = 1,
+    }
+
+    /// Hashes the keys.
+    HashKvRequest {
+        /// The revision to hash, or 0 for the current one.
+        revision: int64 = 1,
+    }
+
+    /// The result of `Hash` or of a [`HashKvRequest`].
+    HashResponse {
+        /// The responding member and its revision.
+        header: ResponseHeader = 1,
+        /// The hash.
+        hash: uint32 = 2,
+        /// The compacted revision, or -1. `Hash` omits it.
+        compact_revision: int64 = 3,
     }
 
     /// Describes the responding member.
@@ -89,12 +147,6 @@ messages! {
     MoveLeaderRequest {
         /// ID of the new leader.
         target_id as "targetID": uint64 = 1,
-    }
-
-    /// The result of a [`MoveLeaderRequest`].
-    MoveLeaderResponse {
-        /// The responding member and its revision.
-        header: ResponseHeader = 1,
     }
 
     /// Exchanges a name and password for a token.

@@ -5,11 +5,13 @@
 //! keys from `key` on, and any other end is exclusive.
 
 mod cluster;
+mod concurrency;
 mod kv;
 mod lease;
 mod watch;
 
 pub use cluster::*;
+pub use concurrency::*;
 pub use kv::*;
 pub use lease::*;
 pub use watch::*;

@@ -5,7 +5,7 @@
 //! A put or delete is a transaction with one operation, except that a plain put takes the store's
 //! cheaper path.
 
-mod read;
+pub(super) mod read;
 mod request;
 
 use hearth_etcd::Code;
@@ -15,15 +15,14 @@ use hearth_etcd::proto::{
     TxnRequestOp, TxnResponse, TxnResponseOp,
 };
 use hearth_raft::{
-    CACHED_READ_BYTES_MAX, KeyRange, Op, Reply, SessionError, TXN_READ_BYTES_MAX, Txn, TxnError,
-    TxnReply, TxnResult,
+    ENTRY_OVERHEAD_BYTES, KeyRange, Op, Reply, SessionError, Store, Txn, TxnError, TxnReply,
+    TxnResult,
 };
-use prost::Message as _;
 
 use crate::etcd::call::Call;
 use crate::etcd::convert::entry;
 use crate::etcd::error::{Error, EtcdError};
-use crate::etcd::kv::read::{RESPONSE_BYTES_MAX, RESPONSE_MEMORY_FACTOR};
+use crate::etcd::kv::read::{RESPONSE_MEMORY_FACTOR, UnreadPairs};
 use crate::etcd::kv::request::TxnSummary;
 use crate::request::pacer::Cost;
 use crate::request::problem::Problem;
@@ -33,12 +32,13 @@ use crate::security::grant::Role;
 const COST_PROBE_KEYS_MAX: usize = 4096;
 
 /// `KV.Range`: reads the keys in a range, at the current or a past revision.
-pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<RangeResponse, Error> {
+pub(super) async fn range(
+    call: &Call,
+    request: RangeRequest,
+) -> Result<(RangeResponse, Option<UnreadPairs>), Error> {
     let query = request::range_query(&request)?;
     call.authorize(Role::Read, &query.range)?;
-    let (mut response, revision) = read::range(call, &request, query, RESPONSE_BYTES_MAX).await?;
-    response.header = call.header(revision);
-    Ok(response)
+    read::range(call, &request, &query).await
 }
 
 /// `KV.Put`: sets a key.
@@ -49,6 +49,7 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
             _ => Err(Problem::unexpected_response().into()),
         };
     }
+    call.check_write_size(&request)?;
     let key = request::put_key(&request)?;
     call.authorize(Role::Write, &KeyRange::single(&key))?;
     let op = Op::put(key, request.value);
@@ -82,7 +83,10 @@ async fn apply_one(
 
 /// `KV.Txn`: applies one of two lists of operations atomically.
 pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Error> {
-    let (txn, summary) = request::txn(&request)?;
+    let (txn, summary) = request::txn(&request, call.listener.leader.limits().txn_operations_max)?;
+    if !txn.is_read_only() {
+        call.check_write_size(&request)?;
+    }
     for (role, range) in &summary.accesses {
         call.authorize(*role, range)?;
     }
@@ -128,43 +132,58 @@ async fn txn_cost(call: &Call, summary: &TxnSummary) -> Result<Cost, Error> {
     Ok(Cost(cost))
 }
 
+/// Estimates the size of a transaction's reply from the local state, up to `bytes_max`.
+fn reply_bytes(store: &Store, summary: &TxnSummary, bytes_max: usize) -> usize {
+    let view = store.unchecked_view();
+    let pairs = summary.returned.iter().flat_map(|(range, limit)| view.range(range).take(*limit));
+    let mut sizes = pairs.map(|(key, it)| ENTRY_OVERHEAD_BYTES + key.len() + it.value_bytes());
+    let bytes: usize = sizes.by_ref().take(COST_PROBE_KEYS_MAX).sum();
+    if summary.has_past_read || sizes.next().is_some() { bytes_max } else { bytes.min(bytes_max) }
+}
+
 /// Runs a transaction, and returns its reply and the store's revision after it.
 async fn execute(call: &Call, txn: Txn, summary: &TxnSummary) -> Result<(TxnReply, u64), Error> {
     let store = call.store().await?;
-    // An applied write can no longer be rejected, so memory for its response is reserved first.
-    // Most replies are small. If the reply is larger, the transaction changes nothing and is
-    // repeated with the maximum.
-    let (op, mut bytes_max) = (Op::Txn(txn), CACHED_READ_BYTES_MAX);
-    loop {
-        let memory_bytes = usize::try_from(bytes_max).unwrap_or_default() * RESPONSE_MEMORY_FACTOR;
-        let reservation = call.reserve(memory_bytes).await?;
-        let (reply, revision) = match &op {
-            Op::Txn(txn) if txn.is_read_only() => {
-                let view = call.read_view(summary.is_serializable(), None).await?;
-                let revision = view.revision();
-                (store.read_txn(view, txn.clone(), bytes_max).await?, revision)
-            }
-            _ => {
-                let mut context = call.write_context();
-                context.read_bytes_max = bytes_max;
-                let written = call.caller.write(&op, &mut context, None).await?;
-                (written.reply, written.revision)
-            }
-        };
-        match reply {
-            Reply::Txn(reply) => {
-                call.hold(reservation);
-                return Ok((*reply, revision));
-            }
-            Reply::TxnFailed { reason: TxnError::ResultTooLarge { .. }, .. }
-                if bytes_max < TXN_READ_BYTES_MAX =>
-            {
-                bytes_max = TXN_READ_BYTES_MAX
-            }
-            Reply::TxnFailed { reason, .. } => return Err(txn_error(reason)),
-            _ => return Err(Problem::unexpected_response().into()),
-        }
+    let bytes_max = store.txn_read_bytes_max();
+    // An applied write can no longer wait, so memory for its response is reserved first. Only
+    // concurrent writes make the estimate too low.
+    if !summary.returned.is_empty() {
+        let bytes = reply_bytes(store, summary, usize::try_from(bytes_max).unwrap_or_default());
+        call.hold(call.reserve(bytes * RESPONSE_MEMORY_FACTOR).await?);
     }
+    let (reply, revision) = if txn.is_read_only() {
+        let view = call.read_view(summary.is_serializable(), None).await?;
+        let revision = view.revision();
+        (store.read_txn(view, txn, bytes_max).await?, revision)
+    } else {
+        let written = call.write(&Op::Txn(txn)).await?;
+        (written.reply, written.revision)
+    };
+    match reply {
+        Reply::Txn(reply) => Ok((*reply, revision)),
+        Reply::TxnFailed { reason, .. } => Err(txn_error(reason)),
+        _ => Err(Problem::unexpected_response().into()),
+    }
+}
+
+/// Reads a past revision for a transaction, whose reservation covers the result.
+async fn past_range(
+    call: &Call,
+    request: &RangeRequest,
+    cursor: &mut Cursor,
+) -> Result<RangeResponse, Error> {
+    let (store, query) = (call.store().await?, request::range_query(request)?);
+    let (bytes_max, keys_only, limit) = (store.txn_read_bytes_max(), query.keys_only, query.limit);
+    let view = call.read_view(true, query.revision).await?;
+    let page = store.query(view, query, usize::try_from(bytes_max).unwrap_or_default()).await?;
+    let is_cut_off = page.has_more && page.records.len() < limit;
+    let mut pairs = UnreadPairs::new(page.records, keys_only);
+    cursor.past_read_bytes += pairs.encoded_bytes() as u64;
+    if is_cut_off || cursor.past_read_bytes > bytes_max {
+        return Err(txn_error(TxnError::ResultTooLarge { bytes_max }));
+    }
+    let kvs = pairs.read_batch(store, usize::MAX).await?;
+    Ok(read::response(request, kvs, page.has_more, page.count.unwrap_or(0)))
 }
 
 fn txn_error(reason: TxnError) -> Error {
@@ -251,14 +270,7 @@ async fn txn_response(
                 })
             }
             (Some(TxnRequestOp::Range(range)), TxnResult::PastRange) => {
-                let bytes_max = usize::try_from(TXN_READ_BYTES_MAX).unwrap_or_default();
-                let read = read::range(call, range, request::range_query(range)?, bytes_max);
-                let (response, _) = Box::pin(read).await?;
-                cursor.past_read_bytes += response.encoded_len() as u64;
-                if cursor.past_read_bytes > TXN_READ_BYTES_MAX {
-                    let bytes_max = TXN_READ_BYTES_MAX;
-                    return Err(txn_error(TxnError::ResultTooLarge { bytes_max }));
-                }
+                let response = Box::pin(past_range(call, range, cursor)).await?;
                 TxnResponseOp::Range(RangeResponse { header: cursor.header(false), ..response })
             }
             (Some(TxnRequestOp::Txn(nested)), TxnResult::Txn(reply)) => {
@@ -291,7 +303,10 @@ pub(super) async fn compact(
         Ok(revision) if revision > oldest => {
             // etcd keeps the events at the compacted revision, and the store does not.
             let revision = revision - 1;
-            call.write(&Op::Compact { revision }).await?.revision
+            let written = call.write(&Op::compact(revision)).await?;
+            // A compaction has no revision of its own for this node to wait for.
+            call.linearizable_view().await?;
+            written.revision
         }
         Ok(_) | Err(_) => return Err(EtcdError::Compacted.into()),
     };

@@ -1,9 +1,13 @@
 //! Range reads from a view, within the node's memory budget.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use futures_util::{Stream, stream};
 use hearth_etcd::Code;
 use hearth_etcd::proto::{KeyValue, RangeRequest, RangeResponse, SortOrder, SortTarget};
-use hearth_raft::{RangeQuery, View};
+use hearth_raft::{Key, PinnedRecord, RangeQuery, Store, View};
+use prost::{Message, length_delimiter_len};
 
 use crate::etcd::call::Call;
 use crate::etcd::convert::key_value;
@@ -12,59 +16,124 @@ use crate::request::admission::Work;
 use crate::request::caller::ResultSize;
 use crate::request::pacer::Cost;
 
-/// Maximum size of the keys and values in one response. Kubernetes fills its cache with pages of
-/// 10,000 objects, which typically have 5 to 10 KiB each.
-pub(super) const RESPONSE_BYTES_MAX: usize = 128 << 20;
+/// Maximum size of the keys and values in one response, as in etcd.
+const RESPONSE_BYTES_MAX: usize = 2 << 30;
+/// The same for a sort by value, which needs all values in memory.
+const SORTED_BYTES_MAX: usize = 128 << 20;
+/// Size of the pairs at which a batch ends. A larger response is read and encoded batch by batch.
+const BATCH_BYTES: usize = 256 * 1024;
 /// Memory per byte of a response: the message, and its encoding as protobuf or base64.
 pub(super) const RESPONSE_MEMORY_FACTOR: usize = 3;
 
-/// Reads the keys that `query`, the translation of `request`, selects, up to about `bytes_max`.
-/// Returns a response without a header, and the store's revision.
+/// The keys of a response, whose values are still to be read.
+pub(in crate::etcd) struct UnreadPairs {
+    records: std::vec::IntoIter<(Key, PinnedRecord)>,
+    keys_only: bool,
+}
+
+impl UnreadPairs {
+    pub(in crate::etcd) fn new(records: Vec<(Key, PinnedRecord)>, keys_only: bool) -> Self {
+        Self { records: records.into_iter(), keys_only }
+    }
+
+    /// Returns the memory of each pair once it is read.
+    fn sizes(&self) -> impl Iterator<Item = usize> {
+        self.records.as_slice().iter().map(|(key, record)| {
+            size_of::<KeyValue>() + key.len() + usize::from(!self.keys_only) * record.value_bytes()
+        })
+    }
+
+    /// Returns the size of the pairs as the field `kvs` in protobuf.
+    pub(in crate::etcd) fn encoded_bytes(&self) -> usize {
+        let field = |bytes| if bytes == 0 { 0 } else { 1 + length_delimiter_len(bytes) + bytes };
+        let sizes = self.records.as_slice().iter().map(|(key, record)| {
+            let numbers = key_value(&Key::default(), record, Bytes::new()).encoded_len();
+            let value_bytes = usize::from(!self.keys_only) * record.value_bytes();
+            field(numbers + field(key.len()) + field(value_bytes))
+        });
+        sizes.sum()
+    }
+
+    /// Reads and removes the first pairs, until their size reaches `bytes_min`.
+    pub(super) async fn read_batch(
+        &mut self,
+        store: &Store,
+        bytes_min: usize,
+    ) -> Result<Vec<KeyValue>, Error> {
+        let mut bytes = 0;
+        let count = self.sizes().take_while(|size| {
+            bytes += size;
+            bytes - size < bytes_min
+        });
+        let count = count.count();
+        let values = match self.keys_only {
+            true => vec![Bytes::new(); count],
+            false => {
+                let records = self.records.as_slice()[..count].iter().map(|it| it.1.clone());
+                store.read_values(records.collect()).await?
+            }
+        };
+        let pairs = values.into_iter().zip(&mut self.records);
+        Ok(pairs.map(|(value, (key, record))| key_value(&key, &record, value)).collect())
+    }
+
+    /// Returns the pairs in batches that are not empty. The stream takes the memory of `call`.
+    pub(in crate::etcd) fn read(
+        self,
+        call: &Call,
+    ) -> impl Stream<Item = Result<Vec<KeyValue>, Error>> + use<> {
+        let start = (self, Arc::clone(&call.app), call.take_reservation());
+        stream::try_unfold(start, |(mut pairs, app, reservation)| async move {
+            let batch = pairs.read_batch(app.store().await?, BATCH_BYTES).await?;
+            Ok((!batch.is_empty()).then_some((batch, (pairs, app, reservation))))
+        })
+    }
+}
+
+/// Runs `query`, the translation of `request`. The pairs of a large response are left unread.
 pub(super) async fn range(
     call: &Call,
     request: &RangeRequest,
-    query: RangeQuery,
-    bytes_max: usize,
-) -> Result<(RangeResponse, u64), Error> {
+    query: &RangeQuery,
+) -> Result<(RangeResponse, Option<UnreadPairs>), Error> {
     let store = call.store().await?;
-    let scan_permit = match request.range_end.is_empty() && query.revision.is_none() {
-        true => None,
-        false => Some(call.admit(Work::Scan).await?),
+    let is_sorted_here = request.sort_target == SortTarget::Value as i32;
+    let bytes_max = if is_sorted_here { SORTED_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+    let read = |mut view: View| async move {
+        let mut _scan_permit = None;
+        if !request.range_end.is_empty() || query.revision.is_some() {
+            // A waiting call must not hold a view.
+            let revision = view.revision();
+            drop(view);
+            _scan_permit = Some(call.admit(Work::Scan).await?);
+            view = call.read_view(true, Some(revision)).await?;
+        }
+        let header = call.header(view.revision());
+        let page = store.query(view, query.clone(), bytes_max).await?;
+        if page.has_more && query.limit == usize::MAX {
+            let message = format!(
+                "the keys and values in the range exceed the response limit of {bytes_max} bytes. \
+                 Set a limit, and read the range in pages"
+            );
+            return Err(Error::new(Code::ResourceExhausted, message));
+        }
+        let list_bytes = size_of_val(&page.records[..]);
+        let pairs = UnreadPairs::new(page.records, query.keys_only);
+        let (bytes, largest) = (pairs.sizes().sum::<usize>(), pairs.sizes().max().unwrap_or(0));
+        let batch_bytes = if is_sorted_here { bytes } else { bytes.min(BATCH_BYTES + largest) };
+        let size = ResultSize::unpaced(list_bytes + batch_bytes * RESPONSE_MEMORY_FACTOR);
+        Ok(((header, page.has_more, page.count, pairs, bytes, batch_bytes == bytes), size))
     };
     let view = call.read_view(request.serializable, query.revision).await?;
-    let query = &query;
-    let read = |view: View| async move {
-        let revision = view.revision();
-        let page = store.query(view, query.clone(), bytes_max).await?;
-        let entry_bytes = page.records.iter().map(|(key, record)| {
-            size_of::<KeyValue>() + key.len() + usize::from(!query.keys_only) * record.value_bytes()
-        });
-        let bytes: usize = entry_bytes.sum();
-        let size = ResultSize::unpaced(bytes * RESPONSE_MEMORY_FACTOR);
-        Ok::<_, Error>(((page, revision, bytes), size))
-    };
-    let ((page, revision, bytes), reservation) = call.read_and_reserve(view, read).await?;
+    let (result, reservation) = call.read_and_reserve(view, read).await?;
+    let (header, more, count, mut pairs, bytes, is_one_batch) = result;
     call.hold(reservation);
-    drop(scan_permit);
-    if page.has_more && query.limit == usize::MAX {
-        let message = format!(
-            "the keys and values in the range exceed the response limit of {bytes_max} bytes. \
-             Set a limit, and read the range in pages"
-        );
-        return Err(Error::new(Code::ResourceExhausted, message));
-    }
     call.pace(Cost::of_bytes(bytes)).await?;
-    let values = match query.keys_only {
-        true => vec![Bytes::new(); page.records.len()],
-        false => {
-            let records = page.records.iter().map(|(_, record)| record.clone());
-            store.read_values(records.collect()).await?
-        }
+    let (kvs, unread) = match is_one_batch {
+        true => (pairs.read_batch(store, usize::MAX).await?, None),
+        false => (Vec::new(), Some(pairs)),
     };
-    let kvs = page.records.iter().zip(values);
-    let kvs = kvs.map(|((key, record), value)| key_value(key, record, value));
-    let count = page.count.unwrap_or(0);
-    Ok((response(request, kvs.collect(), page.has_more, count), revision))
+    Ok((RangeResponse { header, ..response(request, kvs, more, count.unwrap_or(0)) }, unread))
 }
 
 /// Returns the response, without a header, for the results of the query for `request`.

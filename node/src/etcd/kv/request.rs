@@ -11,7 +11,7 @@ use hearth_etcd::proto::{
 };
 use hearth_raft::{
     Attachment, Comparison, Condition, Key, KeyRange, Operand, Operator, Predicate, RangeQuery,
-    SortKey, TXN_OPS_MAX, Txn, TxnOp, is_valid_session_id,
+    SortKey, Txn, TxnOp, is_valid_session_id,
 };
 
 use crate::etcd::convert::{UNBOUNDED_END, key_range, writable_key};
@@ -30,6 +30,9 @@ pub(super) struct TxnSummary {
     pub(super) scans: Vec<KeyRange>,
     /// The `key` and `range_end` of each delete that can remove several keys.
     pub(super) range_deletes: Vec<(Bytes, Bytes)>,
+    /// The ranges whose pairs may be returned, each with the maximum number of pairs.
+    pub(super) returned: Vec<(KeyRange, usize)>,
+    pub(super) has_past_read: bool,
     has_serializable_read: bool,
     has_linearizable_read: bool,
 }
@@ -88,9 +91,9 @@ pub(super) fn put_key(request: &PutRequest) -> Result<Key, Error> {
 }
 
 /// Validates and translates a transaction.
-pub(super) fn txn(request: &TxnRequest) -> Result<(Txn, TxnSummary), Error> {
+pub(super) fn txn(request: &TxnRequest, ops_max: usize) -> Result<(Txn, TxnSummary), Error> {
     let mut summary = TxnSummary::default();
-    let txn = summary.add_txn(request, TXN_OPS_MAX)?;
+    let txn = summary.add_txn(request, ops_max)?;
     for branch in [&request.success, &request.failure] {
         // A single put or delete, which is the common case, conflicts with nothing.
         if branch.len() > 1 || matches!(operations(branch).next(), Some(TxnRequestOp::Txn(_))) {
@@ -178,11 +181,15 @@ impl TxnSummary {
                 self.add_access(Role::Read, &range.key, &range.range_end)?;
                 self.has_serializable_read |= range.serializable;
                 self.has_linearizable_read |= !range.serializable;
-                TxnOp::Range(range_query(range)?)
+                let query = range_query(range)?;
+                self.has_past_read |= query.revision.is_some();
+                self.returned.push((query.range.clone(), query.limit));
+                TxnOp::Range(query)
             }
             TxnRequestOp::Put(put) => {
                 let key = put_key(put)?;
-                self.add_access(Role::Write, &key, &[])?;
+                let range = self.add_access(Role::Write, &key, &[])?;
+                self.returned.extend(put.prev_kv.then_some((range, 1)));
                 TxnOp::Set {
                     key,
                     value: (!put.ignore_value).then(|| put.value.clone()),
@@ -200,10 +207,9 @@ impl TxnSummary {
                     let bounds = (delete.key.clone(), delete.range_end.clone());
                     self.range_deletes.push(bounds);
                 }
-                TxnOp::DeleteRange {
-                    range: self.add_access(Role::Write, &delete.key, &delete.range_end)?,
-                    return_previous: delete.prev_kv,
-                }
+                let range = self.add_access(Role::Write, &delete.key, &delete.range_end)?;
+                self.returned.extend(delete.prev_kv.then(|| (range.clone(), usize::MAX)));
+                TxnOp::DeleteRange { range, return_previous: delete.prev_kv }
             }
             TxnRequestOp::Txn(nested) => TxnOp::Txn(self.add_txn(nested, nested_ops_max)?),
         })
@@ -310,7 +316,7 @@ mod tests {
         ];
         for (index, (ops, expected)) in cases.into_iter().enumerate() {
             for request in [request(&ops, &[]), request(&[], &ops)] {
-                let status = txn(&request).err().map(Status::from);
+                let status = txn(&request, 128).err().map(Status::from);
                 assert_eq!(
                     status.as_ref().map(Status::message),
                     expected.map(|error| error.message()),

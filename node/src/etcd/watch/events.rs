@@ -18,8 +18,6 @@ const EVENT_BATCH_MAX: usize = 64;
 /// Message size above which no further revision is added. With the largest value and its
 /// predecessor, it stays below the 4 MiB that gRPC clients accept by default.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
-/// Maximum size of a fragment, unless it has only one event. It is the same as in etcd.
-const FRAGMENT_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum size of a message if the client did not ask for fragments.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum size of a message that is not charged to the buffer budget. The stream's permit covers
@@ -39,7 +37,7 @@ pub(super) struct Watch {
     /// The events that have been read but not yet sent.
     events: VecDeque<Event>,
     selection: Selection,
-    message_bytes_max: usize,
+    wants_fragments: bool,
     /// The revision after which the watch started, which may be in the future.
     pub(super) after: u64,
     pub(super) progress_notify: bool,
@@ -99,10 +97,7 @@ impl Watch {
                     false => u64::MAX,
                 },
             },
-            message_bytes_max: match request.fragment {
-                true => FRAGMENT_BYTES_MAX,
-                false => MESSAGE_BYTES_MAX,
-            },
+            wants_fragments: request.fragment,
             progress_notify: request.progress_notify,
             was_active: false,
         }
@@ -149,7 +144,8 @@ impl Watch {
                 let previous = self.selection.previous(event);
                 let is_same_revision = revision == message.revision;
                 let bytes_max = match is_same_revision {
-                    true => self.message_bytes_max,
+                    true if self.wants_fragments => call.message_bytes_max(),
+                    true => MESSAGE_BYTES_MAX,
                     false => BATCH_BYTES_MAX,
                 };
                 let bytes = event_bytes(event, previous);
@@ -212,8 +208,8 @@ impl Message {
         }
         if total > self.reserved_bytes.max(UNCHARGED_BYTES_MAX) {
             let more = (total - self.reserved_bytes).max(RESERVATION_BYTES_MIN);
-            let (buffers, principal) = (&call.store().await?.buffers, call.principal_name());
-            call.hold(match buffers.try_reserve_read(principal, more) {
+            let buffers = &call.store().await?.buffers;
+            call.hold(match buffers.try_reserve_read(call.requester(), more) {
                 Some(reservation) => reservation,
                 None if is_first => call.reserve(more).await?,
                 None => return Ok(false),

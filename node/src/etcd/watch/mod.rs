@@ -27,13 +27,14 @@ use std::task::Poll;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use hearth_etcd::proto::{WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse};
-use hearth_raft::{EventId, KEY_BYTES_MAX, KeyRange, WatchError, WatchOutcome};
+use hearth_raft::{KeyRange, WatchError, WatchOutcome};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tonic::Code;
 
 use crate::etcd::call::Call;
-use crate::etcd::convert::{key_range, key_too_long};
+use crate::etcd::convert::key_range;
 use crate::etcd::error::{Error, EtcdError};
+use crate::etcd::leader::LeaderContact;
 use crate::etcd::watch::events::{Delivery, Watch};
 use crate::etcd::watch::ready_queue::{Input, ReadyQueue, Signal};
 use crate::request::streams::StreamPermit;
@@ -192,12 +193,20 @@ impl WatchStream {
             }
         };
         let after = request.start_revision.cast_unsigned().checked_sub(1);
-        let view = call.read_view(after.is_some(), None).await?;
+        // A new watch skips the writes that were acknowledged before it, but can also begin during an
+        // outage.
+        if after.is_none() {
+            tokio::select! {
+                _ = call.linearizable_view() => {}
+                _ = call.listener.leader.wait_for(|it| it != LeaderContact::Confirmed) => {}
+            }
+        }
+        let view = call.read_view(true, None).await?;
         let (revision, oldest_revision) = (view.revision(), view.oldest_complete_revision());
         drop(view);
-        let watcher = store.watch_without_waiting(range, after.map(EventId::end_of));
+        let watcher = store.watch_local(range, after);
         let id = self.assign_id(request.watch_id);
-        let watcher = match watcher.await {
+        let mut watcher = match watcher.await {
             Ok(watcher) => watcher,
             Err(WatchError::Read(error)) => return Err(error.into()),
             Err(WatchError::Compacted { oldest, .. }) => {
@@ -206,8 +215,18 @@ impl WatchStream {
                 return Ok(());
             }
         };
+        if !call.requires_leader {
+            watcher.outlive_outages();
+        }
         let signal = self.ready.add(Input::Watch(id));
-        let watch = Watch::new(request, watcher, signal, oldest_revision);
+        // On etcd, such a watch would not have been compacted, so it gets every previous value.
+        let is_resumed_quiet = after.is_some_and(|after| after + 1 < oldest_revision);
+        let watch = Watch::new(
+            request,
+            watcher,
+            signal,
+            if is_resumed_quiet { 0 } else { oldest_revision },
+        );
         let revision = after.map_or(watch.after, |_| revision);
         self.respond(id, revision).created = true;
         self.watches.insert(id, watch);
@@ -237,10 +256,7 @@ impl WatchStream {
             self.call.record.audit_outcome(&self.call.app, denial.completion());
             return Err(PERMISSION_DENIED.to_owned());
         }
-        if request.range_end.is_empty() && request.key.len() > KEY_BYTES_MAX {
-            return Err(key_too_long(request.key.len()));
-        }
-        if range.is_empty() {
+        if range.is_empty() && !request.range_end.is_empty() {
             return Err(EMPTY_RANGE.to_owned());
         }
         if request.watch_id == NO_WATCH_ID {
@@ -306,6 +322,11 @@ impl WatchStream {
                 self.call.app.streams.record_overflow();
                 let view = self.call.store().await?.unchecked_view();
                 self.cancel_as_compacted(id, view.compacted_revision());
+            }
+            Delivery::Ended(WatchOutcome::Stale)
+                if self.call.listener.leader.contact() >= LeaderContact::Lost =>
+            {
+                return Err(EtcdError::NoLeader.into());
             }
             Delivery::Ended(WatchOutcome::Stale | WatchOutcome::Stopped) => {
                 let message = "this node is stopping or cannot confirm that it is current. \
@@ -396,7 +417,5 @@ fn resumable(error: Error) -> Error {
     if error.status().code() != Code::ResourceExhausted {
         return error;
     }
-    let mut converted = Error::new(Code::Unavailable, error.status().message());
-    converted.limit = error.limit;
-    converted
+    error.with_code(Code::Unavailable)
 }

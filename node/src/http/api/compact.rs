@@ -53,7 +53,7 @@ pub(crate) async fn compact(
             newest,
         }));
     }
-    let (written, headers) = options.write(&caller, &Op::Compact { revision }).await?;
+    let (written, headers) = options.write(&caller, &Op::compact(revision)).await?;
     let Reply::Compacted { revision: oldest_revision } = written.reply else {
         return Err(Problem::unexpected_response());
     };

@@ -82,8 +82,8 @@ pub(crate) struct PutQuery {
     params(
         (
             "key" = String, Path,
-            description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
-            min_length = 1, max_length = 1024
+            description = "1 to 16,384 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
+            min_length = 1, max_length = 16384
         ),
         RevisionQuery, ReadQuery, ReadConditions
     ),
@@ -212,8 +212,8 @@ async fn past_record(
     params(
         (
             "key" = String, Path,
-            description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
-            min_length = 1, max_length = 1024
+            description = "1 to 16,384 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
+            min_length = 1, max_length = 16384
         ),
         PutQuery, WriteConditions, WriteHeaders
     ),
@@ -301,8 +301,8 @@ fn put_response(
     params(
         (
             "key" = String, Path,
-            description = "1 to 1,024 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
-            min_length = 1, max_length = 1024
+            description = "1 to 16,384 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
+            min_length = 1, max_length = 16384
         ),
         WriteConditions, WriteHeaders
     ),

@@ -61,7 +61,7 @@ errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge,
 pub(crate) struct ListQuery {
     /// Lists one level of a hierarchy. Keys that contain this string after `prefix` are grouped
     /// into `prefixes` instead of being listed. Cannot be combined with `start` or `end`.
-    #[param(min_length = 1, max_length = 1024)]
+    #[param(min_length = 1, max_length = 16384)]
     delimiter: Option<String>,
     /// List only the entries after this one, in list order. Pass the previous page's `next`.
     after: Option<String>,
@@ -89,8 +89,8 @@ pub(crate) struct ListQuery {
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct DeleteQuery {
-    /// The prefix of the keys to delete, 1 to 1,024 bytes.
-    #[param(min_length = 1, max_length = 1024)]
+    /// The prefix of the keys to delete, 1 to 16,384 bytes.
+    #[param(min_length = 1, max_length = 16384)]
     prefix: String,
 }
 

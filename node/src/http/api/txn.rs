@@ -57,7 +57,7 @@ pub(crate) struct TxnRequest {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TxnCondition {
-    #[schema(min_length = 1, max_length = 1024)]
+    #[schema(min_length = 1, max_length = 16384)]
     key: String,
     /// Whether the key must exist.
     exists: Option<bool>,
@@ -91,7 +91,7 @@ pub(crate) struct Base64Text(String);
 pub(crate) enum TxnOperation {
     /// Writes a key. Exactly one of `value` and `text` must be set.
     Put {
-        #[schema(min_length = 1, max_length = 1024)]
+        #[schema(min_length = 1, max_length = 16384)]
         key: String,
         /// The value, in base64.
         #[schema(inline, value_type = Option<Base64Text>)]
@@ -110,17 +110,17 @@ pub(crate) enum TxnOperation {
     },
     /// Deletes a key, if it exists.
     Delete {
-        #[schema(min_length = 1, max_length = 1024)]
+        #[schema(min_length = 1, max_length = 16384)]
         key: String,
     },
     /// Reads a key.
     Get {
-        #[schema(min_length = 1, max_length = 1024)]
+        #[schema(min_length = 1, max_length = 16384)]
         key: String,
     },
     /// Adds to a value that is a decimal 64-bit integer. A missing key counts as 0.
     Add {
-        #[schema(min_length = 1, max_length = 1024)]
+        #[schema(min_length = 1, max_length = 16384)]
         key: String,
         #[serde(default)]
         #[schema(value_type = i64)]

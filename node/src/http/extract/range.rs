@@ -13,15 +13,15 @@ use crate::server::parameters::{first_value, invalid_parameter};
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct RangeQuery {
-    /// Selects the keys with this prefix, of up to 1,024 bytes. Cannot be combined with `start` or
+    /// Selects the keys with this prefix, of up to 16,384 bytes. Cannot be combined with `start` or
     /// `end`. By default, all keys are selected.
-    #[param(max_length = 1024)]
+    #[param(max_length = 16384)]
     prefix: Option<String>,
     /// Selects the keys from this one on, in byte order.
-    #[param(max_length = 1024)]
+    #[param(max_length = 16384)]
     start: Option<String>,
     /// Selects the keys before this one. Must not sort before `start`.
-    #[param(min_length = 1, max_length = 1024)]
+    #[param(min_length = 1, max_length = 16384)]
     end: Option<String>,
 }
 

@@ -93,7 +93,7 @@ impl StateMetrics {
 
     pub(crate) fn observe(&self, state: &State) {
         set(&self.revision, state.revision());
-        set(&self.keys, state.keys.len() as u64);
+        set(&self.keys, state.key_count());
         set(&self.age_lists, state.ages.len() as u64);
         set(&self.bytes, state.data_bytes);
         set(&self.memory_bytes, state.memory_bytes);

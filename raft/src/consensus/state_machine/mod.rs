@@ -16,13 +16,15 @@ pub(crate) mod metrics;
 mod values;
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::EntryResponder;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::command::Command;
@@ -37,6 +39,7 @@ use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::hash_check::HashChecks;
 use crate::storage::quarantine::Quarantine;
 use crate::threads::background;
+use crate::threads::blocking::in_place;
 use crate::types::raft::{Entry, StoredMembership, TypeConfig};
 use crate::types::write_outcome::CommittedWrite;
 use crate::value_log::ValueLog;
@@ -46,6 +49,9 @@ use crate::watch::Watches;
 /// Size of the changes after which a batch ends early. Small commands can make large changes, which
 /// stay in memory until the value log is written.
 const BATCH_CHANGE_BYTES_MAX: u64 = 4 << 20;
+
+/// Time after which a task that waits for the state hands its thread's other tasks over.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(20);
 
 /// A shared handle to the live state. Provides the latest view and a way to wait for a newer one.
 #[derive(Clone)]
@@ -80,7 +86,8 @@ struct Shared {
     /// See [`StateHandle::blocked_index`].
     blocked_index: AtomicU64,
     raft_started: AtomicBool,
-    /// Whether applying an entry failed, which may have left it partially applied.
+    /// Whether applying an entry failed, which may have left it partially applied. Read it
+    /// only while `state` is locked.
     has_failed: AtomicBool,
     hash_checks: HashChecks,
     quarantine: Quarantine,
@@ -228,7 +235,7 @@ impl StateHandle {
     /// Calls `read` on the live state without creating a view, so later updates need not copy
     /// anything. This blocks the apply loop, so use it only to read a few values.
     pub(crate) fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        read(&self.0.state.lock().unwrap_or_else(PoisonError::into_inner))
+        read(&self.lock_unchecked())
     }
 
     /// Returns the records whose stored values may decide `command`, as of the last applied entry.
@@ -242,7 +249,7 @@ impl StateHandle {
     /// Calls `update` on the live state. It may change only what is local to this node, such as the
     /// files of the value log. Unpublishes the view, which would keep the previous ones.
     pub(crate) fn update_local_state<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock_unchecked();
         self.0.view.store(None);
         let result = update(&mut state);
         self.publish_memory_usage(&state);
@@ -279,7 +286,7 @@ impl StateHandle {
         }
         // If applying an entry panicked, Raft is down. The partially applied entry is never
         // acknowledged, and the node stops.
-        let state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.lock_unchecked();
         match self.latest_view() {
             // Another reader published a view while this one waited for the lock.
             Some(view) if view.applied_index() >= state.applied_index() => view,
@@ -359,10 +366,18 @@ impl StateHandle {
         self.0.applied_index.send_replace(state.applied_index());
     }
 
-    fn lock(&self) -> io::Result<std::sync::MutexGuard<'_, State>> {
-        match self.0.state.lock() {
-            Ok(state) if !self.0.has_failed.load(Ordering::Relaxed) => Ok(state),
-            Ok(_) | Err(_) => Err(io::Error::other("applying an entry failed")),
+    /// A large delete holds the lock for seconds. Its waiters must not occupy every worker thread,
+    /// because heartbeats would stop.
+    fn lock_unchecked(&self) -> MutexGuard<'_, State> {
+        let state = &self.0.state;
+        state.try_lock_for(LOCK_WAIT_MAX).unwrap_or_else(|| in_place(|| state.lock()))
+    }
+
+    fn lock(&self) -> io::Result<MutexGuard<'_, State>> {
+        let state = self.lock_unchecked();
+        match self.0.has_failed.load(Ordering::Relaxed) {
+            false => Ok(state),
+            true => Err(io::Error::other("applying an entry failed")),
         }
     }
 }
@@ -432,8 +447,10 @@ impl StateMachine {
                 && let Some((entry, responder)) = entries.next()
             {
                 let ((commands, bytes), start) = (entry_size(&entry), state.history.log.end());
-                let outcomes = apply_entry(&mut state, entry, &mut self.changes);
-                let outcomes = outcomes.map_err(|error| self.fail(error))?;
+                // The flag stays set after an error or a panic.
+                shared.has_failed.store(true, Ordering::Relaxed);
+                let outcomes = apply_entry(&mut state, entry, &mut self.changes)?;
+                shared.has_failed.store(false, Ordering::Relaxed);
                 shared.applied_commands.fetch_add(commands as u64, Ordering::Relaxed);
                 let bytes = (state.history.log.end() - start).max(bytes as u64);
                 shared.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -472,12 +489,6 @@ impl StateMachine {
         }
         wakeups.wake();
         Ok(log)
-    }
-
-    /// Records that an entry could not be applied, and returns the error that stops the node.
-    fn fail(&self, error: io::Error) -> io::Error {
-        self.handle.0.has_failed.store(true, Ordering::Relaxed);
-        error
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::command::level::LEVEL_OLDEST;
+use crate::command::level::{LEVEL_8, LEVEL_OLDEST};
 use crate::storage::disk::data_dir::DataDirError;
 use crate::transport::handshake::message;
 use crate::types::member::Member;
@@ -96,7 +96,8 @@ pub(crate) fn assign_ids(
 /// unsupported version. Each new level needs a new protocol version and a match arm here.
 pub(crate) fn feature_level_for_version(version: u16) -> u16 {
     match version {
-        message::PROTOCOL_VERSION_MIN.. => LEVEL_OLDEST,
+        message::PROTOCOL_VERSION_MIN => LEVEL_OLDEST,
+        11.. => LEVEL_8,
         _ => 0,
     }
 }

@@ -36,7 +36,7 @@ use crate::transport::rpc::message::{RequestV1, ResponseV1};
 use crate::transport::rpc::single_call;
 use crate::transport::socket::tcp::TcpListener;
 use crate::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
-use crate::types::member::{Member, Role};
+use crate::types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
 use crate::types::member_change::cluster_feature_level;
 use crate::types::member_change_error::ChangeError;
 
@@ -111,7 +111,11 @@ impl MembershipManager {
             // Validate first, so that a rejected request does not consume a log entry.
             plan_reservation(&view, request, 0)?;
             self.check_replaced_member_stopped(&view, request, deadline).await?;
-            let id = self.allocate_member_id(deadline).await?;
+            let id = match find_unnamed(&view, request) {
+                // No node has received this ID yet, because that renames the member.
+                Some((id, _)) => id,
+                None => self.allocate_member_id(deadline).await?,
+            };
             let result = self
                 .replicate_membership(
                     change_guard,
@@ -181,6 +185,13 @@ fn take_undelivered(
     id
 }
 
+/// Returns the ID and role of the unnamed member at the address of `request`.
+fn find_unnamed(view: &MembershipView, request: &JoinRequest) -> Option<(u64, Role)> {
+    let mut members = view.members.all.iter();
+    let found = members.find(|(_, member)| member.is_unnamed() && member.peer == request.peer);
+    found.map(|(id, member)| (*id, member.role))
+}
+
 /// Returns the membership with `new_id` reserved for the node that sent `request`.
 ///
 /// Any unclaimed reservation under the same name is superseded. Another node may have that ID on
@@ -191,6 +202,15 @@ fn plan_reservation(
     new_id: u64,
 ) -> Result<Members, ChangeError> {
     let JoinRequest { name, peer, role, replaces, .. } = request;
+    if name.starts_with(UNNAMED_MEMBER_PREFIX) {
+        let reason = format!("the prefix {UNNAMED_MEMBER_PREFIX} is reserved. Choose another name");
+        return Err(ChangeError::Invalid { field: "name".to_owned(), reason });
+    }
+    if let Some((id, role)) = find_unnamed(view, request) {
+        let mut view = view.clone();
+        view.members.all.remove(&id);
+        return view.with_reserved_member(name, peer, role, replaces.as_deref(), new_id);
+    }
     let existing_reservation =
         view.members.all.iter().find(|(_, member)| member.reserved && member.name == *name);
     let Some((id, reserved)) = existing_reservation else {

@@ -14,6 +14,7 @@ use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::command::{Command, DecodedCommand};
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
+use crate::state::deletion_summary::SUMMARY_KEY;
 use crate::state::hash;
 use crate::state::history::{Changes, Removal};
 use crate::state::locks::LockRequest;
@@ -31,7 +32,7 @@ const INTERNAL_ROW_BYTES: usize = 64;
 /// Maximum number of bytes by which a command can grow the data beyond its own size. Covers the
 /// digits and content types of a transaction's counters, or the key and row header of an internal
 /// record.
-const GROWTH_SLACK_BYTES: u64 = 64 * 1024;
+const GROWTH_SLACK_BYTES: u64 = 256 * 1024;
 /// Grace period before an expired cached response triggers an `Expire` operation. Normally, later
 /// idempotent writes remove expired responses first.
 const RESPONSE_EXPIRY_GRACE_MS: u64 = 10_000;
@@ -250,7 +251,7 @@ impl State {
                 self.create_token(changes, &id, &name, ttl_ms, &data)
             }
             Op::RevokeToken { name_or_id } => self.revoke_token(changes, &name_or_id),
-            Op::Compact { revision } => self.compact(revision),
+            Op::Compact { revision, deletions } => self.compact(revision, &deletions),
         }
     }
 
@@ -279,16 +280,31 @@ impl State {
     }
 
     /// Raises the compacted revision. Each node frees the memory and disk space in the background.
-    fn compact(&mut self, revision: u64) -> Reply {
+    fn compact(&mut self, revision: u64, deletions: &[u8]) -> Reply {
         if revision > self.revision {
             return Reply::Rejected(Rejection::FutureRevision {
                 requested: revision,
                 current: self.revision,
             });
         }
+        if revision > self.compacted_revision() {
+            self.set_internal(SUMMARY_KEY.into(), Some(deletions).filter(|it| !it.is_empty()));
+        }
         let revision = revision.max(self.compacted_revision());
         self.history.compacted_revision = revision;
         Reply::Compacted { revision }
+    }
+
+    /// Sets or removes an internal key without advancing the revision.
+    pub(super) fn set_internal(&mut self, key: Key, value: Option<&[u8]>) {
+        // The key has no history, so the changes can be dropped. It stays at the first revision,
+        // which makes the dirty set record every change.
+        let changes = &mut Changes::default();
+        let metadata = |_: Option<&Record>| Metadata::new(Arc::default(), 1, 1, 1, None);
+        match value {
+            Some(value) => self.write_record(changes, key, value, metadata),
+            None => self.remove(changes, &key, Removal::Deleted),
+        };
     }
 
     /// Checks the preconditions on a key. An unconditional write does not pay for a lookup.

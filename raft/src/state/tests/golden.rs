@@ -124,7 +124,8 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
         ("add", Op::Add { key: "a".into(), by: -258, only_if: all_preconditions() }),
         ("create token", create_token("t", 258)),
         ("revoke token", Op::RevokeToken { name_or_id: "t".into() }),
-        ("compact", Op::Compact { revision: 258 }),
+        ("compact", Op::compact(258)),
+        ("compact with deletions", Op::Compact { revision: 258, deletions: "d".into() }),
         ("put keeping expiry", typed_put(Expiry::Keep, vec![Precondition::Exists])),
         ("txn with version", txn(vec![condition("a", Predicate::Version(258))], vec![], vec![])),
     ]

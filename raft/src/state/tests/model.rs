@@ -183,11 +183,11 @@ impl Model {
             Op::Add { key, by, .. } => self
                 .add(revision, key, *by)
                 .map_or_else(|reason| txn_failed(0, reason), Reply::Added),
-            &Op::Compact { revision: requested } if requested > self.revision => {
+            &Op::Compact { revision: requested, .. } if requested > self.revision => {
                 let current = self.revision;
                 Reply::Rejected(Rejection::FutureRevision { requested, current })
             }
-            Op::Compact { revision } => {
+            Op::Compact { revision, .. } => {
                 self.compacted_revision = self.compacted_revision.max(*revision);
                 Reply::Compacted { revision: self.compacted_revision }
             }
@@ -609,7 +609,7 @@ fn op() -> impl Strategy<Value = Op> {
         2 => (1..3u32).prop_map(|keys_max| Op::Expire { keys_max }),
         1 => (key(), -9..9i64, vec(precondition(), 0..2))
             .prop_map(|(key, by, only_if)| Op::Add { key, by, only_if }),
-        1 => (0..20u64).prop_map(|revision| Op::Compact { revision }),
+        1 => (0..20u64).prop_map(Op::compact),
         8 => session_op(),
     ]
 }

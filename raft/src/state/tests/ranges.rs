@@ -166,7 +166,7 @@ fn set_keeps_the_value_or_the_session() {
 fn failed_transaction_changes_nothing() {
     let disk = Disk::new();
     let mut state = sample(&disk);
-    apply_next(&mut state, Op::Compact { revision: 2 });
+    apply_next(&mut state, Op::compact(2));
     let (write, at) = (|| txn_put("a", "new"), |revision| read(KeyRange::all(), Some(revision)));
     let keep = |key| set(key, None, Attachment::Session(7));
     let too_large = TxnError::ResultTooLarge { bytes_max: 600 };
@@ -234,8 +234,8 @@ fn validation_bounds_depth_and_size() {
         "operations and conditions: 4224 exceeds the limit of 4096"
     );
     assert_eq!(
-        check(vec![nested(vec![], vec![], vec![longest(1025)])]).unwrap_err(),
-        "then[0].else[0].end: 1026 exceeds the limit of 1025"
+        check(vec![nested(vec![], vec![], vec![longest(16385)])]).unwrap_err(),
+        "then[0].else[0].end: 16386 exceeds the limit of 16385"
     );
 
     let decode_results = |depth| {

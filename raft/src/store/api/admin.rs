@@ -6,10 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
+use tokio::sync::oneshot;
 
+use crate::command::level::LEVEL_8;
+use crate::command::op::{LARGE_TXN_READ_BYTES_MAX, TXN_READ_BYTES_MAX};
+use crate::consensus::state_machine::latest_membership;
 use crate::store::Store;
 use crate::store::status::{MemberReport, QuotaUsage};
 use crate::types::member::Member;
+use crate::types::member_change::cluster_feature_level;
 
 impl Store {
     /// Registers the handler for the queries that any member sends with [`Store::query_member`].
@@ -58,6 +63,33 @@ impl Store {
         self.disk.is_low()
             || quota.data_bytes >= quota.data_bytes_max
             || quota.memory_bytes + KEY_BYTES > quota.memory_bytes_max
+    }
+
+    /// Returns the largest [`WriteContext::read_bytes_max`](crate::WriteContext::read_bytes_max) at
+    /// the cluster's feature level.
+    pub fn txn_read_bytes_max(&self) -> u64 {
+        let membership = latest_membership(&self.raft);
+        match cluster_feature_level(membership.nodes().map(|(_, member)| member)) {
+            LEVEL_8.. => LARGE_TXN_READ_BYTES_MAX,
+            _ => TXN_READ_BYTES_MAX,
+        }
+    }
+
+    /// Writes a checkpoint, and then frees the disk space of this node's compacted history. Has no
+    /// timeout. Returns `false` if a file could not be rewritten, or the store is closing.
+    pub async fn collect_garbage(&self) -> bool {
+        let index = self.applied_index();
+        while self.checkpoints.last_position().index() < index {
+            // openraft drops the request if it is writing a checkpoint already.
+            if self.raft.trigger().snapshot().await.is_err() {
+                return false;
+            }
+            self.checkpoints.unthrottle();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let (request, is_complete) = oneshot::channel();
+        self.collection_requests.lock().push(request);
+        is_complete.await.unwrap_or(false)
     }
 
     /// Returns this node's quotas and their usage.

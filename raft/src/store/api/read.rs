@@ -90,8 +90,15 @@ impl Store {
         self.scan(false, read).await
     }
 
+    /// Returns a hash of all keys and their values at `revision`, by default that of `view`. It is
+    /// the same on every member. Fails like [`Store::query`].
+    pub async fn hash_keys(&self, view: View, revision: Option<u64>) -> Result<u64, ReadError> {
+        check_revision(&view, revision, view.oldest_complete_revision())?;
+        self.scan(false, move || range::hash_keys(&view, revision.unwrap_or(view.revision()))).await
+    }
+
     /// Runs `read` on a blocking thread, unless it is quick.
-    async fn scan<T: Send + 'static>(
+    pub(super) async fn scan<T: Send + 'static>(
         &self,
         is_quick: bool,
         read: impl FnOnce() -> io::Result<T> + Send + 'static,

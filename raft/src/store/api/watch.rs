@@ -1,6 +1,7 @@
 //! The store's watch API.
 
 use crate::command::key::KeyRange;
+use crate::mvcc::range::was_quiet;
 use crate::state::contents::{State, View};
 use crate::state::event::EventId;
 use crate::store::Store;
@@ -26,19 +27,28 @@ impl Store {
         self.open_watcher(range, after)
     }
 
-    /// Like [`Store::watch`], but `after` may be any distance in the future. The watcher delivers
-    /// nothing until this node has applied it.
+    /// Like [`Store::watch`], but needs no leader, and the revision `after` may be any distance in
+    /// the future. It may also precede an automatic compaction that discarded no event in `range`.
     ///
     /// # Errors
-    /// Returns [`WatchError::Compacted`] if `after` is older than the compacted revision.
-    /// Returns [`WatchError::Read`] if the node cannot confirm that it is up to date.
-    pub async fn watch_without_waiting(
+    /// Returns [`WatchError::Compacted`] if an event after `after` may have been compacted, and
+    /// [`WatchError::Read`] if the state or the history is unreadable.
+    pub async fn watch_local(
         &self,
         range: KeyRange,
-        after: Option<EventId>,
+        mut after: Option<u64>,
     ) -> Result<Watcher, WatchError> {
-        self.view_for_watch().await?;
-        self.open_watcher(range, after)
+        loop {
+            let compacted = match self.open_watcher(range.clone(), after.map(EventId::end_of)) {
+                Ok(watcher) => return Ok(watcher),
+                Err(compacted) => compacted,
+            };
+            let (view, range, start) = (self.local_view()?.0, range.clone(), after.unwrap_or(0));
+            after = Some(view.compacted_revision());
+            if !self.scan(false, move || was_quiet(&view, &range, start)).await? {
+                return Err(compacted);
+            }
+        }
     }
 
     /// Returns a revision whose events are available to all watchers. No view taken and no event

@@ -5,17 +5,21 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinError;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::clock::cluster_clock::Clock;
 use crate::command::Command;
+use crate::command::level::LEVEL_8;
 use crate::command::op::Op;
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::StateHandle;
 use crate::state::contents::State;
+use crate::state::deletion_summary::DeletionSummaryV1;
 use crate::state::history::History;
 use crate::state::memory::history_allowance_bytes;
 use crate::storage::checkpoint::Checkpoints;
@@ -111,14 +115,36 @@ pub(crate) async fn compact(
         // A snapshot must end after its receiver's log, so an idle cluster needs one more entry. A
         // compaction that changes nothing provides it.
         let needs_entry = capacity.snapshot_needed_after() == Some(state.applied_index());
-        if (revision > compacted_revision || needs_entry)
-            && let Ok(command) = Command::encode(&Op::Compact { revision })
-            && let Err(rejection) = proposer.propose(command).await
-        {
+        if revision <= compacted_revision && !needs_entry {
+            continue;
+        }
+        let view = state.with_state(State::clone);
+        let encoded = blocking(move || encode_compaction(&view, revision)).await;
+        let command = match encoded.map_err(io::Error::other).flatten() {
+            Ok(command) => command,
+            Err(error) => {
+                failure.send_replace(Some(format!("failed to compact the history: {error}")));
+                return;
+            }
+        };
+        if let Err(rejection) = proposer.propose(command).await {
             // The node is overloaded or no longer the leader. A later check tries again.
             tracing::debug!(?rejection, "failed to propose a compaction");
         }
     }
+}
+
+/// Encodes a compaction to `revision`, with a summary of its deletions if all of them are known.
+fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
+    let is_complete = state.history.log.lost_revision() <= state.compacted_revision();
+    let deletions = match state.feature_level() >= LEVEL_8 && is_complete && !state.is_discarded {
+        true => DeletionSummaryV1::encode_through(state, revision).unwrap_or_else(|error| {
+            tracing::warn!(%error, "discarding the summary of compacted deletions");
+            Bytes::new()
+        }),
+        false => Bytes::new(),
+    };
+    Ok(Command::encode(&Op::Compact { revision, deletions })?)
 }
 
 /// Returns half the size of the history if its lists of replaced values take more than
@@ -157,6 +183,9 @@ fn revision_by_deletions(history: &History, deletions_max: usize) -> u64 {
     }
 }
 
+/// The callers that wait for a thorough collection. Each is told whether it was complete.
+pub(crate) type CollectionRequests = Arc<Mutex<Vec<oneshot::Sender<bool>>>>;
+
 /// Frees what compactions have made obsolete on this node.
 pub(crate) struct GarbageCollector {
     pub(crate) state: StateHandle,
@@ -171,7 +200,11 @@ impl GarbageCollector {
     ///
     /// The work runs at normal priority. If writes could starve it, they would fill the disk. For
     /// the same reason it continues on a quarantined node, which still applies writes.
-    pub(crate) async fn run(self: Arc<Self>, failure: watch::Sender<Option<String>>) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        requests: CollectionRequests,
+        failure: watch::Sender<Option<String>>,
+    ) {
         let mut tick = tokio::time::interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut pruned_revision, mut collected) = (0, (0, false));
@@ -195,12 +228,22 @@ impl GarbageCollector {
             // After a crash, the node returns to the last checkpoint and needs all of its history.
             let durable_revision = self.checkpoints.last_position().compacted_revision;
             let conditions = (durable_revision, self.disk.is_low());
-            if conditions == collected && retry_at.is_none_or(|at| Instant::now() < at) {
+            let requests = std::mem::take(&mut *requests.lock());
+            if requests.is_empty()
+                && conditions == collected
+                && retry_at.is_none_or(|at| Instant::now() < at)
+            {
                 continue;
             }
             collected = conditions;
-            match self.collect().await {
-                Ok(is_done) => retry_at = (!is_done).then(|| Instant::now() + RETRY_INTERVAL),
+            match self.collect(!requests.is_empty()).await {
+                Ok(is_done) => {
+                    retry_at = (!is_done).then(|| Instant::now() + RETRY_INTERVAL);
+                    for request in requests {
+                        // The caller may have stopped waiting.
+                        let _ = request.send(is_done);
+                    }
+                }
                 Err(error) => {
                     failure.send_replace(Some(format!("failed to collect value files: {error}")));
                     return;
@@ -242,10 +285,12 @@ impl GarbageCollector {
     }
 
     /// Rewrites value files until no more are worth it. Returns `false` if some had to be skipped.
-    async fn collect(self: &Arc<Self>) -> io::Result<bool> {
+    /// If `is_thorough`, as little garbage is tolerated as on a low disk.
+    async fn collect(self: &Arc<Self>, is_thorough: bool) -> io::Result<bool> {
         loop {
             let (view, revision) = self.view();
-            let low_free_bytes = self.disk.is_low().then(|| self.disk.free_bytes());
+            let low_free_bytes =
+                (is_thorough || self.disk.is_low()).then(|| self.disk.free_bytes());
             let plan = blocking(move || {
                 let log = &view.history.log;
                 log.plan_collection(revision, low_free_bytes, || view.stored_values())

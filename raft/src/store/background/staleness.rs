@@ -37,7 +37,8 @@ pub(crate) async fn monitor(
         });
         if membership.removal_reason().is_some() || check.await.is_err() {
             tracing::warn!(
-                "this node cannot confirm that it is up to date; closing its watches and lock waits"
+                "this node cannot confirm that it is up to date; closing the watches and lock waits \
+                 that require a leader"
             );
             watches.interrupt_as_stale();
         }

@@ -259,6 +259,7 @@ impl Store {
             stall_detector: stall,
             reporter,
             admin_dispatcher: Arc::default(),
+            collection_requests: Arc::default(),
             stopping: watch::Sender::new(false),
             verifier: Arc::new(verifier),
             log,

@@ -206,7 +206,10 @@ impl Store {
             watches: Arc::clone(&self.watches),
             disk: Arc::clone(&self.disk),
         });
-        self.spawn(Arc::clone(&collector).run(context.failure.clone()));
+        self.spawn(
+            Arc::clone(&collector)
+                .run(Arc::clone(&self.collection_requests), context.failure.clone()),
+        );
         self.spawn(history::compact(
             Arc::clone(&self.router.proposer),
             self.state.clone(),

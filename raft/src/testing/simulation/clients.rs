@@ -184,7 +184,7 @@ async fn read_past(store: &Store) -> Option<ClientOp> {
 async fn compact(store: &Store) -> Option<ClientOp> {
     if with_probability(3) {
         let revision = store.revision().saturating_sub(random_below(300));
-        store.write(&Op::Compact { revision }).await.ok()?;
+        store.write(&Op::compact(revision)).await.ok()?;
     }
     None
 }

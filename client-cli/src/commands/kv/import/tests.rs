@@ -68,10 +68,10 @@ fn rejects_every_truncation() {
 
 #[test]
 fn rejects_oversized_entries() {
-    let long_key = format!(r#"{{"key":"{}","text":""}}"#, "k".repeat(1025));
+    let long_key = format!(r#"{{"key":"{}","text":""}}"#, "k".repeat(16385));
     let long_value = format!(r#"{{"key":"k","text":"{}"}}"#, "v".repeat(1536 * 1024 + 1));
     for (line, expected) in
-        [(long_key, "has 1025 bytes"), (long_value, "1572865 bytes; the maximum is 1572864")]
+        [(long_key, "has 16385 bytes"), (long_value, "1572865 bytes; the maximum is 1572864")]
     {
         let reason = read(&line).unwrap_err();
         assert!(reason.contains(expected), "{expected}: {reason}");

@@ -7,11 +7,12 @@ use hearth_etcd::proto::{
     CompactionRequest, Compare, CompareTarget, DeleteRangeRequest, LeaseGrantRequest, Operand,
     PutRequest, RangeRequest, RequestOp, TxnRequest, TxnRequestOp, TxnResponseOp,
 };
+use hearth_testing::cluster::options::Options;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::{delete_range, put_request, range, start, txn};
-use crate::fixture::{hearth, next_event};
+use super::{delete_range, put_request, range, start, start_with, txn};
+use crate::fixture::{hearth, leader_and_followers, next_event, wait_for};
 
 fn put(key: &[u8], value: &[u8]) -> PutRequest {
     put_request(key.to_vec(), value.to_vec(), 0)
@@ -79,20 +80,20 @@ async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
     let client = &clients[0];
     let lease = LeaseGrantRequest { ttl: 600, id: 7 };
     client.lease_grant(lease).await.unwrap();
-    for key in [b"a", b"b", b"c"] {
-        client.put(put(key, &vec![0; 1_500_000])).await.unwrap();
+    for key in b'a'..b'r' {
+        client.put(put(&[key], &vec![0; 1_500_000])).await.unwrap();
     }
     let delete_all =
         |prev_kv| DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv };
     let revision = cluster.node(0).client.revision().await.unwrap();
     let past_read = txn([TxnRequestOp::Range(RangeRequest {
         revision: revision.cast_signed(),
-        ..range("a", "d")
+        ..range("a", "z")
     })]);
     let errors = [
-        (client.txn(past_read).await.err(), "more than 4194304 bytes"),
+        (client.txn(past_read).await.err(), "more than 25165824 bytes"),
         (client.put(put(b"\0hearth/x", b"")).await.err(), "is reserved"),
-        (client.put(put(&[b'k'; 1025], b"")).await.err(), "limit of 1024"),
+        (client.put(put(&[b'k'; 16385], b"")).await.err(), "limit of 16384"),
         (client.delete_range(delete_all(true)).await.err(), "Omit prev_kv"),
     ];
     for (status, message) in errors {
@@ -104,7 +105,7 @@ async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
     let internal = client.range(range("\0hearth/", "\0hearth0")).await;
     assert_eq!(internal.unwrap().count, 0);
     let deleted = client.delete_range(delete_all(false)).await.unwrap();
-    assert_eq!(deleted.deleted, 3);
+    assert_eq!(deleted.deleted, 17);
     client.put(put_request("a", "", 7)).await.unwrap();
 }
 
@@ -150,4 +151,51 @@ async fn http_api_identifies_binary_keys_exactly() {
     let delete = delete_range(keys[1], "");
     clients[0].delete_range(delete).await.unwrap();
     assert_eq!(exact_key(&next_event(&mut events).await.data), keys[1]);
+}
+
+#[tokio::test]
+async fn follower_applies_a_write_before_it_responds() {
+    let (mut cluster, clients) = start(3).await;
+    let client = &clients[leader_and_followers(&mut cluster).await[1]];
+    for round in 0..200 {
+        client.put(put(b"k", &[round])).await.unwrap();
+        let read = client.range(RangeRequest { serializable: true, ..range("k", "") }).await;
+        assert_eq!(read.unwrap().kvs[0].value, [round][..]);
+    }
+}
+
+#[tokio::test]
+async fn members_apply_the_limits_of_the_leader() {
+    let limits = ["--etcd-request-bytes-max=6MiB", "--etcd-txn-operations-max=200"];
+    let (mut cluster, clients) = start_with(Options::stable_leader().flags(limits)).await;
+    let follower = leader_and_followers(&mut cluster).await[1];
+    cluster.kill(follower).unwrap();
+    limits.iter().for_each(|flag| cluster.remove_flag(follower, flag));
+    cluster.restart(follower).await.unwrap();
+    let client = &clients[follower];
+    let puts = |count: u8| txn((0..count).map(|n| TxnRequestOp::Put(put(&[1, n], b""))));
+    wait_for("the leader's limits", async || client.txn(puts(200)).await).await;
+    assert!(client.txn(puts(201)).await.unwrap_err().message().contains("too many operations"));
+
+    let (key, value) = (vec![b'k'; 16384], vec![7; 5 << 20]);
+    client.put(put(&key, &value)).await.unwrap();
+    let replaced = client.put(PutRequest { prev_kv: true, ..put(&key, b"") }).await.unwrap();
+    assert!(replaced.prev_kv.unwrap().value == value);
+    let refused = client.put(put(&key, &vec![7; 6 << 20])).await.unwrap_err();
+    assert_eq!(refused.message(), "etcdserver: request is too large");
+}
+
+#[tokio::test]
+async fn one_revision_deletes_any_number_of_keys() {
+    let flags = ["--etcd-txn-operations-max=4096", "--request-timeout=60s"];
+    let (mut cluster, clients) = start_with(Options::new(1).flags(flags)).await;
+    for batch in 0..26 {
+        let puts = (0..4000).map(|n| TxnRequestOp::Put(put_request(format!("{batch}/{n}"), "", 0)));
+        clients[0].txn(txn(puts)).await.unwrap();
+    }
+    let deleted = clients[0].delete_range(delete_range("0", "a")).await.unwrap();
+    assert_eq!((deleted.deleted, deleted.header.unwrap().revision), (104_000, 28));
+    cluster.kill(0).unwrap();
+    cluster.restart(0).await.unwrap();
+    assert_eq!(wait_for("a read", async || clients[0].range(range("0", "a")).await).await.count, 0);
 }

@@ -3,8 +3,10 @@
 mod gateway;
 mod kv;
 mod lease;
+mod load;
 mod migrate;
 mod server;
+mod services;
 mod watch;
 
 use bytes::Bytes;

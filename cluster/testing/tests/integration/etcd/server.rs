@@ -29,7 +29,7 @@ fn put(key: &'static str, value_bytes: usize) -> PutRequest {
 }
 
 /// Opens a stream that watches `key`, and whose request body stays open.
-async fn watch(client: &Client, key: &'static str) -> Streaming<WatchResponse> {
+pub(super) async fn watch(client: &Client, key: &'static str) -> Streaming<WatchResponse> {
     let request = Some(WatchCommand::Create(WatchCreateRequest {
         key: key.into(),
         ..WatchCreateRequest::default()
@@ -42,12 +42,12 @@ async fn watch(client: &Client, key: &'static str) -> Streaming<WatchResponse> {
 }
 
 #[track_caller]
-fn assert_fails<T: Debug>(result: Result<T, Status>, code: Code, text: &str) {
+pub(super) fn assert_fails<T: Debug>(result: Result<T, Status>, code: Code, text: &str) {
     let status = result.unwrap_err();
     assert!(status.code() == code && status.message().contains(text), "{status:?}");
 }
 
-fn single_node(flags: &[&str]) -> Options {
+pub(super) fn single_node(flags: &[&str]) -> Options {
     Options::new(1).flags(STABLE_LEADER_FLAGS).flags(flags)
 }
 
@@ -72,15 +72,20 @@ async fn reports_members_moves_the_leader_and_ends_streams() {
     let overview = cluster.node(0).client.get_json("/v1/cluster").await.unwrap();
     assert_eq!(overview["etcd_url"], urls[0][0]);
 
-    let [_, target, _] = leader_and_followers(&mut cluster).await;
+    let [leader, target, other] = leader_and_followers(&mut cluster).await;
     let target_id = list.members[target].id;
     // The second call finds that the target already leads.
-    for _ in 0..2 {
-        clients[0].move_leader(MoveLeaderRequest { target_id }).await.unwrap();
+    for node in [leader, target] {
+        wait_for("a transfer", async || {
+            clients[node].move_leader(MoveLeaderRequest { target_id }).await
+        })
+        .await;
     }
+    let on_follower = clients[other].move_leader(MoveLeaderRequest { target_id }).await;
+    assert_fails(on_follower, Code::FailedPrecondition, "etcdserver: not leader");
     let status = clients[target].status(StatusRequest::default()).await.unwrap();
     assert_eq!((status.leader, status.errors), (target_id, Vec::new()));
-    let unknown = clients[0].move_leader(MoveLeaderRequest { target_id: 99 }).await;
+    let unknown = clients[target].move_leader(MoveLeaderRequest { target_id: 99 }).await;
     assert_fails(unknown, Code::FailedPrecondition, "etcdserver: bad leader transferee");
 
     let requiring_leader = clients[0].clone().with_metadata("hasleader", "true").unwrap();
@@ -90,6 +95,8 @@ async fn reports_members_moves_the_leader_and_ends_streams() {
     assert_fails(on_stopped.message().await, Code::Unavailable, "etcdserver: server stopped");
     cluster.kill(2).unwrap();
     assert_fails(on_isolated.message().await, Code::Unavailable, "etcdserver: no leader");
+    assert_eq!(clients[0].status(StatusRequest::default()).await.unwrap().leader, 0);
+    assert_fails(requiring_leader.put(put("a", 1)).await, Code::Unavailable, "no leader");
     list_members().await.expect("dead members keep their URLs");
     let health = clients[0].health_check(HealthCheckRequest::default()).await.unwrap();
     assert_eq!(health.status, ServingStatus::NotServing as i32);
@@ -100,10 +107,8 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
     let (cluster, clients) = start_with(single_node(&[])).await;
     let (client, node) = (&clients[0], cluster.node(0));
     for (path, command) in [
-        ("/etcdserverpb.Cluster/MemberAdd", "`hearth cluster add`"),
         ("/etcdserverpb.Maintenance/Snapshot", "`hearth backup save`"),
         ("/etcdserverpb.Auth/AuthEnable", "`hearth token`"),
-        ("/v3lockpb.Lock/Lock", "`hearth lock`"),
     ] {
         let result = client.unary::<_, StatusResponse>(path, StatusRequest::default());
         assert_fails(result.await, Code::Unimplemented, command);
@@ -133,6 +138,9 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
     for (line, headers, body, status, text) in [
         ("GET /version", &[][..], "", 200, r#""etcdserver":"3.5.30""#),
         ("GET /health", &[], "", 200, r#""health":"true""#),
+        ("GET /livez", &[], "", 200, "ok"),
+        ("GET /readyz?verbose", &[], "", 200, "[+]linearizable_read ok"),
+        ("GET /readyz/other", &[], "", 404, "no such check"),
         ("GET /v3/kv/put", &[], "", 405, "only POST"),
         ("POST /v3beta/auth/enable", &[], "{}", 501, "`hearth token`"),
         ("POST /v3/kv/put", &["origin: https://evil.example"], put_a, 403, "http.cors_origins"),
@@ -143,22 +151,6 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
         assert_contains(&response, [text]);
     }
     assert_eq!(client.range(range("a", "")).await.unwrap().count, 0);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unread_stream_is_closed_by_the_write_timeout() {
-    let (cluster, clients) = start_with(single_node(&["--http-write-timeout=2s"])).await;
-    let node = cluster.node(0);
-    let mut unread = watch(&clients[0], "a").await;
-    wait_until("the stream is dropped", async || {
-        node.client.assert_put("a", &"x".repeat(500_000)).await;
-        node.client.metric("hearth_watch_dropped_total").await.unwrap() > 0
-    })
-    .await;
-    // The client learns that its stream is incomplete.
-    while let Ok(message) = unread.message().await {
-        assert!(message.is_some(), "the stream ended without an error");
-    }
 }
 
 /// The body timeout applies to a message, and not to the pause between two messages.

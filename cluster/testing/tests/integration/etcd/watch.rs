@@ -2,17 +2,20 @@
 
 use futures_util::stream;
 use hearth_etcd::proto::{
-    CompactionRequest, EventType, FilterType, TxnRequestOp, WatchCancelRequest, WatchCommand,
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    CompactionRequest, EventType, FilterType, RangeRequest, TxnRequestOp, WatchCancelRequest,
+    WatchCommand, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use hearth_etcd::{Client, Code, Status, Streaming};
+use hearth_etcd::{Client, Status, Streaming};
 use hearth_testing::cluster::options::Options;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{delete_range, put_request, start_with, txn};
-use crate::fixture::{ApiClient, WAIT_TIMEOUT, assert_contains, other_nodes};
+use crate::fixture::{
+    ApiClient, WAIT_TIMEOUT, assert_contains, other_nodes, put_eventually, wait_for, wait_for_text,
+    wait_until,
+};
 
 const PROGRESS: WatchCommand = WatchCommand::Progress(WatchProgressRequest {});
 
@@ -346,9 +349,51 @@ async fn progress_is_exact_under_writes_and_watches_resume_after_the_leader_is_k
     }
     assert_eq!(resumed, (progress + 1..=last).collect::<Vec<_>>());
 
-    // Without a quorum, the node cannot know whether it misses events.
+    // Watches outlive a loss of quorum, and can begin during one.
     cluster.kill(survivors[1]).unwrap();
-    let status = stream.try_next().await.unwrap_err();
-    assert_eq!(status.code(), Code::Unavailable, "{status}");
-    assert!(status.message().contains("Resume on another"), "{status}");
+    wait_for_text(&cluster.node(survivors[0]).log, "cannot confirm that it is up to date").await;
+    assert_eq!(stream.create(range("k", "", 0)).await, "1 created");
+    cluster.restart(leader).await.unwrap();
+    put_eventually(&cluster.client(leader), "k", "after").await;
+    let mut waiting = vec![0, 1];
+    while !waiting.is_empty() {
+        let response = stream.next().await;
+        assert_contains(&describe(&response), ["k=after"]);
+        waiting.retain(|id| *id != response.watch_id);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_quiet_watches_resume_from_before_an_automatic_compaction() {
+    let (mut cluster, clients) = start_with(single_node("--history-retention=1s")).await;
+    let client = &clients[0];
+    let start = put(client, ["quiet/a", "deleted/a", "written/a"], "1").await + 1;
+    delete(client, "deleted/a", "").await;
+    let revision = put(client, ["written/a"], "2").await;
+    wait_until("a compaction", async || {
+        put(client, ["other"], "").await;
+        client.range(RangeRequest { revision, ..super::range("other", "") }).await.is_err()
+    })
+    .await;
+    // The first restart replays the log, and the second loads a checkpoint.
+    cluster.kill(0).unwrap();
+    cluster.remove_flag(0, "--history-retention=1s");
+    cluster.restart(0).await.unwrap();
+    assert!(cluster.terminate(0).await.unwrap().success());
+    cluster.restart(0).await.unwrap();
+    wait_for("a connection", async || client.range(super::range("other", "")).await).await;
+
+    let last = put(client, ["quiet/a"], "2").await;
+    let resume = async |key, range_end| {
+        let mut stream = Stream::open(client).await;
+        assert_eq!(stream.create(range(key, range_end, start)).await, "0 created");
+        stream.read_up_to(last).await.concat()
+    };
+    assert_eq!(resume("quiet/a", "").await, "0 quiet/a=2");
+    assert_eq!(resume("quiet/", "quiet0").await, "0 quiet/a=2");
+    assert_eq!(resume("absent", "").await, "");
+    assert_eq!(resume("deleted/", "deleted0").await, "0 canceled");
+    assert_eq!(resume("written/", "written0").await, "0 canceled");
+    compact(client, last).await;
+    assert_eq!(resume("absent", "").await, "0 canceled");
 }

@@ -60,7 +60,7 @@ pub(crate) struct BatchRequest {
 pub(crate) enum BatchOperation {
     /// Writes a key. Exactly one of `value` and `text` is required.
     Put {
-        #[schema(min_length = 1, max_length = 1024)]
+        #[schema(min_length = 1, max_length = 16384)]
         key: String,
         /// A binary value: base64 in JSON, or a byte string in CBOR.
         #[schema(inline, value_type = Option<Base64Text>)]
@@ -87,7 +87,7 @@ pub(crate) enum BatchOperation {
     },
     /// Deletes a key.
     Delete {
-        #[schema(min_length = 1, max_length = 1024)]
+        #[schema(min_length = 1, max_length = 16384)]
         key: String,
         exists: Option<bool>,
         #[schema(value_type = Option<u64>)]
@@ -97,7 +97,7 @@ pub(crate) enum BatchOperation {
     },
     /// Adds to a key that holds a 64-bit decimal integer. A missing key counts as 0.
     Add {
-        #[schema(min_length = 1, max_length = 1024)]
+        #[schema(min_length = 1, max_length = 16384)]
         key: String,
         #[serde(default)]
         #[schema(value_type = i64)]
@@ -119,7 +119,7 @@ pub(crate) enum BatchOperation {
     },
     /// Reads a key.
     Get {
-        #[schema(min_length = 1, max_length = 1024)]
+        #[schema(min_length = 1, max_length = 16384)]
         key: String,
     },
 }

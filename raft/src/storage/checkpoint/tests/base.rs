@@ -69,8 +69,10 @@ fn avoids_blob_files_and_write_amplification() {
     for (prefix_bytes, suffix_bytes, keys, value_bytes, amplification_max) in [
         (8, 0, 20_000, 256, 1.25),
         (250, 0, 2600, 5800, 2.0),
-        (KEY_BYTES_MAX - 6, 0, 4000, 512, 1.25),
-        (0, KEY_BYTES_MAX - 6, 4000, 512, 1.25),
+        (1018, 0, 4000, 512, 1.25),
+        (KEY_BYTES_MAX - 6, 0, 2200, 512, 1.25),
+        (0, 1018, 4000, 512, 1.25),
+        (0, KEY_BYTES_MAX - 6, 400, 512, 1.25),
     ] {
         let dir = TempDir::new().unwrap();
         let (prefix, suffix) = ("p".repeat(prefix_bytes), "s".repeat(suffix_bytes));

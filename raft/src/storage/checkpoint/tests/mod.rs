@@ -137,7 +137,7 @@ fn checkpoint_garbage(checkpoints: &Checkpoints) -> State {
         checkpoints.save(&mut state);
     }
     let revision = state.revision();
-    checkpoints.save_after(&mut state, Op::Compact { revision });
+    checkpoints.save_after(&mut state, Op::compact(revision));
     state
 }
 
@@ -584,7 +584,7 @@ fn postponed_checkpoint_is_merged_into_the_next_and_omits_compacted_history() {
     }
     postpone(&mut state);
     let revision = state.revision();
-    apply_next(&mut state, Op::Compact { revision });
+    apply_next(&mut state, Op::compact(revision));
     checkpoints.save_after(&mut state, put("replaced", b"v"));
     assert_eq!(checkpoints.journal_count(), 2);
     // Two of the six segments are garbage.

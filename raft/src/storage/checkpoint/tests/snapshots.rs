@@ -116,7 +116,7 @@ fn installed_snapshot_includes_history() {
     let mut leader = Leader::new(sample_state());
     let revision = leader.state.revision() - 1;
     leader.checkpoint(Op::delete("a"));
-    leader.checkpoint(Op::Compact { revision });
+    leader.checkpoint(Op::compact(revision));
     let (dir, checkpoints) = create();
     leader.install_in(&checkpoints);
     let (_checkpoints, loaded) = restart(checkpoints, &dir);
@@ -282,7 +282,7 @@ fn pinned_files_outlive_compaction_and_collection() {
     let expected = dump_state(&leader.state);
     let (files, mut incoming) = leader.begin(&checkpoints);
     let revision = leader.state.revision();
-    leader.checkpoint(Op::Compact { revision });
+    leader.checkpoint(Op::compact(revision));
     leader.checkpoints.compact_all(&leader.state);
     assert!(collect(&leader.checkpoints, &mut leader.state) > 0);
     let bytes = missing_bytes(&files, &incoming);
