@@ -31,7 +31,6 @@ use crate::config::descriptors;
 use crate::config::options::NodeOptions;
 use crate::etcd::call::ListenerState;
 use crate::etcd::leader::LeaderMonitor;
-use crate::etcd::metrics::EtcdMetrics;
 use crate::http::router::ApiSurface;
 use crate::http::{router, routes};
 use crate::limits::ADMIN_CONNECTIONS_MAX;
@@ -62,8 +61,9 @@ pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
     descriptors::check_limit(options)?;
     let admin = options.admin_listen.iter().map(|address| ("http.admin_listen", address));
     let etcd = options.etcd.iter().map(|etcd| ("etcd.listen", &etcd.listen));
+    let metrics = options.metrics_listen.iter().map(|address| ("etcd.metrics_listen", address));
     let addresses = [("http_listen", &options.http_listen), ("peer_listen", &options.peer_listen)];
-    for (key, address) in addresses.into_iter().chain(admin).chain(etcd) {
+    for (key, address) in addresses.into_iter().chain(admin).chain(etcd).chain(metrics) {
         match std::net::TcpListener::bind(address) {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 return Err(error).with_context(|| format!("{key} {address}"));
@@ -203,6 +203,7 @@ struct ClientListeners {
     http: TcpListener,
     admin: Option<TcpListener>,
     etcd: Option<TcpListener>,
+    metrics: Option<TcpListener>,
 }
 
 /// Waits for the data directory to be released, and binds the client sockets and the peer socket.
@@ -210,15 +211,14 @@ async fn bind_listeners(options: &NodeOptions) -> anyhow::Result<(ClientListener
     hearth_raft::wait_for_data_dir(&options.store.data_dir, DATA_DIR_RELEASE_TIMEOUT).await;
     let http = bind("http_listen", &options.http_listen).await?;
     let peer = bind("peer_listen", &options.peer_listen).await?;
-    let admin = match &options.admin_listen {
-        Some(address) => Some(bind("http.admin_listen", address).await?),
-        None => None,
+    let bind_if_set = async |key, address: Option<&String>| match address {
+        Some(address) => bind(key, address).await.map(Some),
+        None => Ok(None),
     };
-    let etcd = match &options.etcd {
-        Some(etcd) => Some(bind("etcd.listen", &etcd.listen).await?),
-        None => None,
-    };
-    Ok((ClientListeners { http, admin, etcd }, peer))
+    let admin = bind_if_set("http.admin_listen", options.admin_listen.as_ref()).await?;
+    let etcd = bind_if_set("etcd.listen", options.etcd.as_ref().map(|it| &it.listen)).await?;
+    let metrics = bind_if_set("etcd.metrics_listen", options.metrics_listen.as_ref()).await?;
+    Ok((ClientListeners { http, admin, etcd, metrics }, peer))
 }
 
 /// Creates the state that all requests share. It has no store yet.
@@ -236,10 +236,7 @@ fn new_app(
         options.store.data_dir.clone(),
         options.log_readers_max,
     );
-    let access = security
-        .requires_client_auth()
-        .then(|| AccessControl::new(security.tokens.clone(), &registry))
-        .transpose()?;
+    let access = AccessControl::new(security, &registry)?;
     let timeouts = Timeouts {
         request_timeout: options.store.request_timeout,
         slow_request_threshold: options.slow_request_threshold,
@@ -259,19 +256,19 @@ fn serve_clients(
     security: &Security,
     stopped: &watch::Receiver<bool>,
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
-    let serve = |listener: TcpListener, service: Service, limit: ConnectionLimit| {
+    let serve_with = |https, listener: TcpListener, service: Service, limit: ConnectionLimit| {
         let server = Server::new(
             Arc::clone(app),
             options.request_limits,
             options.trust.clone(),
-            security.https.clone(),
+            https,
             listener.local_addr()?.ip(),
             service,
         );
         anyhow::Ok(tokio::spawn(listener::serve(listener, server, limit, stopped.clone())))
     };
-    // Registered even if the API is disabled, so that every node has the same metrics.
-    let etcd_metrics = EtcdMetrics::register(&app.registry)?;
+    let serve =
+        |listener, service, limit| serve_with(security.https.clone(), listener, service, limit);
     // Both client APIs share one limit, and therefore one budget of file descriptors.
     let client_limit = ConnectionLimit::new(options.connections_max);
     let mut tasks = Vec::new();
@@ -291,8 +288,16 @@ fn serve_clients(
             stopped: stopped.clone(),
             member_urls: parking_lot::Mutex::default(),
         };
-        let service = etcd::server::service(app, state, etcd_metrics);
+        let service = etcd::server::service(app, state);
         tasks.push(serve(listener, service, client_limit.clone())?);
+    }
+    if let Some(listener) = listeners.metrics {
+        tasks.push(serve_with(
+            None,
+            listener,
+            etcd::server::probe_service(),
+            client_limit.clone(),
+        )?);
     }
     let cors_origins = &options.trust.cors_origins;
     let surface = match listeners.admin {

@@ -2,12 +2,14 @@
 //! node.
 
 use std::fmt::Write as _;
+use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
+use hearth_etcd::snapshot::is_snapshot;
 use hearth_raft::{
     DOWNTIME_MAX, Member, NewCluster, RestoreCounts, StoreOptions, SurvivingNode, SurvivingState,
     TokenPolicy,
@@ -15,8 +17,8 @@ use hearth_raft::{
 use tokio::runtime::Handle;
 
 use crate::addresses::{parse_address, parse_name};
-use crate::backups::location::BackupLocation;
-use crate::{audit, sys};
+use crate::backups::location::{BackupLocation, OpenBackup};
+use crate::{audit, etcd, sys};
 
 /// The arguments of `hearthd bootstrap`.
 #[derive(Debug, clap::Args)]
@@ -30,7 +32,7 @@ pub struct BootstrapOptions {
 #[derive(Debug, clap::Args)]
 pub struct RestoreOptions {
     /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
-    /// backup
+    /// backup. A file may also be an etcd snapshot
     #[arg(value_name = "BACKUP")]
     backup: BackupLocation,
     /// The node's data directory, new or empty
@@ -107,21 +109,14 @@ pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Re
 pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
     let data_dir = &options.data_dir;
     // Open the backup before dropping privileges, because it may be readable only by root.
-    let (reader, source) = options.backup.open().await?;
-    if !options.trust_clock {
-        check_clock(reader.header.clock_ms, "pass --trust-clock")?;
-    }
+    let clock_remedy = (!options.trust_clock).then_some("pass --trust-clock");
+    let (source, description) = Source::open(&options.backup, clock_remedy).await?;
     switch_to_owner(data_dir)?;
-    let taken_at = format_timestamp(reader.header.clock_ms);
     let member = Member::new(options.name, options.peer_advertise);
-    let cluster =
-        hearth_raft::restore(reader, data_dir, member, token_policy(options.keep_tokens)).await?;
+    let (cluster, summary) =
+        source.restore(data_dir, member, token_policy(options.keep_tokens)).await?;
     print_warnings(&cluster, data_dir)?;
-    Ok(format!(
-        "Restored {source}, taken at {taken_at}.\n{}\n{}",
-        format_summary(&cluster),
-        format_next_steps(&cluster, data_dir)
-    ))
+    Ok(format!("Restored {description}.\n{summary}\n{}", format_next_steps(&cluster, data_dir)))
 }
 
 /// Restores `bootstrap_backup` into the data directory of a starting node.
@@ -129,32 +124,68 @@ pub(crate) async fn restore_at_startup(
     backup: &BackupLocation,
     store: &StoreOptions,
 ) -> anyhow::Result<()> {
-    let (reader, source) = backup.open().await.context("bootstrap_backup")?;
-    check_clock(reader.header.clock_ms, "use `hearthd restore --trust-clock`")
-        .context("bootstrap_backup")?;
-    tracing::info!(source, taken = format_timestamp(reader.header.clock_ms), "restoring a backup");
+    let opened = Source::open(backup, Some("use `hearthd restore --trust-clock`")).await;
+    let (source, description) = opened.context("bootstrap_backup")?;
+    tracing::info!(source = description, "restoring a backup");
     let (data_dir, member) =
         (store.data_dir.clone(), Member::new(&store.name, &store.peer_advertise));
     // Restore on a separate thread, so that the node still responds to signals.
-    let restore = move || {
-        Handle::current().block_on(hearth_raft::restore(
-            reader,
-            &data_dir,
-            member,
-            TokenPolicy::Drop,
-        ))
-    };
+    let restore =
+        move || Handle::current().block_on(source.restore(&data_dir, member, TokenPolicy::Drop));
     let restored = tokio::task::spawn_blocking(restore).await?;
-    audit::record_internal("restore", &source, restored.is_ok());
-    let cluster = restored.context("bootstrap_backup")?;
-    tracing::info!(
-        "{} Remove the bootstrap_backup setting now",
-        format_summary(&cluster).replace('\n', " ")
-    );
+    audit::record_internal("restore", &description, restored.is_ok());
+    let (cluster, summary) = restored.context("bootstrap_backup")?;
+    tracing::info!("{} Remove the bootstrap_backup setting now", summary.replace('\n', " "));
     if cluster.is_clock_behind {
         tracing::warn!("{CLOCK_WARNING}");
     }
     Ok(())
+}
+
+/// The input of a restore.
+enum Source {
+    Backup(Box<OpenBackup>),
+    EtcdSnapshot(File),
+}
+
+impl Source {
+    /// Returns the source and its description. With `clock_remedy`, calls [`check_clock`].
+    async fn open(
+        at: &BackupLocation,
+        clock_remedy: Option<&str>,
+    ) -> anyhow::Result<(Self, String)> {
+        if let BackupLocation::Path(path) = at
+            && is_snapshot(path)
+        {
+            return Ok((Self::EtcdSnapshot(File::open(path)?), format!("the etcd snapshot {at}")));
+        }
+        let (reader, name) = at.open().await?;
+        let taken_ms = reader.header.clock_ms;
+        clock_remedy.map_or(Ok(()), |remedy| check_clock(taken_ms, remedy))?;
+        Ok((
+            Self::Backup(reader.into()),
+            format!("{name}, taken at {}", format_timestamp(taken_ms)),
+        ))
+    }
+
+    /// Returns the new cluster and its summary.
+    async fn restore(
+        self,
+        data_dir: &Path,
+        member: Member,
+        tokens: TokenPolicy,
+    ) -> anyhow::Result<(NewCluster, String)> {
+        let (cluster, counts) = match self {
+            Self::EtcdSnapshot(file) => etcd::snapshot::restore(file, data_dir, member).await?,
+            Self::Backup(reader) => {
+                let cluster = hearth_raft::restore(*reader, data_dir, member, tokens).await?;
+                let counts = format_counts(&cluster.counts);
+                (cluster, counts)
+            }
+        };
+        let summary = format_cluster(&cluster) + &counts;
+        Ok((cluster, summary))
+    }
 }
 
 /// Reports the state of a stopped node, asks for confirmation, and makes the node the only member
@@ -205,8 +236,12 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     }
     let cluster = survivor.recover(token_policy(options.keep_tokens)).await?;
     print_warnings(&cluster, data_dir)?;
-    let mut text =
-        format!("{}\n{}", format_summary(&cluster), format_next_steps(&cluster, data_dir));
+    let mut text = format!(
+        "{}{}\n{}",
+        format_cluster(&cluster),
+        format_counts(&cluster.counts),
+        format_next_steps(&cluster, data_dir)
+    );
     if let Some(previous_data) = &cluster.previous_data {
         writeln!(text, "The previous data is kept in {}", previous_data.display())?;
     }
@@ -315,8 +350,15 @@ fn print_warnings(cluster: &NewCluster, data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn format_summary(cluster: &NewCluster) -> String {
-    let NewCluster { cluster_id, name, revision, source_revision, counts, .. } = cluster;
+fn format_cluster(cluster: &NewCluster) -> String {
+    let NewCluster { cluster_id, name, revision, source_revision, .. } = cluster;
+    format!(
+        "{name} is the only member of the new cluster {cluster_id:032x}.\n\
+         It has the data of revision {source_revision}, and continues at revision {revision}.\n"
+    )
+}
+
+fn format_counts(counts: &RestoreCounts) -> String {
     let RestoreCounts {
         keys,
         age_lists,
@@ -328,9 +370,7 @@ fn format_summary(cluster: &NewCluster) -> String {
         dropped_tokens,
     } = counts;
     format!(
-        "{name} is the only member of the new cluster {cluster_id:032x}.\n\
-         It has the data of revision {source_revision}, and continues at revision {revision}.\n\
-         Kept: keys {keys}, age lists {age_lists}, API tokens {kept_tokens}.\n\
+        "Kept: keys {keys}, age lists {age_lists}, API tokens {kept_tokens}.\n\
          Dropped: sessions {sessions}, locks {locks}, session keys {session_keys}, expired keys \
          {expired_keys}, API tokens {dropped_tokens}.\n"
     )

@@ -75,6 +75,7 @@ mod types;
 mod value_log;
 mod watch;
 
+pub use command::accounts::{ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User};
 pub use command::context::{FENCES_MAX, Fence, Principal, WriteContext, principal_share};
 pub use command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 pub use command::nesting::TXN_DEPTH_MAX;
@@ -86,7 +87,7 @@ pub use command::op::{
     VALUE_BYTES_MAX,
 };
 pub use command::op::{
-    LARGE_VALUE_BYTES_MAX, SESSION_KEYS_MAX, SESSION_TTL_MS_MAX, is_valid_session_id,
+    LARGE_VALUE_BYTES_MAX, SESSION_KEYS_MAX, SESSION_TTL_MS_MAX, SESSIONS_MAX, is_valid_session_id,
 };
 pub use command::query::{
     Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, RangeResult, SortKey,
@@ -95,6 +96,7 @@ pub use command::reply::{Rejection, Reply, SessionError, TxnError, TxnReply, Txn
 pub use membership::reconfiguration::MembershipOptions;
 pub use mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
 pub use recovery::error::RecoveryError;
+pub use recovery::foreign::{ForeignState, restore_foreign};
 pub use recovery::new_cluster::{NewCluster, RestoreCounts, TokenPolicy};
 pub use recovery::rejoin::{rejoin, replace_corrupt_log};
 pub use recovery::restore::restore;

@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hearth_client::client::Client;
+use futures_util::future::join_all;
+use hearth_client::client::{Call, Client};
+use hearth_client::cluster::ClusterStatus;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::health;
+use hearth_client::retry::RequestKind;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -18,7 +21,7 @@ use crate::support::text::escape_control_chars;
 /// clusters.
 ///
 /// Prints one line per endpoint, in the order given. An unreachable endpoint fails the check named
-/// `reachable`.
+/// `reachable`, and one that lacks the etcd API of the others fails `etcd_api`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With -o json: \
     [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}]}]. \
@@ -51,7 +54,8 @@ impl Health {
     /// Probes the endpoints and prints the results. Returns [`Failure::Reported`] if any endpoint
     /// is not ready.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let results = probe_all(client, Duration::MAX).await;
+        let mut results = probe_all(client, Duration::MAX).await;
+        check_etcd_api(client, &mut results).await;
         if output.format == Format::Json {
             output.json(&results)?;
         } else {
@@ -61,6 +65,24 @@ impl Health {
         }
         check_cluster_ids(&results)?;
         if results.iter().all(|line| line.healthy) { Ok(()) } else { Err(Failure::Reported) }
+    }
+}
+
+/// Marks the ready endpoints that lack the etcd API, if any other serves it. Unlike the probe, this
+/// needs the read role, so an endpoint that does not tell is skipped.
+async fn check_etcd_api(client: &Client, results: &mut [EndpointHealth]) {
+    let (call, has_others) = (&Call::get(RequestKind::Read, "/v1/cluster"), results.len() > 1);
+    let serves = client.endpoints().zip(&*results).map(async |(endpoint, result)| {
+        let request = (has_others && result.healthy).then(|| client.send_to(endpoint, call))?;
+        Some(request.await.ok()?.json::<ClusterStatus>().ok()?.etcd_url.is_some())
+    });
+    let serves = join_all(serves).await;
+    for (result, own) in results.iter_mut().zip(&serves) {
+        if *own == Some(false) && serves.contains(&Some(true)) {
+            let reason = "other members serve the etcd API. Set etcd.listen on this one".to_owned();
+            result.failing.push(FailedCheck { name: "etcd_api".to_owned(), reason });
+            result.healthy = false;
+        }
     }
 }
 

@@ -160,6 +160,16 @@ impl Client {
         authenticate(AuthenticateRequest) -> AuthenticateResponse = AUTHENTICATE;
         health_check(HealthCheckRequest) -> HealthCheckResponse = HEALTH_CHECK;
         import(ImportRequest) -> ImportResponse = IMPORT;
+        check_import(Accounts) -> MigrationLimits = CHECK_IMPORT;
+        import_accounts(Accounts) -> EmptyResponse = IMPORT_ACCOUNTS;
+        auth_status(EmptyRequest) -> AuthStatusResponse = AUTH_STATUS;
+        user_list(EmptyRequest) -> UsersResponse = USER_LIST;
+        role_list(EmptyRequest) -> RolesResponse = ROLE_LIST;
+    }
+
+    /// Starts the download of a snapshot file.
+    pub async fn snapshot(&self) -> Result<Streaming<SnapshotResponse>, Status> {
+        self.streaming(path::SNAPSHOT, futures_util::stream::iter([EmptyRequest {}])).await
     }
 
     /// Opens a watch stream. See [`Self::streaming`] for when this returns.

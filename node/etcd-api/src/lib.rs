@@ -1,4 +1,4 @@
-//! The wire format of the etcd v3 API, and a gRPC client for it.
+//! The wire format of the etcd v3 API, a gRPC client for it, and etcd's [`snapshot`] files.
 //!
 //! [`proto`] declares each message once, and both of its encodings follow from that declaration:
 //! protobuf for gRPC, and JSON for the gateway. The node, the CLI and the tests share it. Only the
@@ -15,6 +15,7 @@ mod limits;
 mod message;
 pub mod path;
 pub mod proto;
+pub mod snapshot;
 #[cfg(test)]
 mod tests;
 

@@ -38,6 +38,8 @@ pub(crate) const WATCH_CREATE: Limits =
     Limits { shape: Shape::WatchCreate, items_max: WATCH_FILTERS_MAX, items_name: Some("filters") };
 pub(crate) const IMPORT: Limits =
     Limits { shape: Shape::Import, items_max: IMPORT_KEYS_MAX, items_name: Some("keys") };
+pub(crate) const ACCOUNTS: Limits =
+    Limits { shape: Shape::Accounts, items_max: 100_000, items_name: Some("users and roles") };
 pub(crate) const MEMBER_ADD: Limits =
     Limits { shape: Shape::List(1), items_max: 16, items_name: Some("peer URLs") };
 pub(crate) const MEMBER_UPDATE: Limits = Limits { shape: Shape::List(2), ..MEMBER_ADD };
@@ -50,6 +52,7 @@ enum Shape {
     Watch,
     WatchCreate,
     Import,
+    Accounts,
     /// A message whose only list has this tag.
     List(u32),
 }
@@ -117,6 +120,8 @@ fn count_items(
         let (items, nested) = match (shape, tag) {
             (Shape::Txn, 1) | (Shape::Import, 2 | 3) => (1, None),
             (Shape::List(list), _) if tag == list => (1, None),
+            (Shape::Accounts, 1) => (1, Some((Shape::List(3), depth))),
+            (Shape::Accounts, 2) => (1, Some((Shape::List(2), depth))),
             (Shape::Txn, 2 | 3) => (1, Some((Shape::Operation, depth))),
             (Shape::Operation, 4) => (0, Some((Shape::Txn, depth + 1))),
             (Shape::Watch, 1) => (0, Some((Shape::WatchCreate, depth))),

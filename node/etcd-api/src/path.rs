@@ -38,6 +38,8 @@ pub const HASH: &str = "/etcdserverpb.Maintenance/Hash";
 pub const HASH_KV: &str = "/etcdserverpb.Maintenance/HashKV";
 /// Frees the disk space of compacted history.
 pub const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
+/// Streams a snapshot file.
+pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 /// Waits for a lock.
 pub const LOCK: &str = "/v3lockpb.Lock/Lock";
 /// Releases a lock.
@@ -60,9 +62,45 @@ pub const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 pub const MOVE_LEADER: &str = "/etcdserverpb.Maintenance/MoveLeader";
 /// Exchanges a name and password for a token.
 pub const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+/// Enables the users, and refuses anonymous clients.
+pub const AUTH_ENABLE: &str = "/etcdserverpb.Auth/AuthEnable";
+/// Reverses [`AUTH_ENABLE`].
+pub const AUTH_DISABLE: &str = "/etcdserverpb.Auth/AuthDisable";
+/// Reports whether the users are enabled.
+pub const AUTH_STATUS: &str = "/etcdserverpb.Auth/AuthStatus";
+/// Creates a user.
+pub const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
+/// Lists a user's roles.
+pub const USER_GET: &str = "/etcdserverpb.Auth/UserGet";
+/// Lists the users.
+pub const USER_LIST: &str = "/etcdserverpb.Auth/UserList";
+/// Deletes a user.
+pub const USER_DELETE: &str = "/etcdserverpb.Auth/UserDelete";
+/// Changes a user's password.
+pub const USER_CHANGE_PASSWORD: &str = "/etcdserverpb.Auth/UserChangePassword";
+/// Gives a role to a user.
+pub const USER_GRANT_ROLE: &str = "/etcdserverpb.Auth/UserGrantRole";
+/// Takes a role from a user.
+pub const USER_REVOKE_ROLE: &str = "/etcdserverpb.Auth/UserRevokeRole";
+/// Creates a role.
+pub const ROLE_ADD: &str = "/etcdserverpb.Auth/RoleAdd";
+/// Lists a role's permissions.
+pub const ROLE_GET: &str = "/etcdserverpb.Auth/RoleGet";
+/// Lists the roles.
+pub const ROLE_LIST: &str = "/etcdserverpb.Auth/RoleList";
+/// Deletes a role.
+pub const ROLE_DELETE: &str = "/etcdserverpb.Auth/RoleDelete";
+/// Gives a permission to a role.
+pub const ROLE_GRANT_PERMISSION: &str = "/etcdserverpb.Auth/RoleGrantPermission";
+/// Takes a permission from a role.
+pub const ROLE_REVOKE_PERMISSION: &str = "/etcdserverpb.Auth/RoleRevokePermission";
 /// The standard gRPC health check.
 pub const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 /// The streaming form of the standard gRPC health check.
 pub const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 /// Writes keys with their original revisions. Only Hearth has this method.
 pub const IMPORT: &str = "/hearth.Migration/Import";
+/// Validates users and roles, and returns the limits for an import. Only Hearth has this method.
+pub const CHECK_IMPORT: &str = "/hearth.Migration/CheckImport";
+/// Replaces the users and roles. Only Hearth has this method.
+pub const IMPORT_ACCOUNTS: &str = "/hearth.Migration/ImportAccounts";

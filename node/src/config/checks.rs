@@ -145,6 +145,7 @@ fn check_ports(s: &Settings) -> Result<(), InvalidSetting> {
         ("peer_listen", Some(&s.peer_listen)),
         ("http.admin_listen", s.http_admin_listen.as_ref()),
         ("etcd.listen", s.etcd_listen.as_ref()),
+        ("etcd.metrics_listen", s.etcd_metrics_listen.as_ref()),
     ];
     // The IPv6 wildcard also accepts IPv4 connections.
     let overlap = |a: IpAddr, b: IpAddr| a == b || a.is_unspecified() || b.is_unspecified();
@@ -284,6 +285,9 @@ fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
         if value.is_some() && required.is_none() {
             return reject(key, format!("requires {required_key}"));
         }
+    }
+    if s.security_client_cert_auth && s.security_client_ca.is_none() {
+        return reject("security.client_cert_auth", "requires security.client_ca");
     }
     if s.security_peer_secret.is_some() && s.security_peer_cert.is_some() {
         return reject(

@@ -12,6 +12,7 @@
 
 mod checks;
 pub(crate) mod descriptors;
+mod etcd_flags;
 mod file;
 mod memory;
 pub(crate) mod metrics;
@@ -367,10 +368,15 @@ fn clap_error(error: &clap::Error, sources: &Sources) -> ConfigError {
             format!("invalid value {value:?} for {name}: expected one of {valid}")
         }
         (ErrorKind::TooManyValues, Some(value)) => format!("{name} takes no value, got {value:?}"),
-        (ErrorKind::UnknownArgument, _) => match context(ContextKind::SuggestedArg) {
-            Some(similar) => format!("unexpected argument {argument}; did you mean {similar}?"),
-            None => format!("unexpected argument {argument}"),
-        },
+        (ErrorKind::UnknownArgument, _) => {
+            match (etcd_flags::advice(&argument), context(ContextKind::SuggestedArg)) {
+                (Some(advice), _) => format!("unexpected argument {argument}: {advice}"),
+                (None, Some(similar)) => {
+                    format!("unexpected argument {argument}; did you mean {similar}?")
+                }
+                (None, None) => format!("unexpected argument {argument}"),
+            }
+        }
         (ErrorKind::InvalidSubcommand, _) => {
             let command = context(ContextKind::InvalidSubcommand).unwrap_or_default();
             format!(

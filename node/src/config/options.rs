@@ -74,6 +74,7 @@ pub struct NodeOptions {
     pub(crate) etcd: Option<EtcdOptions>,
     /// A node without the etcd API has them too, because it may lead.
     pub(crate) etcd_limits: EtcdLimits,
+    pub(crate) metrics_listen: Option<String>,
     pub(crate) security: SecurityFiles,
     pub(crate) backups: Option<BackupSchedule>,
     pub(crate) bootstrap_backup: Option<BackupLocation>,
@@ -166,6 +167,7 @@ impl NodeOptions {
                 advertise: s.etcd_advertise.clone().or_else(|| derive_advertise(s, listen)),
                 progress_notify_interval: s.etcd_progress_notify_interval,
             }),
+            metrics_listen: s.etcd_metrics_listen.clone(),
             etcd_limits: EtcdLimits {
                 request_bytes_max: to_usize_bytes(
                     "etcd.request_bytes_max",
@@ -269,6 +271,7 @@ fn security_files(s: &Settings, http_address: &str) -> SecurityFiles {
             hosts,
         }),
         tokens: s.security_tokens.clone(),
+        client_cert_auth: s.security_client_cert_auth,
         peers: secret.or(certificate.map(|((cert, key), ca)| PeerFiles::Certificate {
             cert,
             key,

@@ -236,6 +236,10 @@ keys! {
         /// principal and its OU is the role (read, write or admin) [default: tokens only]
         #[arg(value_name = "FILE")]
         pub security_client_ca: Option<PathBuf>,
+        /// Treat client certificates as etcd's --client-cert-auth does: each has full access until
+        /// `etcdctl auth enable`, and is then the user that its CN names. Its OU is ignored, but a
+        /// role in the tokens file applies. Passwords also need a certificate
+        pub security_client_cert_auth: bool,
         /// File of static tokens, as written by `hearth security init`. Setting this or client_ca
         /// enables client authentication [default: no authentication]
         #[arg(value_name = "FILE")]
@@ -435,6 +439,10 @@ keys! {
         /// Address of the etcd API to advertise in the member list [default: etcd.listen]
         #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
         pub etcd_advertise: Option<String>,
+        /// Address to serve /metrics and etcd's /health, /livez and /readyz on, without TLS or
+        /// authentication [default: disabled]
+        #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
+        pub etcd_metrics_listen: Option<String>,
         /// Interval between progress notifications for idle etcd watches that request them
         #[arg(default_value = "10m", value_name = "TIME", value_parser = parse_duration)]
         pub etcd_progress_notify_interval: Duration,

@@ -2,8 +2,8 @@
 //! errors, because other programs share the environment.
 
 use crate::config::file::closest_key;
-use crate::config::removed;
 use crate::config::settings::Settings;
+use crate::config::{etcd_flags, removed};
 
 /// Variables that are not settings, without `HEARTH_`: the file, and those of the CLI.
 const OTHER_VARIABLES: [&str; 15] = [
@@ -30,6 +30,9 @@ const OTHER_PARTS: [&str; 4] = ["HEARTH_TEST_", "HEARTH_TRANSCRIPTS", "_SERVICE_
 pub(super) fn unknown_warnings(names: impl Iterator<Item = String>) -> Vec<String> {
     let keys = Settings::keys();
     let warning = |name: String| {
+        if let Some(advice) = etcd_flags::advice(&name) {
+            return Some(format!("{name}: ignored, because {advice}"));
+        }
         let suffix = name.strip_prefix("HEARTH_")?;
         let is_known = keys.get_arguments().any(|key| key.get_env() == Some(name.as_ref()))
             || OTHER_VARIABLES.contains(&suffix)

@@ -48,6 +48,7 @@ pub async fn run(options: DevOptions) -> anyhow::Result<ExitCode> {
     let output = MergedOutput::to_stdout();
     ports::wait_until_free(&options, ports::PORT_WAIT_TIMEOUT, &output.line_sender("dev", None))
         .await?;
+    let options = ports::with_default_etcd_ports(options, &output.line_sender("dev", None));
     data_dir::prepare(&options)?;
     let stop_requests = stop_signals().context("cannot listen for signals")?;
 

@@ -21,7 +21,7 @@ use crate::dev::output::{LineSender, MergedOutput};
 const EXIT_USAGE: i32 = 2;
 /// Node-specific environment variables, which are removed so that the nodes do not share them. All
 /// other variables are inherited.
-const PER_NODE_VARIABLES: [&str; 14] = [
+const PER_NODE_VARIABLES: [&str; 15] = [
     "HEARTH_CONFIG",
     "HEARTH_NAME",
     "HEARTH_DATA_DIR",
@@ -31,6 +31,7 @@ const PER_NODE_VARIABLES: [&str; 14] = [
     "HEARTH_PEER_ADVERTISE",
     "HEARTH_ETCD_LISTEN",
     "HEARTH_ETCD_ADVERTISE",
+    "HEARTH_ETCD_METRICS_LISTEN",
     "HEARTH_INITIAL_CLUSTER",
     "HEARTH_JOIN",
     "HEARTH_REPLACE",

@@ -17,8 +17,8 @@ pub struct DevOptions {
     /// Peer port of the first node. The other nodes use consecutive ports
     #[arg(long, default_value_t = 7080, value_name = "PORT")]
     pub peer_base_port: u16,
-    /// Serve the etcd v3 API, with the first node on this port. The other nodes use consecutive
-    /// ports [default: disabled]
+    /// etcd API port of the first node. The other nodes use consecutive ports [default: 2379,
+    /// shifted like --base-port, if those ports are free]
     #[arg(long, value_name = "PORT")]
     pub etcd_base_port: Option<u16>,
     /// Directory for the data of all nodes

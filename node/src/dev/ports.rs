@@ -56,6 +56,22 @@ pub(super) async fn wait_until_free(
     Ok(())
 }
 
+/// Enables the etcd API on its default ports, unless they are taken, for example by etcd itself.
+pub(super) fn with_default_etcd_ports(options: DevOptions, output: &LineSender) -> DevOptions {
+    if options.etcd_base_port.is_some() {
+        return options;
+    }
+    let port = options.base_port.wrapping_sub(8080 - 2379);
+    let enabled = DevOptions { etcd_base_port: Some(port), ..options.clone() }.validated();
+    enabled.ok().filter(|it| matches!(find_busy_port(it), Ok(None))).unwrap_or_else(|| {
+        output.print(&format!(
+            "the etcd API is disabled, because the ports from {port} on are not free. Choose others \
+             with --etcd-base-port"
+        ));
+        options
+    })
+}
+
 fn find_busy_port(options: &DevOptions) -> anyhow::Result<Option<BusyPort>> {
     for index in 0..options.nodes {
         for (address, purpose, flag) in [

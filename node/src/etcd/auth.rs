@@ -1,44 +1,51 @@
-//! Authentication of calls, with the tokens and client certificates of the HTTP API.
+//! Authentication of calls.
 //!
-//! etcd's clients exchange a user name and a password for a token. Here the user is a token's name
-//! and the password is the token, which `Authenticate` returns unchanged. It is therefore valid on
-//! every node, until it is revoked or expires.
+//! etcd's clients exchange a user name and a password for a token. An API token can be given as the
+//! password of its name, and is returned unchanged.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderName, header};
 use hearth_etcd::proto::{AuthenticateRequest, AuthenticateResponse};
 
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
-use crate::request::access::{AccessControl, ClientIdentity, PresentedToken};
+use crate::request::access::{ClientIdentity, Secret, UNAUTHENTICATED};
+use crate::security::grant::Role;
+use crate::security::tokens::Token;
 use crate::server::connection::Connection;
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
 
 /// Identifies the client by the token in `headers` or, if there is none, by its certificate.
 pub(super) async fn identify(
-    access: &AccessControl,
     connection: &Connection,
     address: IpAddr,
     headers: &HeaderMap,
 ) -> Result<ClientIdentity, Error> {
     let (token, certificate) = (find_token(headers), connection.certificate());
     let is_anonymous = token == Ok(None) && certificate.is_none();
-    let identity = access.authenticate(token, certificate, address, &connection.server.app.store);
-    identity.await.map_err(|problem| {
-        if is_anonymous {
-            Error::from_authentication(problem, EtcdError::UserEmpty)
-        } else {
-            problem.into()
+    let (app, secret) = (&connection.server.app, token.map(|it| it.map(Secret::Token)));
+    let mut identity = match app.access.authenticate(secret, certificate, address, &app.store).await
+    {
+        Err(problem) if is_anonymous => {
+            return Err(Error::from_authentication(problem, EtcdError::UserEmpty));
         }
-    })
+        result => result?,
+    };
+    // In etcd, every user may use leases, which have no owner.
+    if identity.is_ordinary_user() {
+        Arc::make_mut(&mut identity.grant).role = Role::Write;
+        Arc::make_mut(&mut identity.principal).restricted = false;
+    }
+    Ok(identity)
 }
 
 /// Returns the token in the metadata `token` or `authorization`, where `Bearer` is optional. Some
 /// clients send their token twice, but different tokens are rejected: a proxy may have checked
 /// a different token than the one that this node would use.
-fn find_token(headers: &HeaderMap) -> PresentedToken<'_> {
+fn find_token(headers: &HeaderMap) -> Result<Option<&str>, &'static str> {
     let values = headers.get_all(TOKEN).into_iter();
     let mut found = None;
     for value in values.chain(headers.get_all(header::AUTHORIZATION)) {
@@ -54,22 +61,28 @@ fn find_token(headers: &HeaderMap) -> PresentedToken<'_> {
     Ok(found)
 }
 
-/// Checks a token's name and secret, and returns the token to send with later calls.
+/// Checks a name and its password, and returns the token to send with later calls.
 pub(super) async fn authenticate(
     call: &Call,
     AuthenticateRequest { name, password }: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Error> {
-    let access = call.app.access.as_ref().ok_or(EtcdError::AuthNotEnabled)?;
-    let identity = access.authenticate_token(&password, call.record.address, &call.app.store);
-    let checked = identity.await.and_then(|identity| match identity.grant.name == name {
-        true => Ok(()),
-        false => Err(access.deny_credentials("the token has a different name")),
-    });
-    checked.map_err(|problem| Error::from_authentication(problem, EtcdError::AuthFailed))?;
-    Ok(AuthenticateResponse {
-        header: call.header(call.store().await?.revision()),
-        token: password,
-    })
+    let (access, store, address) = (&call.app.access, call.app.store().await?, call.record.address);
+    let token = if Token::parse(password.trim()).is_some() && access.is_required(Some(store)) {
+        let identity = access.authenticate_token(&password, address, &call.app.store).await;
+        identity.and_then(|identity| match identity.grant.name == name {
+            true => Ok(password),
+            false => Err(access.deny_credentials("the token has a different name")),
+        })
+    } else if access.admits(&call.certificate)
+        && !store.linearizable_view(UNAUTHENTICATED).await?.accounts.is_enabled
+    {
+        return Err(EtcdError::AuthNotEnabled.into());
+    } else {
+        let login = access.log_in(&name, password.as_bytes(), &call.certificate, address, store);
+        login.await.map(|(_, token)| token)
+    };
+    let token = token.map_err(|it| Error::from_authentication(it, EtcdError::AuthFailed))?;
+    Ok(AuthenticateResponse { header: call.header(store.revision()), token })
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use crate::request::buffers::Reservation;
 use crate::request::caller::{Caller, Consistency};
 use crate::request::record::RequestRecord;
 use crate::security::grant::Role;
+use crate::security::https::ClientCertIdentity;
 
 /// Maximum size of a message that is not charged to the buffer budget, because it is smaller than
 /// the state of its call. Lease renewals therefore never wait for memory.
@@ -63,7 +64,9 @@ pub(super) struct Call {
     pub(super) listener: &'static ListenerState,
     pub(super) record: RequestRecord<'static>,
     /// Whether the method needs no authentication.
-    is_public: bool,
+    pub(super) is_public: bool,
+    /// The client certificate. Only a public method has it.
+    pub(super) certificate: ClientCertIdentity,
     /// Whether the call must fail while this node has no leader: the metadata `hasleader`.
     pub(super) requires_leader: bool,
     /// Memory for the next response.
@@ -86,7 +89,15 @@ impl Call {
         is_public: bool,
         requires_leader: bool,
     ) -> Self {
-        Self { caller, listener, record, is_public, requires_leader, reservation: Mutex::default() }
+        Self {
+            caller,
+            listener,
+            record,
+            is_public,
+            certificate: None,
+            requires_leader,
+            reservation: Mutex::default(),
+        }
     }
 
     /// Ends the call and frees its memory and turn, which a throttled response must not hold.
@@ -108,10 +119,9 @@ impl Call {
         Some(header)
     }
 
-    /// Fails unless the client has `role`, and `range` lies within one of its prefixes.
+    /// Fails unless the client has `role` for every key in `range`.
     pub(super) fn authorize(&self, role: Role, range: &KeyRange) -> Result<(), Error> {
-        self.authorize_role(role)?;
-        Ok(self.authorize_range("key", range)?)
+        Ok(self.authorize_range(role, "key", range)?)
     }
 
     /// Returns the maximum size of any request in protobuf.

@@ -68,6 +68,18 @@ pub(super) fn entry(entry: KeyValue) -> proto::KeyValue {
     }
 }
 
+/// Reverses [`entry`]. A negative number exceeds the store's limits.
+pub(super) fn stored_entry(pair: proto::KeyValue) -> KeyValue {
+    KeyValue {
+        key: pair.key[..].into(),
+        value: pair.value,
+        revision: pair.mod_revision.cast_unsigned(),
+        created_revision: pair.create_revision.cast_unsigned(),
+        version: pair.version.cast_unsigned(),
+        session: (pair.lease != 0).then_some(pair.lease.cast_unsigned()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -49,6 +49,17 @@ etcd_errors! {
     UserEmpty         InvalidArgument    "user name is empty"
     AuthFailed        InvalidArgument    "authentication failed, invalid user ID or password"
     AuthNotEnabled    FailedPrecondition "authentication is not enabled"
+    RootMissing       FailedPrecondition "root user does not exist"
+    RootRoleMissing   FailedPrecondition "root user does not have root role"
+    UserExists        FailedPrecondition "user name already exists"
+    UserNotFound      FailedPrecondition "user name not found"
+    RoleExists        FailedPrecondition "role name already exists"
+    RoleNotFound      FailedPrecondition "role name not found"
+    RoleEmpty         InvalidArgument    "role name is empty"
+    RoleNotGranted    FailedPrecondition "role is not granted to the user"
+    NoPermission      InvalidArgument    "permission not given"
+    NotGranted        FailedPrecondition "permission is not granted to the role"
+    InvalidAuthChange InvalidArgument    "invalid auth management"
     InvalidAuthToken  Unauthenticated    "invalid auth token"
     NoLeader          Unavailable        "no leader"
     Timeout           Unavailable        "request timed out"
@@ -71,6 +82,8 @@ pub(super) struct Error {
     status: Status,
     /// The equivalent error of the HTTP API, if there is one.
     cause: Option<problem::Code>,
+    /// The description of `cause`, which etcd's text may have replaced.
+    reason: Option<String>,
     /// The limit that the call exceeded, if any.
     limit: Option<Limit>,
 }
@@ -105,10 +118,11 @@ impl Error {
     }
 
     /// Returns the outcome for the logs, with the status that the HTTP API would report.
-    pub(super) fn completion(&self) -> Completion {
+    pub(super) fn completion(&self) -> Completion<'_> {
         Completion {
             status: self.http_status(),
             code: self.cause,
+            reason: self.reason.as_deref().unwrap_or(self.status.message()),
             limit: self.limit,
             ..Completion::default()
         }
@@ -128,7 +142,7 @@ impl Error {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        Self { status, cause: None, limit: None }
+        Self { status, cause: None, reason: None, limit: None }
     }
 }
 
@@ -149,6 +163,7 @@ impl From<Problem> for Error {
         use problem::Code as Cause;
         let limit = problem.limit();
         let (cause, detail) = problem.into_parts();
+        let reason = Some(detail.clone());
         let etcd = |error: EtcdError| {
             tracing::debug!(detail, "an etcd call failed: {}", error.message());
             Status::new(error.code(), error.message())
@@ -184,7 +199,7 @@ impl From<Problem> for Error {
                 _ => Status::internal(detail),
             },
         };
-        Self { status, cause: Some(cause), limit }
+        Self { status, cause: Some(cause), reason, limit }
     }
 }
 

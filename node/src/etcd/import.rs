@@ -4,16 +4,32 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use hearth_etcd::proto::{self, ImportRequest, ImportResponse};
+use hearth_etcd::proto::{self, ImportRequest, ImportResponse, MigrationLimits};
 use hearth_etcd::{Code, IMPORT_BYTES_MAX};
-use hearth_raft::{KeyRange, KeyValue, Op, Reply, SessionError};
+use hearth_raft::{
+    KeyRange, Op, Reply, SESSION_KEYS_MAX, SESSIONS_MAX, SessionError, principal_share,
+};
 
+use crate::etcd::accounts;
 use crate::etcd::call::Call;
-use crate::etcd::convert::writable_key;
+use crate::etcd::convert::{stored_entry, writable_key};
 use crate::etcd::error::{Error, EtcdError};
 use crate::request::pacer::Cost;
 use crate::request::problem::Problem;
 use crate::security::grant::Role;
+
+/// Validates the users and roles of a migration, and returns the limits for the rest.
+pub(super) async fn check(call: &Call, users: proto::Accounts) -> Result<MigrationLimits, Error> {
+    accounts::from_message(&users)?;
+    let quota = call.store().await?.quota_usage();
+    Ok(MigrationLimits {
+        data_bytes_max: quota.data_bytes_max,
+        memory_bytes_max: quota.memory_bytes_max,
+        value_bytes_max: call.listener.leader.limits().request_bytes_max as u64,
+        leases_max: call.principal().map_or(SESSIONS_MAX, |_| principal_share(SESSIONS_MAX)),
+        lease_keys_max: SESSION_KEYS_MAX as u64,
+    })
+}
 
 /// Applies an import atomically, unless the store's revision is above `revision_max`.
 pub(super) async fn import(call: &Call, request: ImportRequest) -> Result<ImportResponse, Error> {
@@ -63,19 +79,11 @@ fn translate(request: ImportRequest) -> Result<(Op, Cost), Error> {
     let op = Op::Import {
         revision_min: revision_min.cast_unsigned(),
         revision_max: revision_max.cast_unsigned(),
-        puts: puts.into_iter().map(entry).collect::<Result<_, _>>()?,
+        puts: puts
+            .into_iter()
+            .map(|it| writable_key(&it.key).map(|_| stored_entry(it)))
+            .collect::<Result<_, _>>()?,
         deletes: deletes.collect::<Result<_, _>>()?,
     };
     Ok((op, Cost(count).max(Cost::of_bytes(bytes))))
-}
-
-fn entry(put: proto::KeyValue) -> Result<KeyValue, Error> {
-    Ok(KeyValue {
-        key: writable_key(&put.key)?,
-        value: put.value,
-        revision: put.mod_revision.cast_unsigned(),
-        created_revision: put.create_revision.cast_unsigned(),
-        version: put.version.cast_unsigned(),
-        session: (put.lease != 0).then_some(put.lease.cast_unsigned()),
-    })
 }

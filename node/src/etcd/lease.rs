@@ -1,6 +1,7 @@
 //! The Lease service. A lease is a session, and its ID is the session ID read as an `i64`.
 //!
-//! As in the HTTP API, a client that is restricted to key prefixes may use only its own leases.
+//! As in the HTTP API, a token that is restricted to key prefixes may use only its own leases. As
+//! in etcd, a user may use any lease whose keys it may access.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use hearth_etcd::proto::{
 };
 use hearth_raft::{
     Key, KeyRange, Op, Reply, SESSION_TTL_MS_MAX, Session, SessionError, State, Store,
-    is_valid_session_id,
+    is_valid_session_id, lock_name_of_key,
 };
 
 use crate::etcd::call::Call;
@@ -81,13 +82,7 @@ pub(super) async fn revoke(
     let store = call.store().await?;
     let keys = store.unchecked_view().attached_key_count(session);
     call.pace(Cost(keys)).await?;
-    if is_restricted(call) {
-        // An unrestricted client may have attached keys outside the owner's prefixes.
-        let view = call.linearizable_view().await?;
-        for key in visible_keys(&view, session) {
-            call.authorize(Role::Write, &KeyRange::single(key))?;
-        }
-    }
+    authorize_keys(call, &[session]).await?;
     let written = call.write(&Op::end_session(session)).await?;
     match written.reply {
         Reply::Deleted { existed: true } => {
@@ -202,6 +197,14 @@ fn ttl_seconds(session: Session<'_>) -> i64 {
     (session.ttl_ms / 1000).cast_signed()
 }
 
-fn is_restricted(call: &Call) -> bool {
-    call.principal().is_some_and(|principal| principal.restricted)
+/// Fails unless the client may write every key and lock that is attached to `leases`.
+pub(super) async fn authorize_keys(call: &Call, leases: &[u64]) -> Result<(), Error> {
+    if call.has_all_keys() || leases.is_empty() {
+        return Ok(());
+    }
+    let view = Box::pin(call.linearizable_view()).await?;
+    leases.iter().flat_map(|id| view.attached_keys(*id)).try_for_each(|key| {
+        let name = lock_name_of_key(key).map_or(&**key, str::as_bytes);
+        call.authorize(Role::Write, &KeyRange::single(name))
+    })
 }

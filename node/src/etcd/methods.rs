@@ -11,7 +11,9 @@ use tonic::Code;
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
 use crate::etcd::transport::Transport;
-use crate::etcd::{auth, concurrency, import, kv, lease, maintenance, members, probes, watch};
+use crate::etcd::{
+    accounts, auth, concurrency, import, kv, lease, maintenance, members, probes, snapshot, watch,
+};
 use crate::security::grant::Role::{self, Admin, Read, Write};
 
 /// One method of the API.
@@ -108,6 +110,7 @@ pub(super) static METHODS: &[Method] = methods! {
     HASH               ["maintenance/hash"]       Some(Admin) => unary!(maintenance::hash);
     HASH_KV            ["maintenance/hashkv"]     Some(Admin) => unary!(maintenance::hash_kv);
     DEFRAGMENT         ["maintenance/defragment"] Some(Admin) => unary!(maintenance::defragment);
+    SNAPSHOT           ["maintenance/snapshot"]   Some(Admin) => stream!(snapshot::save);
     LOCK               ["lock/lock"]              Some(Write) => waiting!(concurrency::lock);
     UNLOCK             ["lock/unlock"]            Some(Write) => unary!(concurrency::unlock);
     CAMPAIGN           ["election/campaign"]      Some(Write) => waiting!(concurrency::campaign);
@@ -120,28 +123,45 @@ pub(super) static METHODS: &[Method] = methods! {
     MOVE_LEADER        ["maintenance/transfer-leadership"]
                                                   Some(Admin) => unary!(members::move_leader);
     AUTHENTICATE       ["auth/authenticate"]      None        => unary!(auth::authenticate);
+    AUTH_ENABLE        ["auth/enable"]            Some(Admin) => unary!(accounts::enable);
+    AUTH_DISABLE       ["auth/disable"]           Some(Admin) => unary!(accounts::disable);
+    AUTH_STATUS        ["auth/status"]            Some(Admin) => unary!(accounts::status);
+    USER_ADD           ["auth/user/add"]          Some(Admin) => unary!(accounts::add_user);
+    USER_GET           ["auth/user/get"]          Some(Read)  => unary!(accounts::get_user);
+    USER_LIST          ["auth/user/list"]         Some(Admin) => unary!(accounts::list_users);
+    USER_DELETE        ["auth/user/delete"]       Some(Admin) => unary!(accounts::delete_user);
+    USER_CHANGE_PASSWORD ["auth/user/changepw"]   Some(Admin) => unary!(accounts::change_password);
+    USER_GRANT_ROLE    ["auth/user/grant"]        Some(Admin) => unary!(accounts::grant_role);
+    USER_REVOKE_ROLE   ["auth/user/revoke"]       Some(Admin) => unary!(accounts::revoke_role);
+    ROLE_ADD           ["auth/role/add"]          Some(Admin) => unary!(accounts::add_role);
+    ROLE_GET           ["auth/role/get"]          Some(Read)  => unary!(accounts::get_role);
+    ROLE_LIST          ["auth/role/list"]         Some(Admin) => unary!(accounts::list_roles);
+    ROLE_DELETE        ["auth/role/delete"]       Some(Admin) => unary!(accounts::delete_role);
+    ROLE_GRANT_PERMISSION ["auth/role/grant"]     Some(Admin) => unary!(accounts::grant_permission);
+    ROLE_REVOKE_PERMISSION ["auth/role/revoke"]   Some(Admin) => unary!(accounts::revoke_permission);
     HEALTH_CHECK       []                         None        => unary!(probes::health_check);
     HEALTH_WATCH       []                         None        => stream!(probes::health_watch);
     IMPORT             []                         Some(Admin) => unary!(import::import);
+    CHECK_IMPORT       []                         Some(Admin) => unary!(import::check);
+    IMPORT_ACCOUNTS    []                         Some(Admin) => unary!(accounts::import);
 };
 
-/// Methods that Hearth lacks: the start of the gRPC path and of the gateway path, and the command
-/// to use instead. The first match applies.
-#[rustfmt::skip]
-const REPLACEMENTS: [(&str, &str, &str); 3] = [
-    ("/etcdserverpb.Maintenance/Snapshot",  "maintenance/snapshot",   "backup save"),
-    ("/etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade",  "cluster upgrade --help"),
-    ("/etcdserverpb.Auth/",                 "auth/",                  "token"),
-];
+/// The name of all probes in metrics, where their failures do not count as errors.
+pub(super) const PROBE_ROUTE: &str = "/readyz";
 
 impl Method {
     /// Returns the name in metrics and in the audit log, such as `DeleteRange`.
     pub(super) fn name(&self) -> &'static str {
         match self.path {
-            path::HEALTH_CHECK => "HealthCheck",
-            path::HEALTH_WATCH => "HealthWatch",
+            path::HEALTH_CHECK | path::HEALTH_WATCH => PROBE_ROUTE,
             path => path.rsplit_once('/').map_or(path, |(_, name)| name),
         }
+    }
+
+    /// Returns whether `http.admin_listen` excludes the method, as it does backups and tokens.
+    pub(super) fn is_for_operators(&self) -> bool {
+        matches!(self.path, path::SNAPSHOT | path::IMPORT_ACCOUNTS)
+            || self.role == Some(Admin) && self.path.starts_with("/etcdserverpb.Auth/")
     }
 
     /// Returns whether a call waits for other clients, so that its duration is not a latency.
@@ -182,24 +202,14 @@ fn strip_gateway_prefix(path: &str) -> Option<&str> {
 
 /// Returns the error for a `path` that is not in the table.
 pub(super) fn unknown_method(transport: Transport, path: &str) -> Error {
-    let gateway_path = strip_gateway_prefix(path).unwrap_or_default();
-    let replacement = REPLACEMENTS
-        .iter()
-        .find(|(grpc, gateway, _)| path.starts_with(grpc) || gateway_path.starts_with(gateway));
     // Clients limit the size of the trailer that carries the text.
     let path = &path[..path.floor_char_boundary(128)];
-    match (replacement, transport) {
-        (Some((_, _, command)), _) => Error::new(
-            Code::Unimplemented,
-            format!("Hearth does not implement {path}. Use `hearth {command}`"),
-        ),
-        (None, Transport::Grpc) => Error::new(
-            Code::Unimplemented,
-            format!("Hearth does not implement {path}. See `hearth --help`"),
-        ),
-        (None, Transport::Gateway) => Error::new(
-            Code::NotFound,
-            format!("no endpoint at {path}. This port serves the etcd v3 API under /v3/"),
-        ),
+    if transport == Transport::Grpc || path.ends_with("/maintenance/downgrade") {
+        let message = format!("Hearth does not implement {path}. See `hearth --help`");
+        return Error::new(Code::Unimplemented, message);
     }
+    Error::new(
+        Code::NotFound,
+        format!("no endpoint at {path}. This port serves the etcd v3 API under /v3/"),
+    )
 }

@@ -3,8 +3,9 @@
 //!
 //! The listener is a [`Server`](crate::server::Server) like that of the HTTP API, with another
 //! service. [`server`] finds the call in the table of [`methods`], authenticates it with [`auth`]
-//! and records [`metrics`]. The [`transport`] is [`grpc`] or the JSON [`gateway`]. The handlers in
-//! [`kv`], [`watch`], [`lease`], [`concurrency`], [`members`], [`maintenance`] and [`import`] know
+//! and records its outcome. The [`transport`] is [`grpc`] or the JSON [`gateway`]. The handlers in
+//! [`kv`], [`watch`], [`lease`], [`concurrency`], [`members`], [`accounts`], [`maintenance`],
+//! [`snapshot`] and [`import`] know
 //! neither: they take a [`call`] and a message, and return a message or an [`error`]. A large
 //! response is sent in [`pieces`]. etcd's clients do not retry, so every call is
 //! [patient](crate::request::buffers).
@@ -13,6 +14,7 @@
 //! sessions. An error has etcd's exact code and text wherever etcd has one, because clients match
 //! the text. A method that Hearth lacks fails with `UNIMPLEMENTED` and never pretends to succeed.
 
+mod accounts;
 mod auth;
 pub(crate) mod call;
 mod concurrency;
@@ -27,9 +29,9 @@ mod lease;
 mod maintenance;
 mod members;
 mod methods;
-pub(crate) mod metrics;
 mod pieces;
 mod probes;
 pub(crate) mod server;
+pub(crate) mod snapshot;
 mod transport;
 mod watch;

@@ -1,4 +1,4 @@
-//! Health checks: gRPC's health service, `/health`, `/livez` and `/readyz`.
+//! Health checks: gRPC's health service, `/health`, `/livez`, `/readyz` and the metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use tonic::Code;
 
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
+use crate::etcd::maintenance;
 use crate::request::app::App;
 use crate::request::health::{Check, format_check, ready_checks, unready_reason};
 use crate::server::parameters::Parameters;
@@ -85,9 +86,24 @@ pub(super) async fn health_watch(
     Ok(changes.try_flatten().boxed())
 }
 
+/// Returns whether [`respond`] serves `path`.
+pub(super) fn is_probe(path: &str) -> bool {
+    matches!(path.split('/').nth(1), Some("version" | "health" | "metrics" | "livez" | "readyz"))
+}
+
+/// Responds to the `GET` of a probe.
+pub(super) async fn respond(app: &App, uri: &Uri) -> Result<Response, Error> {
+    match uri.path() {
+        "/version" => Ok(maintenance::version()),
+        "/health" => health(app, uri).await,
+        "/metrics" => Ok(app.scrape(Some("")).await?),
+        _ => check(app, uri).await,
+    }
+}
+
 /// `GET /health`: the checks of `/readyz`. As in etcd, `serializable=true` skips those that need a
 /// leader, and `exclude` skips an alarm.
-pub(super) async fn health(app: &App, uri: &Uri) -> Result<Response, Error> {
+async fn health(app: &App, uri: &Uri) -> Result<Response, Error> {
     let query = Parameters::parse_with_repeated(uri, &["serializable", "exclude"], &["exclude"])?;
     let mut excluded = Vec::new();
     if query.flag("serializable")? {
@@ -111,7 +127,7 @@ pub(super) async fn health(app: &App, uri: &Uri) -> Result<Response, Error> {
 }
 
 /// `GET /livez` and `/readyz`, or one of their checks, such as `/readyz/linearizable_read`.
-pub(super) async fn check(app: &App, uri: &Uri) -> Result<Response, Error> {
+async fn check(app: &App, uri: &Uri) -> Result<Response, Error> {
     let query = Parameters::parse_with_repeated(uri, &["verbose", "exclude"], &["exclude"])?;
     let path = uri.path().trim_matches('/');
     let mut selected = CHECKS.to_vec();

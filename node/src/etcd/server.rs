@@ -15,12 +15,12 @@ use tonic::Code;
 use crate::etcd::call::{Call, ListenerState};
 use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::leader::LeaderContact;
-use crate::etcd::methods::{self, Handler, METHODS, Method};
-use crate::etcd::metrics::{EtcdMetrics, MethodMetrics};
+use crate::etcd::methods::{self, Handler, METHODS, Method, PROBE_ROUTE};
 use crate::etcd::transport::Transport;
-use crate::etcd::{auth, grpc, maintenance, probes};
+use crate::etcd::{auth, grpc, probes};
 use crate::request::app::App;
 use crate::request::caller::Caller;
+use crate::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
 use crate::request::record::{Completion, RequestRecord};
 use crate::security::grant::Role;
 use crate::server::Service;
@@ -32,18 +32,20 @@ const GATEWAY_HAS_LEADER: HeaderName = HeaderName::from_static("grpc-metadata-ha
 struct Server {
     state: ListenerState,
     /// Indexed like [`METHODS`].
-    metrics: Vec<MethodMetrics>,
+    metrics: Vec<RouteMetrics>,
     /// Metrics for the requests that match no method.
-    other_metrics: MethodMetrics,
+    other_metrics: RouteMetrics,
+    probe_metrics: RouteMetrics,
 }
 
 /// Returns the etcd API, for a server to serve.
-pub(crate) fn service(app: &Arc<App>, state: ListenerState, metrics: EtcdMetrics) -> Service {
+pub(crate) fn service(app: &Arc<App>, state: ListenerState) -> Service {
     // Leaked, because all threads would contend for a reference count.
     let server: &'static Server = Box::leak(Box::new(Server {
         state,
-        metrics: METHODS.iter().map(|method| metrics.for_method(method.name())).collect(),
-        other_metrics: metrics.for_method("other"),
+        metrics: METHODS.iter().map(|method| app.http_metrics.for_route(method.name())).collect(),
+        other_metrics: app.http_metrics.for_route(UNKNOWN_ROUTE),
+        probe_metrics: app.http_metrics.for_route(PROBE_ROUTE),
     }));
     let (app, mut stopped) = (Arc::clone(app), server.state.stopped.clone());
     tokio::spawn(async move {
@@ -78,26 +80,29 @@ impl Server {
         let index = methods::find(transport, parts.uri.path());
         let address = connection.client_address(&parts.headers);
         if validated.is_ok() && index.is_some() && parts.method != HttpMethod::POST {
-            let record = RequestRecord::new("-", address, "etcd", self.other_metrics.name);
+            let record = RequestRecord::new("-", address, "etcd", UNKNOWN_ROUTE);
             let completion =
                 Completion { status: StatusCode::METHOD_NOT_ALLOWED, ..Completion::default() };
             let elapsed = record.finish(app, &connection.throttle, completion).await;
-            self.other_metrics.record(Code::Unimplemented, elapsed);
+            self.other_metrics.record_call(completion.status, elapsed);
             return method_not_allowed(transport);
         }
         let method = index.map(|index| &METHODS[index]);
-        let metrics = index.map_or(&self.other_metrics, |index| &self.metrics[index]);
+        let is_probe = parts.method.is_safe() && probes::is_probe(parts.uri.path());
+        let unlisted = if is_probe { &self.probe_metrics } else { &self.other_metrics };
+        let metrics = index.map_or(unlisted, |index| &self.metrics[index]);
         let mut call = Call::new(
             Caller::new(Arc::clone(app), None),
             &self.state,
-            RequestRecord::new("-", address, "etcd", metrics.name),
+            RequestRecord::new("-", address, "etcd", &metrics.template),
             method.is_none_or(|method| method.role.is_none()),
             requires_leader(&parts.headers),
         );
         call.caller.connection = Some(Arc::clone(&connection.buffer_share));
         let result = match (validated, method) {
             (Err(problem), _) => Err(problem.into()),
-            (Ok(()), None) => Box::pin(respond_without_method(app, transport, &parts)).await,
+            (Ok(()), None) if is_probe => Box::pin(probe(&call, &connection, &parts)).await,
+            (Ok(()), None) => Err(methods::unknown_method(transport, parts.uri.path())),
             (Ok(()), Some(method)) => {
                 let admitted = admit(&mut call, &connection, method, parts).await;
                 match (admitted, &method.handler) {
@@ -135,7 +140,7 @@ async fn finish(
     record: &RequestRecord<'_>,
     connection: &Connection,
     method: Option<&Method>,
-    metrics: &MethodMetrics,
+    metrics: &RouteMetrics,
     transport: Transport,
     result: Result<Response, Error>,
 ) -> Response {
@@ -143,15 +148,15 @@ async fn finish(
         Some(method) => result.map_err(|error| method.report(error)),
         None => result,
     };
-    let (code, mut completion) = match &result {
-        Ok(_) => (Code::Ok, Completion::default()),
-        Err(error) => (error.status().code(), error.completion()),
+    let mut completion = match &result {
+        Ok(response) => Completion { status: response.status(), ..Completion::default() },
+        Err(error) => error.completion(),
     };
     if method.is_some_and(Method::waits_for_turn) {
         completion.requested_wait.0 = record.started.elapsed();
     }
     let elapsed = record.finish(&connection.server.app, &connection.throttle, completion);
-    metrics.record(code, elapsed.await);
+    metrics.record_call(completion.status, elapsed.await);
     result.unwrap_or_else(|error| transport.error_response(&error))
 }
 
@@ -163,20 +168,37 @@ fn method_not_allowed(transport: Transport) -> Response {
     response
 }
 
-/// Responds to a request whose path is not in the table of methods.
-async fn respond_without_method(
-    app: &App,
-    transport: Transport,
-    parts: &Parts,
-) -> Result<Response, Error> {
-    match (parts.method.is_safe(), parts.uri.path()) {
-        (true, "/version") => Ok(maintenance::version()),
-        (true, "/health") => probes::health(app, &parts.uri).await,
-        (true, path) if path.starts_with("/livez") || path.starts_with("/readyz") => {
-            probes::check(app, &parts.uri).await
+fn confined(what: &str) -> Error {
+    let message = format!("{what} is not served on this port while http.admin_listen is set");
+    Error::new(Code::PermissionDenied, message)
+}
+
+/// Responds to a probe. As in etcd, the metrics need only what the configuration requires.
+async fn probe(call: &Call, connection: &Connection, parts: &Parts) -> Result<Response, Error> {
+    if parts.uri.path() == "/metrics" {
+        if call.listener.has_admin_listener {
+            return Err(confined("/metrics"));
         }
-        (_, path) => Err(methods::unknown_method(transport, path)),
+        if !call.app.access.admits(connection.certificate()) {
+            auth::identify(connection, call.record.address, &parts.headers).await?;
+        }
     }
+    probes::respond(&call.app, &parts.uri).await
+}
+
+/// Returns the service of `etcd.metrics_listen`: only the probes, without authentication.
+pub(crate) fn probe_service() -> Service {
+    let respond = async |mut request: Request| {
+        let connection = Connection::take(&mut request).ok_or(EtcdError::Stopped)?;
+        connection.server.validate_headers(&request, false)?;
+        let (parts, _) = request.into_parts();
+        probes::respond(&connection.server.app, &parts.uri).await
+    };
+    let handler = move |request: Request| async move {
+        respond(request).await.unwrap_or_else(|error| Transport::Gateway.error_response(&error))
+    };
+    let router = Router::new().fallback(axum::routing::get(handler));
+    Service { router, serves_grpc: false, is_long_poll: |_| false }
 }
 
 fn requires_leader(headers: &HeaderMap) -> bool {
@@ -192,8 +214,14 @@ async fn admit(
     parts: Parts,
 ) -> Result<(), Error> {
     let app = &connection.server.app;
-    if let (Some(access), Some(_)) = (&app.access, method.role) {
-        let identity = auth::identify(access, connection, call.record.address, &parts.headers);
+    // A starting node does not know yet whether it must check the token.
+    if method.role.is_some() && app.store.get().is_none() {
+        Box::pin(app.store()).await?;
+    }
+    if method.role.is_none() {
+        call.certificate.clone_from(connection.certificate());
+    } else if app.access.is_required(app.store.get()) {
+        let identity = auth::identify(connection, call.record.address, &parts.headers);
         let identity = Box::pin(identity).await?;
         call.record.principal = Some(Arc::clone(&identity.principal));
         call.caller.identity = Some(identity);
@@ -205,9 +233,12 @@ async fn admit(
         // The handler may name a more specific object.
         call.record.audit("cluster".to_owned());
     }
+    if call.listener.has_admin_listener && method.is_for_operators() {
+        return Err(confined(method.name()));
+    }
     let leader = &call.listener.leader;
     if call.requires_leader && leader.contact() != LeaderContact::Confirmed {
-        let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
+        let _waiting = app.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
         let settled = Box::pin(leader.wait_for(|it| it != LeaderContact::Overdue));
         if settled.await != LeaderContact::Confirmed {
             return Err(EtcdError::NoLeader.into());

@@ -100,7 +100,9 @@ impl Transport {
 
 fn revalidated<M>(call: &Call, message: Result<M, Error>) -> Result<M, Error> {
     let message = message?;
-    call.revalidate()?;
+    if !call.is_public {
+        call.revalidate()?;
+    }
     Ok(message)
 }
 

@@ -10,6 +10,8 @@ use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, ETAG};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use hearth_api::headers::HEARTH_CLUSTER_ID;
 use hearth_monitoring::traces::{self, Span};
 
@@ -19,7 +21,7 @@ use crate::http::permissions::Permission;
 use crate::http::response::AuditObject;
 use crate::http::route::Route;
 use crate::http::{problem_details, request_span, revocable};
-use crate::request::access::{ClientIdentity, PresentedToken};
+use crate::request::access::{ClientIdentity, PresentedSecret, Secret};
 use crate::request::problem::{Code, Problem};
 use crate::request::record::{Completion, RequestRecord};
 use crate::security::tokens::redact;
@@ -81,6 +83,7 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
     let completion = Completion {
         status,
         code: problem.map(Problem::code),
+        reason: problem.map_or("", Problem::detail),
         limit: problem.and_then(Problem::limit),
         requested_wait: response.extensions().get().copied().unwrap_or_default(),
     };
@@ -129,13 +132,15 @@ async fn authorize_and_handle(
     if permission.is_audited() {
         record.audit(redact(&uri.to_string()));
     }
-    let Some(identity) = identity else {
-        return requirements.check_and_run(request, app).await;
-    };
-    request.extensions_mut().insert(identity.clone());
-    let request = revocable::wrap_request(request, app, &identity);
+    if let Some(identity) = &identity {
+        request.extensions_mut().insert(identity.clone());
+        request = revocable::wrap_request(request, app, identity);
+    }
     let response = requirements.check_and_run(request, app).await;
-    revocable::wrap_response(response, app, &identity)
+    match permission {
+        Permission::Public => response,
+        _ => revocable::wrap_response(response, app, identity.as_ref()),
+    }
 }
 
 /// Authenticates and authorizes the client. Returns `None` if authentication is disabled or the
@@ -148,19 +153,20 @@ async fn authorize(
     headers: &HeaderMap,
 ) -> Result<Option<ClientIdentity>, Problem> {
     let app = &connection.server.app;
-    let (Some(access), Some(_)) = (&app.access, permission.role()) else {
+    let access = &app.access;
+    if permission.role().is_none() || !access.is_required(app.store.get()) {
         return Ok(None);
-    };
-    let (token, certificate) = (find_token(headers), connection.certificate());
-    let identity = access.authenticate(token, certificate, record.address, &app.store).await?;
+    }
+    let (secret, certificate) = (find_secret(headers), connection.certificate());
+    let identity = access.authenticate(secret, certificate, record.address, &app.store).await?;
     record.principal = Some(Arc::clone(&identity.principal));
     permission.check(access, &identity, uri, headers)?;
     Ok(Some(identity))
 }
 
-/// Returns the token in `Authorization`. It is empty, and so invalid, for any scheme but
-/// `Bearer`.
-fn find_token(headers: &HeaderMap) -> PresentedToken<'_> {
+/// Returns the secret in `Authorization`. Any scheme but `Bearer` and `Basic` gives an empty, and so
+/// invalid, token.
+fn find_secret(headers: &HeaderMap) -> PresentedSecret<'_> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let Some(value) = values.next() else {
         return Ok(None);
@@ -169,9 +175,20 @@ fn find_token(headers: &HeaderMap) -> PresentedToken<'_> {
         // A proxy may have checked a different header than this node would.
         return Err("Authorization: the header must appear only once");
     }
-    let parts = value.to_str().ok().and_then(|text| text.split_once(' '));
-    let bearer = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-    Ok(Some(bearer.map_or("", |(_, token)| token)))
+    Ok(Some(match value.to_str().ok().and_then(|text| text.split_once(' ')) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Secret::Token(token),
+        Some((scheme, pair)) if scheme.eq_ignore_ascii_case("basic") => {
+            parse_basic(pair).ok_or("Authorization: Basic requires USER:PASSWORD in Base64")?
+        }
+        _ => Secret::Token(""),
+    }))
+}
+
+/// Parses the credentials of RFC 7617.
+fn parse_basic(encoded: &str) -> Option<Secret<'_>> {
+    let pair = String::from_utf8(BASE64.decode(encoded.trim()).ok()?).ok()?;
+    let (user, password) = pair.split_once(':')?;
+    Some(Secret::Password { user: user.to_owned(), password: password.into() })
 }
 
 /// Returns the `Cache-Control` value. Caches may store a response that has an entity tag, but must

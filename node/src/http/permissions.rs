@@ -2,6 +2,7 @@
 //! [`routes`](crate::http::routes).
 
 use axum::http::{HeaderMap, Uri};
+use hearth_raft::KeyRange;
 
 use crate::http::extract::path;
 use crate::http::extract::preconditions::parse_fences;
@@ -69,29 +70,26 @@ impl Permission {
         if let Some(role) = self.role() {
             access.check_role(identity, role)?;
         }
-        if !identity.grant.prefixes.is_empty() {
-            // The result of a fenced write reveals whether the lock is held, and with which token.
-            parse_fences(headers)?
-                .iter()
-                .try_for_each(|fence| access.check_prefix(identity, "If-Fence", &fence.lock))?;
+        if identity.permissions.is_none() {
+            return Ok(());
         }
-        match self {
-            Self::Keys(_, source) if !identity.grant.prefixes.is_empty() => match source {
-                KeySource::Key => access.check_prefix(identity, "key", &path::key(uri)?),
-                KeySource::Name => access.check_prefix(identity, "name", &path::name(uri)?),
-                KeySource::Lock => access.check_prefix(identity, "name", &path::lock(uri)?),
-                KeySource::Prefix => access.check_prefix(
-                    identity,
-                    "prefix",
-                    &first_value(uri, "prefix")?.unwrap_or_default(),
-                ),
-                KeySource::Range => {
-                    let Selection { field, range } = Selection::from_query(uri)?;
-                    access.check_range(identity, field, &range)
-                }
-                KeySource::Body => Ok(()),
-            },
-            _ => Ok(()),
+        // The result of a fenced write reveals whether the lock is held, and with which token.
+        for fence in parse_fences(headers)? {
+            access.check_range(identity, Role::Read, "If-Fence", &KeyRange::single(fence.lock))?;
         }
+        let Self::Keys(role, source) = self else { return Ok(()) };
+        let (field, range) = match source {
+            KeySource::Key => ("key", KeyRange::single(&*path::key(uri)?)),
+            KeySource::Name => ("name", KeyRange::single(&*path::name(uri)?)),
+            KeySource::Lock => ("name", KeyRange::single(&*path::lock(uri)?)),
+            KeySource::Prefix => {
+                ("prefix", KeyRange::prefix(&*first_value(uri, "prefix")?.unwrap_or_default()))
+            }
+            KeySource::Range => Selection::from_query(uri).map(|it| (it.field, it.range))?,
+            KeySource::Body => return Ok(()),
+        };
+        access.check_range(identity, role, field, &range)?;
+        // The response to a write can reveal data, such as the value of a counter.
+        access.check_range(identity, Role::Read, field, &range)
     }
 }

@@ -20,17 +20,17 @@ use crate::request::app::App;
 struct RevocableBody {
     body: Body,
     app: Arc<App>,
-    identity: ClientIdentity,
+    identity: Option<ClientIdentity>,
     /// Wakes an idle body for the next check.
     revalidation_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl RevocableBody {
-    fn wrap(body: Body, app: &Arc<App>, identity: &ClientIdentity) -> Body {
+    fn wrap(body: Body, app: &Arc<App>, identity: Option<&ClientIdentity>) -> Body {
         Body::new(Self {
             body,
             app: Arc::clone(app),
-            identity: identity.clone(),
+            identity: identity.cloned(),
             revalidation_timer: None,
         })
     }
@@ -42,7 +42,7 @@ pub(super) fn wrap_request(request: Request, app: &Arc<App>, identity: &ClientId
     if request.body().is_end_stream() {
         return request;
     }
-    request.map(|body| RevocableBody::wrap(body, app, identity))
+    request.map(|body| RevocableBody::wrap(body, app, Some(identity)))
 }
 
 /// Wraps the body of `response` so that it is aborted when the credentials of `identity` become
@@ -50,7 +50,7 @@ pub(super) fn wrap_request(request: Request, app: &Arc<App>, identity: &ClientId
 pub(super) fn wrap_response(
     response: Response,
     app: &Arc<App>,
-    identity: &ClientIdentity,
+    identity: Option<&ClientIdentity>,
 ) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
@@ -67,7 +67,7 @@ impl HttpBody for RevocableBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
-        if frame.is_pending() {
+        if frame.is_pending() && self.identity.is_some() {
             let idle = self
                 .revalidation_timer
                 .get_or_insert_with(|| Box::pin(sleep(REVALIDATION_INTERVAL)));
@@ -75,15 +75,10 @@ impl HttpBody for RevocableBody {
             self.revalidation_timer = None;
             cx.waker().wake_by_ref();
         }
-        match self
-            .app
-            .access
-            .as_ref()
-            .map(|access| access.revalidate(&self.identity, self.app.store.get()))
-        {
+        match self.app.access.revalidate(self.identity.as_ref(), self.app.store.get()) {
             // An error, because a regular end would make a partial body look complete.
-            Some(Err(error)) => Poll::Ready(Some(Err(axum::Error::new(error)))),
-            _ => frame,
+            Err(error) => Poll::Ready(Some(Err(axum::Error::new(error)))),
+            Ok(()) => frame,
         }
     }
 

@@ -53,7 +53,7 @@ pub(crate) fn service(
 ) -> anyhow::Result<server::Service> {
     let mut endpoints = routes::all()?;
     // Rendering would slow down every start, and most nodes are never asked for the document.
-    let requires_auth = app.access.is_some();
+    let requires_auth = app.access.is_configured;
     let render = move || Ok(openapi::render_json(&routes::all()?, requires_auth)?.into());
     app.openapi_document.get_or_init(|| LazyDocument::new(Box::new(render)));
     let node_name = HeaderValue::from_str(&app.name)?;

@@ -6,7 +6,10 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use axum::http::HeaderValue;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
 use prometheus::Registry;
 
@@ -19,7 +22,7 @@ use crate::request::buffers::Buffers;
 use crate::request::denials::DenialLimiter;
 use crate::request::diagnostics::Diagnostics;
 use crate::request::metrics::HttpMetrics;
-use crate::request::problem::Problem;
+use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
 use crate::request::streams::Streams;
 
@@ -27,6 +30,8 @@ use crate::request::streams::Streams;
 pub(crate) const ETCD_URL_TOPIC: &str = "etcd_url";
 /// Topic of the member RPC that returns its [`EtcdLimits`](crate::limits::EtcdLimits) in JSON.
 pub(crate) const ETCD_LIMITS_TOPIC: &str = "etcd_limits";
+/// Upper bound on the size of a scrape response.
+const SCRAPE_BYTES_MAX: usize = 256 * 1024;
 /// The capacity of [`App::diagnostic_buffers`].
 const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 
@@ -59,8 +64,7 @@ pub(crate) struct App {
     pub(crate) denial_limiter: DenialLimiter,
     /// Set once shutdown has been requested.
     pub(crate) stopping: AtomicBool,
-    /// Authentication and authorization, or `None` if they are disabled.
-    pub(crate) access: Option<AccessControl>,
+    pub(crate) access: AccessControl,
     /// The endpoints that never touch the store.
     pub(crate) compute: Compute,
     /// Detects ongoing writes, which take priority over compute requests.
@@ -88,7 +92,7 @@ type Rendered = anyhow::Result<Bytes>;
 impl App {
     pub(crate) fn new(
         name: String,
-        access: Option<AccessControl>,
+        access: AccessControl,
         compute: Compute,
         streams: Streams,
         diagnostics: Diagnostics,
@@ -134,6 +138,25 @@ impl App {
             }
             _ => CpuPriority::Immediate,
         }
+    }
+
+    /// Updates the gauges that are computed on demand, and encodes all metrics as text.
+    pub(crate) fn encode_metrics(&self) -> Result<String, prometheus::Error> {
+        if let Some(store) = self.store.get() {
+            store.refresh_metrics();
+            self.http_metrics.update_gauges(store);
+            self.access.update_expiry_metric(store);
+        }
+        registry::encode(&self.registry)
+    }
+
+    /// Returns the response to a scrape by `principal`.
+    pub(crate) async fn scrape(&self, principal: Option<&str>) -> Result<Response, Problem> {
+        let reservation = self.diagnostic_buffers.reserve(principal, SCRAPE_BYTES_MAX).await?;
+        let text =
+            self.encode_metrics().map_err(|it| Problem::new(Code::Internal, it.to_string()))?;
+        let body = reservation.into_body(text.into());
+        Ok(([(CONTENT_TYPE, registry::CONTENT_TYPE)], body).into_response())
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -21,7 +21,7 @@ use crate::request::buffers::{ConnectionShare, Requester, Reservation};
 use crate::request::pacer::{BulkPermit, Cost};
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
-use crate::security::grant::Role;
+use crate::security::grant::{Role, covers};
 
 /// Delay before a patient write is offered again to a leader that is at `raft.proposals_max`.
 const BUSY_LEADER_DELAY: Duration = Duration::from_millis(10);
@@ -98,60 +98,76 @@ impl Caller {
 
     /// Returns the store, or 503 if it does not open in time.
     pub(crate) async fn store(&self) -> Result<&AdmissionGate, Problem> {
-        self.app.store().await
+        if let Some(store) = self.app.store.get() {
+            return Ok(store);
+        }
+        // Only the store knows whether anonymous clients are admitted.
+        let store = self.app.store().await?;
+        self.revalidate().map(|()| store)
     }
 
     /// Fails with 401 if this node knows that the credentials are no longer valid.
     pub(crate) fn revalidate(&self) -> Result<(), Problem> {
-        let (Some(credentials), Some(access)) = (&self.identity, &self.app.access) else {
-            return Ok(());
-        };
-        access
-            .revalidate(credentials, self.app.store.get())
-            .map_err(|error| Problem::new(Code::Unauthenticated, error.to_string()))
+        let checked = self.app.access.revalidate(self.identity.as_ref(), self.app.store.get());
+        checked.map_err(|error| Problem::new(Code::Unauthenticated, error.to_string()))
     }
 
     /// Fails with 401 if the credentials were revoked before this call, on any node. It guards the
     /// actions that bypass the state machine.
     pub(crate) async fn revalidate_with_leader(&self) -> Result<(), Problem> {
-        if self.principal().is_some_and(|principal| principal.token_id.is_some()) {
-            self.store().await?.linearizable_view(self.requester()).await?;
+        let store = self.store().await?;
+        let has_users = !store.accounts().users.is_empty();
+        if self.principal().map_or(has_users, |principal| principal.token_id.is_some()) {
+            store.linearizable_view(self.requester()).await?;
         }
         self.revalidate()
     }
 
-    /// Fails with 403 unless the principal may access all `keys`. Each key is paired with its field
-    /// name.
+    /// Fails with 403 unless the principal may read and write all `keys`. Each key is paired with
+    /// its field name.
     pub(crate) fn authorize_keys<'a, F: AsRef<str>>(
         &self,
         keys: impl IntoIterator<Item = (F, &'a str)>,
     ) -> Result<(), Problem> {
-        let (Some(credentials), Some(access)) = (&self.identity, &self.app.access) else {
-            return Ok(());
-        };
-        if credentials.grant.prefixes.is_empty() {
+        if self.has_all_keys() {
             return Ok(());
         }
-        keys.into_iter()
-            .try_for_each(|(field, key)| access.check_prefix(credentials, field.as_ref(), key))
+        keys.into_iter().try_for_each(|(field, key)| {
+            let range = KeyRange::single(key);
+            self.authorize_range(Role::Write, field.as_ref(), &range)?;
+            self.authorize_range(Role::Read, field.as_ref(), &range)
+        })
+    }
+
+    /// Returns whether the principal's role applies to all keys.
+    pub(crate) fn has_all_keys(&self) -> bool {
+        self.identity.as_ref().is_none_or(|identity| identity.permissions.is_none())
     }
 
     /// Fails with 403 unless the principal has at least `role`.
     pub(crate) fn authorize_role(&self, role: Role) -> Result<(), Problem> {
-        match (&self.app.access, &self.identity) {
-            (None, _) => Ok(()),
-            (Some(access), Some(identity)) => access.check_role(identity, role),
-            (Some(_), None) => Err(not_authenticated()),
+        match &self.identity {
+            Some(identity) => self.app.access.check_role(identity, role),
+            None if self.app.access.is_configured => Err(not_authenticated()),
+            None => Ok(()),
         }
     }
 
-    /// Fails with 403 unless `range` lies within one of the principal's prefixes.
-    pub(crate) fn authorize_range(&self, field: &str, range: &KeyRange) -> Result<(), Problem> {
-        match (&self.app.access, &self.identity) {
-            (None, _) => Ok(()),
-            (Some(access), Some(identity)) => access.check_range(identity, field, range),
-            (Some(_), None) => Err(not_authenticated()),
+    /// Fails with 403 unless the principal has the role `access`, and that access to `range`.
+    pub(crate) fn authorize_range(
+        &self,
+        access: Role,
+        field: &str,
+        range: &KeyRange,
+    ) -> Result<(), Problem> {
+        self.authorize_role(access)?;
+        let Some(identity) = &self.identity else { return Ok(()) };
+        if identity.permissions.as_ref().is_none_or(|granted| covers(granted, access, range)) {
+            return Ok(());
         }
+        // A stream may be older than the permission.
+        let current = self.app.store.get().and_then(|store| identity.refreshed(&store.accounts()));
+        self.app.access.check_range(current.as_ref().unwrap_or(identity), access, field, range)
     }
 
     /// Returns whether the principal may use a session that was created by `owner`.

@@ -13,7 +13,8 @@ use crate::request::rejections::RejectionCounters;
 
 /// The values of the `method` label. Clients can invent methods, so all others share one value to
 /// limit cardinality.
-const METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "other"];
+const METHODS: [&str; 8] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "other", "etcd"];
+const ETCD_METHOD: usize = 7;
 
 /// The statuses whose counters are cached, most frequent first.
 const STATUSES: [u16; 22] = [
@@ -45,7 +46,11 @@ pub(crate) struct HttpMetrics {
 impl HttpMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let requests = IntCounterVec::new(
-            Opts::new("hearth_http_requests_total", "Number of completed requests."),
+            Opts::new(
+                "hearth_http_requests_total",
+                "Number of completed requests. A call of the etcd API has the method etcd, its name as \
+                 the route, and the equivalent HTTP status.",
+            ),
             &["method", "route", "status"],
         )?;
         // `rate()` ignores the value of a series' first sample, so alerts use these counters, which
@@ -146,7 +151,15 @@ impl RouteMetrics {
 
     /// Records one response. `method` is `None` if the request could not be parsed that far.
     pub(crate) fn record(&self, method: Option<&Method>, status: StatusCode, elapsed: Duration) {
-        let method = method_index(method);
+        self.record_at(method_index(method), status, elapsed);
+    }
+
+    /// Records one call of the etcd API.
+    pub(crate) fn record_call(&self, status: StatusCode, elapsed: Duration) {
+        self.record_at(ETCD_METHOD, status, elapsed);
+    }
+
+    fn record_at(&self, method: usize, status: StatusCode, elapsed: Duration) {
         let handles = self.handles(method);
         if let Some(responses) = &self.responses {
             responses[class_index(status)].inc();

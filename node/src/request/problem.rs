@@ -130,6 +130,10 @@ impl Problem {
         (self.code, self.detail.into_owned())
     }
 
+    pub(crate) fn detail(&self) -> &str {
+        &self.detail
+    }
+
     /// Returns the error code.
     pub(crate) fn code(&self) -> Code {
         self.code
@@ -182,7 +186,7 @@ impl From<Rejection> for Problem {
     fn from(rejection: Rejection) -> Self {
         let detail = rejection.to_string();
         match rejection {
-            Rejection::TokenRevoked | Rejection::TokenExpired => {
+            Rejection::TokenRevoked | Rejection::TokenExpired | Rejection::AccessChanged => {
                 Self::new(Code::Unauthenticated, detail)
             }
             Rejection::ForeignSession(_) => Self::new(Code::Forbidden, detail),

@@ -37,11 +37,13 @@ pub(crate) struct RequestRecord<'a> {
 
 /// How a request ended.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Completion {
+pub(crate) struct Completion<'a> {
     /// The HTTP status, or its equivalent for a gRPC call.
     pub(crate) status: StatusCode,
     /// The error code, if the request failed with one.
     pub(crate) code: Option<Code>,
+    /// The cause of the failure. It is logged only for a denial.
+    pub(crate) reason: &'a str,
     /// The limit that the request exceeded, if any.
     pub(crate) limit: Option<Limit>,
     pub(crate) requested_wait: RequestedWait,
@@ -79,7 +81,7 @@ impl<'a> RequestRecord<'a> {
         &self,
         app: &App,
         throttle: &Throttle,
-        completion: Completion,
+        completion: Completion<'_>,
     ) -> Duration {
         self.audit_outcome(app, completion);
         app.http_metrics.rejections.record(completion.limit);
@@ -110,7 +112,8 @@ impl<'a> RequestRecord<'a> {
 
     /// Writes the audit line if the request is audited or, subject to a rate limit, was denied. A
     /// stream may be denied after its request has finished.
-    pub(crate) fn audit_outcome(&self, app: &App, Completion { status, code, .. }: Completion) {
+    pub(crate) fn audit_outcome(&self, app: &App, completion: Completion<'_>) {
+        let Completion { status, code, reason, .. } = completion;
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         if let Some(object) = self.take_audit_object() {
             let result = match status {
@@ -119,12 +122,12 @@ impl<'a> RequestRecord<'a> {
                 StatusCode::GATEWAY_TIMEOUT => "unknown",
                 _ => "failure",
             };
-            self.log_audit(Some(&object), result, Some(status), None);
+            self.log_audit(Some(&object), result, Some(status), is_denied.then_some(reason), None);
         } else if (is_denied || code == Some(Code::TooManyAttempts))
             && let Some(suppressed) = app.denial_limiter.admit(Instant::now())
         {
             let suppressed = Some(suppressed).filter(|count| *count > 0);
-            self.log_audit(None, "denied", Some(status), suppressed);
+            self.log_audit(None, "denied", Some(status), Some(reason), suppressed);
         }
     }
 
@@ -138,6 +141,7 @@ impl<'a> RequestRecord<'a> {
         object: Option<&str>,
         result: &str,
         status: Option<StatusCode>,
+        reason: Option<&str>,
         suppressed: Option<u64>,
     ) {
         tracing::info!(
@@ -148,6 +152,7 @@ impl<'a> RequestRecord<'a> {
             object,
             result,
             status = status.map(|status| status.as_u16()),
+            reason,
             request_id = self.request_id,
             suppressed,
             "audit"
@@ -159,7 +164,7 @@ impl Drop for RequestRecord<'_> {
     /// A client that disconnects cancels the handler, but its action may still be applied.
     fn drop(&mut self) {
         if let Some(object) = self.take_audit_object() {
-            self.log_audit(Some(&object), "unknown", None, None);
+            self.log_audit(Some(&object), "unknown", None, None, None);
         }
     }
 }

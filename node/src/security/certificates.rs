@@ -11,7 +11,7 @@ use x509_parser::error::X509Error;
 use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
 use x509_parser::parse_x509_certificate;
 
-use crate::security::grant::Grant;
+use crate::security::grant::Role;
 
 /// Returns the expiry time of a certificate.
 ///
@@ -145,31 +145,25 @@ fn check_validity_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()
     Ok(())
 }
 
-/// Returns the identity and role in a client certificate. The common name (CN) is the client's
-/// name, and an organisational unit (OU) is its role.
+/// The subject of a client certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ClientSubject {
+    /// The common name (CN).
+    pub(crate) name: Option<String>,
+    /// The role that an organisational unit (OU) names.
+    pub(crate) role: Option<Role>,
+}
+
+/// Returns the subject of a client certificate.
 ///
 /// # Errors
-/// Returns a message that states which attribute the subject is missing.
-pub(crate) fn client_grant(certificate: &CertificateDer<'_>) -> Result<Grant, String> {
-    let parsed = parse_x509_certificate(certificate);
-    let (_, certificate) =
-        parsed.map_err(|error| format!("cannot parse the certificate: {error}"))?;
+/// Fails if the certificate cannot be parsed.
+pub(crate) fn client_subject(certificate: &CertificateDer<'_>) -> anyhow::Result<ClientSubject> {
+    let certificate = parse(certificate)?;
     let subject = certificate.subject();
-    let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| {
-        value.as_str().ok().map(str::to_owned)
-    };
-    let name = subject
-        .iter_common_name()
-        .find_map(text)
-        .ok_or("the certificate subject has no common name (CN)")?;
-    let mut units = subject.iter_organizational_unit().filter_map(text);
-    let role = units.find_map(|unit| unit.parse().ok()).ok_or_else(|| {
-        format!(
-            "the subject of {name} has no organisational unit (OU) that names a role: read, write \
-             or admin"
-        )
-    })?;
-    Ok(Grant { name, role, prefixes: Vec::new() })
+    let name = subject.iter_common_name().find_map(|it| it.as_str().ok());
+    let role = subject.iter_organizational_unit().find_map(|it| it.as_str().ok()?.parse().ok());
+    Ok(ClientSubject { name: name.filter(|it| !it.is_empty()).map(str::to_owned), role })
 }
 
 #[cfg(test)]
@@ -239,23 +233,16 @@ mod tests {
     #[test]
     fn reads_name_and_role_from_subject() {
         let (cn, ou) = (DnType::CommonName, DnType::OrganizationalUnitName);
-        let good = certificate(&[(cn.clone(), "alice"), (ou.clone(), "write")]);
-        assert_eq!(
-            client_grant(&good),
-            Ok(Grant { name: "alice".into(), role: Role::Write, prefixes: vec![] })
-        );
-        assert_eq!(
-            humantime::format_rfc3339(expires_at(&good).unwrap()).to_string(),
-            "2040-01-02T00:00:00Z"
-        );
-        for (subject, expected) in [
-            (vec![(ou.clone(), "admin")], "no common name"),
-            (vec![(cn.clone(), "alice")], "alice has no organisational unit"),
-            (vec![(cn, "alice"), (ou, "root")], "read, write or admin"),
+        for (subject, name, role) in [
+            (vec![(cn.clone(), "alice"), (ou.clone(), "write")], Some("alice"), Some(Role::Write)),
+            (vec![(ou.clone(), "admin")], None, Some(Role::Admin)),
+            (vec![(cn, "alice"), (ou, "root")], Some("alice"), None),
         ] {
-            let reason = client_grant(&certificate(&subject)).unwrap_err();
-            assert!(reason.contains(expected), "{reason}");
+            let (certificate, name) = (certificate(&subject), name.map(str::to_owned));
+            assert_eq!(client_subject(&certificate).unwrap(), ClientSubject { name, role });
+            let expiry = humantime::format_rfc3339(expires_at(&certificate).unwrap());
+            assert_eq!(expiry.to_string(), "2040-01-02T00:00:00Z");
         }
-        assert!(client_grant(&CertificateDer::from(vec![1, 2, 3])).is_err());
+        assert!(client_subject(&CertificateDer::from(vec![1, 2, 3])).is_err());
     }
 }

@@ -26,6 +26,8 @@ const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 pub(crate) struct SecurityFiles {
     pub(crate) https: Option<HttpsFiles>,
     pub(crate) tokens: Option<PathBuf>,
+    /// Whether client certificates are treated as etcd treats them.
+    pub(crate) client_cert_auth: bool,
     pub(crate) peers: Option<PeerFiles>,
     /// Whether plaintext peer connections are also allowed, both incoming and outgoing.
     pub(crate) peer_allow_plaintext: bool,

@@ -1,7 +1,8 @@
-//! Roles and key prefixes granted to an authenticated client.
+//! What a principal may do: its [`Role`] selects the endpoints, and its permissions the keys. The
+//! permissions of a token follow from its prefixes, and those of a user from its named roles.
 
 pub(crate) use hearth_api::tokens::Role;
-use hearth_raft::KeyRange;
+use hearth_raft::{KeyRange, Permission};
 use serde::{Deserialize, Serialize};
 
 /// A client's name and permissions.
@@ -16,17 +17,27 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
-    /// Returns whether the grant covers `key` and everything that starts with it.
-    pub(crate) fn covers(&self, key: &str) -> bool {
-        self.prefixes.is_empty()
-            || self.prefixes.iter().any(|prefix| key.starts_with(prefix.as_str()))
+    /// Returns the permissions on keys, or `None` if the role applies to all keys.
+    pub(crate) fn permissions(&self) -> Option<Vec<Permission>> {
+        let can_write = self.role >= Role::Write;
+        let permit = |it| Permission { range: KeyRange::prefix(it), can_read: true, can_write };
+        (!self.prefixes.is_empty()).then(|| self.prefixes.iter().map(permit).collect())
     }
+}
 
-    /// Returns whether the grant covers every key that `range` could contain.
-    pub(crate) fn covers_range(&self, range: &KeyRange) -> bool {
-        self.prefixes.is_empty()
-            || self.prefixes.iter().any(|prefix| KeyRange::prefix(prefix).includes(range))
+/// Returns whether `permissions` together allow `access`, which is `Read` or `Write`, to every key
+/// that `range` could contain.
+pub(crate) fn covers(permissions: &[Permission], access: Role, range: &KeyRange) -> bool {
+    let allows = |it: &&Permission| if access == Role::Read { it.can_read } else { it.can_write };
+    // No key is empty.
+    let mut next: &[u8] = if range.start.is_empty() { b"\0" } else { &range.start };
+    while let Some(found) = permissions.iter().filter(allows).find(|it| it.range.contains(next)) {
+        match &found.range.end {
+            Some(end) if range.end.as_ref().is_none_or(|needed| end < needed) => next = end,
+            _ => return true,
+        }
     }
+    false
 }
 
 #[cfg(test)]
@@ -50,13 +61,13 @@ mod tests {
             role: Role::Read,
             prefixes: prefixes.iter().map(|prefix| (*prefix).to_owned()).collect(),
         };
-        assert!(grant(&[]).covers(""));
-        let app = grant(&["app/", "lib/"]);
+        assert_eq!(grant(&[]).permissions(), None);
+        let app = grant(&["app/", "lib/", "y", "z"]).permissions().unwrap();
         for (key, is_covered) in
             [("app/", true), ("lib/x", true), ("app", false), ("", false), ("xapp/", false)]
         {
-            assert_eq!(app.covers(key), is_covered, "{key}");
-            assert_eq!(app.covers_range(&KeyRange::prefix(key)), is_covered, "{key}");
+            assert!(!covers(&app, Role::Write, &KeyRange::single(key)), "{key}");
+            assert_eq!(covers(&app, Role::Read, &KeyRange::prefix(key)), is_covered, "{key}");
         }
         for (start, end, is_covered) in [
             ("app/", Some("app0"), true),
@@ -65,10 +76,11 @@ mod tests {
             ("app", Some("app/b"), false),
             ("app/a", Some("lib/b"), false),
             ("lib/a", None, false),
+            ("ya", Some("zb"), true),
         ] {
             let (start, end) = (start.into(), end.map(Into::into));
             let range = KeyRange { start, end };
-            assert_eq!(app.covers_range(&range), is_covered, "{range:?}");
+            assert_eq!(covers(&app, Role::Read, &range), is_covered, "{range:?}");
         }
     }
 }

@@ -10,8 +10,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::security::certificates;
-use crate::security::grant::Grant;
+use crate::security::certificates::{ClientSubject, client_subject, expires_at};
 
 /// First byte of a TLS connection. No HTTP request starts with it.
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
@@ -22,12 +21,12 @@ const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// removed is verified again.
 pub(crate) struct HttpsAcceptor(ArcSwap<ServerConfig>);
 
-/// Result of client certificate authentication: `None` without a certificate, otherwise the grant
+/// Result of client certificate authentication: `None` without a certificate, otherwise its subject
 /// and expiry time, or the reason why the certificate is unusable.
 ///
 /// The handshake checks the expiry time, but a connection or a resumed session may outlive the
 /// certificate.
-pub(crate) type ClientCertIdentity = Option<Result<(Arc<Grant>, SystemTime), String>>;
+pub(crate) type ClientCertIdentity = Option<Result<(Arc<ClientSubject>, SystemTime), String>>;
 
 impl HttpsAcceptor {
     pub(crate) fn new(config: Arc<ServerConfig>) -> Self {
@@ -59,11 +58,8 @@ impl HttpsAcceptor {
     ) -> io::Result<(TlsStream<TcpStream>, ClientCertIdentity)> {
         let stream = TlsAcceptor::from(self.0.load_full()).accept(stream).await?;
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let identity = presented.map(|certificate| {
-            let expiry =
-                certificates::expires_at(certificate).map_err(|error| error.to_string())?;
-            Ok((Arc::new(certificates::client_grant(certificate)?), expiry))
-        });
+        let identify = |it| anyhow::Ok((Arc::new(client_subject(it)?), expires_at(it)?));
+        let identity = presented.map(|it| identify(it).map_err(|error| error.to_string()));
         Ok((stream, identity))
     }
 }

@@ -1,7 +1,7 @@
 //! Authentication of clients and peers, as configured by the `security` settings.
 //!
 //! **Overview.** [`files`] reads the credentials, and [`Security`] provides them to their users:
-//! [`https`] for client connections, [`tokens`] for client requests, and
+//! [`https`] for client connections, [`tokens`] and [`passwords`] for client requests, and
 //! `hearth_raft::PeerSecurity` for peers. When any file changes, all files are reloaded. Existing
 //! connections stay open, and new ones use the new credentials. An invalid file is logged, and its
 //! previous version stays in use.
@@ -12,6 +12,7 @@ pub(crate) mod certificates;
 pub(crate) mod files;
 pub(crate) mod grant;
 pub(crate) mod https;
+pub(crate) mod passwords;
 pub(crate) mod tokens;
 
 use std::sync::Arc;
@@ -37,7 +38,7 @@ const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The node's loaded certificates, tokens and secrets.
 pub(crate) struct Security {
-    files: SecurityFiles,
+    pub(crate) files: SecurityFiles,
     /// `None` if HTTP is served in plaintext.
     pub(crate) https: Option<Arc<HttpsAcceptor>>,
     /// `None` if no token file is configured.

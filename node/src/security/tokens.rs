@@ -178,6 +178,11 @@ impl TokenList {
         Ok(Self { tokens: list, certificates: file.certificate })
     }
 
+    /// Returns the lowest role that the file states for the certificates with this common name.
+    pub(crate) fn certificate_role(&self, name: &str) -> Option<Role> {
+        self.certificates.iter().filter(|it| it.name == name).filter_map(|it| it.role).min()
+    }
+
     /// Returns whether the client certificates with this common name are revoked.
     pub(crate) fn is_certificate_revoked(&self, name: &str) -> bool {
         self.certificates.iter().any(|entry| entry.revoked && entry.name == name)

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tower::Service;
 
 use crate::request::buffers::ConnectionShare;
+use crate::request::record::{Completion, RequestRecord};
 use crate::request::throttle::Throttle;
 use crate::security::https::ClientCertIdentity;
 use crate::server::Server;
@@ -128,6 +129,17 @@ impl Connection {
     /// Returns the client's address, which a trusted proxy may have put in `headers`.
     pub(crate) fn client_address(&self, headers: &HeaderMap) -> IpAddr {
         self.server.proxies.client_address(self.client, headers)
+    }
+
+    /// Logs a TLS handshake that failed because of the client's certificate.
+    pub(super) fn audit_handshake(&self, error: &std::io::Error) {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        if let Some(rustls::Error::InvalidCertificate(_)) = cause {
+            let (status, reason) = (axum::http::StatusCode::UNAUTHORIZED, &error.to_string());
+            let denial = Completion { status, reason, ..Completion::default() };
+            RequestRecord::new("-", self.client, "TLS", "handshake")
+                .audit_outcome(&self.server.app, denial);
+        }
     }
 
     /// Returns the result of verifying the client certificate.

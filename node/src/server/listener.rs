@@ -153,7 +153,11 @@ async fn handshake_and_serve(
     let handshake_timeout = connection.server.limits.header_timeout.min(connection.idle_timeout());
     let handshake = async {
         if HttpsAcceptor::is_tls(&stream).await? {
-            return https.accept(stream).await.map(Some);
+            return https
+                .accept(stream)
+                .await
+                .map(Some)
+                .inspect_err(|it| connection.audit_handshake(it));
         }
         stream.write_all(connection.server.tls_required_response().as_bytes()).await?;
         stream.shutdown().await?;

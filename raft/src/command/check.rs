@@ -9,6 +9,7 @@ use std::num::NonZeroU64;
 
 use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
 use crate::command::Command;
+use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts, USER_MARKER};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::key::Key;
 use crate::command::level::{LEVEL_8, LEVEL_OLDEST};
@@ -92,7 +93,12 @@ impl Command {
         idempotency.iter().try_for_each(Idempotency::check)?;
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         let (level, op) = (op.required_level(), op.into_op(self.bytes()));
-        if context.read_bytes_max <= TXN_READ_BYTES_MAX && op.check(&OLDEST_LIMITS).is_ok() {
+        let credential = context.principal.as_ref().and_then(|it| it.token_id.as_ref());
+        let is_user = credential.is_some_and(|id| id.starts_with(USER_MARKER));
+        if !is_user
+            && context.read_bytes_max <= TXN_READ_BYTES_MAX
+            && op.check(&OLDEST_LIMITS).is_ok()
+        {
             return Ok((level, op));
         }
         op.check(&LEVEL_8_LIMITS)?;
@@ -160,7 +166,7 @@ impl OpV1<'_> {
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }
             | Self::Compact { .. } => LEVEL_OLDEST,
-            Self::CompactWithDeletions { .. } => LEVEL_8,
+            Self::CompactWithDeletions { .. } | Self::SetAccounts(_) => LEVEL_8,
         }
     }
 }
@@ -222,6 +228,12 @@ impl Op {
                 check_text("id", id, NAME_BYTES_MAX)?;
                 check_text("name", name, NAME_BYTES_MAX)?;
                 check_put(limits, id.as_bytes(), data, "", *ttl_ms)
+            }
+            Self::SetAccounts(data) => {
+                check_max("accounts", data.len(), ACCOUNTS_BYTES_MAX)?;
+                let invalid =
+                    |error: CodecError| InvalidCommand::new("accounts", error.to_string());
+                Accounts::decode(data).map(drop).map_err(invalid)
             }
             Self::RevokeToken { name_or_id } => check_text("token", name_or_id, NAME_BYTES_MAX),
         }
@@ -305,6 +317,11 @@ fn check_imported_key(limits: &Limits, key: &Key) -> CheckResult {
         return Err(InvalidCommand::new("key", "must not be an internal key"));
     }
     check_text("key", key, limits.key_bytes)
+}
+
+/// Checks a key from another store that bypasses the log.
+pub(crate) fn check_restored_entry(entry: &KeyValue) -> CheckResult {
+    check_imported_entry(&LEVEL_8_LIMITS, entry)
 }
 
 fn check_imported_entry(limits: &Limits, entry: &KeyValue) -> CheckResult {

@@ -41,8 +41,8 @@ pub struct Principal {
     /// The principal's name, which identifies the owner of sessions, idempotency keys and budget
     /// shares.
     pub name: String,
-    /// The ID of its replicated token. `None` for credentials that a node verifies from its own
-    /// configuration: certificates and token files.
+    /// The ID of its replicated token or [user](crate::Accounts::credential_id). `None` for
+    /// credentials that a node verifies from its own configuration: certificates and token files.
     pub token_id: Option<String>,
     /// Whether the principal may use only its own sessions.
     pub restricted: bool,

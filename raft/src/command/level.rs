@@ -6,8 +6,8 @@
 /// Levels 1 to 6 belonged to unreleased builds and must not be reused. Release 0.2.0 has level 7.
 pub(crate) const LEVEL_OLDEST: u16 = 7;
 
-/// Adds larger keys, values, transactions and replies, range deletes of any number of keys, and
-/// compactions with a summary of their deletions.
+/// Adds larger keys, values, transactions and replies, range deletes of any number of keys,
+/// compactions with a summary of their deletions, and users and roles.
 pub(crate) const LEVEL_8: u16 = 8;
 
 /// The newest level that this build supports.

@@ -18,6 +18,7 @@
 //! The clock and the quota have fixed offsets, so the leader can set them in a command that another
 //! node encoded. Replicas then reach the same result regardless of their own clocks and settings.
 
+pub(crate) mod accounts;
 pub(crate) mod batch;
 pub(crate) mod check;
 pub(crate) mod context;

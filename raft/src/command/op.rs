@@ -44,7 +44,7 @@ pub const TXN_READ_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// cached.
 pub const CACHED_READ_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum number of sessions in a cluster.
-pub(crate) const SESSIONS_MAX: u64 = 100_000;
+pub const SESSIONS_MAX: u64 = 100_000;
 /// Maximum number of replicated tokens in a cluster.
 pub(crate) const TOKENS_MAX: usize = 1000;
 /// Maximum number of keys in a prefix delete, or in all ranges of a transaction together. Either is
@@ -213,6 +213,10 @@ pub enum Op {
         /// The name or the ID of the token.
         name_or_id: String,
     },
+    /// Replaces the users and roles with the result of [`Accounts::encode`](crate::Accounts::encode).
+    /// Fails with [`Reply::PreconditionFailed`](crate::Reply::PreconditionFailed) unless their
+    /// revision is the next one. Does not advance the store's revision.
+    SetAccounts(Bytes),
     /// Discards the history before a revision. Does not advance the revision.
     Compact {
         /// The oldest revision that stays readable.
@@ -334,6 +338,7 @@ impl Op {
             | Self::ExpireSession { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }
+            | Self::SetAccounts(_)
             | Self::Compact { .. } => Vec::new(),
         }
     }

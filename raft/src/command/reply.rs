@@ -120,6 +120,9 @@ pub enum Rejection {
         /// The store's revision.
         current: u64,
     },
+    /// The client has lost access since its request was authorized.
+    #[error("the client's password or permissions have changed. Authenticate again")]
+    AccessChanged,
 }
 
 /// Reason why a session or lock operation failed.

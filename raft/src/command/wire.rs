@@ -140,6 +140,7 @@ pub(super) enum OpV1<'a> {
         #[serde(with = "serde_bytes")]
         deletions: &'a [u8],
     },
+    SetAccounts(#[serde(with = "serde_bytes")] &'a [u8]),
 }
 
 impl<'a> From<&'a Op> for OpV1<'a> {
@@ -184,6 +185,7 @@ impl<'a> From<&'a Op> for OpV1<'a> {
                 Self::CreateToken { id, name, ttl_ms: *ttl_ms, data }
             }
             Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
+            Op::SetAccounts(data) => Self::SetAccounts(data),
             &Op::Compact { revision, ref deletions } => match &deletions[..] {
                 [] => Self::Compact { revision },
                 deletions => Self::CompactWithDeletions { revision, deletions },
@@ -277,6 +279,7 @@ impl<'a> OpV1<'a> {
             Self::RevokeToken { name_or_id } => {
                 Op::RevokeToken { name_or_id: name_or_id.to_owned() }
             }
+            Self::SetAccounts(data) => Op::SetAccounts(command.slice_ref(data)),
             Self::Compact { revision } => Op::compact(revision),
             Self::CompactWithDeletions { revision, deletions } => {
                 Op::Compact { revision, deletions: command.slice_ref(deletions) }

@@ -15,6 +15,9 @@ pub enum RecoveryError {
     /// The backup cannot be used.
     #[error(transparent)]
     Backup(#[from] BackupError),
+    /// Another store's snapshot cannot be read, or exceeds a limit.
+    #[error(transparent)]
+    Foreign(io::Error),
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),

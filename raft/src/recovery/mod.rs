@@ -3,10 +3,11 @@
 //! | Operation | Source | Result |
 //! |---|---|---|
 //! | [`restore`] | a backup | a new cluster with one member |
+//! | [`foreign`] | another store's snapshot | a new cluster with one member |
 //! | [`survivor`] | a node of a cluster that has lost its quorum | a new cluster with one member |
 //! | [`rejoin`] | a cluster that has a quorum | a new member that replaces a corrupt one |
 //!
-//! The first two share [`new_cluster`]. The new cluster has a new ID, so that nodes of the old one
+//! The first three share [`new_cluster`]. The new cluster has a new ID, so that nodes of the old one
 //! cannot join it by accident.
 //!
 //! **Revisions.** Clients may hold revisions and fencing tokens that are newer than the source
@@ -20,6 +21,7 @@
 //! atomically. See [`crate::storage::disk::staging_dir`].
 
 pub(crate) mod error;
+pub(crate) mod foreign;
 pub(crate) mod new_cluster;
 pub(crate) mod rejoin;
 pub(crate) mod restore;

@@ -13,7 +13,7 @@ use crate::clock::cluster_clock::{BootTime, wall_clock_ms};
 use crate::command::level::LEVEL_LATEST;
 use crate::command::reply::Reply;
 use crate::recovery::error::RecoveryError;
-use crate::state::auth::TOKEN_PREFIX;
+use crate::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
 use crate::state::contents::State;
 use crate::state::history::History;
 use crate::state::locks::lock_name_of_key;
@@ -132,8 +132,18 @@ impl StagedCluster {
     pub(crate) async fn commit(
         self,
         member: Member,
-        mut state: State,
+        state: State,
         tokens: TokenPolicy,
+    ) -> Result<NewCluster, RecoveryError> {
+        self.commit_with(member, state, |state| drop_transient(state, tokens)).await
+    }
+
+    /// Like [`StagedCluster::commit`], but `prune` decides what is kept.
+    pub(super) async fn commit_with(
+        self,
+        member: Member,
+        mut state: State,
+        prune: impl FnOnce(&mut State) -> RestoreCounts,
     ) -> Result<NewCluster, RecoveryError> {
         let io_error = RecoveryError::io_in(&self.data_dir);
         let (now_ms, source_revision) = (now_ms()?, state.revision());
@@ -141,7 +151,7 @@ impl StagedCluster {
         let (revision, is_clock_behind) =
             first_revision(source_revision.max(state.applied_index()), now_ms);
         state.clock_ms = state.clock_ms.max(now_ms);
-        let counts = drop_transient(&mut state, tokens);
+        let counts = prune(&mut state);
         let log = self.importer.finish().map_err(io_error)?;
         // The first revision has no changes, so a watch can start at it.
         state.history = History::open(log, revision.saturating_sub(1), Vec::new());
@@ -193,6 +203,9 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
                 continue;
             }
             counts.dropped_tokens += 1;
+        } else if *key == ACCOUNTS_KEY {
+            // Without them, the new cluster would admit anonymous clients.
+            continue;
         } else if key.is_internal() {
             locks.extend(lock_name_of_key(key));
         } else if record.session().is_some() {

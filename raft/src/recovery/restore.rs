@@ -102,7 +102,7 @@ impl<'a> OriginalDir<'a> {
     }
 }
 
-fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
+pub(super) fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
     let io_error = RecoveryError::io_in(dir);
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -118,7 +118,7 @@ fn check_empty(dir: &Path) -> Result<(), RecoveryError> {
 }
 
 /// Removes the log and state of a node that never joined a cluster. Fails if they contain data.
-async fn remove_empty_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
+pub(super) async fn remove_empty_store(dir: &Arc<DataDir>) -> Result<(), RecoveryError> {
     let (path, dir_name) =
         (|name: &str| dir.path().join(name), || dir.path().display().to_string());
     let Some(found) = [LOG_DIR, STATE_DIR].into_iter().find(|name| path(name).exists()) else {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
 
+use crate::command::accounts::Accounts;
 use crate::command::key::Key;
 use crate::state::ages::AgeList;
 use crate::state::deletion_summary::SUMMARY_KEY;
@@ -33,6 +34,8 @@ pub struct State {
     pub(crate) expiries: OrdSet<(NonZeroU64, Key)>,
     /// Sessions by owner and age, and their key counts. Derived from `keys`.
     pub(crate) sessions: SessionIndex,
+    /// The users and roles. Derived from `keys`.
+    pub accounts: Arc<Accounts>,
     /// Responses cached under idempotency keys.
     pub(crate) cached_responses: IdempotencyTable,
     /// Total size in bytes of keys, values, content types and age lists. Limited by
@@ -89,7 +92,8 @@ impl State {
 
     /// Returns the number of keys, sessions, lock entries and tokens.
     pub(crate) fn key_count(&self) -> u64 {
-        (self.keys.len() - usize::from(self.get(SUMMARY_KEY).is_some())) as u64
+        let has_summary = self.get(SUMMARY_KEY).is_some();
+        self.keys.len() as u64 - u64::from(has_summary) - u64::from(self.accounts.revision > 0)
     }
 
     /// Returns the log index of the last applied entry, or 0 if there is none.

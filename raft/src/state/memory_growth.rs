@@ -100,6 +100,8 @@ pub(super) fn internal_value_bytes(op: &Op, state: Option<&State>) -> Option<usi
         | Op::ReleaseLock { .. }
         | Op::CancelWait { .. }
         | Op::RevokeToken { .. }
+        // Bounded, and a full store must still be able to revoke access.
+        | Op::SetAccounts(_)
         | Op::Compact { .. }
         | Op::Expire { .. }
         | Op::HashCheck => None,

@@ -1,10 +1,13 @@
 //! Lookups and ordered scans of the current keys.
 
+use std::io;
+
 use crate::command::key::{Key, KeyRange};
 use crate::command::op::PREFIX_KEYS_MAX;
 use crate::state::contents::State;
 use crate::state::record::{PinnedRecord, Record};
 use crate::value_log::ValueRef;
+use crate::value_log::segment::OpenFile;
 
 /// Maximum size of the values that are read before one command: twice as much as it may use,
 /// because they cover all of its branches.
@@ -25,6 +28,33 @@ impl State {
     /// Like [`State::pin`], for a record that comes from this view.
     pub(crate) fn pin_record(&self, key: &Key, record: &Record) -> PinnedRecord {
         PinnedRecord::new(key, record.clone(), &self.history.log)
+    }
+
+    /// Returns a function that appends the value of a key in this view to a buffer. It blocks on
+    /// I/O, leaves the cache alone, and fails only if no member can read the value.
+    pub fn value_reader(&self) -> impl FnMut(&Key, &Record, &mut Vec<u8>) -> io::Result<()> {
+        let mut file = OpenFile::default();
+        move |key, record, out| {
+            let Some(value) = record.stored_value() else {
+                out.extend_from_slice(record.inline_value().unwrap_or_default());
+                return Ok(());
+            };
+            let pinned = self.pin_record(key, record);
+            out.extend_from_slice(&match pinned
+                .segment()
+                .map(|it| it.read_value_uncached(value, &mut file))
+            {
+                Some(Ok(bytes)) => bytes,
+                _ => pinned.read_or_fetch(&self.history.log)?,
+            });
+            Ok(())
+        }
+    }
+
+    /// Returns the keys that the current revision deleted, unless it is compacted.
+    pub fn last_deleted_keys(&self) -> impl Iterator<Item = &Key> {
+        let deleted = self.history.deletions.keys().filter(|(_, at)| *at == self.revision);
+        deleted.map(|(key, _)| key).filter(|key| !key.is_internal() && self.get(key).is_none())
     }
 
     /// Returns the current values that are in the value log.

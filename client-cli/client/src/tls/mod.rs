@@ -3,20 +3,25 @@
 //! Known limitation: the files are read only once, when the client is created. A long-running
 //! application must create a new client after its certificate is renewed.
 
+mod verifier;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{AlertDescription, CertificateError, ClientConfig, InconsistentKeys, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::endpoint::Endpoint;
 use crate::error::Error;
+use crate::tls::verifier::{ServerVerifier, Trust};
 
 /// PEM files for `https://` endpoints. They are read when a client with such an endpoint is
 /// created.
@@ -41,6 +46,16 @@ impl Tls {
     /// Reads the files and builds a connector. Fails with an [`Error::Usage`] that names the
     /// invalid file.
     pub fn connector(&self) -> Result<TlsConnector, Error> {
+        let pinned = self.ca.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
+        self.connector_with(Some((self.load_roots()?, pinned)))
+    }
+
+    /// Like [`Tls::connector`], but accepts any server, including an attacker's.
+    pub fn unverified_connector(&self) -> Result<TlsConnector, Error> {
+        self.connector_with(None)
+    }
+
+    fn connector_with(&self, trust: Option<Trust>) -> Result<TlsConnector, Error> {
         #[allow(
             deprecated,
             reason = "deprecated only for lacking post-quantum key exchange; the workspace has no \
@@ -49,10 +64,14 @@ impl Tls {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let setup_error =
             |error: rustls::Error| Error::Usage(format!("cannot set up TLS: {error}"));
-        let config = ClientConfig::builder_with_provider(provider)
+        let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(setup_error)?
-            .with_root_certificates(self.load_roots()?);
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(ServerVerifier {
+                trust,
+                algorithms: provider.signature_verification_algorithms,
+            }));
         let config = match &self.identity {
             None => config.with_no_client_auth(),
             Some(Identity { cert, key }) => {
@@ -64,12 +83,13 @@ impl Tls {
                             key.display()
                         ))
                     })?;
-                config.with_client_auth_cert(chain, private_key).map_err(|error| {
+                let certified = certified_key(&provider, chain, private_key).map_err(|error| {
                     let (cert, key) = (cert.display(), key.display());
                     Error::Usage(format!(
                         "certificate {cert} does not match private key {key}: {error}"
                     ))
-                })?
+                })?;
+                config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
             }
         };
         Ok(TlsConnector::from(Arc::new(config)))
@@ -100,6 +120,20 @@ impl Tls {
             return Err(Error::Usage(message));
         }
         Ok(roots)
+    }
+}
+
+/// Unlike rustls, accepts a certificate that it cannot parse, such as one of X.509 version 1. Only
+/// the server has to.
+fn certified_key(
+    provider: &CryptoProvider,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<CertifiedKey, rustls::Error> {
+    let certified = CertifiedKey::new(chain, provider.key_provider.load_private_key(key)?);
+    match certified.keys_match() {
+        Err(error @ rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(error),
+        _ => Ok(certified),
     }
 }
 

@@ -5,13 +5,14 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use hearth_client::backup::{BackupVerifier, Header};
+use hearth_etcd::snapshot::{SnapshotReader, is_snapshot};
 use hearth_s3::Location;
 use hearth_s3::listing::resolve_path;
 
 use super::s3_object;
 use super::summary::print_header;
 use crate::support::failure::Failure;
-use crate::support::output::Output;
+use crate::support::output::{Format, Output};
 
 /// Reads a backup in full and verifies its checksum. Does not need a running cluster.
 #[derive(Debug, clap::Args)]
@@ -24,7 +25,7 @@ use crate::support::output::Output;
 )]
 pub struct Inspect {
     /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
-    /// backup
+    /// backup. A file may also be an etcd snapshot
     #[arg(value_name = "BACKUP")]
     pub file: PathBuf,
 }
@@ -32,6 +33,9 @@ pub struct Inspect {
 impl Inspect {
     /// Verifies the backup and prints its summary.
     pub async fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
+        if is_snapshot(&self.file) {
+            return inspect_snapshot(&self.file, output);
+        }
         let header = if let Some(object) = s3_object(&self.file)? {
             verify_object(&object).await
         } else if self.file.as_os_str() == "-" {
@@ -45,6 +49,35 @@ impl Inspect {
             )
         };
         print_header(&header?, output)
+    }
+}
+
+fn inspect_snapshot(path: &Path, output: &mut Output<'_>) -> Result<(), Failure> {
+    let (mut keys, mut data_bytes) = (0, 0);
+    let state = File::open(path).and_then(SnapshotReader::open).and_then(|mut reader| {
+        reader.read_keys(|pair| {
+            keys += 1;
+            data_bytes += pair.key.len() + pair.value.len();
+            Ok(())
+        })?;
+        Ok(reader.state)
+    });
+    let state = state.map_err(|error| Failure::Failed(format!("{}: {error}", path.display())))?;
+    let fields: [(_, serde_json::Value); 8] = [
+        ("format", "etcd snapshot".into()),
+        ("revision", state.revision.into()),
+        ("keys", keys.into()),
+        ("data_bytes", data_bytes.into()),
+        ("leases", state.leases.len().into()),
+        ("users", state.accounts.users.len().into()),
+        ("roles", state.accounts.roles.len().into()),
+        ("auth_enabled", state.accounts.enabled.into()),
+    ];
+    match output.format {
+        Format::Json => output.json(&serde_json::Value::from_iter(fields)),
+        Format::Table => fields.iter().try_for_each(|(name, value)| {
+            output.line(&format!("{name}: {value}").replace('_', " ").replace('"', ""))
+        }),
     }
 }
 

@@ -49,22 +49,42 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     let http_port =
         node.http.map_or_else(|| free_http_port(node.peer.host(), cluster), Endpoint::port);
     let http = node.http.map_or_else(|| format!("{host}:{http_port}"), Endpoint::authority);
+    let etcd_port = etcd_port(http_port, cluster);
     if is_loopback(node.peer.host()) {
         // The node shares the machine with other members, so it needs its own data directory
         // outside theirs.
         flag("data-dir", &format!("hearth-data-{}", node.name));
         flag("peer-listen", &peer);
         flag("http-listen", &http);
+        if let Some(port) = etcd_port {
+            flag("etcd-listen", &format!("{host}:{port}"));
+        }
         return args.join(" ");
     }
     flag("peer-listen", &format!("0.0.0.0:{port}"));
     flag("peer-advertise", &peer);
     flag("http-listen", &format!("0.0.0.0:{http_port}"));
     flag("http-advertise", &http);
+    if let Some(port) = etcd_port {
+        flag("etcd-listen", &format!("0.0.0.0:{port}"));
+        flag(
+            "etcd-advertise",
+            &format!("{}:{port}", http.rsplit_once(':').map_or(host, |it| it.0)),
+        );
+    }
     if !node.is_secured {
         args.extend(["--insecure", "--no-auth"].map(str::to_owned));
     }
     args.join(" ")
+}
+
+/// Returns a port for the etcd API if the responding node serves it. It is as far from `http_port`
+/// as on that node, which keeps the nodes of one machine apart.
+fn etcd_port(http_port: u16, cluster: &ClusterStatus) -> Option<u16> {
+    let port = |address: &Option<String>| Some(address.as_ref()?.parse::<Endpoint>().ok()?.port());
+    let responder = cluster.members.iter().find(|member| member.name == cluster.node);
+    let shift = responder.and_then(|it| port(&it.http)).map_or(0, |it| http_port.wrapping_sub(it));
+    Some(port(&cluster.etcd_url)?.wrapping_add(shift))
 }
 
 /// Returns the members that a new node can join through.

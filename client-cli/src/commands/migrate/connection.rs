@@ -39,6 +39,7 @@ pub(super) struct Settings {
     /// Not empty.
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) tls: Tls,
+    pub(super) verifies_server: bool,
     pub(super) credentials: Credentials,
     /// Timeout for one attempt.
     pub(super) timeout: Duration,
@@ -78,7 +79,14 @@ impl From<RequestError> for Failure {
         let is_wrong_password = error.status.message().contains("authentication failed");
         let remedy = match (is_denied, error.side) {
             (_, "source") if is_wrong_password => ". Check --from-user and its password",
+            (_, "target") if error.status.code() == Code::Unimplemented => {
+                ". The target must be Hearth 0.3 or later: check --from and --to. To go back to \
+                 etcd, restore the result of `etcdctl snapshot save`"
+            }
             (false, _) => "",
+            (true, "source") if error.action.contains("users") => {
+                ". Authenticate as a user with the root role, or pass --skip-users"
+            }
             (true, "source") => {
                 ". Authenticate as a user that can read all keys, with --from-user or --from-cert"
             }
@@ -92,7 +100,9 @@ impl Connection {
     /// Connects to the first endpoint that responds. Tries each endpoint once.
     pub(super) async fn open(settings: Settings) -> Result<Self, Failure> {
         let uses_tls = settings.endpoints.iter().any(Endpoint::is_tls);
-        let connector = uses_tls.then(|| settings.tls.connector()).transpose()?;
+        let build =
+            if settings.verifies_server { Tls::connector } else { Tls::unverified_connector };
+        let connector = uses_tls.then(|| build(&settings.tls)).transpose()?;
         let mut connection = Self {
             settings,
             tls: connector.map(|connector| Arc::clone(connector.config())),
@@ -117,13 +127,20 @@ impl Connection {
             }
         }
         let side = connection.settings.side;
+        let reasons = reasons.join(", ");
         let options = match side {
+            "source" if reasons.contains("HandshakeFailure") => {
+                "whether etcd has a P-521 key, as with --auto-tls, which Hearth does not support. If \
+                 so, give etcd another certificate, or restore a snapshot instead"
+            }
+            "source" if reasons.contains("invalid peer certificate") => {
+                "--from-cacert, or pass --from-insecure-skip-tls-verify"
+            }
             "source" => "--from, --from-cacert and --from-cert",
             _ => "the addresses and the TLS options",
         };
         Err(Failure::Failed(format!(
-            "no endpoint of the {side} is reachable: {}. Check {options}",
-            reasons.join(", ")
+            "no endpoint of the {side} is reachable: {reasons}. Check {options}"
         )))
     }
 
@@ -226,10 +243,12 @@ impl Connection {
         let client = match &self.settings.credentials {
             Credentials::None => client,
             Credentials::Token(token) => client.with_token(token.reveal())?,
-            Credentials::Password(request) => {
-                let token = client.authenticate(request.clone()).await?.token;
-                client.with_token(&token)?
-            }
+            Credentials::Password(request) => match client.authenticate(request.clone()).await {
+                Err(status) if status.message().ends_with("authentication is not enabled") => {
+                    client
+                }
+                response => client.with_token(&response?.token)?,
+            },
         };
         let cluster_id = read_header(&client).await?.cluster_id;
         if self.cluster_id.is_some_and(|first| first != cluster_id) {
@@ -240,7 +259,8 @@ impl Connection {
         Ok((client, cluster_id))
     }
 
-    async fn timed<T>(
+    /// Applies the timeout of one attempt.
+    pub(super) async fn timed<T>(
         &self,
         attempt: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {

@@ -2,11 +2,11 @@
 
 use std::cell::Cell;
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
-use hearth_client::limits::{KEY_BYTES_MAX, RESERVED_PREFIX, VALUE_BYTES_MAX};
-use hearth_etcd::proto::{ImportRequest, KeyValue, RangeRequest};
+use hearth_client::limits::{KEY_BYTES_MAX, RESERVED_PREFIX};
+use hearth_etcd::proto::{ImportRequest, KeyValue, MigrationLimits, RangeRequest};
 use hearth_etcd::{Client, Code, IMPORT_BYTES_MAX, IMPORT_KEYS_MAX, Status};
 
 use super::connection::{Connection, RequestError, ZERO_KEY};
@@ -17,6 +17,8 @@ use crate::support::failure::Failure;
 
 /// Maximum number of times that an import is sent with a newer revision of the target.
 const IMPORT_ATTEMPTS_MAX: usize = 20;
+/// Approximate memory of a lease in the target.
+const LEASE_MEMORY_BYTES: u64 = 500;
 /// Maximum number of keys that an error names.
 const NAMED_KEYS_MAX: usize = 10;
 /// Maximum number of bytes of a key that an error shows.
@@ -55,16 +57,23 @@ pub(super) async fn count_keys(connection: &Connection) -> Result<u64, Failure> 
 /// revision, so the source does not have to retain one for longer.
 pub(super) async fn check(
     source: &Connection,
+    limits: &MigrationLimits,
     progress: &Progress<'_, '_>,
 ) -> Result<Layout, Failure> {
     let keys = count_keys(source).await?;
     progress.start("checking", Some(keys));
     let (mut unsupported, mut boundaries) = (KeyProblems::default(), Vec::new());
     let (mut page_keys, mut page_bytes) = (0, 0);
+    let (mut data_bytes, mut memory_bytes, mut lease_keys) = (0, 0, HashMap::new());
     let mut scan = Scan::new(source, 0, &[]);
     while let Some(entry) = scan.next().await? {
-        if let Some(reason) = unsupported_reason(&entry) {
+        if let Some(reason) = unsupported_reason(&entry, limits) {
             unsupported.add(&entry.key, &reason);
+        }
+        data_bytes += size_bytes(&entry) as u64;
+        memory_bytes += memory_bytes_max(&entry) as u64;
+        if entry.lease != 0 {
+            *lease_keys.entry(entry.lease).or_default() += 1;
         }
         if page_keys == PAGE_KEYS_MAX || page_bytes >= PAGE_BYTES {
             // A clone would keep the whole page in memory.
@@ -75,6 +84,25 @@ pub(super) async fn check(
         page_bytes += size_bytes(&entry);
         progress.bar.inc(1);
     }
+    memory_bytes += LEASE_MEMORY_BYTES * lease_keys.len() as u64;
+    let lease_keys = lease_keys.into_values().max().unwrap_or(0);
+    for (needed, limit, what, remedy) in [
+        (data_bytes, limits.data_bytes_max, "bytes of data", "Raise storage.data_bytes_max"),
+        (
+            memory_bytes,
+            limits.memory_bytes_max,
+            "bytes of memory",
+            "Raise storage.memory_bytes_max",
+        ),
+        (lease_keys, limits.lease_keys_max, "keys on one lease", "Use more leases"),
+    ] {
+        if needed > limit {
+            return Err(Failure::Failed(format!(
+                "the source needs {needed} {what}, but the target's limit is {limit}. Nothing was \
+                 changed. {remedy}"
+            )));
+        }
+    }
     match unsupported.summary() {
         None => Ok(Layout { keys, boundaries }),
         Some(keys) => Err(Failure::Failed(format!(
@@ -84,12 +112,22 @@ pub(super) async fn check(
     }
 }
 
+/// Returns an upper bound on the memory of a key in the target. See docs/reference/limits.md.
+fn memory_bytes_max(entry: &KeyValue) -> usize {
+    let name = if entry.key.len() > 22 { entry.key.len() + 16 } else { 0 };
+    let value = if entry.value.len() > 512 { 48 } else { entry.value.len() };
+    (188 + name + value + usize::from(entry.lease != 0) * (92 + name)) * 5 / 4
+}
+
 /// The clusters of a migration, and the state that its steps share.
 pub(super) struct Migration<'a, 'p, 'w> {
     pub(super) source: &'a Connection,
     pub(super) target: &'a Connection,
     pub(super) leases: Leases<'a>,
     pub(super) layout: Layout,
+    pub(super) limits: MigrationLimits,
+    /// The last key that was written, as opposed to deleted.
+    pub(super) last_put: Cell<Option<Bytes>>,
     /// The latest revision seen in the target.
     pub(super) target_revision: Cell<i64>,
     pub(super) progress: &'a Progress<'p, 'w>,
@@ -151,7 +189,7 @@ impl Migration<'_, '_, '_> {
         key: Bytes,
         entry: Option<KeyValue>,
     ) -> Result<(), Failure> {
-        if let Some(reason) = entry.as_ref().and_then(unsupported_reason) {
+        if let Some(reason) = entry.as_ref().and_then(|it| unsupported_reason(it, &self.limits)) {
             return Err(Failure::Failed(format!(
                 "Hearth cannot store the new key {} ({reason}). Delete or change it in the \
                  source, then repeat the migration with --overwrite",
@@ -161,6 +199,9 @@ impl Migration<'_, '_, '_> {
         let bytes = entry.as_ref().map_or(key.len(), size_bytes);
         if batch.changes.len() == IMPORT_KEYS_MAX || batch.bytes + bytes > IMPORT_BYTES_MAX {
             self.flush(batch).await?;
+        }
+        if entry.is_some() {
+            self.last_put.set(Some(key.clone()));
         }
         batch.bytes += bytes;
         batch.changes.insert(key, entry);
@@ -305,21 +346,24 @@ impl KeyProblems {
 }
 
 /// Returns the reason why Hearth cannot store `entry`, or `None` if it can.
-fn unsupported_reason(entry: &KeyValue) -> Option<String> {
+fn unsupported_reason(entry: &KeyValue, limits: &MigrationLimits) -> Option<String> {
     let (key_bytes, value_bytes) = (entry.key.len(), entry.value.len());
     if key_bytes > KEY_BYTES_MAX {
         Some(format!("key of {key_bytes} bytes, maximum {KEY_BYTES_MAX}"))
     } else if entry.key.starts_with(RESERVED_PREFIX) {
         Some(format!("the prefix {} is reserved", quote(RESERVED_PREFIX)))
-    } else if value_bytes > VALUE_BYTES_MAX {
-        Some(format!("value of {value_bytes} bytes, maximum {VALUE_BYTES_MAX}"))
+    } else if value_bytes as u64 > limits.value_bytes_max {
+        Some(format!(
+            "value of {value_bytes} bytes, maximum {} by etcd.request_bytes_max",
+            limits.value_bytes_max
+        ))
     } else {
         None
     }
 }
 
 /// Quotes the beginning of a key, and escapes bytes other than printable ASCII.
-fn quote(key: &[u8]) -> String {
+pub(super) fn quote(key: &[u8]) -> String {
     match key.split_at_checked(SHOWN_KEY_BYTES_MAX) {
         Some((start, [_, ..])) => format!("\"{}…\"", start.escape_ascii()),
         _ => format!("\"{}\"", key.escape_ascii()),

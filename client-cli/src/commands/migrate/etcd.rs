@@ -12,12 +12,13 @@ use hearth_client::cluster::ClusterStatus;
 use hearth_client::endpoint::{Endpoint, is_loopback};
 use hearth_client::retry::RequestKind;
 use hearth_client::tls::{Identity, Tls};
-use hearth_etcd::proto::AuthenticateRequest;
+use hearth_etcd::proto::{Accounts, AuthenticateRequest};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::accounts;
 use super::connection::{Connection, Credentials, Settings};
-use super::copy::{Migration, check, count_keys};
+use super::copy::{Migration, check, count_keys, quote};
 use super::follow::follow;
 use super::leases::Leases;
 use super::progress::Progress;
@@ -30,23 +31,26 @@ use crate::support::text::{format_count, format_size};
 const EXIT_INTERRUPTED: u8 = 130;
 /// The environment variable with the password of `--from-user`.
 const PASSWORD_VARIABLE: &str = "HEARTH_FROM_PASSWORD";
+/// Maximum number of attempts to find the source unchanged at the end.
+const FINAL_ROUNDS_MAX: usize = 20;
 /// Maximum size of a password file.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
-/// Copies the keys and leases of a running etcd cluster into this cluster, and verifies the copy.
+/// Copies the keys, leases and users of a running etcd cluster, and verifies the copy.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example: hearth migrate etcd --from 10.0.0.1:2379,10.0.0.2:2379 --follow
 
 Keys keep their revisions, versions and leases, and new revisions continue above etcd's. etcd is \
-only read. Its history, users and roles are not copied, and the import discards this cluster's \
+only read. Its history is not copied, and the import discards this cluster's \
 history. The nodes need --etcd-listen, and the caller needs the admin role.
 
 To cut over with --follow, stop etcd's writers and press Ctrl-C or send SIGTERM. The command then \
-catches up, verifies the copy and exits with code 0. A second signal aborts it.
+catches up and verifies the copy. A second signal aborts it. The exit code is 0 only if this \
+cluster has every change that etcd had acknowledged by the end.
 
-With -o json: {\"keys\",\"bytes\",\"leases\",\"copied_revision\",\"source_revision\",\
-\"target_revision\"}. A source_revision above copied_revision means that etcd has later changes.")]
+With -o json: {\"keys\",\"bytes\",\"leases\",\"users\",\"copied_revision\",\"source_revision\",\
+\"target_revision\"}.")]
 pub struct Etcd {
     /// etcd's client endpoints, each host:port or https://host:port
     #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT,…")]
@@ -68,6 +72,13 @@ pub struct Etcd {
     /// system's trusted CAs]
     #[arg(long, value_name = "FILE")]
     pub from_cacert: Option<PathBuf>,
+    /// Do not verify etcd's certificate. Anyone on the network path can then read and alter the data
+    #[arg(long, conflicts_with = "from_cacert")]
+    pub from_insecure_skip_tls_verify: bool,
+    /// Do not copy the users and roles, which requires etcd's root role and room for a snapshot in
+    /// TMPDIR
+    #[arg(long)]
+    pub skip_users: bool,
     /// PEM file with a client certificate for etcd
     #[arg(long, value_name = "FILE", requires = "from_key")]
     pub from_cert: Option<PathBuf>,
@@ -90,9 +101,10 @@ struct MigrateOutput {
     /// Total size of the keys and values.
     bytes: u64,
     leases: usize,
+    users: usize,
     /// The revision of the source that was verified.
     copied_revision: i64,
-    /// The revision of the source at the end.
+    /// The revision of the source at the end. The changes after `copied_revision` are deletions.
     source_revision: i64,
     target_revision: i64,
 }
@@ -112,16 +124,26 @@ impl Etcd {
                     .to_owned(),
             ));
         }
+        let check_target = async |users: Accounts| {
+            target.call("migrate to", async |client| client.check_import(users.clone()).await).await
+        };
+        let limits = check_target(Accounts::default()).await?;
         let leases = Leases::load(&source, &target).await?;
-        leases.check().await?;
-        self.confirm_overwrite(count_keys(&target).await?, leases.count())?;
+        leases.check(limits.leases_max).await?;
+        let has_users = !self.skip_users && accounts::count(&source).await? > 0;
+        let replaced = if has_users { accounts::count(&target).await? } else { 0 };
+        self.confirm_overwrite(count_keys(&target).await?, leases.count(), replaced)?;
 
         let progress = Progress::new(output);
+        let users = if has_users { accounts::read(&source, None, &progress).await? } else { None };
+        check_target(users.clone().unwrap_or_default()).await?;
         let migration = Migration {
             source: &source,
             target: &target,
             leases,
-            layout: check(&source, &progress).await?,
+            layout: check(&source, &limits, &progress).await?,
+            limits,
+            last_put: Cell::default(),
             target_revision: Cell::new(target.revision().await?),
             progress: &progress,
         };
@@ -130,8 +152,7 @@ impl Etcd {
             // The signal handlers are installed before the first change.
             biased;
             Err(failure) = self.handle_signals(&cut_over, &progress) => Err(failure),
-            Err(failure) = migration.leases.keep_alive() => Err(failure),
-            summary = self.migrate(&migration, &cut_over) => summary,
+            summary = self.migrate(&migration, users, &cut_over) => summary,
         };
         drop(progress);
         let summary = summary.map_err(|failure| note_incomplete(failure, output))?;
@@ -141,6 +162,26 @@ impl Etcd {
     async fn migrate(
         &self,
         migration: &Migration<'_, '_, '_>,
+        mut users: Option<Accounts>,
+        cut_over: &Cell<bool>,
+    ) -> Result<MigrateOutput, Failure> {
+        let summary = tokio::select! {
+            Err(failure) = migration.leases.keep_alive() => return Err(failure),
+            summary = self.migrate_keys(migration, &mut users, cut_over) => summary?,
+        };
+        if let Some(users) = users {
+            let import =
+                async |client: &hearth_etcd::Client| client.import_accounts(users.clone()).await;
+            migration.target.call("import the users into", import).await?;
+        }
+        Ok(summary)
+    }
+
+    /// Copies the keys and leases, and brings `users` up to date.
+    async fn migrate_keys(
+        &self,
+        migration: &Migration<'_, '_, '_>,
+        users: &mut Option<Accounts>,
         cut_over: &Cell<bool>,
     ) -> Result<MigrateOutput, Failure> {
         let Migration { source, leases, progress, .. } = migration;
@@ -161,10 +202,10 @@ impl Etcd {
             migration.copy(revision).await?;
         }
         let totals = migration.verify(revision).await?;
-        leases.synchronize_keeping_keys().await?;
-        let source_revision = source.revision().await?;
-        let target_revision = migration.raise_revision(source_revision).await?;
-        leases.renew_all().await?;
+        if !self.skip_users {
+            *users = accounts::read(source, users.take(), progress).await?;
+        }
+        let (source_revision, target_revision) = finish(migration, revision).await?;
         if leases.take_keys_lost() {
             return Err(Failure::Failed(
                 "a lease expired in the target during the verification, because it could not be \
@@ -176,6 +217,7 @@ impl Etcd {
             keys: totals.keys,
             bytes: totals.bytes,
             leases: leases.count(),
+            users: users.as_ref().map_or(0, |it| it.users.len()),
             copied_revision: revision,
             source_revision,
             target_revision,
@@ -205,11 +247,12 @@ impl Etcd {
         }
     }
 
-    fn confirm_overwrite(&self, keys: u64, leases: usize) -> Result<(), Failure> {
-        if (keys, leases) == (0, 0) || (self.overwrite && self.yes) {
+    fn confirm_overwrite(&self, keys: u64, leases: usize, users: usize) -> Result<(), Failure> {
+        if (keys, leases, users) == (0, 0, 0) || (self.overwrite && self.yes) {
             return Ok(());
         }
-        let contents = format!("the target is not empty (keys: {keys}, leases: {leases})");
+        let users = if users > 0 { format!(", users and roles: {users}") } else { String::new() };
+        let contents = format!("the target is not empty (keys: {keys}, leases: {leases}{users})");
         if !self.overwrite {
             return Err(Failure::Failed(format!(
                 "{contents}. To replace its contents with the source's, pass --overwrite"
@@ -242,6 +285,7 @@ impl Etcd {
             side: "source",
             endpoints: self.from.clone(),
             tls,
+            verifies_server: !self.from_insecure_skip_tls_verify,
             credentials,
             timeout: client.options().request_timeout,
         })
@@ -281,10 +325,38 @@ impl Etcd {
             side: "target",
             endpoints,
             tls: options.tls.clone(),
+            verifies_server: true,
             credentials: token.map_or(Credentials::None, Credentials::Token),
             timeout: options.request_timeout,
         })
     }
+}
+
+/// Imports the deletions after the verified `revision`, because leases keep expiring, until the
+/// source has no other change. Returns the final revisions of the source and the target.
+async fn finish(
+    migration: &Migration<'_, '_, '_>,
+    mut revision: i64,
+) -> Result<(i64, i64), Failure> {
+    let mut evidence = "its keys are still being deleted".to_owned();
+    migration.last_put.take();
+    for _ in 0..FINAL_ROUNDS_MAX {
+        migration.leases.synchronize().await?;
+        migration.leases.renew_all().await?;
+        let target_revision = migration.raise_revision(revision).await?;
+        if migration.source.revision().await? == revision {
+            return Ok((revision, target_revision));
+        }
+        revision = follow(migration, revision, &Cell::new(true)).await?;
+        if let Some(key) = migration.last_put.take() {
+            evidence = format!("{} was written after the copy", quote(&key));
+            break;
+        }
+    }
+    Err(Failure::Failed(format!(
+        "the source is still in use: {evidence}. Stop its writers, then repeat the migration with \
+         --overwrite"
+    )))
 }
 
 /// Returns the etcd endpoints that the cluster's reachable nodes advertise.
@@ -345,7 +417,7 @@ fn warn_if_unencrypted(settings: &Settings, output: &mut Output<'_>) {
 
 impl MigrateOutput {
     fn print(&self, endpoints: &str, output: &mut Output<'_>) -> Result<(), Failure> {
-        let (copied, current) = (self.copied_revision, self.source_revision);
+        let copied = self.copied_revision;
         match output.format {
             Format::Json => output.json(self)?,
             Format::Table => {
@@ -359,12 +431,9 @@ impl MigrateOutput {
             }
         }
         output.flush()?;
-        if current > copied {
-            output.note(&format!(
-                "warning: the source has changed since revision {copied} and is now at {current}. \
-                 Apart from lease expiries, the target lacks these changes. If any were writes, \
-                 stop the writers and repeat the migration with --overwrite"
-            ));
+        if self.users > 0 {
+            output
+                .note(&format!("copied {} and the roles", format_count(self.users as u64, "user")));
         }
         output.note(&format!(
             "next, point etcd's clients at {endpoints}. Leases now expire unless clients renew them"

@@ -19,6 +19,8 @@ use crate::support::failure::Failure;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between lease synchronizations, and between reports of the lag to a log.
 const LEASE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which the source may be ahead without delivering a change.
+const STALL_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of watch responses that are combined into one batch.
 const RESPONSES_MAX: usize = 1000;
 
@@ -53,6 +55,7 @@ pub(super) async fn follow(
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut synchronized, mut logged) = (Instant::now(), String::new());
     let (mut last_revision, mut is_idle, mut failing_since) = (None, false, None);
+    let mut stalled_since = None;
     while last_revision.is_none_or(|last| position.complete < position.newest.max(last)) {
         let received = tokio::select! {
             received = watch.next() => Some(received),
@@ -63,7 +66,7 @@ pub(super) async fn follow(
             let before = position.complete;
             let result = import_ready(migration, &mut watch, &mut position, received).await?;
             if position.complete > before {
-                failing_since = None;
+                (failing_since, stalled_since) = (None, None);
             }
             if let Err(status) = result {
                 let failing_for = failing_since.get_or_insert_with(Instant::now).elapsed();
@@ -83,7 +86,18 @@ pub(super) async fn follow(
             last_revision = Some(source.revision().await?);
         }
         let current = source.revision().await?;
-        let lag = (current - position.complete).max(0);
+        let lag = current - position.complete;
+        if lag < 0
+            || lag > 0
+                && is_idle
+                && stalled_since.get_or_insert_with(Instant::now).elapsed() > STALL_MAX
+        {
+            return Err(Failure::Failed(format!(
+                "the source is at revision {current}, but has stopped delivering changes after \
+                 revision {}. Check that it is healthy, and was not restored or replaced",
+                position.complete
+            )));
+        }
         let status = format!("at revision {}, {lag} behind the source", position.complete);
         if last_revision.is_none() && synchronized.elapsed() >= LEASE_INTERVAL {
             migration.leases.synchronize().await?;

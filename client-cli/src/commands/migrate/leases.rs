@@ -65,8 +65,13 @@ impl<'a> Leases<'a> {
     }
 
     /// Fails if Hearth cannot store one of the source's leases.
-    pub(super) async fn check(&self) -> Result<(), Failure> {
-        match list(self.source).await?.into_iter().min() {
+    pub(super) async fn check(&self, count_max: u64) -> Result<(), Failure> {
+        let ids = list(self.source).await?;
+        match ids.iter().copied().min() {
+            _ if ids.len() as u64 > count_max => Err(Failure::Failed(format!(
+                "the source has {} leases; the limit is {count_max}. Revoke unused ones",
+                ids.len()
+            ))),
             Some(id) if id < ID_MIN => Err(Failure::Failed(format!(
                 "Hearth cannot store lease {id:x}: its ID is reserved. Revoke it in the source"
             ))),
@@ -105,20 +110,6 @@ impl<'a> Leases<'a> {
         let (source, target) = (list(self.source).await?, self.ids());
         let all = source.union(&target).copied();
         for_each(all, async |id| self.mirror(id).await).await
-    }
-
-    /// Like [`Self::synchronize`], but leaves a lease that has keys in the target to expire. The
-    /// source may have moved those keys to another lease before this one ended.
-    pub(super) async fn synchronize_keeping_keys(&self) -> Result<(), Failure> {
-        let (source, target) = (list(self.source).await?, self.ids());
-        let changed = source.symmetric_difference(&target).copied();
-        for_each(changed, async |id| {
-            if target.contains(&id) && has_keys(self.target, id).await? {
-                return Ok(());
-            }
-            self.mirror(id).await
-        })
-        .await
     }
 
     /// Renews each lease after a third of its TTL. Returns only on failure.
@@ -242,15 +233,6 @@ async fn granted_ttl_s(connection: &Connection, id: i64) -> Result<Option<i64>, 
     // The remaining TTL cannot tell: it is also -1 for an overdue lease that still has its keys.
     let ttl_s = connection.call(&action, request).await?.granted_ttl;
     Ok((ttl_s > 0).then_some(ttl_s))
-}
-
-async fn has_keys(connection: &Connection, id: i64) -> Result<bool, Failure> {
-    let request = async |client: &Client| {
-        let request = LeaseTimeToLiveRequest { id, keys: true };
-        client.lease_time_to_live(request).await
-    };
-    let action = format!("look up lease {id:x} in");
-    Ok(!connection.call(&action, request).await?.keys.is_empty())
 }
 
 /// Renews the leases, and returns the IDs of those that do not exist.

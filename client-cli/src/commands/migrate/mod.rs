@@ -2,13 +2,14 @@
 //!
 //! A migration from etcd has these steps:
 //!
-//! 1. Read the whole source, to find what Hearth cannot store before anything is changed.
+//! 1. Ask the target for its limits, which only Hearth can answer, and check the whole source.
 //! 2. Create the source's leases in the target, and keep them alive there until the end.
 //! 3. Import the differences between the target and one revision of the source.
 //! 4. With `--follow`, import the source's later changes until the cut-over.
 //! 5. Compare the target with the last imported revision of the source.
-//! 6. Revoke the leases that have ended and have no keys.
+//! 6. Import the deletions since then, as when a lease has expired. Fail if a key was written.
 //! 7. Raise the target's revision above the source's, with an import that fences all earlier ones.
+//! 8. Import the users and roles. This comes last, because it may end the command's own access.
 //!
 //! The source is only read. Every write to the target sets absolute state, so it can be retried.
 //!
@@ -19,6 +20,7 @@ use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
+mod accounts;
 mod connection;
 mod copy;
 pub mod etcd;
@@ -30,7 +32,7 @@ mod scan;
 /// Subcommands of `hearth migrate`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Migrate {
-    /// Copy the keys and leases of a running etcd cluster into this cluster
+    /// Copy the keys, leases and users of a running etcd cluster into this cluster
     Etcd(Box<etcd::Etcd>),
 }
 

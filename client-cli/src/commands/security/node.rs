@@ -17,6 +17,7 @@ use crate::support::private_files;
 /// Ports of the first node on a machine.
 const HTTP_PORT: u16 = 8080;
 const PEER_PORT: u16 = 7080;
+const ETCD_PORT: u16 = 2379;
 
 /// Name of the configuration file in a node's directory.
 const CONFIG_FILE: &str = "hearthd.toml";
@@ -269,6 +270,10 @@ pub(super) fn write_config(
         ))),
     };
     let NodeAddresses { name, http, peer } = addresses;
+    let (host, port) = http.rsplit_once(':').unwrap_or((http, ""));
+    let port =
+        port.parse::<u16>().map_or(ETCD_PORT, |port| port.wrapping_sub(HTTP_PORT - ETCD_PORT));
+    let etcd = format!("{host}:{port}");
     let peers = match peers {
         Peers::Initial(nodes) => {
             let all: Vec<String> = nodes
@@ -292,6 +297,8 @@ pub(super) fn write_config(
         ("http_advertise", quoted(http)),
         ("peer_listen", quoted(&listen_address(peer))),
         ("peer_advertise", quoted(peer)),
+        ("etcd_listen", quoted(&listen_address(&etcd))),
+        ("etcd_advertise", quoted(&etcd)),
     ] {
         text.push_str(&format!("{key} = {value}\n"));
     }

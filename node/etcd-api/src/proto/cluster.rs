@@ -1,4 +1,6 @@
-//! Messages about members, alarms, authentication and health.
+//! Messages about members, alarms, snapshots and health.
+
+use bytes::Bytes;
 
 use crate::declare::{enums, messages};
 use crate::limits;
@@ -149,20 +151,26 @@ messages! {
         target_id as "targetID": uint64 = 1,
     }
 
-    /// Exchanges a name and password for a token.
-    AuthenticateRequest {
-        /// Name of the user.
-        name: string = 1,
-        /// Password of the user.
-        password: string = 2,
+    /// A piece of a [snapshot file](crate::snapshot). The last one is its digest.
+    SnapshotResponse {
+        /// Size of the following pieces, without the digest.
+        remaining_bytes: uint64 = 2,
+        /// The data.
+        blob: bytes = 3,
     }
 
-    /// The result of an [`AuthenticateRequest`].
-    AuthenticateResponse {
-        /// The responding member and its revision.
-        header: ResponseHeader = 1,
-        /// Token to send with later calls.
-        token: string = 2,
+    /// What the target of a migration can store. Only Hearth has this message.
+    MigrationLimits {
+        /// The data quota.
+        data_bytes_max: uint64 = 1,
+        /// The memory quota.
+        memory_bytes_max: uint64 = 2,
+        /// Maximum size of a value.
+        value_bytes_max: uint64 = 3,
+        /// Maximum number of leases that the caller can grant.
+        leases_max: uint64 = 4,
+        /// Maximum number of keys per lease.
+        lease_keys_max: uint64 = 5,
     }
 
     /// The request of the standard gRPC health service.

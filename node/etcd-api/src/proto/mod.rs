@@ -4,12 +4,14 @@
 //! is a `key` and a `range_end`: an empty end selects only `key`, a single zero byte selects all
 //! keys from `key` on, and any other end is exclusive.
 
+mod auth;
 mod cluster;
 mod concurrency;
 mod kv;
 mod lease;
 mod watch;
 
+pub use auth::*;
 pub use cluster::*;
 pub use concurrency::*;
 pub use kv::*;

@@ -32,6 +32,8 @@ pub(super) struct TxnSummary {
     pub(super) range_deletes: Vec<(Bytes, Bytes)>,
     /// The ranges whose pairs may be returned, each with the maximum number of pairs.
     pub(super) returned: Vec<(KeyRange, usize)>,
+    /// The leases that keys are attached to.
+    pub(super) leases: Vec<u64>,
     pub(super) has_past_read: bool,
     has_serializable_read: bool,
     has_linearizable_read: bool,
@@ -190,6 +192,9 @@ impl TxnSummary {
                 let key = put_key(put)?;
                 let range = self.add_access(Role::Write, &key, &[])?;
                 self.returned.extend(put.prev_kv.then_some((range, 1)));
+                if put.lease != 0 && !self.leases.contains(&put.lease.cast_unsigned()) {
+                    self.leases.push(put.lease.cast_unsigned());
+                }
                 TxnOp::Set {
                     key,
                     value: (!put.ignore_value).then(|| put.value.clone()),

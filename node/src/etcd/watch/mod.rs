@@ -251,8 +251,7 @@ impl WatchStream {
         if request.start_revision < 0 {
             return Err(EtcdError::Compacted.message().to_owned());
         }
-        if self.call.authorize(Role::Read, &range).is_err() {
-            let denial = Error::from(EtcdError::PermissionDenied);
+        if let Err(denial) = self.call.authorize(Role::Read, &range) {
             self.call.record.audit_outcome(&self.call.app, denial.completion());
             return Err(PERMISSION_DENIED.to_owned());
         }

@@ -52,7 +52,7 @@ pub(crate) async fn create(
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
-    if caller.app.access.is_none() {
+    if caller.identity.is_none() {
         // Otherwise, anyone who can reach the node now could keep access after authentication is
         // enabled.
         let detail = "cannot create a token while authentication is disabled. Set \
@@ -152,22 +152,21 @@ pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<StatusCo
 }
 
 fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
-    let all = app.access.as_ref().map(|access| access.configured_tokens()).unwrap_or_default();
+    let all = app.access.configured_tokens();
     let tokens = all.into_iter().map(|(id, grant, remaining)| {
         let remaining_ms =
             remaining.map(|remaining| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX));
         token_info(id, grant, remaining_ms, TokenSource::Configuration)
     });
-    let certificates =
-        app.access.iter().flat_map(|access| access.certificates()).map(|entry| TokenInfo {
-            id: String::new(),
-            name: entry.name,
-            role: entry.role,
-            prefixes: Vec::new(),
-            expires_in_ms: None,
-            expired: false,
-            source: TokenSource::Certificate,
-        });
+    let certificates = app.access.certificates().into_iter().map(|entry| TokenInfo {
+        id: String::new(),
+        name: entry.name,
+        role: entry.role,
+        prefixes: Vec::new(),
+        expires_in_ms: None,
+        expired: false,
+        source: TokenSource::Certificate,
+    });
     tokens.chain(certificates)
 }
 

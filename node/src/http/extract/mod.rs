@@ -69,7 +69,7 @@ impl FromRequestParts<Arc<App>> for Caller {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Problem> {
         match parts.extensions.remove() {
             // Fail closed if a route was declared public by mistake.
-            None if app.access.is_some() => Err(not_authenticated()),
+            None if app.access.is_configured => Err(not_authenticated()),
             identity => Ok(Self::new(Arc::clone(app), identity)),
         }
     }

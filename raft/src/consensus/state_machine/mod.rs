@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::EntryResponder;
@@ -28,6 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::command::Command;
+use crate::command::accounts::Accounts;
 use crate::command::reply::Reply;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::state::contents::{State, View};
@@ -72,6 +73,7 @@ struct Shared {
     applied_index: watch::Sender<u64>,
     revision: AtomicU64,
     compacted_revision: AtomicU64,
+    accounts: ArcSwap<Accounts>,
     applied_commands: AtomicU64,
     applied_bytes: AtomicU64,
     ordinary_writes: AtomicU64,
@@ -128,6 +130,11 @@ impl StateHandle {
     /// Returns [`State::compacted_revision`] as of the last applied entry.
     pub(crate) fn compacted_revision(&self) -> u64 {
         self.0.compacted_revision.load(Ordering::Relaxed)
+    }
+
+    /// Returns [`State::accounts`] as of the last applied entry.
+    pub(crate) fn accounts(&self) -> Guard<Arc<Accounts>> {
+        self.0.accounts.load()
     }
 
     /// Returns the number of commands applied since startup. Any other entry counts as one.
@@ -338,6 +345,9 @@ impl StateHandle {
 
     /// Copies the parts of `state` that can be read without the lock.
     fn store_counters(&self, state: &State) {
+        if state.accounts.revision > self.accounts().revision {
+            self.0.accounts.store(Arc::clone(&state.accounts));
+        }
         self.0.data_bytes.store(state.data_bytes, Ordering::Relaxed);
         self.publish_memory_usage(state);
         self.0.cached_responses.store(state.cached_responses.len() as u64, Ordering::Relaxed);

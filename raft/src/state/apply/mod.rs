@@ -90,9 +90,7 @@ impl State {
             command.decode()?;
         self.clock_ms = self.clock_ms.max(clock_ms);
         changes.ordinary_writes += u64::from(!context.bulk);
-        if let Some(principal) = &context.principal
-            && let Err(rejection) = self.authorize(principal, &op)
-        {
+        if let Err(rejection) = self.authorize(context.principal.as_ref(), &op) {
             return Ok(self.outcome(Reply::Rejected(rejection)));
         }
         if let Some(idempotency) = &idempotency {
@@ -251,6 +249,7 @@ impl State {
                 self.create_token(changes, &id, &name, ttl_ms, &data)
             }
             Op::RevokeToken { name_or_id } => self.revoke_token(changes, &name_or_id),
+            Op::SetAccounts(data) => self.set_accounts(&data),
             Op::Compact { revision, deletions } => self.compact(revision, &deletions),
         }
     }
@@ -436,6 +435,7 @@ impl State {
         self.memory_bytes += memory::record_bytes(key, record);
         self.hash = self.hash.wrapping_add(record.hash);
         self.sessions.track(key, record);
+        self.track_accounts(key, record);
         if let Some(expires_at_ms) = record.expires_at_ms {
             self.expiries.insert((expires_at_ms, key.into()));
         }

@@ -1,11 +1,13 @@
-//! API tokens, and the authorization of commands.
+//! API tokens, users, and the authorization of commands.
 //!
 //! The node that receives a request verifies the secret, the role and the key prefixes, all of
 //! which are immutable. Revocation, expiry and session ownership depend on the log position, so
 //! they are checked here, when the command is applied.
 
 use std::num::NonZeroU64;
+use std::sync::Arc;
 
+use crate::command::accounts::{Accounts, USER_MARKER};
 use crate::command::context::Principal;
 use crate::command::key::Key;
 use crate::command::op::{EXPIRY_TIME_MS_MAX, Op, TOKENS_MAX};
@@ -17,6 +19,8 @@ use crate::state::row::Row;
 
 /// The prefix of the internal keys that hold tokens, by ID.
 pub(crate) const TOKEN_PREFIX: &str = "\u{0}hearth/tokens/";
+/// The internal key that holds the users and roles. It is never removed.
+pub(crate) const ACCOUNTS_KEY: &str = "\u{0}hearth/accounts";
 /// An expired token is kept for 30 days, so that clients that still use it get a specific error.
 const EXPIRED_RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
@@ -63,11 +67,14 @@ impl State {
         })
     }
 
-    /// Checks that the token with this ID is valid at `clock_ms`.
+    /// Checks that the token or user with this ID is valid at `clock_ms`.
     ///
     /// # Errors
-    /// [`Rejection::TokenRevoked`] or [`Rejection::TokenExpired`].
+    /// [`Rejection::TokenRevoked`], [`Rejection::TokenExpired`] or [`Rejection::AccessChanged`].
     pub fn check_token(&self, id: &str, clock_ms: u64) -> Result<(), Rejection> {
+        if id.starts_with(USER_MARKER) {
+            return if self.accounts.accepts(id) { Ok(()) } else { Err(Rejection::AccessChanged) };
+        }
         match self.token(id) {
             None => Err(Rejection::TokenRevoked),
             Some(token) if token.has_expired(clock_ms) => Err(Rejection::TokenExpired),
@@ -76,7 +83,24 @@ impl State {
     }
 
     /// Checks that `principal` is still valid and may use the sessions that `op` refers to.
-    pub(super) fn authorize(&self, principal: &Principal, op: &Op) -> Result<(), Rejection> {
+    pub(super) fn authorize(
+        &self,
+        principal: Option<&Principal>,
+        op: &Op,
+    ) -> Result<(), Rejection> {
+        let Some(principal) = principal else {
+            return match op {
+                _ if !self.accounts.is_enabled => Ok(()),
+                // The nodes submit these themselves.
+                Op::Expire { .. }
+                | Op::HashCheck
+                | Op::ExpireSession { .. }
+                | Op::EndSession { expired: true, .. }
+                | Op::CancelWait { .. }
+                | Op::Compact { .. } => Ok(()),
+                _ => Err(Rejection::AccessChanged),
+            };
+        };
         if let Some(id) = &principal.token_id {
             self.check_token(id, self.clock_ms)?;
         }
@@ -84,6 +108,26 @@ impl State {
         match sessions.find(|session| !principal.may_use_session_of(session.owner)) {
             Some(session) => Err(Rejection::ForeignSession(session.id)),
             None => Ok(()),
+        }
+    }
+
+    pub(super) fn set_accounts(&mut self, data: &[u8]) -> Reply {
+        let current = self.accounts.revision;
+        if !Accounts::decode(data).is_ok_and(|new| new.revision == current + 1) {
+            return Reply::PreconditionFailed { current: Some(current) };
+        }
+        self.set_internal(ACCOUNTS_KEY.into(), Some(data));
+        Reply::Written { created: false }
+    }
+
+    /// Updates [`State::accounts`] if `record` holds them.
+    pub(super) fn track_accounts(&mut self, key: &[u8], record: &Record) {
+        if key == ACCOUNTS_KEY.as_bytes() {
+            let decoded = Accounts::decode(record.inline_value().unwrap_or_default());
+            self.accounts = Arc::new(decoded.unwrap_or_else(|error| {
+                tracing::error!(%error, "cannot decode the users and roles; refusing all users");
+                Accounts { is_enabled: true, revision: 1, ..Accounts::default() }
+            }));
         }
     }
 

@@ -124,3 +124,32 @@ fn expired_tokens_release_name_and_capacity() {
     assert!(state.tokens().count() == TOKENS_MAX && state.token("0").is_none());
     assert_eq!(state.check_token("7", state.clock_ms), Err(Rejection::TokenExpired));
 }
+
+#[test]
+fn write_is_refused_if_its_client_has_lost_access() {
+    let mut state = state_with_tokens();
+    let set = |revision, is_enabled, generation| {
+        let users = [("u".to_owned(), crate::User { generation, ..Default::default() })].into();
+        let accounts = Accounts { is_enabled, revision, users, ..Accounts::default() };
+        Op::SetAccounts(accounts.encode().unwrap())
+    };
+    // Anonymous, a certificate with full access, and two generations of the user.
+    for (op, expected) in [
+        (set(1, false, 1), [true, true, false, false]),
+        (set(2, true, 1), [false, false, true, false]),
+        (set(2, false, 1), [false, false, true, false]),
+        (set(3, true, 3), [false, false, false, true]),
+    ] {
+        let revision = state.revision();
+        apply_as(&mut state, "a", &op);
+        assert_eq!(state.revision(), revision);
+        let applied = [None, Some(0), Some(1), Some(3)].map(|generation| {
+            let reply = match generation {
+                None => apply_when(&mut state, 0, plain(&put("k", b""))).reply,
+                Some(it) => apply_as(&mut state, &Accounts::credential_id("u", it), &put("k", b"")),
+            };
+            reply != Reply::Rejected(Rejection::AccessChanged)
+        });
+        assert_eq!(applied, expected, "{:?}", state.accounts);
+    }
+}

@@ -83,7 +83,7 @@ impl SessionIndex {
 
 /// Returns the expiry value that attaches a key to `session`. An invalid ID is treated as ID 0,
 /// which no session has, so that it never selects the keys that expire at some time.
-pub(super) fn session_expiry(session: u64) -> NonZeroU64 {
+pub(crate) fn session_expiry(session: u64) -> NonZeroU64 {
     NonZeroU64::new(session ^ SESSION_FLAG.get())
         .filter(|_| is_valid_session_id(session))
         .unwrap_or(SESSION_FLAG)
@@ -111,6 +111,11 @@ impl Metadata {
 
 fn session_key(id: u64) -> Key {
     format!("{SESSION_PREFIX}{id:016x}").into()
+}
+
+/// Returns the key and the value of a session without an owner or metadata.
+pub(crate) fn encode_session(id: u64, ttl_ms: u64) -> (Key, Vec<u8>) {
+    (session_key(id), Row { number: ttl_ms, ..Row::default() }.encode())
 }
 
 /// Returns the session that a record holds, or `None` if `key` is not the key of a session.

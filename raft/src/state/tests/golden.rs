@@ -124,11 +124,21 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
         ("add", Op::Add { key: "a".into(), by: -258, only_if: all_preconditions() }),
         ("create token", create_token("t", 258)),
         ("revoke token", Op::RevokeToken { name_or_id: "t".into() }),
+        ("set accounts", Op::SetAccounts(sample_accounts().encode().unwrap())),
         ("compact", Op::compact(258)),
         ("compact with deletions", Op::Compact { revision: 258, deletions: "d".into() }),
         ("put keeping expiry", typed_put(Expiry::Keep, vec![Precondition::Exists])),
         ("txn with version", txn(vec![condition("a", Predicate::Version(258))], vec![], vec![])),
     ]
+}
+
+fn sample_accounts() -> crate::Accounts {
+    let user =
+        crate::User { password_hash: Some("h".into()), roles: ["r".into()].into(), generation: 2 };
+    let range = crate::KeyRange::prefix("a");
+    let permission = crate::Permission { range, can_read: true, can_write: false };
+    let (users, roles) = ([("u".into(), user)].into(), [("r".into(), vec![permission])].into());
+    crate::Accounts { is_enabled: true, revision: 3, users, roles }
 }
 
 /// Covers every on-disk format of this crate, except those that have golden bytes next to their own
@@ -157,7 +167,7 @@ fn golden_bytes_on_disk() {
             Op::OpenSession { .. } | Op::EndSession { .. } | Op::ExpireSession { .. } => {}
             Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
             Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
-            Op::Expire { .. } | Op::HashCheck => {}
+            Op::Expire { .. } | Op::HashCheck | Op::SetAccounts(_) => {}
         }
         add_case(&format!("command {name}"), plain(&op).with_clock(258).bytes().to_vec());
     }

@@ -196,6 +196,7 @@ impl Model {
             | Op::HashCheck
             | Op::CreateToken { .. }
             | Op::RevokeToken { .. }
+            | Op::SetAccounts(_)
             | Op::Import { .. } => {
                 unreachable!("not generated")
             }

@@ -79,6 +79,9 @@ impl StateBuilder {
         self.state.expiries.extend(other.expiries);
         self.state.cached_responses.extend(other.cached_responses);
         self.state.sessions.merge(other.sessions);
+        if other.accounts.revision > 0 {
+            self.state.accounts = other.accounts;
+        }
         self.state.data_bytes += other.data_bytes;
         self.state.stored_bytes += other.stored_bytes;
         self.state.memory_bytes += other.memory_bytes;

@@ -16,7 +16,7 @@ use hearth_api::diagnosis::Diagnosis;
 use hearth_monitoring::logs::recent::LogQuery;
 use serde::Serialize;
 
-use crate::http::api::{cluster, metrics};
+use crate::http::api::cluster;
 use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::request::app::App;
@@ -99,7 +99,7 @@ pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
         ("cluster.json", cluster),
         ("ready.txt", health::readiness_report(app).await),
         ("config.toml", app.diagnostics.config.clone()),
-        ("metrics.txt", metrics::encode_all(app).unwrap_or_else(|error| error.to_string())),
+        ("metrics.txt", app.encode_metrics().unwrap_or_else(|error| error.to_string())),
         ("logs.ndjson", app.diagnostics.recent_logs.select(&log_query).lines),
         ("machine.txt", machine),
         ("disk.txt", disk),

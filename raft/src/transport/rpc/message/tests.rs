@@ -209,6 +209,7 @@ fn replies() -> Samples<Reply> {
     ];
     let rejections = vec![
         ("rejected, token revoked", Rejection::TokenRevoked),
+        ("rejected, access changed", Rejection::AccessChanged),
         ("rejected, token expired", Rejection::TokenExpired),
         ("rejected, foreign session", Rejection::ForeignSession(258)),
         ("rejected", Rejection::QuotaExceeded(258)),

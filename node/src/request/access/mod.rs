@@ -1,5 +1,9 @@
 //! Authentication and authorization of requests.
 //!
+//! A client proves that it is a principal with a token, a password or a certificate. All three give
+//! a [`ClientIdentity`], and the same checks apply to it in both APIs. Clients are anonymous only if
+//! the configuration does not require credentials and the [`users`] are disabled.
+//!
 //! **Tokens** come from the node's configuration or from the replicated state. A replicated token
 //! is looked up locally. Only an unknown ID causes a linearizable read, because the token may be
 //! new. The local state may be missing a revocation, so this is only the first check (see
@@ -10,46 +14,57 @@
 //! linearizable read. Valid tokens are always accepted, so an attacker cannot lock out other
 //! clients at the same address.
 
-use std::collections::HashMap;
-use std::net::{IpAddr, Ipv6Addr};
+mod failures;
+mod users;
+
+use std::hash::RandomState;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
-use hearth_raft::{KeyRange, Principal, Rejection};
-use parking_lot::Mutex;
+use hearth_raft::{KeyRange, Permission, Principal, Rejection};
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use tokio::time::Instant;
 
+use crate::request::access::failures::{FAILURES_MAX, FailureLimiter, rate_limit_key};
 use crate::request::admission::AdmissionGate;
 use crate::request::buffers::Requester;
 use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
-use crate::security::grant::{Grant, Role};
+use crate::security::Security;
+use crate::security::certificates::ClientSubject;
+use crate::security::grant::{Grant, Role, covers};
 use crate::security::https::ClientCertIdentity;
+use crate::security::passwords::{LoginToken, PasswordHasher};
 use crate::security::tokens::{CertificateEntry, Token, TokenList, TokenRecord};
 
+/// All unauthenticated clients use a single share of each budget.
+pub(crate) const UNAUTHENTICATED: Requester<'_> =
+    Requester { principal: Some(""), connection: None };
 /// Idle streams and lock waits revalidate their credentials at this interval.
 pub(crate) const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of invalid tokens from one address within [`FAILURES_PERIOD`] before it is rate
-/// limited.
-const FAILURES_MAX: u32 = 20;
-const FAILURES_PERIOD: Duration = Duration::from_secs(60);
-/// Maximum number of addresses tracked at once.
-const ADDRESSES_MAX: usize = 10_000;
 /// Maximum number of series of the token expiry metric.
 const EXPIRING_TOKENS_MAX: usize = 32;
 
 /// The detail of the 401 for a connection that has outlived its client certificate.
 pub(crate) const CERTIFICATE_EXPIRED: &str = "the client certificate has expired. Renew it";
 
-/// The token of a request, if it has one, or the reason why its credentials are ambiguous.
-pub(crate) type PresentedToken<'a> = Result<Option<&'a str>, &'static str>;
+/// The secret that a request presents. Does not implement `Debug`, so that it cannot be logged.
+pub(crate) enum Secret<'a> {
+    Token(&'a str),
+    Password { user: String, password: Vec<u8> },
+}
+
+/// The secret of a request, if it has one, or the reason why its credentials are malformed.
+pub(crate) type PresentedSecret<'a> = Result<Option<Secret<'a>>, &'static str>;
 
 /// The authenticated identity of a client.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientIdentity {
     pub(crate) grant: Arc<Grant>,
+    /// `None` if the role applies to all keys.
+    pub(crate) permissions: Option<Arc<[Permission]>>,
     pub(crate) principal: Arc<Principal>,
     credential: Credential,
 }
@@ -62,26 +77,45 @@ enum Credential {
     /// A replicated token, by ID.
     Replicated(String),
     /// A client certificate, with its expiry time.
-    Certificate(SystemTime),
+    Certificate(Arc<ClientSubject>, SystemTime),
+    /// A password or login token.
+    Password,
 }
 
 impl ClientIdentity {
     fn new(grant: Arc<Grant>, credential: Credential) -> Self {
         let token_id =
             if let Credential::Replicated(id) = &credential { Some(id.clone()) } else { None };
-        let principal = Principal {
+        Self::with(grant.permissions(), token_id, grant, credential)
+    }
+
+    fn with(
+        permissions: Option<Vec<Permission>>,
+        token_id: Option<String>,
+        grant: Arc<Grant>,
+        credential: Credential,
+    ) -> Self {
+        let principal = Arc::new(Principal {
             name: grant.name.clone(),
             token_id,
-            restricted: !grant.prefixes.is_empty(),
-        };
-        Self { grant, principal: Arc::new(principal), credential }
+            restricted: permissions.is_some(),
+        });
+        Self { grant, permissions: permissions.map(Arc::from), principal, credential }
     }
 }
 
-/// Authenticates and authorizes requests. Absent if authentication is disabled.
+/// Authenticates and authorizes requests.
 pub(crate) struct AccessControl {
+    /// Whether the configuration requires credentials. No request can change this.
+    pub(crate) is_configured: bool,
+    /// The setting `security.client_cert_auth`.
+    client_cert_auth: bool,
     /// The tokens from the configuration.
     configured_tokens: Option<Arc<ArcSwap<TokenList>>>,
+    pub(crate) passwords: PasswordHasher,
+    /// Wrong passwords, by the hash of the user's name, so that one faulty client rarely locks out
+    /// other users at its address.
+    password_failures: ([FailureLimiter; 16], RandomState),
     failures: FailureLimiter,
     denials: [IntCounter; 4],
     token_expiry: IntGaugeVec,
@@ -97,10 +131,7 @@ enum AuthFailure {
 }
 
 impl AccessControl {
-    pub(crate) fn new(
-        configured_tokens: Option<Arc<ArcSwap<TokenList>>>,
-        registry: &Registry,
-    ) -> Result<Self, prometheus::Error> {
+    pub(crate) fn new(security: &Security, registry: &Registry) -> Result<Self, prometheus::Error> {
         let denials = IntCounterVec::new(
             Opts::new(
                 "hearth_http_denied_total",
@@ -121,41 +152,46 @@ impl AccessControl {
             &["name"],
         )?;
         registry.register(Box::new(token_expiry.clone()))?;
-        Ok(Self { configured_tokens, failures: FailureLimiter::default(), denials, token_expiry })
+        Ok(Self {
+            is_configured: security.requires_client_auth(),
+            client_cert_auth: security.files.client_cert_auth,
+            configured_tokens: security.tokens.clone(),
+            passwords: PasswordHasher::default(),
+            password_failures: Default::default(),
+            failures: FailureLimiter::default(),
+            denials,
+            token_expiry,
+        })
     }
 
-    /// Authenticates a request from `client` by its token or, if it has none, by `client_cert`: the
-    /// result of verifying the connection's client certificate.
+    /// Returns whether anonymous clients are refused, as far as this node knows.
+    pub(crate) fn is_required(&self, store: Option<&AdmissionGate>) -> bool {
+        self.is_configured || store.is_some_and(|store| store.accounts().is_enabled)
+    }
+
+    /// Authenticates a request from `client` by its secret or, if it has none, by `certificate`.
     ///
     /// # Errors
-    /// Returns 401 if the credentials are missing or invalid, 429 after too many failures, and 503
-    /// if the token needs a lookup through the leader and there is none.
+    /// Returns 401 if the credentials are missing or invalid, 403 for a certificate that names no
+    /// user, 429 after too many failures, and 503 if a lookup needs the leader and there is none.
     pub(crate) async fn authenticate(
         &self,
-        token: PresentedToken<'_>,
-        client_cert: &ClientCertIdentity,
+        secret: PresentedSecret<'_>,
+        certificate: &ClientCertIdentity,
         client: IpAddr,
         store: &StoreCell,
     ) -> Result<ClientIdentity, Problem> {
-        let Some(token) = token.map_err(|detail| self.deny_credentials(detail))? else {
-            return match client_cert {
-                Some(Ok((_, expires_at))) if *expires_at <= SystemTime::now() => {
-                    Err(self.deny(AuthFailure::Invalid, CERTIFICATE_EXPIRED))
-                }
-                Some(Ok((grant, _))) if self.is_revoked(grant) => Err(self
-                    .deny(AuthFailure::Invalid, CredentialError::CertificateRevoked.to_string())),
-                Some(Ok((grant, expires_at))) => {
-                    Ok(ClientIdentity::new(Arc::clone(grant), Credential::Certificate(*expires_at)))
-                }
-                Some(Err(reason)) => Err(self
-                    .deny(AuthFailure::Invalid, format!("invalid client certificate: {reason}"))),
-                None => Err(self.deny(
-                    AuthFailure::Missing,
-                    "no credentials were provided. Send a token as Authorization: Bearer hearth_…",
-                )),
-            };
-        };
-        self.authenticate_token(token, client, store).await
+        match secret.map_err(|detail| self.deny_credentials(detail))? {
+            None => self.authenticate_certificate(certificate, store).await,
+            Some(Secret::Password { user, password }) => {
+                let store = store.wait_until_open().await?;
+                Ok(Box::pin(self.log_in(&user, &password, certificate, client, store)).await?.0)
+            }
+            Some(Secret::Token(text)) => match LoginToken::parse(text) {
+                Some(token) => Box::pin(self.resume_login(&token, certificate, store)).await,
+                None => self.authenticate_token(text, client, store).await,
+            },
+        }
     }
 
     /// Authenticates `client` by the text of a token.
@@ -192,10 +228,7 @@ impl AccessControl {
         // The token may have just been created on another node.
         if let (TokenLookup::UnknownId, Some(token)) = (&lookup, token) {
             let store = store.wait_until_open().await?;
-            // All unauthenticated clients use a single share of the read budget.
-            let view = store
-                .linearizable_view(Requester { principal: Some(""), connection: None })
-                .await?;
+            let view = store.linearizable_view(UNAUTHENTICATED).await?;
             lookup = look_up_replicated(&token, &view, store.clock_ms(&view));
             if let TokenLookup::Valid(identity) = lookup {
                 return Ok(identity);
@@ -215,15 +248,21 @@ impl AccessControl {
     /// Checks that the credentials of `identity` are still valid, as far as this node knows.
     pub(crate) fn revalidate(
         &self,
-        identity: &ClientIdentity,
+        identity: Option<&ClientIdentity>,
         store: Option<&AdmissionGate>,
     ) -> Result<(), CredentialError> {
+        let Some(identity) = identity else {
+            return if self.is_required(store) { Err(CredentialError::Missing) } else { Ok(()) };
+        };
         let result = match &identity.credential {
-            Credential::Certificate(_) if self.is_revoked(&identity.grant) => {
-                Err(CredentialError::CertificateRevoked)
+            Credential::Certificate(subject, expires_at) => {
+                self.stated_role(subject, *expires_at).and_then(|stated| match stated {
+                    Some(role) if role >= identity.grant.role => Ok(()),
+                    Some(_) => Err(Rejection::AccessChanged.into()),
+                    None => self.revalidate_user(identity, store),
+                })
             }
-            Credential::Certificate(expires_at) if *expires_at > SystemTime::now() => Ok(()),
-            Credential::Certificate(_) => Err(CredentialError::CertificateExpired),
+            Credential::Password => self.revalidate_user(identity, store),
             Credential::Configured { id, hash } => {
                 let configured = self.configured_tokens.as_ref().map(|list| list.load());
                 match configured.as_ref().and_then(|list| list.tokens.get(id)) {
@@ -261,48 +300,32 @@ impl AccessControl {
         Err(self.deny(AuthFailure::Forbidden, detail))
     }
 
-    /// Checks that `identity` may access every key that starts with `prefix`. `field` names the
-    /// request field that `prefix` came from.
+    /// Checks that `identity` has `access`, which is `Read` or `Write`, to every key in `range`.
+    /// `field` names the request field that `range` came from.
     ///
     /// # Errors
-    /// Returns 403, naming the field and the permitted prefixes.
-    pub(crate) fn check_prefix(
-        &self,
-        identity: &ClientIdentity,
-        field: &str,
-        prefix: &str,
-    ) -> Result<(), Problem> {
-        match identity.grant.covers(prefix) {
-            true => Ok(()),
-            false => Err(self.deny_keys(&identity.grant, field)),
-        }
-    }
-
-    /// Like [`AccessControl::check_prefix`], for a range, which must lie within one prefix.
+    /// Returns 403, naming the field.
     pub(crate) fn check_range(
         &self,
         identity: &ClientIdentity,
+        access: Role,
         field: &str,
         range: &KeyRange,
     ) -> Result<(), Problem> {
-        match identity.grant.covers_range(range) {
-            true => Ok(()),
-            false => Err(self.deny_keys(&identity.grant, field)),
+        if identity.permissions.as_ref().is_none_or(|granted| covers(granted, access, range)) {
+            return Ok(());
         }
+        let Grant { name, prefixes, .. } = &*identity.grant;
+        let detail = match prefixes.join(", ").as_str() {
+            "" => format!("{field}: no role of {name} permits it to {access} these keys"),
+            list => format!("{field}: access for {name} is restricted to these prefixes: {list}"),
+        };
+        Err(self.deny(AuthFailure::Forbidden, detail))
     }
 
     /// Counts a request with invalid credentials, and returns its 401.
     pub(crate) fn deny_credentials(&self, detail: &'static str) -> Problem {
         self.deny(AuthFailure::Invalid, detail)
-    }
-
-    fn deny_keys(&self, grant: &Grant, field: &str) -> Problem {
-        let prefixes = grant.prefixes.join(", ");
-        let detail = format!(
-            "{field}: access for {} is restricted to these prefixes: {prefixes}",
-            grant.name
-        );
-        self.deny(AuthFailure::Forbidden, detail)
     }
 
     /// Returns the ID, grant and remaining lifetime of each configured token.
@@ -357,12 +380,6 @@ impl AccessControl {
         }
     }
 
-    fn is_revoked(&self, certificate: &Grant) -> bool {
-        self.configured_tokens
-            .as_ref()
-            .is_some_and(|list| list.load().is_certificate_revoked(&certificate.name))
-    }
-
     fn look_up_token(&self, token: &Token, store: Option<&AdmissionGate>) -> TokenLookup {
         let configured = self.configured_tokens.as_ref().map(|list| list.load());
         if let Some(listed) = configured.as_ref().and_then(|list| list.tokens.get(&token.id)) {
@@ -407,6 +424,8 @@ impl AccessControl {
 pub(crate) enum CredentialError {
     #[error(transparent)]
     Token(#[from] Rejection),
+    #[error("authentication was enabled. Send credentials")]
+    Missing,
     #[error("{CERTIFICATE_EXPIRED}")]
     CertificateExpired,
     #[error("the client certificate was revoked. Request a new one from an administrator")]
@@ -443,119 +462,5 @@ fn look_up_replicated(token: &Token, view: &hearth_raft::State, clock_ms: u64) -
             Arc::new(record.grant),
             Credential::Replicated(token.id.clone()),
         )),
-    }
-}
-
-/// Returns the address that identifies a client for rate limiting: an IPv4 address, or the /64
-/// network of an IPv6 address, because hosts choose the last 64 bits themselves (RFC 4291, section
-/// 2.5.1).
-fn rate_limit_key(client: IpAddr) -> IpAddr {
-    match client.to_canonical() {
-        IpAddr::V6(address) => {
-            Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into()
-        }
-        address @ IpAddr::V4(_) => address,
-    }
-}
-
-/// Counts of invalid tokens per [`rate_limit_key`].
-#[derive(Default)]
-struct FailureLimiter {
-    by_network: Mutex<HashMap<IpAddr, FailureWindow>>,
-    /// The time of the last warning about invalid tokens.
-    last_warning: Mutex<Option<Instant>>,
-}
-
-#[derive(Clone, Copy)]
-struct FailureWindow {
-    started: Instant,
-    count: u32,
-}
-
-impl FailureLimiter {
-    /// Returns how long `client` must wait, if it is rate limited.
-    fn retry_after(&self, client: IpAddr, now: Instant) -> Option<Duration> {
-        let windows = self.by_network.lock();
-        let window = windows.get(&rate_limit_key(client))?;
-        let remaining = FAILURES_PERIOD.saturating_sub(now - window.started);
-        (window.count >= FAILURES_MAX && !remaining.is_zero()).then_some(remaining)
-    }
-
-    fn record(&self, client: IpAddr, now: Instant) {
-        let client = rate_limit_key(client);
-        let mut windows = self.by_network.lock();
-        if windows.len() >= ADDRESSES_MAX {
-            windows.retain(|_, window| now - window.started < FAILURES_PERIOD);
-        }
-        if windows.len() >= ADDRESSES_MAX && !windows.contains_key(&client) {
-            // The table is full. Even this many addresses cannot realistically guess a token.
-            return;
-        }
-        let new = FailureWindow { started: now, count: 0 };
-        let window = windows.entry(client).or_insert(new);
-        if now - window.started >= FAILURES_PERIOD {
-            *window = new;
-        }
-        window.count += 1;
-    }
-
-    /// Returns whether a warning is due, and if so records that it is being logged.
-    fn should_warn(&self) -> bool {
-        let mut last_warning = self.last_warning.lock();
-        let is_due = last_warning.is_none_or(|at| at.elapsed() >= FAILURES_PERIOD);
-        if is_due {
-            *last_warning = Some(Instant::now());
-        }
-        is_due
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rate_limits_repeated_failures() {
-        let (failures, guesser, other) =
-            (FailureLimiter::default(), [10, 0, 0, 1].into(), [10, 0, 0, 2].into());
-        let now = Instant::now();
-        for _ in 0..FAILURES_MAX {
-            assert_eq!(failures.retry_after(guesser, now), None);
-            failures.record(guesser, now);
-        }
-        assert_eq!(
-            (failures.retry_after(guesser, now), failures.retry_after(other, now)),
-            (Some(FAILURES_PERIOD), None)
-        );
-        let later = now + FAILURES_PERIOD;
-        assert_eq!(failures.retry_after(guesser, later), None);
-        failures.record(guesser, later);
-        assert_eq!(failures.retry_after(guesser, later), None);
-    }
-
-    #[test]
-    fn counts_ipv6_failures_per_network() {
-        let failures = FailureLimiter::default();
-        let now = Instant::now();
-        let address = |text: &str| text.parse::<IpAddr>().unwrap();
-        for number in 0..FAILURES_MAX {
-            failures.record(address(&format!("2001:db8:0:1::{number:x}")), now);
-        }
-        assert_eq!(
-            failures.retry_after(address("2001:db8:0:1:ffff::"), now),
-            Some(FAILURES_PERIOD)
-        );
-        assert_eq!(failures.retry_after(address("2001:db8:0:2::1"), now), None);
-        // Dual-stack sockets report IPv4 addresses in this mapped form.
-        assert_eq!(rate_limit_key(address("::ffff:10.0.0.1")), address("10.0.0.1"));
-    }
-
-    #[test]
-    fn limits_tracked_addresses() {
-        let failures = FailureLimiter::default();
-        for number in (0..u32::MAX).take(2 * ADDRESSES_MAX) {
-            failures.record(std::net::Ipv4Addr::from(number).into(), Instant::now());
-        }
-        assert_eq!(failures.by_network.lock().len(), ADDRESSES_MAX);
     }
 }

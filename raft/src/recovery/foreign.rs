@@ -1,0 +1,103 @@
+//! Restores another store's snapshot as a single-member cluster. Unlike a backup's, its sessions
+//! are kept, as that store's own restore would keep them.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::command::accounts::Accounts;
+use crate::command::check::check_restored_entry;
+use crate::command::key::Key;
+use crate::command::op::{IMPORT_REVISION_MAX, SESSION_TTL_MS_MAX, is_valid_session_id};
+use crate::command::query::KeyValue;
+use crate::recovery::error::RecoveryError;
+use crate::recovery::new_cluster::{NewCluster, RestoreCounts, StagedCluster};
+use crate::recovery::restore::{check_empty, remove_empty_store};
+use crate::state::auth::ACCOUNTS_KEY;
+use crate::state::contents::State;
+use crate::state::record::{Metadata, Record};
+use crate::state::sessions::{encode_session, session_expiry};
+use crate::storage::disk::data_dir::DataDir;
+use crate::types::member::Member;
+
+/// The contents of another store, other than its keys.
+#[derive(Debug)]
+pub struct ForeignState {
+    /// The store's revision. No key may have a later one.
+    pub revision: u64,
+    /// The TTL of each session in milliseconds, by ID. The keys of other sessions are detached.
+    pub sessions: BTreeMap<u64, u64>,
+    /// The users and roles. They are ignored if their revision is 0.
+    pub accounts: Accounts,
+}
+
+/// Passes every key to a function, each once, and returns the first error.
+type KeySource<'a> = dyn FnMut(&mut dyn FnMut(KeyValue) -> io::Result<()>) -> io::Result<()> + 'a;
+
+/// Creates a new cluster in `data_dir`, with `member` as its only member. Calls `read_keys` twice,
+/// and blocks on I/O.
+///
+/// # Errors
+/// Like [`restore`](crate::restore). Invalid input is found before anything is changed.
+pub async fn restore_foreign(
+    source: ForeignState,
+    read_keys: &mut KeySource<'_>,
+    data_dir: &Path,
+    member: Member,
+) -> Result<NewCluster, RecoveryError> {
+    check_empty(data_dir)?;
+    let invalid = |reason: String| RecoveryError::Foreign(io::Error::other(reason));
+    let internal = internal_keys(&source).map_err(invalid)?;
+    let (mut keys, mut data_bytes) = (0, 0);
+    let checked = read_keys(&mut |entry| {
+        keys += 1;
+        data_bytes += (entry.key.len() + entry.value.len()) as u64;
+        check_restored_entry(&entry).map_err(|error| {
+            let key = entry.key[..entry.key.len().min(100)].escape_ascii();
+            io::Error::other(format!("Hearth cannot store \"{key}\" ({error}). Delete it first"))
+        })
+    });
+    checked.map_err(RecoveryError::Foreign)?;
+
+    let dir = Arc::new(DataDir::open(data_dir, &member.name)?.0);
+    check_empty(data_dir)?;
+    let mut staged = StagedCluster::create(Arc::clone(&dir), data_bytes, keys)?;
+    let mut state = State { revision: source.revision, ..State::default() };
+    let mut add = |entry: KeyValue| {
+        let KeyValue { key, value, revision, created_revision, version, session } = entry;
+        let expiry = session.filter(|id| source.sessions.contains_key(id)).map(session_expiry);
+        let metadata = Metadata::new(Arc::default(), revision, created_revision, version, expiry);
+        let record = Record::import(&key, metadata, &value, &mut staged.importer)?;
+        state.track_record(&key, &record);
+        state.keys.insert(key, record);
+        Ok(())
+    };
+    // The created revision identifies a session. The new cluster starts far above these.
+    let mut internal = (1..).zip(internal).map(|(revision, (key, value))| {
+        let value = value.into();
+        KeyValue { key, value, revision, created_revision: revision, version: 1, session: None }
+    });
+    let added = internal.try_for_each(&mut add).and_then(|()| read_keys(&mut add));
+    added.map_err(RecoveryError::io_in(data_dir))?;
+    remove_empty_store(&dir).await?;
+    staged.commit_with(member, state, |_| RestoreCounts { keys, ..RestoreCounts::default() }).await
+}
+
+/// Checks `source`, and returns the keys and values that hold it.
+fn internal_keys(source: &ForeignState) -> Result<Vec<(Key, Vec<u8>)>, String> {
+    if source.revision > IMPORT_REVISION_MAX {
+        return Err(format!("revision: {}; the limit is {IMPORT_REVISION_MAX}", source.revision));
+    }
+    let mut keys = Vec::new();
+    if source.accounts.revision > 0 {
+        keys.push((ACCOUNTS_KEY.into(), source.accounts.encode()?.into()));
+    }
+    for (&id, &ttl_ms) in &source.sessions {
+        if !is_valid_session_id(id) {
+            return Err(format!("the ID of lease {id:x} is reserved in Hearth. Revoke it first"));
+        }
+        keys.push(encode_session(id, ttl_ms.clamp(1000, SESSION_TTL_MS_MAX)));
+    }
+    Ok(keys)
+}
