@@ -307,7 +307,7 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthloglinesdropped
 
       - alert: HearthFileDescriptorsHigh
-        expr: process_open_fds{job="hearth"} / process_max_fds{job="hearth"} > 0.8
+        expr: process_open_fds{job=~".*hearth.*"} / process_max_fds{job=~".*hearth.*"} > 0.8
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -2,7 +2,7 @@
 #
 # There are two SLOs: 99.9 % of requests complete without a server error, and 99 % of data requests
 # complete within 102.4 ms (a histogram bucket boundary). Health checks and long-lived streams are
-# excluded.
+# excluded. Both cover the HTTP API and the etcd API, whose routes are gRPC method names.
 groups:
   - name: hearth-requests
     rules:
@@ -29,27 +29,27 @@ groups:
       - record: job:hearth_http_slow:ratio_rate5m
         expr: |
           1 - sum(rate(hearth_http_request_duration_seconds_bucket{
-              route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[5m]))
+              route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange", le="0.1024"}[5m]))
             / (sum(rate(hearth_http_request_duration_seconds_count{
-              route=~"/age.*|/v1/kv.*|/v1/txn"}[5m])) > 0)
+              route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange"}[5m])) > 0)
       - record: job:hearth_http_slow:ratio_rate30m
         expr: |
           1 - sum(rate(hearth_http_request_duration_seconds_bucket{
-              route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[30m]))
+              route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange", le="0.1024"}[30m]))
             / (sum(rate(hearth_http_request_duration_seconds_count{
-              route=~"/age.*|/v1/kv.*|/v1/txn"}[30m])) > 0)
+              route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange"}[30m])) > 0)
       - record: job:hearth_http_slow:ratio_rate1h
         expr: |
           1 - sum(rate(hearth_http_request_duration_seconds_bucket{
-              route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[1h]))
+              route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange", le="0.1024"}[1h]))
             / (sum(rate(hearth_http_request_duration_seconds_count{
-              route=~"/age.*|/v1/kv.*|/v1/txn"}[1h])) > 0)
+              route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange"}[1h])) > 0)
       - record: job:hearth_http_slow:ratio_rate6h
         expr: |
           1 - sum(rate(hearth_http_request_duration_seconds_bucket{
-              route=~"/age.*|/v1/kv.*|/v1/txn", le="0.1024"}[6h]))
+              route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange", le="0.1024"}[6h]))
             / (sum(rate(hearth_http_request_duration_seconds_count{
-              route=~"/age.*|/v1/kv.*|/v1/txn"}[6h])) > 0)
+              route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange"}[6h])) > 0)
 
   - name: hearth-raft
     rules:

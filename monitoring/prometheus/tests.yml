@@ -1,4 +1,4 @@
-# Alert tests. Run with: promtool test rules tests.yml tests-long-range.yml
+# Alert tests. Run with: promtool test rules tests*.yml
 rule_files: [rules.yml, alerts.yml]
 evaluation_interval: 15s
 
@@ -236,15 +236,24 @@ tests:
               summary: n2 has 2 corrupt values that no member could supply.
               runbook: docs/runbooks/alerts.md#hearthvalueslost
 
-  - name: 2 % of requests fail and 25 % of data requests are slow
+  - name: 2 % of requests fail and 25 % of data requests are slow, across both APIs
     interval: 15s
     input_series:
       - {series: 'hearth_http_responses_total{node="n1", class="ok"}', values: 0+98x300}
       - {series: 'hearth_http_responses_total{node="n1", class="5xx"}', values: 0+2x300}
       - series: 'hearth_http_request_duration_seconds_bucket{node="n1", route="/age", le="0.1024"}'
-        values: 0+75x300
+        values: 0+45x300
       - series: 'hearth_http_request_duration_seconds_count{node="n1", route="/age"}'
-        values: 0+100x300
+        values: 0+50x300
+      - series: 'hearth_http_request_duration_seconds_bucket{node="n1", route="Txn", le="0.1024"}'
+        values: 0+30x300
+      - series: 'hearth_http_request_duration_seconds_count{node="n1", route="Txn"}'
+        values: 0+50x300
+      # Waiting for a lock does not count as slow.
+      - series: 'hearth_http_request_duration_seconds_bucket{node="n1", route="Lock", le="0.1024"}'
+        values: 0+0x300
+      - series: 'hearth_http_request_duration_seconds_count{node="n1", route="Lock"}'
+        values: 0+50x300
     alert_rule_test:
       - alertname: HearthErrors
         eval_time: 70m

@@ -7,6 +7,8 @@ import { formatBytes, formatDuration, formatNumber } from './format.js';
 const METRIC = /^hearth_http_(requests_total|request_duration_seconds_bucket)\{(.*)\} (\S+)/;
 /** Routes that measure the node instead of using it. */
 const MONITORING_ROUTE = /route="\/(metrics|readyz|livez|v1\/cluster)"/;
+/** etcd calls that wait for another client, so their duration is not the node's latency. */
+const WAITING_ROUTE = /route="(Lock|Campaign)"/;
 
 /** Sums this node's request counters. Rates and quantiles are computed from two such samples. */
 function parseMetrics(text) {
@@ -17,7 +19,7 @@ function parseMetrics(text) {
     if (name === 'requests_total') {
       sums.requests += Number(value);
       if (labels.includes('status="5')) sums.errors += Number(value);
-    } else {
+    } else if (!WAITING_ROUTE.test(labels)) {
       const bound = Number(/\ble="([^"]+)"/.exec(labels)[1].replace('+Inf', 'Infinity'));
       sums.buckets.set(bound, (sums.buckets.get(bound) ?? 0) + Number(value));
     }
