@@ -61,8 +61,8 @@ COPY --from=build /programs/ /usr/local/bin/
 ENV HEARTH_DATA_DIR=/data HEARTH_ENDPOINTS=127.0.0.1:8080
 WORKDIR /data
 VOLUME /data
-# Client (HTTP) and peer ports.
-EXPOSE 8080 7080
+# HTTP API, etcd API (with --etcd-listen) and peer ports.
+EXPOSE 8080 2379 7080
 USER 10001:10001
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
   CMD ["hearth", "health"]

@@ -3,7 +3,8 @@
 #
 # Authentication is disabled, so only the load balancer (the service `edge`) and the monitoring UIs
 # are published, and only on loopback. To change the addresses, set HEARTH_EDGE_ADDRESS,
-# HEARTH_PROMETHEUS_ADDRESS, HEARTH_GRAFANA_ADDRESS or HEARTH_ALERTMANAGER_ADDRESS (host:port).
+# HEARTH_EDGE_ETCD_ADDRESS, HEARTH_PROMETHEUS_ADDRESS, HEARTH_GRAFANA_ADDRESS or
+# HEARTH_ALERTMANAGER_ADDRESS (host:port).
 #
 # The load balancer and Prometheus discover the nodes through the shared DNS name `nodes`. Each
 # bootstrap node is a separate service with a stable name and volume. Additional nodes join
@@ -29,7 +30,7 @@ x-node: &node
   stop_grace_period: 35s
   read_only: true
   tmpfs: ['/tmp:size=16m']
-  expose: ['8080', '7080']
+  expose: ['8080', '2379', '7080']
   networks:
     default:
       aliases: [nodes]
@@ -45,6 +46,7 @@ x-node: &node
 x-node-environment: &node-environment
   HEARTH_INITIAL_CLUSTER: ${HEARTH_INITIAL_CLUSTER:-n1=n1:7080,n2=n2:7080,n3=n3:7080}
   HEARTH_HTTP_LISTEN: 0.0.0.0:8080
+  HEARTH_ETCD_LISTEN: 0.0.0.0:2379
   HEARTH_PEER_LISTEN: 0.0.0.0:7080
   # These addresses are on the project's private network.
   HEARTH_INSECURE: 'true'
@@ -144,7 +146,9 @@ services:
       HEARTH_EDGE_LOG: ${HEARTH_EDGE_LOG:-failures}
     # No `ulimits`: the container would fail to start if Docker cannot raise the open file limit.
     mem_limit: 1g
-    ports: ['${HEARTH_EDGE_ADDRESS:-127.0.0.1:8080}:8080']
+    ports:
+      - '${HEARTH_EDGE_ADDRESS:-127.0.0.1:8080}:8080'
+      - '${HEARTH_EDGE_ETCD_ADDRESS:-127.0.0.1:2379}:2379'
     volumes: ['./haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro']
     healthcheck:
       test: [CMD, bash, -c,
