@@ -15,6 +15,7 @@ spec:
   selector: {app.kubernetes.io/name: hearth}
   ports:
     - {name: http, port: 8080, targetPort: http}
+    - {name: etcd, port: 2379, targetPort: etcd}
 ---
 # Gives each node a stable DNS name for peer discovery, even before the node is ready.
 apiVersion: v1
@@ -28,6 +29,7 @@ spec:
   selector: {app.kubernetes.io/name: hearth}
   ports:
     - {name: http, port: 8080, targetPort: http}
+    - {name: etcd, port: 2379, targetPort: etcd}
     - {name: peer, port: 7080, targetPort: peer}
 ---
 # Drains and upgrades evict one node at a time, because a quorum needs two of three.
@@ -50,7 +52,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: hearth}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: http}]
+    - ports: [{port: http}, {port: etcd}]
     - from:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: hearth}
@@ -103,6 +105,7 @@ spec:
           image: hearth:local
           ports:
             - {name: http, containerPort: 8080}
+            - {name: etcd, containerPort: 2379}
             - {name: peer, containerPort: 7080}
           envFrom:
             - secretRef: {name: hearth-backup, optional: true}
@@ -114,7 +117,9 @@ spec:
               value: hearth-0=hearth-0.hearth-nodes:7080,hearth-1=hearth-1.hearth-nodes:7080,hearth-2=hearth-2.hearth-nodes:7080
             - {name: HEARTH_PEER_ADVERTISE, value: '$(HEARTH_NAME).hearth-nodes:7080'}
             - {name: HEARTH_HTTP_ADVERTISE, value: '$(HEARTH_NAME).hearth-nodes:8080'}
+            - {name: HEARTH_ETCD_ADVERTISE, value: '$(HEARTH_NAME).hearth-nodes:2379'}
             - {name: HEARTH_HTTP_LISTEN, value: '0.0.0.0:8080'}
+            - {name: HEARTH_ETCD_LISTEN, value: '0.0.0.0:2379'}
             - {name: HEARTH_PEER_LISTEN, value: '0.0.0.0:7080'}
             - {name: HEARTH_BOOTSTRAP, value: manual}
             - {name: HEARTH_SECURITY_TLS_CERT, value: /etc/hearth-credentials/server.crt}
