@@ -461,6 +461,6 @@ It has the data of revision 8, and continues at revision 900.
 Kept: keys 1, age lists 2, API tokens 0.
 Dropped: sessions 5, locks 6, session keys 4, expired keys 3, API tokens 7.
 ";
-        assert_eq!(format_summary(&cluster), expected);
+        assert_eq!(format_cluster(&cluster) + &format_counts(&cluster.counts), expected);
     }
 }

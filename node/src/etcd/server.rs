@@ -28,6 +28,8 @@ use crate::server::connection::Connection;
 
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 const GATEWAY_HAS_LEADER: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");
+/// The methods that the latency rules in `monitoring/prometheus/rules.yml` select.
+const LATENCY_ALERT_METHODS: [&str; 4] = ["Range", "Put", "Txn", "DeleteRange"];
 
 struct Server {
     state: ListenerState,
@@ -47,6 +49,8 @@ pub(crate) fn service(app: &Arc<App>, state: ListenerState) -> Service {
         other_metrics: app.http_metrics.for_route(UNKNOWN_ROUTE),
         probe_metrics: app.http_metrics.for_route(PROBE_ROUTE),
     }));
+    let has_alert = |it: &&RouteMetrics| LATENCY_ALERT_METHODS.contains(&&*it.template);
+    server.metrics.iter().filter(has_alert).for_each(RouteMetrics::initialize_calls);
     let (app, mut stopped) = (Arc::clone(app), server.state.stopped.clone());
     tokio::spawn(async move {
         tokio::select! {

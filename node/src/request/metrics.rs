@@ -154,6 +154,11 @@ impl RouteMetrics {
         self.record_at(method_index(method), status, elapsed);
     }
 
+    /// Like [`RouteMetrics::initialize`], for a method of the etcd API.
+    pub(crate) fn initialize_calls(&self) {
+        self.handles(ETCD_METHOD);
+    }
+
     /// Records one call of the etcd API.
     pub(crate) fn record_call(&self, status: StatusCode, elapsed: Duration) {
         self.record_at(ETCD_METHOD, status, elapsed);

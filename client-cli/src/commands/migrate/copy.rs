@@ -372,10 +372,14 @@ pub(super) fn quote(key: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{KEY_BYTES_MAX, KeyProblems, KeyValue, VALUE_BYTES_MAX, unsupported_reason};
+    use hearth_client::limits::VALUE_BYTES_MAX;
+
+    use super::*;
 
     #[test]
     fn names_keys_that_hearth_cannot_store() {
+        let limits =
+            MigrationLimits { value_bytes_max: VALUE_BYTES_MAX as u64, ..Default::default() };
         let mut problems = KeyProblems::default();
         for (key, value_bytes) in [
             (vec![b'k'; KEY_BYTES_MAX], VALUE_BYTES_MAX),
@@ -389,14 +393,14 @@ mod tests {
                 value: vec![0; value_bytes].into(),
                 ..KeyValue::default()
             };
-            if let Some(reason) = unsupported_reason(&entry) {
+            if let Some(reason) = unsupported_reason(&entry, &limits) {
                 problems.add(&entry.key, &reason);
             }
         }
         let expected = format!(
             "3 keys: \"{}…\" (key of 16385 bytes, maximum 16384), \
              \"\\x00hearth/x\" (the prefix \"\\x00hearth/\" is reserved), \
-             \"\\xff\" (value of 1572865 bytes, maximum 1572864)",
+             \"\\xff\" (value of 1572865 bytes, maximum 1572864 by etcd.request_bytes_max)",
             "k".repeat(100)
         );
         assert_eq!(problems.summary(), Some(expected));

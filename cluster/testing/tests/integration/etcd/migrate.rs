@@ -209,24 +209,36 @@ async fn follows_writes_and_leases_until_the_cut_over() {
 }
 
 #[tokio::test]
-async fn keeps_a_verified_key_whose_lease_ends_after_the_copied_revision() {
+async fn fails_while_the_source_has_a_writer() {
     let (source, target) = tokio::join!(Store::start(), Store::start());
-    source.grant(1, 600).await;
-    source.put("moving", "", 1).await;
-    let move_key = async {
-        for lease in 2..i64::MAX {
-            source.grant(lease, 600).await;
-            source.put("moving", "", lease).await;
-            source.revoke(lease - 1).await;
+    let writes = futures_util::future::join_all((0..8).map(async |_| {
+        loop {
+            source.put("busy", "", 0).await;
         }
+    }));
+    let from = format!("--from {} --overwrite --yes", source.address());
+    let fail = crate::fixture::retry(async |_| {
+        let printed = migrate(&target.cluster, &from).await;
+        anyhow::ensure!(!printed.stdout.contains("keys"), "no write overlapped the copy");
+        printed.expect_error(["\"busy\" was written after the copy"]);
+        Ok(())
+    });
+    tokio::select! {
+        () = fail => {}
+        _ = writes => unreachable!(),
     };
-    let from = format!("--from {}", source.address());
-    let summary = tokio::select! {
-        summary = migrate(&target.cluster, &from) => summary.expect_json(0),
-        () = move_key => unreachable!(),
-    };
-    assert_eq!(summary["keys"], 1);
-    assert_eq!(target.keys().await.len(), 1);
+}
+
+#[tokio::test]
+async fn quota_is_checked_before_the_first_change() {
+    let options = super::server::single_node(&["--storage-data-bytes-max=2MiB"]);
+    let (source, (target, clients)) = tokio::join!(Store::start(), super::start_with(options));
+    for key in ["a", "b", "c"] {
+        source.put(key, vec![0; 1 << 20], 0).await;
+    }
+    let printed = migrate(&target, &format!("--from {}", source.address())).await;
+    printed.expect_error(["3145731 bytes of data", "Nothing was changed"]);
+    assert_eq!(clients[0].range(range("a", "")).await.unwrap().header.unwrap().revision, 1);
 }
 
 #[tokio::test]

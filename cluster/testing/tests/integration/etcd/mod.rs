@@ -7,6 +7,7 @@ mod load;
 mod migrate;
 mod server;
 mod services;
+mod users;
 mod watch;
 
 use bytes::Bytes;

@@ -106,13 +106,9 @@ async fn reports_members_moves_the_leader_and_ends_streams() {
 async fn rejects_unimplemented_oversized_and_cross_site_calls() {
     let (cluster, clients) = start_with(single_node(&[])).await;
     let (client, node) = (&clients[0], cluster.node(0));
-    for (path, command) in [
-        ("/etcdserverpb.Maintenance/Snapshot", "`hearth backup save`"),
-        ("/etcdserverpb.Auth/AuthEnable", "`hearth token`"),
-    ] {
-        let result = client.unary::<_, StatusResponse>(path, StatusRequest::default());
-        assert_fails(result.await, Code::Unimplemented, command);
-    }
+    let path = "/etcdserverpb.Maintenance/Downgrade";
+    let result = client.unary::<_, StatusResponse>(path, StatusRequest::default());
+    assert_fails(result.await, Code::Unimplemented, "does not implement");
     let alarm = |action: AlarmAction| {
         client.alarm(AlarmRequest { action: action as i32, ..AlarmRequest::default() })
     };
@@ -127,13 +123,6 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
     assert_fails(result, Code::InvalidArgument, "etcdserver: request is too large");
     let result = client.put(put("a", 3_000_000)).await;
     assert_fails(result, Code::ResourceExhausted, "received message larger than max");
-    let series = r#"method="Put""#;
-    let metrics = node.client.metrics().await.unwrap();
-    let counted = metrics
-        .lines()
-        .filter(|line| line.starts_with("hearth_etcd_requests_total") && line.contains(series));
-    assert_eq!(counted.filter(|line| line.ends_with(" 1")).count(), 3, "{metrics}");
-
     let put_a = r#"{"key":"YQ=="}"#;
     for (line, headers, body, status, text) in [
         ("GET /version", &[][..], "", 200, r#""etcdserver":"3.5.30""#),
@@ -142,7 +131,8 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
         ("GET /readyz?verbose", &[], "", 200, "[+]linearizable_read ok"),
         ("GET /readyz/other", &[], "", 404, "no such check"),
         ("GET /v3/kv/put", &[], "", 405, "only POST"),
-        ("POST /v3beta/auth/enable", &[], "{}", 501, "`hearth token`"),
+        ("POST /v3beta/auth/enable", &[], "{}", 412, "root user does not exist"),
+        ("GET /metrics", &[], "", 200, r#"{method="etcd",route="Put",status="400"} 2"#),
         ("POST /v3/kv/put", &["origin: https://evil.example"], put_a, 403, "http.cors_origins"),
     ] {
         let request = raw::format_request(line, headers, body);
