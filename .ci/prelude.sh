@@ -92,6 +92,22 @@ debian_mirror() {
   echo "${mirror:-$(sed -n 's/^DEF_MIRROR="\(.*\)"$/\1/p' "$(command -v debootstrap)")}"
 }
 
+# private_apt SUITE
+# Sets the array `apt` to an apt-get command for a Debian suite, with its state in the current
+# directory.
+private_apt() {
+  local keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+  [ -f $keyring ] || fail "$keyring not found; install debian-archive-keyring"
+  mkdir -p lists/partial
+  echo "deb [signed-by=$keyring target=Packages] $(debian_mirror) $1 main" >sources.list
+  # An empty configuration directory would drop the proxy settings, so only the hooks are cleared.
+  printf '#clear APT::Update::%s;\n' Pre-Invoke Post-Invoke Post-Invoke-Success >apt.conf
+  apt=(apt-get -qq -c apt.conf -o Acquire::Retries=5 -o "APT::Sandbox::User=$(id -un)"
+    -o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=/dev/null
+    -o "Dir::State::Lists=$PWD/lists" -o Dir::State::status=/dev/null -o "Dir::Cache=$PWD")
+  "${apt[@]}" --error-on=any update
+}
+
 # Prints an unused port and leaves it in TIME_WAIT. The kernel then does not reassign the port for a
 # minute, but a server that sets SO_REUSEADDR can still bind it.
 free_port() {

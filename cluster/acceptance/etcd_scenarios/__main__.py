@@ -7,7 +7,8 @@ import os
 import signal
 import sys
 
-from . import etcdctl, kubernetes, libraries, patroni, servers, suites
+from . import (etcdctl, integration, kubernetes, libraries, load, patroni, servers, services,
+               suites, vault)
 from .sandbox import Sandbox
 
 # The longest come first, so that the concurrent scenarios finish at about the same time.
@@ -17,14 +18,26 @@ DEFAULT = {
     "kubernetes-uncached": kubernetes.uncached,
     "differential": suites.differential,
     "kubernetes-migration": kubernetes.migration,
+    "vault": vault.failover,
+    "services": services.compare,
+    "certificate-renewal": services.certificate_renewal,
     "etcdctl": etcdctl.commands,
     "traefik": servers.traefik,
     "coredns": servers.coredns,
     "etcd3gw": libraries.etcd3gw_client,
     "aetcd": libraries.aetcd_client,
 }
-# The first needs an idle machine and a release build. The second compiles a crate.
-SOAK = {"check-perf": etcdctl.check_perf, "etcd-client": suites.etcd_client}
+# These take minutes, download or compile programs, or need an idle machine and a release build.
+SOAK = {
+    "etcd-integration": integration.suite,
+    "overload": load.overload,
+    "differential-stress": load.differential,
+    "check-perf": etcdctl.check_perf,
+    "aetcd-suite": suites.aetcd,
+    "etcetra-suite": suites.etcetra,
+    "etcd-client-suite": suites.etcd_client,
+}
+NEED_HEARTH = {"differential", "differential-stress", "overload", "services", "certificate-renewal"}
 SCENARIOS = DEFAULT | SOAK
 
 
@@ -46,11 +59,10 @@ def parse_arguments():
         parser.error("--jobs must be at least 1")
     if options.store == "hearth" and "HEARTHD" not in os.environ:
         parser.error("set HEARTHD to the server to test, or use .ci/run etcd")
-    if options.store == "etcd" and "differential" in options.scenarios:
-        parser.error("the differential test always runs both stores; omit --store")
-    options.scenarios = options.scenarios or [
-        name for name in DEFAULT if (name, options.store) != ("differential", "etcd")
-    ]
+    excluded = NEED_HEARTH if options.store == "etcd" else set()
+    for name in excluded.intersection(options.scenarios):
+        parser.error(f"{name} always runs Hearth; omit --store")
+    options.scenarios = options.scenarios or [name for name in DEFAULT if name not in excluded]
     return options
 
 

@@ -1,6 +1,7 @@
-"""A three-node cluster that serves the etcd API: Hearth, or real etcd as the control."""
+"""A cluster that serves the etcd API: Hearth, or real etcd as the control."""
 
 import json
+import shutil
 import signal
 
 import requests
@@ -13,21 +14,22 @@ NODES = range(3)
 class Cluster:
     """`endpoints` are the `host:port` addresses of the etcd API, and `http` those of Hearth's."""
 
-    def __init__(self, sandbox, store=None, first_endpoint=None):
+    def __init__(self, sandbox, store=None, first_endpoint=None, nodes=NODES, flags=()):
         self.sandbox, self.store = sandbox, store or sandbox.options.store
+        self.nodes, self.flags = nodes, flags
         self.endpoints, self.http, self.peers = (
-            [sandbox.address() for _ in NODES] for _ in range(3)
+            [sandbox.address() for _ in nodes] for _ in range(3)
         )
         self.endpoints[0] = first_endpoint or self.endpoints[0]
         self.urls = [f"http://{endpoint}" for endpoint in self.endpoints]
         self.processes = {}
-        self.start(*NODES)
+        self.start(*nodes)
 
     def command(self, node):
         scheme = "http://" if self.store == "etcd" else ""
-        members = ",".join(f"n{i}={scheme}{self.peers[i]}" for i in NODES)
+        members = ",".join(f"n{i}={scheme}{self.peers[i]}" for i in self.nodes)
         flags = ["--name", f"n{node}", "--data-dir", f"{self.store}{node}",
-                 "--initial-cluster", members]
+                 "--initial-cluster", members, *self.flags]
         if self.store == "etcd":
             url, peer = self.urls[node], scheme + self.peers[node]
             return ["etcd", *flags, "--listen-client-urls", url, "--advertise-client-urls", url,
@@ -57,6 +59,12 @@ class Cluster:
         expected = -signal.SIGTERM if self.store == "etcd" else 0
         status = process.wait(TIMEOUT_SECONDS)
         ensure(status == expected, f"node {node} exited with {status} after SIGTERM")
+
+    def destroy(self):
+        """Frees the machine and the data directories for another cluster."""
+        for node in self.nodes:
+            self.kill(node)
+            shutil.rmtree(self.sandbox.directory / f"{self.store}{node}")
 
     def leader(self):
         def leaders():

@@ -15,6 +15,7 @@ import traceback
 TOOLS = pathlib.Path(__file__).resolve().parents[3] / "target/tools"
 # Maximum wait for a condition or a command, allowing for slow machines.
 TIMEOUT_SECONDS = 120
+BUILD_TIMEOUT_SECONDS = 1800
 
 
 class Failure(Exception):
@@ -28,6 +29,14 @@ def ensure(condition, text):
 
 def ensure_equal(description, expected, actual):
     ensure(expected == actual, f"{description}: expected {expected!r:.500}, got {actual!r:.500}")
+
+
+def ensure_like_etcd(etcd, hearth):
+    """Compares two dictionaries of observations, and reports every difference."""
+    ensure(etcd == hearth, "the stores differ:" + "".join(
+        f"\n{key}\n  etcd:   {etcd.get(key)!r:.500}\n  Hearth: {hearth.get(key)!r:.500}"
+        for key in etcd | hearth if etcd.get(key) != hearth.get(key)
+    ))
 
 
 def wait_until(description, condition):
