@@ -8,7 +8,7 @@ import signal
 import sys
 
 from . import (etcdctl, integration, kubernetes, libraries, load, patroni, servers, services,
-               suites, vault)
+               snapshot, suites, switch, vault)
 from .sandbox import Sandbox
 
 # The longest come first, so that the concurrent scenarios finish at about the same time.
@@ -16,8 +16,8 @@ DEFAULT = {
     "patroni": patroni.failover,
     "kubernetes-cached": kubernetes.cached,
     "kubernetes-uncached": kubernetes.uncached,
+    "switch": switch.round_trip,
     "differential": suites.differential,
-    "kubernetes-migration": kubernetes.migration,
     "vault": vault.failover,
     "services": services.compare,
     "certificate-renewal": services.certificate_renewal,
@@ -32,12 +32,14 @@ SOAK = {
     "etcd-integration": integration.suite,
     "overload": load.overload,
     "differential-stress": load.differential,
+    "snapshot-speed": snapshot.speed,
     "check-perf": etcdctl.check_perf,
     "aetcd-suite": suites.aetcd,
     "etcetra-suite": suites.etcetra,
     "etcd-client-suite": suites.etcd_client,
 }
-NEED_HEARTH = {"differential", "differential-stress", "overload", "services", "certificate-renewal"}
+NEED_HEARTH = {"differential", "differential-stress", "overload", "services", "certificate-renewal",
+               "switch", "snapshot-speed"}
 SCENARIOS = DEFAULT | SOAK
 
 

@@ -1,4 +1,4 @@
-"""kube-apiserver on a cluster whose nodes are killed and restarted, and its migration from etcd."""
+"""kube-apiserver on a cluster whose nodes are killed and restarted."""
 
 import concurrent.futures
 import re
@@ -7,7 +7,7 @@ import threading
 
 from .api_server import ApiServer, Expired, version
 from .cluster import NODES, Cluster
-from .sandbox import Failure, beside_hearthd, ensure, ensure_equal, kill, run, wait_until
+from .sandbox import Failure, ensure, ensure_equal, kill, wait_until
 
 CONFIG_MAP_BYTES_MAX = 1 << 20
 
@@ -209,46 +209,6 @@ def compacted_watch(server):
     except Expired:
         return
     raise Failure(f"a watch from a compacted revision returned {event}")
-
-
-def migration(sandbox):
-    # These two features rewrite their objects every ten seconds.
-    flags = "--endpoint-reconciler-type=none", "--feature-gates=APIServerIdentity=false"
-    source = Cluster(sandbox, "etcd")
-    server = ApiServer(sandbox, source, *flags)
-    maps = populate(server)
-    before = all_objects(server)
-    kill(server.process)
-    keys = source.get("", "--from-key")
-
-    # The control restarts the API server on the same data.
-    target = source
-    if sandbox.options.store == "hearth":
-        target = Cluster(sandbox)
-        run(beside_hearthd("hearth"), "--endpoints", ",".join(target.http),
-            "migrate", "etcd", "--from", ",".join(source.endpoints))
-        for node in NODES:
-            source.kill(node)
-    copied = target.get("", "--from-key")
-    ensure_equal("number of keys", keys["count"], copied["count"])
-    for expected, actual in zip(keys["kvs"], copied["kvs"]):
-        ensure_equal("key", expected, actual)
-    ensure(any("lease" in key for key in keys["kvs"]), "no key has a lease")
-    sandbox.passed(f"{keys['count']} keys keep their values, revisions, versions and leases")
-
-    server = ApiServer(sandbox, target, *flags)
-    after = all_objects(server)
-    ensure_equal("missing or additional objects", set(), before.keys() ^ after.keys())
-    for name, expected in before.items():
-        ensure_equal(name, expected, after[name])
-    sandbox.passed(f"{len(before)} objects are identical, including their resource versions")
-
-    events = server.watch(maps, version(server.get(maps, limit=1)))
-    updated = server.update(f"{maps}/item1", before[f"{maps}/item1"] | {"data": {"n": "new"}})
-    ensure(version(updated) > keys["header"]["revision"], "the resource version went back")
-    ensure_equal("event", ("MODIFIED", updated), next(events))
-    paged_list(server)
-    sandbox.passed("an object read before the migration is updated after it")
 
 
 def populate(server):
