@@ -14,7 +14,7 @@ import tempfile
 from . import golang
 from .sandbox import beside_hearthd, ensure, run
 
-PASSES_MIN = 312
+PASSES_MIN = 320
 # One concurrent test for each range of ports.
 FIRST_PORTS = 31000, 31100, 31200
 PACKAGES = [".", "clientv3", "clientv3/lease", "clientv3/concurrency", "clientv3/naming",
@@ -29,19 +29,12 @@ INVALID = """
 """.split()
 # The tests that may fail on Hearth, by reason. docs/reference/etcd.md explains the differences.
 ADMITTED = {
-    "the Auth service is not implemented": """
-        TestMirrorSync_Authenticated TestRoleError TestUserError TestAddUserAfterDelete
-        TestUserErrorAuth TestGetTokenWithoutAuth ExampleAuth""",
-    "Snapshot is not implemented": "TestMaintenanceSnapshotError",
-    "it sets a quota on the size of etcd's database file": "TestV3StorageQuotaAPI TestKVPutError",
     "watch messages differ in size and header revision": """
         TestV3WatchProgressWaitsForSync TestWatchFragmentDisable TestWatchFragmentEnable
         TestWatchFragmentDisableWithGRPCLimit TestWatchFragmentEnableWithGRPCLimit""",
     "granting a lease advances the revision": "TestLeasingTxnOwnerIf",
     "the lowest lease IDs are reserved": "TestV3LeaseNegativeID",
-    "peer URLs have another scheme": "TestMemberAddWithExistingURLs",
     "it reads one of etcd's metrics": "TestWatchWithRequireLeader",
-    "any member serves MoveLeader": "TestMoveLeaderError TestMaintenanceMoveLeader",
     "a learner serves all calls": "TestKVForLearner TestBalancerSupportLearner",
     "a read outlasts a change of leader": "TestDropReadUnderNetworkPartition",
 }

@@ -10,16 +10,14 @@ from .cluster import Cluster
 from .sandbox import ensure, ensure_like_etcd, run
 
 LOAD_TIMEOUT_SECONDS = 900
-# Small budgets, so that the calls in flight can exceed them tenfold.
-BUFFER_MIB, CACHE_MIB = 32, 8
+# Half of the default buffers, and the same again for the backlog of waiting calls.
+BUFFER_MIB, CACHE_MIB = 128, 8
 FLAGS = {
     "etcd": [f"--quota-backend-bytes={8 << 30}"],
     "hearth": [f"--http-buffer-bytes-max={BUFFER_MIB}MiB", f"--storage-cache-bytes={CACHE_MIB}MiB"],
 }
-# The concurrent calls that saturate a node. Puts of 256 KiB and lists of 2 MiB fill its buffers.
+# The concurrent calls that saturate a node. Puts of 256 KiB fill its buffers.
 CAPACITY = {"small-puts": 1000, "large-puts": 128, "lists": 16}
-# An allowance for the stream and task of a waiting call, which no budget covers.
-WAITING_CALL_KIB = 16
 
 
 def generator():
@@ -73,7 +71,7 @@ def overload(sandbox):
             cluster.destroy()
         goodput, errors, memory = zip(*results["hearth"])
         # The lower levels show what the node needs for its data, its log and replication.
-        limit = max(memory[:-1]) + BUFFER_MIB + CACHE_MIB + levels[-1] * WAITING_CALL_KIB // 1024
+        limit = max(memory[:-1]) + 2 * BUFFER_MIB + CACHE_MIB
         if any(errors):
             failures.append(f"{workload}: calls failed before their deadline: {errors}")
         if goodput[-1] <= 0.8 * max(goodput):

@@ -16,8 +16,6 @@ from .sandbox import (BUILD_TIMEOUT_SECONDS, TIMEOUT_SECONDS, TOOLS, beside_hear
                       ensure_equal, run)
 
 ETCD_CLIENT_VERSION = "0.21.1"
-NO_AUTH = "the Auth service is not implemented"
-NO_SNAPSHOT = "Snapshot is not implemented"
 NO_ALARMS = "a client cannot activate an alarm"
 # etcetra's source package lacks the fixture that its tests use.
 ETCETRA_FIXTURE = """
@@ -49,13 +47,12 @@ def differential(sandbox):
 def run_suite(sandbox, *command, user=None, **options):
     """Returns the output of a suite, which expects a single node at etcd's default address."""
     # The crate's Auth tests expect an existing user, and tokens that expire within four seconds.
-    with_auth = user and sandbox.options.store == "etcd"
-    flags = ["--auth-token-ttl=2"] if with_auth else []
+    flags = ["--auth-token-ttl=2"] if user and sandbox.options.store == "etcd" else []
     with open(TOOLS / "etcd-port.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         cluster = Cluster(sandbox, first_endpoint="127.0.0.1:2379", nodes=[0], flags=flags)
         try:
-            if with_auth:
+            if user:
                 cluster.etcdctl("user", "add", user)
                 cluster.etcdctl("user", "grant-role", user.split(":")[0], "root")
             return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
@@ -103,8 +100,6 @@ def python_suite(sandbox, name, version, total, admitted, conftest=None):
 def aetcd(sandbox):
     # Two more tests skip themselves, because they need a cluster that pifpaf started.
     python_suite(sandbox, "aetcd", "1.0.0", 91, {
-        NO_AUTH: "test_auth",
-        NO_SNAPSHOT: "test_snapshot",
         NO_ALARMS: "test_create_alarm_all_members test_create_alarm_specific_member "
                    "test_list_alarms test_disarm_alarm",
     })
@@ -140,7 +135,5 @@ def etcd_client(sandbox):
                        user="root:rootpwd", **options)
     lines = re.findall(r"^test (\w+) \.\.\. (ok|FAILED)$", output, re.MULTILINE)
     check_results(sandbox, output, [(name, word == "ok") for name, word in lines], 26, {
-        NO_AUTH: "test_auth test_auth_refresh_token test_role test_user "
-                 "test_auth_refresh_token_once_for_concurrent_calls",
-        NO_SNAPSHOT: "test_snapshot",
+        "login tokens do not expire": "test_auth_refresh_token",
     })

@@ -119,7 +119,9 @@ pub(super) async fn status(call: &Call, _: EmptyRequest) -> Result<AuthStatusRes
 /// Hashes `password`, or decodes the hash that the client has sent in its place.
 async fn password_hash(call: &Call, password: String, encoded_hash: &str) -> Result<String, Error> {
     if password.is_empty() && !encoded_hash.is_empty() {
-        let hash = BASE64.decode(encoded_hash).unwrap_or_default();
+        let hash = BASE64.decode(encoded_hash).map_err(|error| {
+            Error::new(Code::InvalidArgument, format!("hashedPassword: {error}"))
+        })?;
         return checked_hash("hashedPassword", &String::from_utf8_lossy(&hash));
     }
     let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
@@ -128,7 +130,7 @@ async fn password_hash(call: &Call, password: String, encoded_hash: &str) -> Res
 }
 
 fn checked_hash(field: &str, hash: &str) -> Result<String, Error> {
-    if is_valid_hash(hash) {
+    if hash.is_empty() || is_valid_hash(hash) {
         return Ok(hash.to_owned());
     }
     let message = format!("{field}: expected a bcrypt hash with a cost of at most {COST_MAX}");
@@ -154,9 +156,13 @@ pub(super) async fn delete_user(call: &Call, NameRequest { name }: NameRequest) 
     change(call, format!("user {name}"), edit).await
 }
 
-/// As in etcd, a user that was created without a password stays without one.
+/// As in etcd, a user that was created without a password stays without one, and an empty
+/// password locks the user.
 pub(super) async fn change_password(call: &Call, request: ChangePasswordRequest) -> Changed {
-    let hash = password_hash(call, request.password, &request.hashed_password).await?;
+    let hash = match request.password.is_empty() && request.hashed_password.is_empty() {
+        true => String::new(),
+        false => password_hash(call, request.password, &request.hashed_password).await?,
+    };
     let edit = |accounts: &mut Accounts| {
         user(accounts, &request.name)?.password_hash.iter_mut().for_each(|it| it.clone_from(&hash));
         Ok(())
@@ -276,7 +282,7 @@ pub(super) fn from_message(message: &proto::Accounts) -> Result<Accounts, Error>
     let mut accounts = Accounts { is_enabled: message.enabled, ..Accounts::default() };
     for proto::User { name, password, roles, options } in &message.users {
         let mut user = User { roles: roles.iter().cloned().collect(), ..User::default() };
-        if !password.is_empty() && !options.as_ref().is_some_and(|it| it.no_password) {
+        if !options.as_ref().is_some_and(|it| it.no_password) {
             user.password_hash = Some(checked_hash(&format!("password of {name:.200}"), password)?);
         }
         accounts.users.insert(name.clone(), user);

@@ -63,8 +63,6 @@ pub(super) struct Call {
     pub(super) caller: Caller,
     pub(super) listener: &'static ListenerState,
     pub(super) record: RequestRecord<'static>,
-    /// Whether the method needs no authentication.
-    pub(super) is_public: bool,
     /// The client certificate. Only a public method has it.
     pub(super) certificate: ClientCertIdentity,
     /// Whether the call must fail while this node has no leader: the metadata `hasleader`.
@@ -86,14 +84,12 @@ impl Call {
         caller: Caller,
         listener: &'static ListenerState,
         record: RequestRecord<'static>,
-        is_public: bool,
         requires_leader: bool,
     ) -> Self {
         Self {
             caller,
             listener,
             record,
-            is_public,
             certificate: None,
             requires_leader,
             reservation: Mutex::default(),

@@ -17,8 +17,8 @@ use hearth_etcd::proto::{
     TxnRequestOp, TxnResponse, TxnResponseOp, UnlockRequest,
 };
 use hearth_raft::{
-    Change, Key, KeyRange, PinnedRecord, RangeQuery, SortKey, View, WatchError, WatchOutcome,
-    Watcher,
+    Change, Key, KeyRange, Op, PinnedRecord, Precondition, Principal, RangeQuery, SortKey, View,
+    WatchError, WatchOutcome, Watcher, WriteContext,
 };
 use tokio::sync::oneshot;
 use tonic::Code;
@@ -28,6 +28,7 @@ use crate::etcd::convert::{key_value, writable_key};
 use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::transport::interruption;
 use crate::etcd::{kv, lease};
+use crate::request::admission::Work;
 use crate::security::grant::Role;
 
 /// The TTL of the lease that a request without one gets, as in etcd.
@@ -156,8 +157,7 @@ async fn acquire(
         };
         // A key that existed may stand for a lock that an earlier call has acquired.
         let leave = async {
-            let request = ResignRequest { leader: Some(own.clone()) };
-            if is_new && let Err(error) = resign(&call, request).await {
+            if is_new && let Err(error) = leave_queue(&call, &own).await {
                 tracing::debug!(?error, "the key of an abandoned wait stays until its lease ends");
             }
         };
@@ -169,6 +169,17 @@ async fn acquire(
         }
     });
     receiver.await.map_err(|_| EtcdError::Stopped)?
+}
+
+/// Deletes the key of a wait unless it has changed, even if the client has lost its access.
+async fn leave_queue(call: &Call, own: &LeaderKey) -> Result<(), Error> {
+    let name = call.principal_name().unwrap_or("(node)").to_owned();
+    let principal = Some(Principal { name, token_id: None, restricted: false });
+    let context = WriteContext { principal, ..WriteContext::default() };
+    let only_if = vec![Precondition::Revisions(vec![own.rev.cast_unsigned()])];
+    let (store, op) = (call.store().await?, Op::Delete { key: own.key[..].into(), only_if });
+    let _permit = call.admit(Work::Write).await?;
+    Ok(store.write_with_context(&context, &op).await.map(drop)?)
 }
 
 /// Creates the key of a contender, or sets its `value`. Returns the revision, and whether it is new.

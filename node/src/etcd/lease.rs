@@ -16,7 +16,7 @@ use hearth_etcd::proto::{
 };
 use hearth_raft::{
     Key, KeyRange, Op, Reply, SESSION_TTL_MS_MAX, Session, SessionError, State, Store,
-    is_valid_session_id, lock_name_of_key,
+    is_valid_session_id,
 };
 
 use crate::etcd::call::Call;
@@ -82,7 +82,7 @@ pub(super) async fn revoke(
     let store = call.store().await?;
     let keys = store.unchecked_view().attached_key_count(session);
     call.pace(Cost(keys)).await?;
-    authorize_keys(call, &[session]).await?;
+    call.authorize_attached_keys(&[session]).await?;
     let written = call.write(&Op::end_session(session)).await?;
     match written.reply {
         Reply::Deleted { existed: true } => {
@@ -195,16 +195,4 @@ fn visible_keys(view: &State, id: u64) -> impl Iterator<Item = &Key> {
 /// Rounds down, so that a client never overestimates the TTL of a session from the HTTP API.
 fn ttl_seconds(session: Session<'_>) -> i64 {
     (session.ttl_ms / 1000).cast_signed()
-}
-
-/// Fails unless the client may write every key and lock that is attached to `leases`.
-pub(super) async fn authorize_keys(call: &Call, leases: &[u64]) -> Result<(), Error> {
-    if call.has_all_keys() || leases.is_empty() {
-        return Ok(());
-    }
-    let view = Box::pin(call.linearizable_view()).await?;
-    leases.iter().flat_map(|id| view.attached_keys(*id)).try_for_each(|key| {
-        let name = lock_name_of_key(key).map_or(&**key, str::as_bytes);
-        call.authorize(Role::Write, &KeyRange::single(name))
-    })
 }

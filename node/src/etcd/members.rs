@@ -165,7 +165,8 @@ pub(super) async fn move_leader(
     let target = members.find(|(id, _, is_voter)| *id == request.target_id && *is_voter);
     let (_, member, _) = target.ok_or(EtcdError::BadTransferee)?;
     apply(call, MemberChange::Transfer { to: Some(member.name) }).await?;
-    Ok(EmptyResponse { header: call.header(store.revision()) })
+    // etcd sends no header.
+    Ok(EmptyResponse::default())
 }
 
 async fn list_after_change(call: &Call) -> Result<MemberListResponse, Error> {

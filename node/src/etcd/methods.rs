@@ -164,6 +164,13 @@ impl Method {
             || self.role == Some(Admin) && self.path.starts_with("/etcdserverpb.Auth/")
     }
 
+    /// Returns whether the client need not be a user. `etcdctl --cluster` lists the members without
+    /// its password, and the certificate of kubeadm's health check names no user.
+    pub(super) fn is_discovery(&self, has_certificate: bool) -> bool {
+        self.path == path::MEMBER_LIST
+            || has_certificate && matches!(self.path, path::STATUS | path::ALARM)
+    }
+
     /// Returns whether a call waits for other clients, so that its duration is not a latency.
     pub(super) fn waits_for_turn(&self) -> bool {
         matches!(self.path, path::LOCK | path::CAMPAIGN)

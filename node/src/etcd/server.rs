@@ -99,7 +99,6 @@ impl Server {
             Caller::new(Arc::clone(app), None),
             &self.state,
             RequestRecord::new("-", address, "etcd", &metrics.template),
-            method.is_none_or(|method| method.role.is_none()),
             requires_leader(&parts.headers),
         );
         call.caller.connection = Some(Arc::clone(&connection.buffer_share));
@@ -222,15 +221,20 @@ async fn admit(
     if method.role.is_some() && app.store.get().is_none() {
         Box::pin(app.store()).await?;
     }
-    if method.role.is_none() {
-        call.certificate.clone_from(connection.certificate());
+    let certificate = connection.certificate();
+    let role = method.role.filter(|_| {
+        !(method.is_discovery(certificate.is_some()) && app.access.admits(certificate))
+    });
+    if role.is_none() {
+        call.caller.is_public = true;
+        call.certificate.clone_from(certificate);
     } else if app.access.is_required(app.store.get()) {
         let identity = auth::identify(connection, call.record.address, &parts.headers);
         let identity = Box::pin(identity).await?;
         call.record.principal = Some(Arc::clone(&identity.principal));
         call.caller.identity = Some(identity);
     }
-    if let Some(role) = method.role {
+    if let Some(role) = role {
         call.authorize_role(role)?;
     }
     if method.role == Some(Role::Admin) {

@@ -100,9 +100,7 @@ impl Transport {
 
 fn revalidated<M>(call: &Call, message: Result<M, Error>) -> Result<M, Error> {
     let message = message?;
-    if !call.is_public {
-        call.revalidate()?;
-    }
+    call.revalidate()?;
     Ok(message)
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hearth_raft::{
     CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, State, View,
-    WriteContext, WriteError,
+    WriteContext, WriteError, lock_name_of_key,
 };
 
 use crate::request::access::ClientIdentity;
@@ -67,6 +67,8 @@ impl ResultSize {
 pub(crate) struct Caller {
     pub(crate) app: Arc<App>,
     pub(crate) identity: Option<ClientIdentity>,
+    /// Whether the request needs no authentication.
+    pub(crate) is_public: bool,
     /// Set if the request is [patient](crate::request::buffers).
     pub(crate) connection: Option<Arc<ConnectionShare>>,
     /// Set when the request turns out to be a bulk request.
@@ -80,7 +82,7 @@ pub(crate) fn not_authenticated() -> Problem {
 
 impl Caller {
     pub(crate) fn new(app: Arc<App>, identity: Option<ClientIdentity>) -> Self {
-        Self { app, identity, connection: None, bulk_permit: OnceLock::new() }
+        Self { app, identity, is_public: false, connection: None, bulk_permit: OnceLock::new() }
     }
 
     pub(crate) fn requester(&self) -> Requester<'_> {
@@ -108,6 +110,9 @@ impl Caller {
 
     /// Fails with 401 if this node knows that the credentials are no longer valid.
     pub(crate) fn revalidate(&self) -> Result<(), Problem> {
+        if self.is_public {
+            return Ok(());
+        }
         let checked = self.app.access.revalidate(self.identity.as_ref(), self.app.store.get());
         checked.map_err(|error| Problem::new(Code::Unauthenticated, error.to_string()))
     }
@@ -139,8 +144,25 @@ impl Caller {
         })
     }
 
+    /// Fails with 403 unless the principal may write every key and lock of `sessions`.
+    pub(crate) async fn authorize_attached_keys(&self, sessions: &[u64]) -> Result<(), Problem> {
+        if self.has_all_keys() || sessions.is_empty() {
+            return Ok(());
+        }
+        let view = Box::pin(self.linearizable_view()).await?;
+        sessions.iter().flat_map(|id| view.attached_keys(*id)).try_for_each(|key| {
+            let name = lock_name_of_key(key).map_or(&**key, str::as_bytes);
+            self.authorize_range(Role::Write, "session", &KeyRange::single(name))
+        })
+    }
+
+    /// See [`ClientIdentity::is_ordinary_user`].
+    pub(crate) fn is_ordinary_user(&self) -> bool {
+        self.identity.as_ref().is_some_and(ClientIdentity::is_ordinary_user)
+    }
+
     /// Returns whether the principal's role applies to all keys.
-    pub(crate) fn has_all_keys(&self) -> bool {
+    fn has_all_keys(&self) -> bool {
         self.identity.as_ref().is_none_or(|identity| identity.permissions.is_none())
     }
 
@@ -246,10 +268,16 @@ impl Caller {
         revision: Option<u64>,
     ) -> Result<(View, Option<Duration>), Problem> {
         if consistency != Consistency::Linearizable {
-            let (view, age) = self.store().await?.local_view()?;
+            let store = self.store().await?;
+            let (view, age) = store.local_view()?;
             let (is_fresh, age) = match consistency {
                 Consistency::BoundedStaleness(max) => (age.is_some_and(|age| age <= max), None),
-                _ => (true, age),
+                // A node that is joining replays the past, including its access rules.
+                _ => (
+                    age.is_some()
+                        || view.membership.nodes().any(|it| *it.0 == store.identity().node_id),
+                    age,
+                ),
             };
             if is_fresh && revision <= Some(view.revision()) {
                 return self.revalidate().map(|()| (view, age));

@@ -148,8 +148,8 @@ fn check_validity_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()
 /// The subject of a client certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClientSubject {
-    /// The common name (CN).
-    pub(crate) name: Option<String>,
+    /// The common names (CN). As in etcd, the last one is the principal.
+    pub(crate) names: Vec<String>,
     /// The role that an organisational unit (OU) names.
     pub(crate) role: Option<Role>,
 }
@@ -161,9 +161,12 @@ pub(crate) struct ClientSubject {
 pub(crate) fn client_subject(certificate: &CertificateDer<'_>) -> anyhow::Result<ClientSubject> {
     let certificate = parse(certificate)?;
     let subject = certificate.subject();
-    let name = subject.iter_common_name().find_map(|it| it.as_str().ok());
+    let names = subject.iter_common_name().flat_map(|it| it.as_str());
     let role = subject.iter_organizational_unit().find_map(|it| it.as_str().ok()?.parse().ok());
-    Ok(ClientSubject { name: name.filter(|it| !it.is_empty()).map(str::to_owned), role })
+    Ok(ClientSubject {
+        names: names.filter(|it| !it.is_empty()).map(str::to_owned).collect(),
+        role,
+    })
 }
 
 #[cfg(test)]
@@ -238,8 +241,9 @@ mod tests {
             (vec![(ou.clone(), "admin")], None, Some(Role::Admin)),
             (vec![(cn, "alice"), (ou, "root")], Some("alice"), None),
         ] {
-            let (certificate, name) = (certificate(&subject), name.map(str::to_owned));
-            assert_eq!(client_subject(&certificate).unwrap(), ClientSubject { name, role });
+            let (certificate, names) =
+                (certificate(&subject), Vec::from_iter(name.map(str::to_owned)));
+            assert_eq!(client_subject(&certificate).unwrap(), ClientSubject { names, role });
             let expiry = humantime::format_rfc3339(expires_at(&certificate).unwrap());
             assert_eq!(expiry.to_string(), "2040-01-02T00:00:00Z");
         }

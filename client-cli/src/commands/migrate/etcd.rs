@@ -338,13 +338,12 @@ async fn finish(
     migration: &Migration<'_, '_, '_>,
     mut revision: i64,
 ) -> Result<(i64, i64), Failure> {
-    let mut evidence = "its keys are still being deleted".to_owned();
+    let mut evidence = "its keys or leases keep changing".to_owned();
     migration.last_put.take();
     for _ in 0..FINAL_ROUNDS_MAX {
-        migration.leases.synchronize().await?;
         migration.leases.renew_all().await?;
         let target_revision = migration.raise_revision(revision).await?;
-        if migration.source.revision().await? == revision {
+        if migration.leases.synchronize().await? && migration.source.revision().await? == revision {
             return Ok((revision, target_revision));
         }
         revision = follow(migration, revision, &Cell::new(true)).await?;

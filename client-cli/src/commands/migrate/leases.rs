@@ -99,10 +99,11 @@ impl<'a> Leases<'a> {
     }
 
     /// Grants the leases that are new in the source, and revokes those that have ended there.
-    pub(super) async fn synchronize(&self) -> Result<(), Failure> {
+    /// Returns whether there were none.
+    pub(super) async fn synchronize(&self) -> Result<bool, Failure> {
         let (source, target) = (list(self.source).await?, self.ids());
         let changed = source.symmetric_difference(&target).copied();
-        for_each(changed, async |id| self.mirror(id).await).await
+        for_each(changed, async |id| self.mirror(id).await).await.map(|()| source == target)
     }
 
     /// Like [`Self::synchronize`], but also looks up every TTL, because an ID can be reused.

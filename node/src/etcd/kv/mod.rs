@@ -24,8 +24,6 @@ use crate::etcd::convert::entry;
 use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::kv::read::{RESPONSE_MEMORY_FACTOR, UnreadPairs};
 use crate::etcd::kv::request::TxnSummary;
-use crate::etcd::lease;
-use crate::request::access::ClientIdentity;
 use crate::request::pacer::Cost;
 use crate::request::problem::Problem;
 use crate::security::grant::Role;
@@ -93,9 +91,9 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
         call.authorize(*role, range)?;
     }
     summary.returned.iter().try_for_each(|(range, _)| call.authorize(Role::Read, range))?;
-    if call.identity.as_ref().is_some_and(ClientIdentity::is_ordinary_user) {
+    if call.is_ordinary_user() {
         // Another user could no longer revoke its lease if it had a foreign key.
-        lease::authorize_keys(call, &summary.leases).await?;
+        call.authorize_attached_keys(&summary.leases).await?;
     }
     if let Some((key, range_end)) = summary.range_deletes.first() {
         let more = summary.range_deletes.len() - 1;

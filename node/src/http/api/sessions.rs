@@ -254,6 +254,9 @@ pub(crate) async fn end(caller: Caller, head: RequestHead) -> Result<Response, P
     let store = caller.store().await?;
     let keys = store.unchecked_view().attached_key_count(id);
     caller.pace(Cost(keys)).await?;
+    if caller.is_ordinary_user() {
+        caller.authorize_attached_keys(&[id]).await?;
+    }
     let op = Op::end_session(id);
     let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
     match written.reply {

@@ -54,7 +54,8 @@ fn grant(name: &str, role: Role) -> Arc<Grant> {
 }
 
 fn password_hash<'a>(accounts: &'a Accounts, user: &str) -> Option<&'a str> {
-    accounts.users.get(user).filter(|_| accounts.is_enabled)?.password_hash.as_deref()
+    let hash = accounts.users.get(user)?.password_hash.as_deref();
+    hash.filter(|hash| accounts.is_enabled && !hash.is_empty())
 }
 
 /// Returns the accounts with every acknowledged change.
@@ -80,9 +81,12 @@ impl AccessControl {
         if expires_at <= SystemTime::now() {
             return Err(CredentialError::CertificateExpired);
         }
-        let Some(name) = &subject.name else { return Ok(None) };
+        let Some(name) = subject.names.last() else { return Ok(None) };
         let file = self.configured_tokens.as_ref().map(|list| list.load());
-        if file.as_ref().is_some_and(|file| file.is_certificate_revoked(name)) {
+        if file
+            .as_ref()
+            .is_some_and(|file| subject.names.iter().any(|it| file.is_certificate_revoked(it)))
+        {
             return Err(CredentialError::CertificateRevoked);
         }
         // In a certificate that was issued for etcd, the OU has no meaning.
@@ -105,7 +109,7 @@ impl AccessControl {
         };
         let (subject, expires_at) = certificate.as_ref().map_err(|reason| invalid(reason))?;
         let credential = || Credential::Certificate(Arc::clone(subject), *expires_at);
-        let name = subject.name.as_deref().unwrap_or("(no common name)");
+        let name = subject.names.last().map_or("(no common name)", String::as_str);
         let stated = self.stated_role(subject, *expires_at);
         if let Some(role) = stated.map_err(|it| self.deny(AuthFailure::Invalid, it.to_string()))? {
             return Ok(ClientIdentity::new(grant(name, role), credential()));
@@ -120,7 +124,7 @@ impl AccessControl {
                     credential(),
                 ));
             }
-            ClientIdentity::of_user(accounts, subject.name.as_ref()?, credential())
+            ClientIdentity::of_user(accounts, subject.names.last()?, credential())
         };
         let store = store.wait_until_open().await?;
         if let Some(identity) = identify(&store.accounts()) {
@@ -229,7 +233,7 @@ impl AccessControl {
         let (store, id) =
             store.zip(identity.principal.token_id.as_ref()).ok_or(Rejection::AccessChanged)?;
         let accounts = store.accounts();
-        let is_open = !accounts.is_enabled && !self.is_configured;
+        let is_open = !accounts.is_enabled && (!self.is_configured || self.client_cert_auth);
         if is_open || accounts.accepts(id) { Ok(()) } else { Err(Rejection::AccessChanged.into()) }
     }
 }

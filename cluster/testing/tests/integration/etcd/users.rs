@@ -62,13 +62,14 @@ async fn permissions_apply_to_both_apis_until_they_are_revoked() {
     assert_eq!(app.put(put_request("a", "", 0)).await.unwrap().header.unwrap().revision, 2);
     assert_fails(anonymous.message().await, Code::Unauthenticated, "invalid auth token");
     assert_fails(clients[1].range(range("a", "")).await, Code::InvalidArgument, "name is empty");
+    clients[1].member_list(Default::default()).await.unwrap();
     app.put(put_request("w", "", 0)).await.unwrap();
     assert_denied(app.put(PutRequest { prev_kv: true, ..put_request("w", "", 0) }).await);
     assert_denied(app.put(put_request("r", "", 0)).await);
     assert_denied(app.range(range("a", "c")).await);
     assert_denied(app.user_list(EmptyRequest {}).await);
     assert_denied(app.snapshot().await);
-    root.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
+    app.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
     app.put(put_request("a1", "", 7)).await.unwrap();
     root.put(put_request("r", "", 7)).await.unwrap();
     assert_denied(app.lease_revoke(LeaseRevokeRequest { id: 7 }).await);
@@ -80,6 +81,7 @@ async fn permissions_apply_to_both_apis_until_they_are_revoked() {
         ("PUT /v1/kv/r", 403),
         ("GET /v1/kv?prefix=r", 403),
         ("GET /v1/kv/w", 403),
+        ("DELETE /v1/sessions/7", 403),
         ("GET /v1/backup", 403),
     ] {
         let reply = http.send(line, &[("authorization", "Basic YXBwOnB3")], "").await;
@@ -99,20 +101,30 @@ async fn permissions_apply_to_both_apis_until_they_are_revoked() {
     root.put(put_request("r", "", 0)).await.unwrap();
     assert_fails(events.message().await, Code::Unauthenticated, "invalid auth token");
 
+    // The users must not depend on a log that a restarted node may be unable to apply.
+    let state = cluster.node(1).data_dir.join("state");
+    let has_users = |file: std::fs::DirEntry| {
+        let data = std::fs::read(file.path()).unwrap_or_default();
+        data.windows(15).any(|it| it == b"hearth/accounts")
+    };
+    wait_until("a checkpoint", async || state.read_dir().unwrap().flatten().any(has_users)).await;
     cluster.terminate(1).await.unwrap();
     cluster.spawn(1).unwrap();
     wait_until("the old login", async || app.range(range("a", "c")).await.is_ok()).await;
     assert_denied(app.range(range("r", "")).await);
-    let request = ChangePasswordRequest { name: "app".into(), ..Default::default() };
+    let request =
+        ChangePasswordRequest { name: "app".into(), password: "new".into(), ..Default::default() };
     change(&root, path::USER_CHANGE_PASSWORD, request).await;
     assert_fails(
         app.put(put_request("a", "", 0)).await,
         Code::Unauthenticated,
         "invalid auth token",
     );
-    log_in(&clients[2], "app", "").await.unwrap();
+    log_in(&clients[2], "app", "new").await.unwrap();
+    let request = ChangePasswordRequest { name: "app".into(), ..Default::default() };
+    change(&root, path::USER_CHANGE_PASSWORD, request).await;
     for _ in 0..20 {
-        assert_fails(log_in(&clients[2], "app", "pw").await, Code::InvalidArgument, "failed");
+        assert_fails(log_in(&clients[2], "app", "").await, Code::InvalidArgument, "failed");
     }
     assert_fails(log_in(&clients[2], "app", "").await, Code::ResourceExhausted, "too many");
 }
