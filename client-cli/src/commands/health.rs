@@ -71,7 +71,10 @@ impl Health {
 /// Marks the ready endpoints that lack the etcd API, if any other serves it. Unlike the probe, this
 /// needs the read role, so an endpoint that does not tell is skipped.
 async fn check_etcd_api(client: &Client, results: &mut [EndpointHealth]) {
-    let (call, has_others) = (&Call::get(RequestKind::Read, "/v1/cluster"), results.len() > 1);
+    let (call, has_others) = (
+        &Call::get(RequestKind::Read, "/v1/cluster"),
+        results.iter().filter(|it| it.healthy).count() > 1,
+    );
     let serves = client.endpoints().zip(&*results).map(async |(endpoint, result)| {
         let request = (has_others && result.healthy).then(|| client.send_to(endpoint, call))?;
         Some(request.await.ok()?.json::<ClusterStatus>().ok()?.etcd_url.is_some())

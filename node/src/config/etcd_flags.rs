@@ -40,7 +40,7 @@ const EQUIVALENTS: [(&str, &str); 34] = [
 
 /// The beginnings of etcd's other common flags.
 const WITHOUT_EQUIVALENT: &str = "auth-token auto-tls backend- bcrypt-cost cipher-suites \
-    client-crl-file discovery enable- feature-gates grpc-keepalive- initial-cluster-token \
+    discovery enable- feature-gates grpc-keepalive- initial-cluster-token \
     initial-corrupt-check logger max-concurrent-streams max-snapshots max-wals metrics pre-vote \
     strict-reconfig-check tls-max-version tls-min-version wal-dir";
 
@@ -50,8 +50,14 @@ pub(super) fn advice(name: &str) -> Option<String> {
     let flag = variable.as_deref().or(name.strip_prefix("--"))?;
     let stable = flag.trim_start_matches("experimental-");
     let remedy = match EQUIVALENTS.iter().find(|(theirs, _)| *theirs == stable) {
+        Some((_, "join")) => "Remove it, or use --join for an existing cluster".to_owned(),
+        Some((_, "security-peer-ca")) => {
+            "Use --security-peer-ca if that CA signs only nodes, or else --security-peer-secret"
+                .to_owned()
+        }
         Some((_, ours)) if variable.is_none() => format!("Use --{ours}"),
         Some((_, ours)) => format!("Use HEARTH_{}", ours.to_uppercase().replace('-', "_")),
+        None if stable == "client-crl-file" => "Revoke by name in --security-tokens".to_owned(),
         None if stable == "force-new-cluster" => "Use `hearthd recover`".to_owned(),
         None if stable != flag || WITHOUT_EQUIVALENT.split(' ').any(|it| flag.starts_with(it)) => {
             "Hearth has no equivalent, so remove it".to_owned()

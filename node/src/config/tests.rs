@@ -515,6 +515,7 @@ fn printed_config_round_trips() {
         "--http-admin-listen=127.0.0.1:9",
         "--etcd-listen=127.0.0.1:10",
         "--etcd-advertise=h:10",
+        "--etcd-metrics-listen=127.0.0.1:11",
         "--security-tls-cert=/c",
         "--security-tls-key=/k",
         "--security-client-ca=/ca",

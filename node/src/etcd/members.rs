@@ -199,11 +199,6 @@ fn peer_address(urls: &[String]) -> Result<String, Error> {
 /// Applies `change`. Returns `None` if it has no effect.
 async fn apply(call: &Call, change: MemberChange) -> Result<Option<ChangeOutcome>, Error> {
     call.record.audit(change.to_string());
-    if call.listener.has_admin_listener {
-        let message =
-            "membership changes are served only on http.admin_listen. Use `hearth cluster`";
-        return Err(Error::new(Code::PermissionDenied, message));
-    }
     call.revalidate_with_leader().await?;
     // etcd's tools grow and shrink a cluster by one member at a time.
     let request =

@@ -160,8 +160,9 @@ impl Method {
 
     /// Returns whether `http.admin_listen` excludes the method, as it does backups and tokens.
     pub(super) fn is_for_operators(&self) -> bool {
-        matches!(self.path, path::SNAPSHOT | path::IMPORT_ACCOUNTS)
-            || self.role == Some(Admin) && self.path.starts_with("/etcdserverpb.Auth/")
+        matches!(self.path, path::SNAPSHOT | path::IMPORT_ACCOUNTS | path::MOVE_LEADER)
+            || self.role == Some(Admin)
+                && (self.path.contains(".Auth/") || self.path.contains(".Cluster/"))
     }
 
     /// Returns whether the client need not be a user. `etcdctl --cluster` lists the members without

@@ -3,12 +3,10 @@
 //!
 //! The listener is a [`Server`](crate::server::Server) like that of the HTTP API, with another
 //! service. [`server`] finds the call in the table of [`methods`], authenticates it with [`auth`]
-//! and records its outcome. The [`transport`] is [`grpc`] or the JSON [`gateway`]. The handlers in
-//! [`kv`], [`watch`], [`lease`], [`concurrency`], [`members`], [`accounts`], [`maintenance`],
-//! [`snapshot`] and [`import`] know
-//! neither: they take a [`call`] and a message, and return a message or an [`error`]. A large
-//! response is sent in [`pieces`]. etcd's clients do not retry, so every call is
-//! [patient](crate::request::buffers).
+//! and records its outcome. The [`transport`] is [`grpc`] or the JSON [`gateway`]. The handlers,
+//! such as those in [`kv`], [`watch`] and [`lease`], know neither: they take a [`call`] and a
+//! message, and return a message or an [`error`]. A large response is sent in [`pieces`]. etcd's
+//! clients do not retry, so every call is [patient](crate::request::buffers).
 //!
 //! **Invariants.** The adapter stores nothing: both APIs share one key space, and leases are
 //! sessions. An error has etcd's exact code and text wherever etcd has one, because clients match

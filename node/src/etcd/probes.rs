@@ -16,6 +16,7 @@ use tonic::Code;
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
 use crate::etcd::maintenance;
+use crate::request::access::UNAUTHENTICATED;
 use crate::request::app::App;
 use crate::request::health::{Check, format_check, ready_checks, unready_reason};
 use crate::server::parameters::Parameters;
@@ -96,7 +97,7 @@ pub(super) async fn respond(app: &App, uri: &Uri) -> Result<Response, Error> {
     match uri.path() {
         "/version" => Ok(maintenance::version()),
         "/health" => health(app, uri).await,
-        "/metrics" => Ok(app.scrape(Some("")).await?),
+        "/metrics" => Ok(app.scrape(UNAUTHENTICATED.principal).await?),
         _ => check(app, uri).await,
     }
 }

@@ -211,7 +211,7 @@ fn responses_conform_to_rfcs() {
 #[test]
 fn overlong_target_returns_414() {
     let node = TestNode::start_ready(&[]);
-    let long = "x".repeat(9000);
+    let long = "x".repeat(25_000);
     assert_status(&node.get(&format!("/v1/kv/{long}")), 414);
 }
 

@@ -16,6 +16,7 @@ pub(crate) mod metrics;
 mod values;
 
 use std::io;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -93,6 +94,34 @@ struct Shared {
     has_failed: AtomicBool,
     hash_checks: HashChecks,
     quarantine: Quarantine,
+}
+
+/// The locked state. A panic marks it as failed, because the mutex has no poisoning.
+struct StateGuard<'a> {
+    guard: MutexGuard<'a, State>,
+    has_failed: &'a AtomicBool,
+}
+
+impl Deref for StateGuard<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.guard
+    }
+}
+
+impl DerefMut for StateGuard<'_> {
+    fn deref_mut(&mut self) -> &mut State {
+        &mut self.guard
+    }
+}
+
+impl Drop for StateGuard<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.has_failed.store(true, Ordering::Relaxed);
+        }
+    }
 }
 
 impl StateHandle {
@@ -378,12 +407,13 @@ impl StateHandle {
 
     /// A large delete holds the lock for seconds. Its waiters must not occupy every worker thread,
     /// because heartbeats would stop.
-    fn lock_unchecked(&self) -> MutexGuard<'_, State> {
+    fn lock_unchecked(&self) -> StateGuard<'_> {
         let state = &self.0.state;
-        state.try_lock_for(LOCK_WAIT_MAX).unwrap_or_else(|| in_place(|| state.lock()))
+        let guard = state.try_lock_for(LOCK_WAIT_MAX).unwrap_or_else(|| in_place(|| state.lock()));
+        StateGuard { guard, has_failed: &self.0.has_failed }
     }
 
-    fn lock(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn lock(&self) -> io::Result<StateGuard<'_>> {
         let state = self.lock_unchecked();
         match self.0.has_failed.load(Ordering::Relaxed) {
             false => Ok(state),
@@ -457,7 +487,7 @@ impl StateMachine {
                 && let Some((entry, responder)) = entries.next()
             {
                 let ((commands, bytes), start) = (entry_size(&entry), state.history.log.end());
-                // The flag stays set after an error or a panic.
+                // The flag stays set after an error.
                 shared.has_failed.store(true, Ordering::Relaxed);
                 let outcomes = apply_entry(&mut state, entry, &mut self.changes)?;
                 shared.has_failed.store(false, Ordering::Relaxed);
