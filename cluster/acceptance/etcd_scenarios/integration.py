@@ -29,6 +29,7 @@ INVALID = """
 """.split()
 # The tests that may fail on Hearth, by reason. docs/reference/etcd.md explains the differences.
 ADMITTED = {
+    "a quorum decides the quota, not one member": "TestV3StorageQuotaAPI",
     "watch messages differ in size and header revision": """
         TestV3WatchProgressWaitsForSync TestWatchFragmentDisable TestWatchFragmentEnable
         TestWatchFragmentDisableWithGRPCLimit TestWatchFragmentEnableWithGRPCLimit""",

@@ -135,5 +135,6 @@ def etcd_client(sandbox):
                        user="root:rootpwd", **options)
     lines = re.findall(r"^test (\w+) \.\.\. (ok|FAILED)$", output, re.MULTILINE)
     check_results(sandbox, output, [(name, word == "ok") for name, word in lines], 26, {
-        "login tokens do not expire": "test_auth_refresh_token",
+        "login tokens do not expire": "test_auth_refresh_token "
+                                      "test_auth_refresh_token_once_for_concurrent_calls",
     })

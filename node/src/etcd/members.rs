@@ -131,7 +131,7 @@ pub(super) async fn remove(
     Ok(response)
 }
 
-/// Changes the peer URL of a member that is not running. A running one advertises its own.
+/// Changes the peer URL of a member, which must then restart and advertise it.
 pub(super) async fn update(
     call: &Call,
     request: MemberUpdateRequest,

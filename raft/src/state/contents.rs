@@ -9,7 +9,6 @@ use smol_str::SmolStr;
 use crate::command::accounts::Accounts;
 use crate::command::key::Key;
 use crate::state::ages::AgeList;
-use crate::state::deletion_summary::SUMMARY_KEY;
 use crate::state::dirty_set::DirtySet;
 use crate::state::history::History;
 use crate::state::idempotency_table::IdempotencyTable;
@@ -17,6 +16,9 @@ use crate::state::record::Record;
 use crate::state::usage::SessionIndex;
 use crate::types::member_change::cluster_feature_level;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
+
+/// The internal key that holds the [deletion summary](crate::state::deletion_summary).
+pub(super) const SUMMARY_KEY: &str = "\u{0}hearth/deletions";
 
 /// An immutable view of the state. Cheap to clone and safe to retain.
 pub type View = Arc<State>;

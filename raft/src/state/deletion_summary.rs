@@ -13,10 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
 use crate::command::key::KeyRange;
-use crate::state::contents::State;
+use crate::state::contents::{SUMMARY_KEY, State};
 
-/// The internal key that holds the summary.
-pub(super) const SUMMARY_KEY: &str = "\u{0}hearth/deletions";
 /// Maximum number of ranges, and length of their bounds. Together they limit a summary to 70 KB.
 const RANGES_MAX: usize = 256;
 const BOUND_BYTES_MAX: usize = 128;

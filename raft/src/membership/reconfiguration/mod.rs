@@ -30,6 +30,9 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before retrying while openraft is still completing the previous change.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
+/// Time that a running member has to restart at the address that was announced for it.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// Interval at which a non-leader checks with a peer that it is still a member.
 const MEMBERSHIP_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for that membership check.
@@ -67,6 +70,9 @@ pub(crate) struct MembershipManager {
     pub(crate) undelivered_ids: Mutex<BTreeSet<u64>>,
     /// Time at which this leader first found each unresponsive member unreachable.
     unreachable_since: Mutex<HashMap<u64, Instant>>,
+    /// The addresses that members are about to leave, and when that was announced. Peers still dial
+    /// them, but this leader does not store them again.
+    moving: Mutex<HashMap<u64, (NodeAddresses, Instant)>>,
 }
 
 impl MembershipManager {
@@ -89,6 +95,7 @@ impl MembershipManager {
             current_change: Mutex::default(),
             undelivered_ids: Mutex::default(),
             unreachable_since: Mutex::default(),
+            moving: Mutex::default(),
         })
     }
 
@@ -103,12 +110,18 @@ impl MembershipManager {
     ) -> Result<ChangeOutcome, ChangeError> {
         let lag_max = self.options.promote_lag_entries;
         let change_guard = self.lock_changes(&request.change.to_string(), deadline).await?;
-        let view = match request.change {
+        let mut view = match request.change {
             // A new member does not vote yet, so reachability is irrelevant. The member that it
             // replaces may also never respond again.
             Change::Add { .. } => self.view()?,
             _ => self.fresh_view(deadline).await?,
         };
+        // etcd's procedure announces the new address first, and then restarts the member.
+        let mut moving = None;
+        if let (Change::UpdateAddress { member, .. }, Some(_)) = (&request.change, request.accepted)
+        {
+            moving = view.advertised_addresses.remove_entry(&view.find_member(member)?);
+        }
         let mut plan = view.plan(request, 0, lag_max)?;
         let leader = view.member_name(view.leader);
         let mut outcome = ChangeOutcome {
@@ -128,6 +141,7 @@ impl MembershipManager {
         if request.mode == ChangeMode::DryRun {
             return Ok(outcome);
         }
+        self.moving.lock().extend(moving.map(|(id, old)| (id, (old, Instant::now()))));
         match plan {
             ChangePlan::Reconfigure(next) => {
                 outcome.log_index =
@@ -224,10 +238,19 @@ impl MembershipManager {
             .filter(|id| self.peers.registry.may_not_support_level(LEVEL_LATEST, *id))
             .collect();
         let reachable = reachable_members(&metrics, silence_max);
+        let mut advertised_addresses = self.advertised_addresses(&reachable);
+        self.moving.lock().retain(|id, (old, since)| {
+            let has_moved = advertised_addresses.get(id).is_some_and(|new| new != old);
+            let is_pending = !has_moved && since.elapsed() < MOVE_TIMEOUT;
+            if is_pending {
+                advertised_addresses.remove(id);
+            }
+            is_pending
+        });
         Ok(MembershipView {
             leader: metrics.id,
             membership_log_id: *metrics.membership_config.log_id(),
-            advertised_addresses: self.advertised_addresses(&reachable),
+            advertised_addresses,
             reachable,
             lag_entries,
             outdated_members: outdated,

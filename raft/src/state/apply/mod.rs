@@ -13,8 +13,7 @@ use crate::command::op::{
 use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::command::{Command, DecodedCommand};
 use crate::state::ages::AgeList;
-use crate::state::contents::State;
-use crate::state::deletion_summary::SUMMARY_KEY;
+use crate::state::contents::{SUMMARY_KEY, State};
 use crate::state::hash;
 use crate::state::history::{Changes, Removal};
 use crate::state::locks::LockRequest;

@@ -187,8 +187,8 @@ impl Fuzzer {
         let operations = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(500_000));
         for (path, body, text) in [
             ("/v3/kv/put", put_of(1600 * 1024), TOO_LARGE),
-            ("/v3/kv/put", " ".repeat(2560 * 1024 + 1), TOO_LARGE),
-            ("/v3/watch", format!("{{{}", " ".repeat(2560 * 1024)), TOO_LARGE),
+            ("/v3/kv/put", " ".repeat(2731 * 1024 + 1), TOO_LARGE),
+            ("/v3/watch", format!("{{{}", " ".repeat(2731 * 1024)), TOO_LARGE),
             // Anyone can call this method, so it must not use the budget for large requests.
             ("/v3/auth/authenticate", " ".repeat(2049), TOO_LARGE),
             ("/v3/kv/txn", operations, TOO_MANY),

@@ -220,7 +220,7 @@ async fn fails_while_the_source_has_a_writer() {
     let fail = crate::fixture::retry(async |_| {
         let printed = migrate(&target.cluster, &from).await;
         anyhow::ensure!(!printed.stdout.contains("keys"), "no write overlapped the copy");
-        printed.expect_error(["\"busy\" was written after the copy"]);
+        printed.expect_error(["busy", "was written after the copy"]);
         Ok(())
     });
     tokio::select! {

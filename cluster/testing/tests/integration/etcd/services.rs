@@ -21,6 +21,7 @@ async fn lock_skips_waiters_that_cancel_or_lose_their_lease() {
         })
         .await;
     };
+    #[allow(clippy::async_yields_async, reason = "the wait continues in its task")]
     let enter = async |lease: i64| {
         client.lease_grant(LeaseGrantRequest { ttl: 600, id: lease }).await.unwrap();
         let client = clients[usize::try_from(lease).unwrap() % 3].clone();
