@@ -82,8 +82,9 @@ pub(crate) struct PutQuery {
     params(
         (
             "key" = String, Path,
-            description = "1 to 16,384 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
-            min_length = 1, max_length = 16384
+            description = "1 to 16,384 bytes of UTF-8, percent-encoded in at most 24 KiB. Slashes \
+                need not be encoded",
+            min_length = 1
         ),
         RevisionQuery, ReadQuery, ReadConditions
     ),
@@ -212,8 +213,9 @@ async fn past_record(
     params(
         (
             "key" = String, Path,
-            description = "1 to 16,384 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
-            min_length = 1, max_length = 16384
+            description = "1 to 16,384 bytes of UTF-8, percent-encoded in at most 24 KiB. Slashes \
+                need not be encoded",
+            min_length = 1
         ),
         PutQuery, WriteConditions, WriteHeaders
     ),
@@ -301,8 +303,9 @@ fn put_response(
     params(
         (
             "key" = String, Path,
-            description = "1 to 16,384 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
-            min_length = 1, max_length = 16384
+            description = "1 to 16,384 bytes of UTF-8, percent-encoded in at most 24 KiB. Slashes \
+                need not be encoded",
+            min_length = 1
         ),
         WriteConditions, WriteHeaders
     ),

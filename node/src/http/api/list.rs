@@ -61,7 +61,7 @@ errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge,
 pub(crate) struct ListQuery {
     /// Lists one level of a hierarchy. Keys that contain this string after `prefix` are grouped
     /// into `prefixes` instead of being listed. Cannot be combined with `start` or `end`.
-    #[param(min_length = 1, max_length = 16384)]
+    #[param(min_length = 1)]
     delimiter: Option<String>,
     /// List only the entries after this one, in list order. Pass the previous page's `next`.
     after: Option<String>,
@@ -90,7 +90,7 @@ pub(crate) struct ListQuery {
 #[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct DeleteQuery {
     /// The prefix of the keys to delete, 1 to 16,384 bytes.
-    #[param(min_length = 1, max_length = 16384)]
+    #[param(min_length = 1)]
     prefix: String,
 }
 

@@ -15,13 +15,12 @@ use crate::server::parameters::{first_value, invalid_parameter};
 pub(crate) struct RangeQuery {
     /// Selects the keys with this prefix, of up to 16,384 bytes. Cannot be combined with `start` or
     /// `end`. By default, all keys are selected.
-    #[param(max_length = 16384)]
     prefix: Option<String>,
-    /// Selects the keys from this one on, in byte order.
-    #[param(max_length = 16384)]
+    /// Selects the keys from this one on, in byte order. Each bound may be as long as a key, but
+    /// the path and query must fit in 24 KiB.
     start: Option<String>,
     /// Selects the keys before this one. Must not sort before `start`.
-    #[param(min_length = 1, max_length = 16384)]
+    #[param(min_length = 1)]
     end: Option<String>,
 }
 

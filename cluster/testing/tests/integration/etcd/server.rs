@@ -132,7 +132,7 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
         ("GET /readyz/other", &[], "", 404, "no such check"),
         ("GET /v3/kv/put", &[], "", 405, "only POST"),
         ("POST /v3beta/auth/enable", &[], "{}", 400, "root user does not exist"),
-        ("GET /metrics", &[], "", 200, r#"{method="etcd",route="Put",status="400"} 2"#),
+        ("GET /metrics", &[], "", 200, r#"{method="etcd",route="Put",status="400",node="n1"} 2"#),
         ("POST /v3/kv/put", &["origin: https://evil.example"], put_a, 403, "http.cors_origins"),
     ] {
         let request = raw::format_request(line, headers, body);

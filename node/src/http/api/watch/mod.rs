@@ -36,7 +36,7 @@ errors!(WatchErrors: InvalidKey, InvalidParameter, InvalidHeader, Compacted, Key
 #[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct WatchQuery {
     /// Selects a single key. Cannot be combined with `prefix`, `start` or `end`.
-    #[param(min_length = 1, max_length = 16384)]
+    #[param(min_length = 1)]
     key: Option<String>,
     /// Revision or event ID after which the stream starts. If omitted, the stream starts with the
     /// next write.
