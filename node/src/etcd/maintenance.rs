@@ -84,7 +84,7 @@ pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmRes
 /// Returns the hash of this node's whole state. As in etcd, that of an empty store is not 0.
 pub(super) async fn hash(call: &Call, _: EmptyRequest) -> Result<HashResponse, Error> {
     let view = call.read_view(true, None).await?;
-    let (header, hash) = (call.header(view.revision()), !(view.hash >> 32) as u32);
+    let (header, hash) = (call.header(view.revision()), (!view.hash >> 32) as u32);
     Ok(HashResponse { header, hash, compact_revision: 0 })
 }
 
