@@ -1,4 +1,4 @@
-//! What a principal may do: its [`Role`] selects the endpoints, and its permissions the keys. The
+//! Authorization: a principal's [`Role`] selects the endpoints, and its permissions the keys. The
 //! permissions of a token follow from its prefixes, and those of a user from its named roles.
 
 pub(crate) use hearth_api::tokens::Role;

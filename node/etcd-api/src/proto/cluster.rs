@@ -159,7 +159,7 @@ messages! {
         blob: bytes = 3,
     }
 
-    /// What the target of a migration can store. Only Hearth has this message.
+    /// The limits of the target of a migration. Only Hearth has this message.
     MigrationLimits {
         /// The data quota.
         data_bytes_max: uint64 = 1,
