@@ -88,9 +88,19 @@ pub(crate) fn anonymous_bytes(pid: Pid) -> Result<u64> {
 }
 
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.
+/// The process's CPU clock counts nanoseconds, whereas `/proc` counts ticks of 10 ms.
+#[allow(unsafe_code, reason = "rustix cannot read the CPU clock of another process")]
 pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
-    let stat = Process::new_with_root(Path::new("/proc").join(process))?.stat()?;
-    Ok(from_ticks(stat.utime + stat.stime))
+    let pid = if process == "self" { 0 } else { process.parse()? };
+    // SAFETY: a `timespec` consists of integers.
+    let (mut clock, mut time) = (0, unsafe { std::mem::zeroed::<libc::timespec>() });
+    // SAFETY: each call only writes to the variable that it is given.
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(pid, &raw mut clock) == 0
+            && libc::clock_gettime(clock, &raw mut time) == 0
+    };
+    ensure!(is_read, "cannot read the CPU clock of process {process}");
+    Ok(Duration::new(time.tv_sec.try_into()?, time.tv_nsec.try_into()?))
 }
 
 /// Returns the CPU time that the whole machine has used since boot. Interrupt time is excluded, as

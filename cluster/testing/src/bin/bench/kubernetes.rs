@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::output::{Target, median, targets_table};
+use crate::output::{median, targets_table};
 use crate::setup::{self, ServerArguments};
 use crate::versus::options::System;
 use crate::versus::target::TargetCluster;
@@ -69,10 +69,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     setup::print_machine()?;
     let hearth = measure(&arguments, System::Grpc, binary::hearthd()?).await?;
     let etcd = measure(&arguments, System::Etcd, &arguments.etcd).await?;
-    let rows = [
-        ("store CPU time, ms", Target::AtMost(0.4)),
-        ("longest write stall, ms", Target::AtMost(0.2)),
-    ];
+    let rows = [("store CPU time, ms", 0.4), ("longest write stall, ms", 0.2)];
     let rows = (rows.into_iter().enumerate())
         .map(|(i, (name, target))| (name.to_owned(), [hearth[i], etcd[i]], target));
     println!("{}", targets_table(rows));

@@ -17,6 +17,7 @@ mod setup;
 mod storage;
 mod versus;
 
+use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -44,6 +45,11 @@ enum Command {
     Overload(overload::Arguments),
     Isolation(isolation::Arguments),
     Storage(storage::Arguments),
+    /// Run the server that `versus --no-op` starts.
+    #[command(hide = true)]
+    NoOp {
+        address: SocketAddr,
+    },
 }
 
 fn main() -> ExitCode {
@@ -73,5 +79,6 @@ async fn run(command: Command) -> Result<()> {
         Command::Overload(arguments) => overload::run(arguments).await,
         Command::Isolation(arguments) => isolation::run(arguments).await,
         Command::Storage(arguments) => storage::run(arguments).await,
+        Command::NoOp { address } => versus::etcd_api::no_op::serve(address).await,
     }
 }

@@ -13,29 +13,19 @@ pub fn table(label_columns: usize, header: impl Into<Row>) -> Table {
     table
 }
 
-/// A bound on the ratio of Hearth's result to etcd's.
-#[derive(Clone, Copy)]
-pub enum Target {
-    AtLeast(f64),
-    AtMost(f64),
-}
-
-/// Creates a table of measurements, each with the results of Hearth and etcd and its target.
-pub fn targets_table(rows: impl IntoIterator<Item = (String, [f64; 2], Target)>) -> Table {
+/// Creates a table of measurements, each with the results of Hearth and etcd and the upper bound
+/// on their ratio.
+pub fn targets_table(rows: impl IntoIterator<Item = (String, [f64; 2], f64)>) -> Table {
     let mut table = table(1, ["", "hearth", "etcd", "ratio", "target", "result"]);
-    for (name, [hearth, etcd], target) in rows {
+    for (name, [hearth, etcd], bound) in rows {
         let ratio = hearth / etcd;
-        let (target, is_met) = match target {
-            Target::AtLeast(bound) => (format!("≥ {bound}"), ratio >= bound),
-            Target::AtMost(bound) => (format!("≤ {bound}"), ratio <= bound),
-        };
         table.add_row([
             name,
             format!("{hearth:.1}"),
             format!("{etcd:.1}"),
             format!("{ratio:.2}"),
-            target,
-            if is_met { "met" } else { "MISSED" }.to_owned(),
+            format!("≤ {bound}"),
+            if ratio <= bound { "met" } else { "MISSED" }.to_owned(),
         ]);
     }
     table

@@ -41,10 +41,6 @@ pub enum Operation {
     Batch,
     /// Renew a session (a lease in etcd). Each connection has its own.
     KeepAlive,
-    /// Update a key if its revision is unchanged, as Kubernetes does (etcd API only).
-    Cas,
-    /// Deliver a put to 1,000 watchers (etcd API only).
-    Watch,
 }
 
 impl fmt::Display for Operation {
@@ -163,9 +159,6 @@ fn encode_request(
             let head =
                 format!("POST /v1/sessions/{session}/keepalive HTTP/1.1\r\nHost: node\r\n\r\n");
             return Ok(head.into_bytes());
-        }
-        Operation::Cas | Operation::Watch => {
-            return Err(io::Error::other(format!("{operation} needs the etcd API")));
         }
     };
     let mut bytes = format!("{line} HTTP/1.1\r\nHost: {address}\r\n").into_bytes();

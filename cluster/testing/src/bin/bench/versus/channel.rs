@@ -9,18 +9,24 @@ use std::fmt;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 
-use anyhow::{Context, Result};
-use bytes::{BufMut, Bytes, BytesMut};
+use anyhow::{Context, Result, bail, ensure};
+use bytes::{Buf, BufMut, Bytes};
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
-use http::{HeaderMap, Request, StatusCode, Version};
+use http::uri::{Authority, PathAndQuery, Scheme};
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, Version, header};
 use prost::Message;
+use prost::encoding::encode_varint;
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
 
 /// Size of the message prefix, which holds the compression flag and the length.
 const FRAME_HEADER_BYTES: usize = 5;
 /// HTTP/2 flow-control window. It is large so that window updates are rare.
-const WINDOW_BYTES: u32 = 1 << 20;
+pub const WINDOW_BYTES: u32 = 16 << 20;
+/// Without a buffer, `h2` makes a system call for each frame of 16 KiB.
+const READ_BUFFER_BYTES: usize = 128 << 10;
+pub static CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// The reason why a call failed.
 #[derive(Debug)]
@@ -62,100 +68,102 @@ pub fn encode_frame(message: &impl Message) -> Vec<u8> {
     bytes
 }
 
-/// Extracts the message from a body that must contain exactly one.
-fn decode_frame(mut body: Bytes) -> Result<Bytes, CallError> {
-    let invalid = |problem: &str| {
-        CallError::Rejected(format!("{problem} in a response of {} bytes", body.len()))
-    };
-    match body.first_chunk::<FRAME_HEADER_BYTES>() {
-        Some([0, length @ ..]) => {
-            let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-            if body.len() - FRAME_HEADER_BYTES != length {
-                return Err(invalid("message length mismatch"));
-            }
-            Ok(body.split_off(FRAME_HEADER_BYTES))
-        }
-        Some(_) => Err(invalid("unsupported compression")),
-        None => Err(invalid("no message")),
-    }
-}
-
-/// An HTTP/2 connection for calls of one method.
-#[derive(Debug)]
+/// An HTTP/2 connection. Clones share it.
+#[derive(Clone, Debug)]
 pub struct Channel {
     requests: SendRequest<Bytes>,
-    head: Request<()>,
+    authority: Authority,
 }
 
 impl Channel {
-    pub async fn open(address: SocketAddr, path: &str) -> Result<Self> {
+    pub async fn open(address: SocketAddr) -> Result<Self> {
         let stream =
             TcpStream::connect(address).await.with_context(|| format!("connect to {address}"))?;
         stream.set_nodelay(true).context("set TCP_NODELAY")?;
+        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
         let (requests, connection) = builder.handshake(stream).await.context("HTTP/2 handshake")?;
         // The task exits when `requests` is dropped or the server disconnects. Callers see any
         // error on their next request.
         tokio::spawn(async move { drop(connection.await) });
-        let head = Request::post(format!("http://{address}{path}"))
-            .version(Version::HTTP_2)
-            .header("content-type", "application/grpc")
-            .header("te", "trailers")
-            .body(())
-            .context("build the request headers")?;
-        Ok(Self { requests, head })
+        Ok(Self { requests, authority: address.to_string().parse()? })
     }
 
     /// Performs a unary call: sends a framed message and returns the response message.
-    pub async fn call(&mut self, message: Bytes) -> Result<Bytes, CallError> {
-        poll_fn(|context| self.requests.poll_ready(context)).await?;
-        let (response, mut body) = self.requests.send_request(self.head.clone(), false)?;
-        body.send_data(message, true)?;
+    pub async fn call(&mut self, path: &'static str, message: Bytes) -> Result<Bytes, CallError> {
+        let mut stream = self.start(path, message, true).await?;
+        let response = stream.receive().await?;
+        stream.finish().await?;
+        Ok(response)
+    }
 
-        let (head, mut body) = response.await?.into_parts();
+    /// Performs a unary call, and reads the response with [`Stream::skim`].
+    pub async fn skim(
+        &mut self,
+        path: &'static str,
+        message: Bytes,
+        field: u64,
+    ) -> Result<Skimmed> {
+        let mut stream = self.start(path, message, true).await?;
+        let response = stream.skim(field).await?;
+        stream.finish().await?;
+        Ok(response)
+    }
+
+    /// Starts a bidirectional call with a first framed message.
+    pub async fn stream(
+        &mut self,
+        path: &'static str,
+        message: Bytes,
+    ) -> Result<Stream, CallError> {
+        self.start(path, message, false).await
+    }
+
+    async fn start(
+        &mut self,
+        path: &'static str,
+        message: Bytes,
+        is_last: bool,
+    ) -> Result<Stream, CallError> {
+        let uri = Uri::builder().scheme(Scheme::HTTP).authority(self.authority.clone());
+        let head = uri.path_and_query(PathAndQuery::from_static(path)).build().and_then(|uri| {
+            Request::post(uri)
+                .version(Version::HTTP_2)
+                .header(header::CONTENT_TYPE, &CONTENT_TYPE)
+                .header(header::TE, HeaderValue::from_static("trailers"))
+                .body(())
+        });
+        let head = head.map_err(|error| CallError::Rejected(error.to_string()))?;
+        poll_fn(|context| self.requests.poll_ready(context)).await?;
+        let (response, mut requests) = self.requests.send_request(head, false)?;
+        requests.send_data(message, is_last)?;
+        let (head, responses) = response.await?.into_parts();
         // An error response may have no body, in which case the trailer fields are in the headers.
         if head.status != StatusCode::OK || head.headers.contains_key("grpc-status") {
             return Err(status_failure(head.status, &head.headers));
         }
-        let mut received = BytesMut::new();
-        let mut first_chunk = Bytes::new();
-        while let Some(chunk) = body.data().await {
-            let chunk = chunk?;
-            body.flow_control().release_capacity(chunk.len())?;
-            if first_chunk.is_empty() && received.is_empty() {
-                first_chunk = chunk;
-            } else {
-                received.extend_from_slice(&std::mem::take(&mut first_chunk));
-                received.extend_from_slice(&chunk);
-            }
-        }
-        let trailers = body.trailers().await?.unwrap_or_default();
-        if trailers.get("grpc-status").is_none_or(|status| status != "0") {
-            return Err(status_failure(head.status, &trailers));
-        }
-        decode_frame(if received.is_empty() { first_chunk } else { received.freeze() })
-    }
-
-    /// Starts a bidirectional call with a first framed message.
-    pub async fn stream(&mut self, message: Bytes) -> Result<Stream, CallError> {
-        poll_fn(|context| self.requests.poll_ready(context)).await?;
-        let (response, mut requests) = self.requests.send_request(self.head.clone(), false)?;
-        requests.send_data(message, false)?;
-        let (head, responses) = response.await?.into_parts();
-        if head.status != StatusCode::OK || head.headers.contains_key("grpc-status") {
-            return Err(status_failure(head.status, &head.headers));
-        }
-        Ok(Stream { requests, responses, received: BytesMut::new() })
+        Ok(Stream { requests, responses, chunk: Bytes::new(), received_bytes: 0 })
     }
 }
 
-/// A bidirectional call. It keeps its connection open.
+/// A message from which all but the first item of a repeated field were removed.
+pub struct Skimmed {
+    pub message: Bytes,
+    /// Original number of items.
+    pub items: usize,
+    /// Encoded size of the smallest item.
+    pub item_bytes_min: usize,
+}
+
+/// A call in progress. It keeps its connection open.
 #[derive(Debug)]
 pub struct Stream {
     requests: SendStream<Bytes>,
     responses: RecvStream,
-    received: BytesMut,
+    /// The unread part of the latest HTTP/2 frame.
+    chunk: Bytes,
+    received_bytes: usize,
 }
 
 impl Stream {
@@ -166,21 +174,115 @@ impl Stream {
 
     /// Waits for the next message.
     pub async fn receive(&mut self) -> Result<Bytes, CallError> {
-        loop {
-            if let Some([_, length @ ..]) = self.received.first_chunk::<FRAME_HEADER_BYTES>() {
-                let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-                if self.received.len() - FRAME_HEADER_BYTES >= length {
-                    let frame = self.received.split_to(FRAME_HEADER_BYTES + length);
-                    return decode_frame(frame.freeze());
+        let length = self.read_prefix().await?;
+        if length <= self.chunk.len() {
+            return Ok(self.chunk.split_to(length));
+        }
+        let mut message = Vec::with_capacity(length);
+        self.read(length, |part| message.extend_from_slice(part)).await?;
+        Ok(message.into())
+    }
+
+    /// Waits for the next message, and counts the items of its repeated `field` as they arrive.
+    /// Buffering and decoding a large message would cost about as much as serving it.
+    pub async fn skim(&mut self, field: u64) -> Result<Skimmed> {
+        const VARINT: u64 = 0;
+        const LENGTH_DELIMITED: u64 = 2;
+        let end = self.read_prefix().await? + self.position();
+        let (mut message, mut items, mut item_bytes_min) = (Vec::new(), 0, usize::MAX);
+        while self.position() < end {
+            let (key, number) = (self.read_varint().await?, self.read_varint().await?);
+            let length = match key & 7 {
+                VARINT => 0,
+                LENGTH_DELIMITED => usize::try_from(number)?,
+                other => bail!("unexpected wire type {other}"),
+            };
+            if key >> 3 == field {
+                items += 1;
+                item_bytes_min = item_bytes_min.min(length);
+                if items > 1 {
+                    self.read(length, |_| {}).await?;
+                    continue;
                 }
             }
-            let Some(chunk) = self.responses.data().await.transpose()? else {
-                let trailers = self.responses.trailers().await?.unwrap_or_default();
-                return Err(status_failure(StatusCode::OK, &trailers));
-            };
-            self.responses.flow_control().release_capacity(chunk.len())?;
-            self.received.extend_from_slice(&chunk);
+            encode_varint(key, &mut message);
+            encode_varint(number, &mut message);
+            self.read(length, |part| message.extend_from_slice(part)).await?;
         }
+        ensure!(self.position() == end, "a field extends beyond its message");
+        Ok(Skimmed { message: message.into(), items, item_bytes_min })
+    }
+
+    /// Checks that the call succeeds without another message.
+    async fn finish(&mut self) -> Result<(), CallError> {
+        while self.chunk.is_empty() {
+            let Some(chunk) = self.responses.data().await else {
+                let trailers = self.responses.trailers().await?.unwrap_or_default();
+                let is_ok = trailers.get("grpc-status").is_some_and(|status| status == "0");
+                return if is_ok { Ok(()) } else { Err(status_failure(StatusCode::OK, &trailers)) };
+            };
+            self.chunk = chunk?;
+        }
+        Err(CallError::Rejected("data after the response message".to_owned()))
+    }
+
+    fn position(&self) -> usize {
+        self.received_bytes - self.chunk.len()
+    }
+
+    /// Returns the length of the next message.
+    async fn read_prefix(&mut self) -> Result<usize, CallError> {
+        let mut prefix = [0; FRAME_HEADER_BYTES];
+        let mut unfilled = &mut prefix[..];
+        self.read(FRAME_HEADER_BYTES, |part| unfilled.put_slice(part)).await?;
+        match prefix {
+            [0, length @ ..] => Ok(u32::from_be_bytes(length) as usize),
+            _ => Err(CallError::Rejected("unsupported compression".to_owned())),
+        }
+    }
+
+    async fn read_varint(&mut self) -> Result<u64> {
+        let mut number = 0;
+        for shift in (0..u64::BITS).step_by(7) {
+            while self.chunk.is_empty() {
+                self.next_chunk().await?;
+            }
+            let byte = self.chunk.get_u8();
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok(number);
+            }
+        }
+        bail!("invalid varint")
+    }
+
+    /// Passes the next `length` bytes to `consume`, in parts.
+    async fn read(
+        &mut self,
+        mut length: usize,
+        mut consume: impl FnMut(&[u8]),
+    ) -> Result<(), CallError> {
+        while length > self.chunk.len() {
+            consume(&self.chunk);
+            length -= self.chunk.len();
+            self.next_chunk().await?;
+        }
+        consume(&self.chunk[..length]);
+        self.chunk.advance(length);
+        Ok(())
+    }
+
+    async fn next_chunk(&mut self) -> Result<(), CallError> {
+        // Releasing the frame lets `h2` reuse its buffer.
+        self.chunk = Bytes::new();
+        let Some(chunk) = self.responses.data().await.transpose()? else {
+            let trailers = self.responses.trailers().await?.unwrap_or_default();
+            return Err(status_failure(StatusCode::OK, &trailers));
+        };
+        self.responses.flow_control().release_capacity(chunk.len())?;
+        self.received_bytes += chunk.len();
+        self.chunk = chunk;
+        Ok(())
     }
 }
 
@@ -194,20 +296,4 @@ fn status_failure(status: StatusCode, headers: &HeaderMap) -> CallError {
         code.as_deref().unwrap_or("none"),
         message.as_deref().unwrap_or("no message")
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn body_must_contain_one_uncompressed_message() {
-        assert_eq!(decode_frame(Bytes::from_static(b"\0\0\0\0\x02ab")).unwrap(), "ab");
-        assert_eq!(decode_frame(Bytes::from_static(b"\0\0\0\0\0")).unwrap(), "");
-        for invalid in
-            [&b""[..], b"\0\0\0\0", b"\0\0\0\0\x02a", b"\0\0\0\0\x02abc", b"\x01\0\0\0\x02ab"]
-        {
-            assert!(decode_frame(Bytes::copy_from_slice(invalid)).is_err(), "{invalid:?}");
-        }
-    }
 }

@@ -6,18 +6,15 @@ use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use hearth_etcd::path;
 use hearth_etcd::proto::{
-    Compare, CompareResult, CompareTarget, LeaseGrantRequest, LeaseGrantResponse,
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, Operand, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnRequestOp,
+    TxnResponse,
 };
 use hearth_workload::load::request::{KEY_PLACEHOLDER, Template};
 use prost::Message;
 
 use super::channel::{CallError, Channel, Stream, encode_frame};
 use crate::requests::{Operation, batch_keys};
-
-/// Number of keys that one connection updates with compare-and-swap.
-const CAS_KEYS: u32 = 16;
 
 /// A connection that sends one kind of request.
 #[derive(Debug)]
@@ -30,26 +27,19 @@ pub struct Connection {
     template: Template,
     /// The value to write, whose length is also that of the values that reads must return.
     value: Bytes,
-    /// The keys that only this connection swaps, each with its last known revision.
-    cas_keys: Vec<(Bytes, i64)>,
 }
 
 impl Connection {
-    /// Connects to a member. Connections that are open together must differ in `number`.
+    /// Connects to a member.
     ///
     /// # Errors
     /// Fails if the member is unreachable or the operation is not a unary call of the etcd API.
-    pub async fn open(
-        address: SocketAddr,
-        operation: Operation,
-        number: u32,
-        value: &[u8],
-    ) -> Result<Self> {
+    pub async fn open(address: SocketAddr, operation: Operation, value: &[u8]) -> Result<Self> {
         let path = match operation {
             Operation::Put => path::PUT,
-            Operation::Batch | Operation::Cas => path::TXN,
+            Operation::Batch => path::TXN,
             Operation::Get | Operation::GetLocal => path::RANGE,
-            Operation::Empty | Operation::KeepAlive | Operation::Watch => {
+            Operation::Empty | Operation::KeepAlive => {
                 bail!("{operation} is not a unary call of the etcd API")
             }
         };
@@ -57,13 +47,10 @@ impl Connection {
         Ok(Self {
             address,
             path,
-            channel: Some(Channel::open(address, path).await?),
+            channel: Some(Channel::open(address).await?),
             operation,
             template: template(operation, &value),
             value,
-            cas_keys: (0..CAS_KEYS)
-                .map(|index| (format!("cas/{number}/{index}").into(), 0))
-                .collect(),
         })
     }
 
@@ -74,9 +61,7 @@ impl Connection {
     pub async fn send(&mut self, key: u32) -> Result<(), String> {
         let mut channel = match self.channel.take() {
             Some(channel) => channel,
-            None => Channel::open(self.address, self.path)
-                .await
-                .map_err(|error| format!("{error:#}"))?,
+            None => Channel::open(self.address).await.map_err(|error| format!("{error:#}"))?,
         };
         let is_expected = self.call(&mut channel, key).await;
         if !matches!(is_expected, Err(CallError::ConnectionLost(_))) {
@@ -91,12 +76,8 @@ impl Connection {
 
     /// Returns whether the response is the expected one.
     async fn call(&mut self, channel: &mut Channel, key: u32) -> Result<bool, CallError> {
-        if self.operation == Operation::Cas {
-            // The first attempt fails once per key if an earlier round has written it.
-            return Ok(self.swap(channel, key).await? || self.swap(channel, key).await?);
-        }
         let request = Bytes::copy_from_slice(self.template.for_key(key));
-        let response = channel.call(request).await?;
+        let response = channel.call(self.path, request).await?;
         Ok(match self.operation {
             Operation::Put => {
                 let header = PutResponse::decode(response)?.header;
@@ -108,31 +89,6 @@ impl Connection {
                 matches!(found.as_slice(), [only] if only.value.len() == self.value.len())
             }
         })
-    }
-
-    /// Sends the transaction with which Kubernetes updates an object, and returns whether it
-    /// succeeded. In either case, the response has the key's current revision.
-    async fn swap(&mut self, channel: &mut Channel, key: u32) -> Result<bool, CallError> {
-        let (key, revision) = &mut self.cas_keys[(key % CAS_KEYS) as usize];
-        let read =
-            TxnRequestOp::Range(RangeRequest { key: key.clone(), ..RangeRequest::default() });
-        let request = encode_frame(&TxnRequest {
-            compare: vec![Compare {
-                result: CompareResult::Equal.into(),
-                target: CompareTarget::Mod.into(),
-                key: key.clone(),
-                range_end: Bytes::new(),
-                operand: Some(Operand::ModRevision(*revision)),
-            }],
-            success: vec![put_op(key.clone(), &self.value)],
-            failure: vec![RequestOp { request: Some(read) }],
-        });
-        let mut response = TxnResponse::decode(channel.call(request.into()).await?)?;
-        *revision = match response.responses.pop().and_then(|op| op.response) {
-            Some(TxnResponseOp::Range(range)) => range.kvs.first().map_or(0, |kv| kv.mod_revision),
-            _ => response.header.map_or(0, |header| header.revision),
-        };
-        Ok(response.succeeded)
     }
 }
 
@@ -151,13 +107,13 @@ impl Lease {
     /// # Errors
     /// Fails if the member is unreachable or does not grant the lease.
     pub async fn open(address: SocketAddr) -> Result<Self> {
-        let mut channel = Channel::open(address, path::LEASE_GRANT).await?;
+        let mut channel = Channel::open(address).await?;
         let grant = encode_frame(&LeaseGrantRequest { ttl: 3600, id: 0 });
-        let granted = channel.call(grant.into()).await.context("grant a lease")?;
+        let granted =
+            channel.call(path::LEASE_GRANT, grant.into()).await.context("grant a lease")?;
         let id = LeaseGrantResponse::decode(granted)?.id;
         let request = Bytes::from(encode_frame(&LeaseKeepAliveRequest { id }));
-        let mut channel = Channel::open(address, path::LEASE_KEEP_ALIVE).await?;
-        let stream = channel.stream(request.clone()).await?;
+        let stream = channel.stream(path::LEASE_KEEP_ALIVE, request.clone()).await?;
         let mut lease = Self { stream, request };
         lease.read_response().await.context("renew a lease")?;
         Ok(lease)
@@ -189,7 +145,8 @@ pub fn put(key: Bytes, value: &Bytes) -> PutRequest {
     PutRequest { key, value: value.clone(), ..PutRequest::default() }
 }
 
-fn put_op(key: Bytes, value: &Bytes) -> RequestOp {
+/// Returns a put without options, as part of a transaction.
+pub fn put_op(key: Bytes, value: &Bytes) -> RequestOp {
     RequestOp { request: Some(TxnRequestOp::Put(put(key, value))) }
 }
 

@@ -23,10 +23,8 @@
 //! | `get-local` | the same with `?consistency=local` | the same with `serializable` |
 //! | `batch` | `POST /v1/batch` with 32 puts, in CBOR | `KV/Txn` with 32 puts |
 //! | `empty` | `GET /livez` | no equivalent |
-//! | `cas` | not measured | `KV/Txn`: put if `mod_revision` is unchanged, else get |
-//! | `watch` | not measured | `KV/Put` until each of 1,000 `Watch` streams has the event |
 //!
-//! With `--etcd-api`, Hearth receives the requests of the last column too.
+//! With `--etcd-api`, both systems run the gRPC workloads of [`etcd_api`] instead.
 //!
 //! The load generator shares the CPUs with the servers, so it is kept cheap: it uses one thread,
 //! pre-encoded requests and no HTTP or gRPC library above the connection. The table shows its cost
@@ -42,7 +40,7 @@
 
 mod channel;
 mod cpu;
-mod fan_out;
+pub mod etcd_api;
 mod grpc;
 pub mod options;
 mod report;
@@ -66,19 +64,18 @@ use crate::setup;
 const PRELOAD_CONNECTIONS: u32 = 64;
 
 pub async fn run(arguments: Arguments) -> Result<()> {
+    setup::print_machine()?;
+    if arguments.etcd_api {
+        return etcd_api::run(&arguments).await;
+    }
     let directory =
         tempfile::TempDir::with_prefix("hearth-versus-").context("create the data directory")?;
-    setup::print_machine()?;
     let targets = start(&arguments, directory.path()).await?;
     for target in &targets {
         preload(target, arguments.keys).await.with_context(|| target.log_tails())?;
     }
     let programs = targets.iter().map(|target| target.version.clone()).collect();
-    let report = Report {
-        programs,
-        subject: targets[0].system,
-        rounds: measure(&arguments, &targets).await?,
-    };
+    let report = Report { programs, rounds: measure(&arguments, &targets).await? };
     println!("{report}");
     Ok(())
 }
@@ -87,8 +84,7 @@ async fn start(arguments: &Arguments, directory: &Path) -> Result<Vec<TargetClus
     let start =
         |system, program| TargetCluster::start(system, program, directory, &arguments.servers);
     let hearthd = binary::hearthd()?;
-    let subject = if arguments.etcd_api { System::Grpc } else { System::Hearth };
-    let mut targets = vec![start(subject, hearthd).await?];
+    let mut targets = vec![start(System::Hearth, hearthd).await?];
     if let Some(before) = &arguments.before {
         targets.push(start(System::Baseline, before).await?);
     }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::requests::Operation;
 use crate::setup::ServerArguments;
@@ -15,20 +16,21 @@ pub struct Arguments {
         value_enum,
         value_delimiter = ',',
         default_value = "put,get,get-local,empty",
-        default_value_if("etcd_api", "true", "put,cas,get,watch")
+        conflicts_with = "etcd_api"
     )]
     pub only: Vec<Operation>,
     /// Connection counts to measure. Each connection has one request in flight.
-    #[arg(long, value_delimiter = ',', default_value = "1,64,256",
-          default_value_if("etcd_api", "true", "64"),
+    #[arg(long, value_delimiter = ',', default_value = "1,64,256", conflicts_with = "etcd_api",
           value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub connections: Vec<u32>,
     /// Measurement time per round, in seconds.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    pub seconds: u64,
+    #[arg(long, default_value = "5", default_value_if("etcd_api", "true", "3"),
+          value_parser = parse_seconds)]
+    pub seconds: Duration,
     /// Warm-up time before each round, in seconds.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=3600))]
-    pub warmup: u64,
+    #[arg(long, default_value = "1", default_value_if("etcd_api", "true", "0.1"),
+          value_parser = parse_seconds)]
+    pub warmup: Duration,
     /// Number of rounds per operation and connection count. The table shows medians.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
@@ -39,10 +41,19 @@ pub struct Arguments {
         value_parser = clap::value_parser!(u32).range(1..=99_999_999)
     )]
     pub keys: u32,
-    /// Measure Hearth through its etcd API, with the same gRPC client as etcd. The defaults become
-    /// `--only put,cas,get,watch --connections 64`.
-    #[arg(long, conflicts_with_all = ["before", "tls"])]
+    /// Run the workloads of etcd's users, with the same gRPC client for both systems. The defaults
+    /// become `--seconds 3 --warmup 0.1`.
+    #[arg(long, conflicts_with_all = ["keys", "tls"])]
     pub etcd_api: bool,
+    /// Run only these workloads. A name that ends in `*` is a prefix.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "etcd_api")]
+    pub workloads: Vec<String>,
+    /// Also send the small puts and gets to a server that does nothing, to show the client's limit.
+    #[arg(long, requires = "etcd_api")]
+    pub no_op: bool,
+    /// Write a chart of the rates relative to etcd's.
+    #[arg(long, value_name = "PATH", requires = "etcd_api", conflicts_with = "skip_etcd")]
+    pub svg: Option<PathBuf>,
     /// Do not measure etcd.
     #[arg(long)]
     pub skip_etcd: bool,
@@ -57,6 +68,12 @@ pub struct Arguments {
     pub etcd: PathBuf,
     #[command(flatten)]
     pub servers: ServerArguments,
+}
+
+fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
+    let seconds = text.parse()?;
+    anyhow::ensure!((0.0..=3600.0).contains(&seconds), "must be between 0 and 3600");
+    Ok(Duration::from_secs_f64(seconds))
 }
 
 /// A system under test.
@@ -90,10 +107,5 @@ impl fmt::Display for System {
 
 /// Returns whether `system` supports `operation`.
 pub fn is_supported_by(operation: Operation, system: System) -> bool {
-    let is_grpc = matches!(system, System::Grpc | System::Etcd);
-    match operation {
-        Operation::Empty => !is_grpc,
-        Operation::Cas | Operation::Watch => is_grpc,
-        _ => true,
-    }
+    operation != Operation::Empty || system != System::Etcd
 }

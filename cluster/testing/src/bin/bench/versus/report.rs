@@ -7,7 +7,7 @@ use comfy_table::{CellAlignment, Table};
 
 use super::options::System;
 use super::round::{METRICS, Round};
-use crate::output::{Target, median, targets_table};
+use crate::output::median;
 use crate::requests::Operation;
 
 /// Maximum fraction of failed requests for a result to be valid.
@@ -18,23 +18,11 @@ const CLIENT_UTILIZATION_MAX: f64 = 0.9;
 /// interference.
 const NOISE_CORES_MAX: f64 = 0.1;
 
-/// Number of connections at which [`ETCD_API_TARGETS`] apply.
-const TARGET_CONNECTIONS: u32 = 64;
-/// Targets for Hearth's etcd API: the operation, an index into [`METRICS`], and the bound.
-const ETCD_API_TARGETS: [(Operation, usize, Target); 4] = [
-    (Operation::Put, 0, Target::AtLeast(3.0)),
-    (Operation::Cas, 0, Target::AtLeast(3.0)),
-    (Operation::Get, 0, Target::AtLeast(3.0)),
-    (Operation::Watch, 2, Target::AtMost(0.5)),
-];
-
 /// The results of a benchmark run.
 #[derive(Debug)]
 pub struct Report {
     /// Names and versions of the servers under test.
     pub programs: Vec<String>,
-    /// System that is compared with the others.
-    pub subject: System,
     /// Rounds in execution order.
     pub rounds: Vec<Round>,
 }
@@ -68,7 +56,7 @@ impl Report {
                 continue;
             }
             seen_cells.push(cell);
-            let hearth = self.matching_rounds(cell.0, cell.1, self.subject);
+            let hearth = self.matching_rounds(cell.0, cell.1, System::Hearth);
             let others = [System::Baseline, System::PeerTls, System::Https, System::Etcd]
                 .map(|system| self.matching_rounds(cell.0, cell.1, system));
             for rounds in std::iter::once(&hearth).chain(&others) {
@@ -86,18 +74,6 @@ impl Report {
             column.set_cell_alignment(CellAlignment::Right);
         }
         table
-    }
-
-    /// Returns a table of the targets for the etcd API that this run has measured.
-    fn targets(&self) -> Table {
-        targets_table(ETCD_API_TARGETS.into_iter().filter_map(|(operation, metric, target)| {
-            let results = [System::Grpc, System::Etcd].map(|system| {
-                medians(&self.matching_rounds(operation, TARGET_CONNECTIONS, system))[metric]
-            });
-            let name = format!("{operation}, {}", METRICS[metric].0);
-            let is_measured = results.iter().all(|result| result.is_finite());
-            is_measured.then_some((name, results, target))
-        }))
     }
 
     /// Returns warnings about conditions that may have distorted the results.
@@ -135,10 +111,6 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "{}\n\n{}", self.programs.join(", "), self.table())?;
-        let targets = self.targets();
-        if !targets.is_empty() {
-            writeln!(out, "\n{targets}\n")?;
-        }
         for warning in self.warnings() {
             writeln!(out, "- {warning}")?;
         }
@@ -247,8 +219,7 @@ mod tests {
         let rounds = [(1, 300.0), (2, 100.0), (3, 200.0)].map(|(number, rate)| {
             [round(System::Hearth, number, rate, 0), round(System::Etcd, number, rate / 2.0, 0)]
         });
-        let report =
-            Report { programs: Vec::new(), subject: System::Hearth, rounds: rounds.concat() };
+        let report = Report { programs: Vec::new(), rounds: rounds.concat() };
         let table = report.table().to_string();
         let lines: Vec<Vec<&str>> =
             table.lines().map(|line| line.split('|').map(str::trim).collect()).collect();

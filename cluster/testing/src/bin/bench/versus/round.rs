@@ -8,14 +8,13 @@ use hearth_testing::load::Load;
 use tokio::time::sleep;
 
 use super::cpu::CpuUsage;
-use super::fan_out::FanOut;
 use super::options::{Arguments, System};
 use super::target::TargetCluster;
 use crate::requests::Operation;
 
 /// Maximum total CPU usage of idle servers: enough for heartbeats, but not for a checkpoint.
 const IDLE_CORES_MAX: f64 = 0.15;
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The results for one system during one window.
@@ -68,24 +67,15 @@ impl Round {
         target: &TargetCluster,
         all: &[TargetCluster],
     ) -> Result<Self> {
-        wait_idle(all).await?;
+        wait_idle(|| all.iter().map(TargetCluster::cpu_time).sum()).await?;
         let leader = target.leader().await?;
-        let [warmup, duration] = [arguments.warmup, arguments.seconds].map(Duration::from_secs);
-        let (window, usage) = if operation == Operation::Watch {
-            let mut fan_out = FanOut::open(target, connections).await?;
-            fan_out.run_for(warmup).await?;
-            let before = CpuUsage::sample(target, all)?;
-            let window = fan_out.run_for(duration).await?;
-            (window, CpuUsage::sample(target, all)? - before)
-        } else {
-            let clients = target.connect(operation, connections).await?;
-            let mut load = Load::start(clients, arguments.keys);
-            load.run_for(warmup).await;
-            let before = CpuUsage::sample(target, all)?;
-            sleep(duration).await;
-            let usage = CpuUsage::sample(target, all)? - before;
-            (load.finish().await?, usage)
-        };
+        let clients = target.connect(operation, connections).await?;
+        let mut load = Load::start(clients, arguments.keys);
+        load.run_for(arguments.warmup).await;
+        let before = CpuUsage::sample(target, all)?;
+        sleep(arguments.seconds).await;
+        let usage = CpuUsage::sample(target, all)? - before;
+        let window = load.finish().await?;
         Ok(Self {
             operation,
             connections,
@@ -123,8 +113,7 @@ impl fmt::Display for Round {
 
 /// Waits for background work from the previous round to finish. On timeout, prints a warning and
 /// continues.
-async fn wait_idle(all: &[TargetCluster]) -> Result<()> {
-    let cpu_time = || all.iter().map(TargetCluster::cpu_time).sum::<Result<Duration>>();
+pub async fn wait_idle(cpu_time: impl Fn() -> Result<Duration>) -> Result<()> {
     let deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
         let (start, before) = (Instant::now(), cpu_time()?);

@@ -20,7 +20,7 @@ use super::options::System;
 use crate::requests::{self, Operation};
 use crate::setup::{self, ServerArguments};
 
-const NODES: usize = EtcdCluster::NAMES.len();
+pub const NODES: usize = EtcdCluster::NAMES.len();
 pub const VALUE_BYTES: usize = 256;
 /// etcd keeps every revision, so a long run would exceed its default quota of 2 GiB.
 const ETCD_QUOTA_BYTES: u64 = 8 << 30;
@@ -144,7 +144,7 @@ impl TargetCluster {
                     TargetClient::Lease(grpc::Lease::open(address).await?)
                 }
                 _ => TargetClient::Grpc(Box::new(
-                    grpc::Connection::open(address, operation, number, &value).await?,
+                    grpc::Connection::open(address, operation, &value).await?,
                 )),
             });
         }

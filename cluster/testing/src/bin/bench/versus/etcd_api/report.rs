@@ -1,0 +1,164 @@
+//! Markdown tables of the medians and their ratios, and the README's chart.
+
+use std::array;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
+
+use comfy_table::Table;
+use comfy_table::presets::ASCII_MARKDOWN;
+
+use super::workloads::{Action, Workload};
+use crate::output::{self, median};
+
+const METRICS: [&str; 4] = ["op/s", "p99 ms", "server CPU µs/op", "client CPU µs/op"];
+const RATE: usize = 0;
+const SERVER_CPU: usize = 2;
+const SYSTEMS: [&str; 4] = ["hearth", "before", "etcd", "no-op"];
+
+/// Measured values, in the order of [`METRICS`].
+pub type Metrics = [f64; METRICS.len()];
+
+#[derive(Default)]
+pub struct Report {
+    pub workloads: Vec<Workload>,
+    /// Versions by system.
+    pub versions: BTreeMap<&'static str, String>,
+    /// Results by workload and system.
+    pub rounds: BTreeMap<(&'static str, &'static str), Vec<Metrics>>,
+}
+
+impl Report {
+    fn medians(&self, workload: &'static str, system: &'static str) -> Option<Metrics> {
+        let rounds = self.rounds.get(&(workload, system))?;
+        Some(array::from_fn(|i| median(rounds.iter().map(|round| round[i]).collect())))
+    }
+
+    /// Divides Hearth's medians by those of `other`, for the workloads that count in the mean.
+    fn ratios(&self, other: &'static str) -> Vec<(&'static str, Metrics)> {
+        self.workloads
+            .iter()
+            .filter(|workload| !matches!(workload.action, Action::Resume(_)))
+            .filter_map(|&Workload { name, .. }| {
+                let (ours, theirs) = (self.medians(name, "hearth")?, self.medians(name, other)?);
+                Some((name, array::from_fn(|i| ours[i] / theirs[i])))
+            })
+            .collect()
+    }
+
+    fn medians_table(&self) -> Table {
+        let mut table = output::table(2, [&["workload", "system"][..], &METRICS[..]].concat());
+        table.load_style(ASCII_MARKDOWN);
+        for workload in &self.workloads {
+            for system in SYSTEMS {
+                if let Some(medians) = self.medians(workload.name, system) {
+                    let labels = [workload.name, system].map(str::to_owned);
+                    table.add_row(labels.into_iter().chain(medians.map(format_value)));
+                }
+            }
+        }
+        for system in SYSTEMS {
+            if let [Some(one), Some(many)] =
+                ["resume-1", "resume-200"].map(|name| self.medians(name, system))
+            {
+                let ratio = format!("{:.1} ×", many[SERVER_CPU] / one[SERVER_CPU]);
+                table.add_row(["resume-200 ÷ resume-1", system, "", "", ratio.as_str(), ""]);
+            }
+        }
+        table
+    }
+
+    /// Draws each workload's rate relative to etcd's as a bar, in SVG.
+    pub fn chart(&self) -> Result<String, fmt::Error> {
+        const TOP: usize = 82;
+        const ROW_HEIGHT: usize = 22;
+        const LEFT: f64 = 200.0;
+        const BAR_WIDTH_MAX: f64 = 400.0;
+        let mut ratios = self.ratios("etcd");
+        ratios.sort_by(|a, b| b.1[RATE].total_cmp(&a.1[RATE]));
+        let [mean, _, highest] = summarize(&ratios).map(|(_, metrics)| metrics[RATE]);
+        let scale = BAR_WIDTH_MAX / highest.max(1.0);
+        let etcd = self.versions.get("etcd").map_or("etcd", String::as_str);
+        let bottom = TOP + ROW_HEIGHT * ratios.len();
+        let height = bottom + 32;
+        let mut svg = format!(
+            r##"<svg xmlns="http://www.w3.org/2000/svg" width="740" height="{height}" role="img"
+     viewBox="0 0 740 {height}" font-family="Helvetica, Arial, sans-serif" font-size="13"
+     fill="#1f2328">
+<title>Throughput of Hearth relative to {etcd}</title>
+<rect width="740" height="{height}" rx="6" fill="#fff"/>
+<g font-weight="bold" font-size="16">
+<text x="20" y="28">Throughput relative to {etcd}: geometric mean {mean:.1}×</text>
+</g>
+<g fill="#59636e">
+<text x="20" y="48">Three nodes and the same gRPC client on one machine, over loopback.</text>
+<text x="20" y="65">Closed loop, fsync before every acknowledgement. Medians.</text>
+</g>
+"##
+        );
+        for ((name, [ratio, ..]), y) in ratios.into_iter().zip((TOP..).step_by(ROW_HEIGHT)) {
+            let rate = format_value(self.medians(name, "hearth").ok_or(fmt::Error)?[RATE]);
+            let (width, line) = (ratio * scale, y + 13);
+            let x = LEFT + width.max(scale) + 8.0;
+            writeln!(
+                svg,
+                r##"<text x="{LEFT}" dx="-10" y="{line}" text-anchor="end">{name}</text>
+<rect x="{LEFT}" y="{y}" width="{width:.0}" height="16" fill="#e8833a"/>
+<text x="{x:.0}" y="{line}"><tspan font-weight="bold">{ratio:.1}×</tspan> ({rate}/s)</text>"##
+            )?;
+        }
+        let x = LEFT + scale;
+        writeln!(
+            svg,
+            r##"<path d="M{x:.0} {TOP}V{bottom}" stroke="#1f2328" stroke-dasharray="4 3"/>
+<text x="{x:.0}" y="{bottom}" dy="17" text-anchor="middle" font-weight="bold">etcd = 1×</text>
+</svg>"##
+        )?;
+        Ok(svg)
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (system, version) in &self.versions {
+            writeln!(out, "{system}: {version}")?;
+        }
+        writeln!(out, "\n{}", self.medians_table())?;
+        for other in ["before", "etcd"] {
+            let ratios = self.ratios(other);
+            if ratios.is_empty() {
+                continue;
+            }
+            let title = format!("hearth ÷ {other}");
+            let mut table =
+                output::table(1, [title.as_str(), "rate", "p99", "server CPU", "client CPU"]);
+            table.load_style(ASCII_MARKDOWN);
+            for &(name, metrics) in ratios.iter().chain(&summarize(&ratios)) {
+                let cells = metrics.map(|ratio| format!("{ratio:.2}"));
+                table.add_row(std::iter::once(name.to_owned()).chain(cells));
+            }
+            writeln!(out, "\n{table}")?;
+        }
+        Ok(())
+    }
+}
+
+/// Formats the results of one round.
+pub fn describe(metrics: Metrics) -> String {
+    let values = metrics.map(format_value).into_iter().zip(METRICS);
+    values.map(|(value, name)| format!("{value} {name}")).collect::<Vec<_>>().join("  ")
+}
+
+fn format_value(value: f64) -> String {
+    let decimals = [1.0, 10.0, 100.0].into_iter().filter(|&bound| value < bound).count();
+    format!("{value:.decimals$}")
+}
+
+fn summarize(ratios: &[(&str, Metrics)]) -> [(&'static str, Metrics); 3] {
+    let column = |i: usize| ratios.iter().map(move |(_, metrics)| metrics[i]);
+    let root = 1.0 / ratios.len() as f64;
+    [
+        ("geometric mean", array::from_fn(|i| column(i).product::<f64>().powf(root))),
+        ("lowest", array::from_fn(|i| column(i).fold(f64::NAN, f64::min))),
+        ("highest", array::from_fn(|i| column(i).fold(f64::NAN, f64::max))),
+    ]
+}

@@ -1,0 +1,232 @@
+//! Preparation and measurement of one workload on one system.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
+use hearth_testing::load::Window;
+use hearth_testing::process::{self, Process};
+use hearth_workload::load::Recorder;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use super::client::{Client, receive_pod_events, watch_key, watch_pods};
+use super::report::Metrics;
+use super::workloads::{Action, BUSY, Keys, PODS, QUIET, SMALL, TXN_PUTS, WATCHED, Workload};
+use crate::versus::channel::Channel;
+use crate::versus::options::Arguments;
+use crate::versus::target::{NODES, TargetCluster};
+
+/// Maximum time for a preparation, and for a measurement beyond its nominal duration.
+const TIMEOUT: Duration = Duration::from_secs(300);
+/// A workload of puts ends early at this volume, so that a round stays within etcd's quota.
+const WRITTEN_BYTES_MAX: usize = 1 << 30;
+/// Number of changes that a resumed watch is behind.
+const BUSY_CHANGES: usize = 200_000;
+const SMALL_PUT_INTERVAL: Duration = Duration::from_millis(10);
+
+pub enum Servers {
+    Cluster(Box<TargetCluster>),
+    NoOp(Process, SocketAddr),
+}
+
+/// A system under test, and the data that it was given.
+pub struct Store {
+    pub name: &'static str,
+    pub servers: Servers,
+    loaded: Vec<Keys>,
+    /// The keys whose history was written last, and the revision before that history.
+    history: Option<(Keys, i64)>,
+}
+
+impl Store {
+    pub fn new(name: &'static str, servers: Servers) -> Self {
+        Self { name, servers, loaded: Vec::new(), history: None }
+    }
+
+    pub fn supports(&self, action: Action) -> bool {
+        matches!(self.servers, Servers::Cluster(_))
+            || [Action::Put(SMALL), Action::Get(SMALL)].contains(&action)
+    }
+
+    pub fn cpu_time(&self) -> Result<Duration> {
+        match &self.servers {
+            Servers::Cluster(cluster) => cluster.cpu_time(),
+            Servers::NoOp(process, _) => process.cpu_time(),
+        }
+    }
+
+    /// Writes the data that `action` needs, unless an earlier workload needed it too.
+    pub async fn prepare(&mut self, action: Action) -> Result<()> {
+        if matches!(self.servers, Servers::NoOp(..)) {
+            return Ok(());
+        }
+        let keys = match action {
+            Action::Get(keys) | Action::Txn(keys) => keys,
+            Action::List(_)
+            | Action::ListPast(_)
+            | Action::ListKeys
+            | Action::Count
+            | Action::Update
+            | Action::Replay => PODS,
+            Action::Resume(_) => BUSY,
+            _ => SMALL,
+        };
+        if !self.loaded.contains(&keys) {
+            self.fill(keys, keys.count, TXN_PUTS).await?;
+            self.loaded.push(keys);
+        }
+        let reads_history =
+            matches!(action, Action::ListPast(_) | Action::Replay | Action::Resume(_));
+        if reads_history && self.history.is_none_or(|(written, _)| written != keys) {
+            self.history = Some((keys, self.client().await?.revision().await?));
+            if keys == PODS {
+                // Transactions would be faster, but Kubernetes changes one object per revision, and
+                // the cost of a replay depends on that.
+                self.fill(PODS, PODS.count, 1).await?;
+            } else {
+                self.fill(BUSY, BUSY_CHANGES, TXN_PUTS).await?;
+                self.fill(QUIET, QUIET.count, TXN_PUTS).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Measures a prepared workload. Any failed operation fails the measurement.
+    pub async fn measure(&self, workload: Workload, arguments: &Arguments) -> Result<Metrics> {
+        let limit = arguments.warmup + arguments.seconds + TIMEOUT;
+        timeout(limit, self.run(workload, arguments)).await?
+    }
+
+    async fn run(&self, workload: Workload, arguments: &Arguments) -> Result<Metrics> {
+        let action = workload.action;
+        let channels = self.connect(workload.connections).await?;
+        let mut clients = Client::spread(&channels, workload.clients);
+        // These tasks end only if they fail.
+        let mut background = JoinSet::<Result<()>>::new();
+        // Each watcher has a permit for every event that it has received.
+        let mut deliveries = Vec::new();
+        match action {
+            Action::FanOut(streams) => {
+                let channels = channels.iter().cycle().take(streams);
+                let watches =
+                    try_join_all(channels.map(|channel| watch_key(channel, WATCHED.key(0), 0)))
+                        .await?;
+                clients[0].watchers.extend(watches.into_iter().map(|(stream, _)| stream));
+            }
+            Action::Update => {
+                let revision = clients[0].revision().await?;
+                for channel in self.connect(NODES).await? {
+                    let mut stream = watch_pods(&channel, revision + 1).await?;
+                    let events = Arc::new(Semaphore::new(0));
+                    deliveries.push(Arc::clone(&events));
+                    background.spawn(async move {
+                        loop {
+                            events.add_permits(receive_pod_events(&mut stream).await?);
+                        }
+                    });
+                }
+            }
+            Action::LargePut(_) => {
+                let (mut client, mut ticks) = (self.client().await?, interval(SMALL_PUT_INTERVAL));
+                ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+                background.spawn(async move {
+                    loop {
+                        ticks.tick().await;
+                        client.perform(Action::Put(SMALL), 0).await?;
+                    }
+                });
+            }
+            _ => {}
+        }
+        let windows = async {
+            // One of these operations can take seconds, and in practice they find the caches cold.
+            if !matches!(
+                action,
+                Action::List(_) | Action::ListPast(_) | Action::Replay | Action::Resume(_)
+            ) {
+                self.run_for(arguments.warmup, action, &mut clients, &deliveries).await?;
+            }
+            self.run_for(arguments.seconds, action, &mut clients, &deliveries).await
+        };
+        tokio::select! {
+            metrics = windows => metrics,
+            Some(Ok(Err(error))) = background.join_next() => Err(error),
+        }
+    }
+
+    /// The window lasts until the last operation is complete and its events have arrived. Cutting
+    /// it off would misstate the cost of operations that take much of `duration`.
+    async fn run_for(
+        &self,
+        duration: Duration,
+        action: Action,
+        clients: &mut Vec<Client>,
+        deliveries: &[Arc<Semaphore>],
+    ) -> Result<Metrics> {
+        let operations_max = match action {
+            Action::Put(keys) | Action::LargePut(keys) => {
+                WRITTEN_BYTES_MAX / keys.value_bytes / clients.len()
+            }
+            _ => usize::MAX,
+        };
+        let past = self.history.map_or(0, |(_, revision)| revision);
+        let (recorder, mut tasks) = (Arc::new(Recorder::new(1)), JoinSet::new());
+        let (servers_before, client_before) = (self.cpu_time()?, process::cpu_time("self")?);
+        let started = Instant::now();
+        for mut client in clients.drain(..) {
+            let recorder = Arc::clone(&recorder);
+            tasks.spawn(async move {
+                let mut now = Instant::now();
+                for _ in 0..operations_max {
+                    client.perform(action, past).await?;
+                    let sent = std::mem::replace(&mut now, Instant::now());
+                    recorder.record_success(0, now - sent, false);
+                    if now - started >= duration {
+                        break;
+                    }
+                }
+                anyhow::Ok(client)
+            });
+        }
+        while let Some(client) = tasks.join_next().await {
+            clients.push(client??);
+        }
+        let results = recorder.take();
+        for events in deliveries {
+            events.acquire_many(results.successes().try_into()?).await?.forget();
+            ensure!(events.available_permits() == 0, "a watcher received too many events");
+        }
+        let window = Window { elapsed: started.elapsed(), results };
+        let servers = self.cpu_time()?.saturating_sub(servers_before);
+        let client = process::cpu_time("self")?.saturating_sub(client_before);
+        Ok([
+            window.rate(),
+            window.quantile_ms(0.99),
+            window.cpu_per_success_us(servers),
+            window.cpu_per_success_us(client),
+        ])
+    }
+
+    async fn fill(&self, keys: Keys, puts: usize, batch: usize) -> Result<()> {
+        // Writing to the leader avoids the cost of forwarding.
+        let clients = Client::spread(&self.connect(1).await?, if batch == 1 { 128 } else { 8 });
+        let writes = try_join_all(clients.into_iter().map(|client| client.fill(keys, puts, batch)));
+        timeout(TIMEOUT, writes).await?.map(drop).with_context(|| format!("load {}", self.name))
+    }
+
+    async fn client(&self) -> Result<Client> {
+        Ok(Client::spread(&self.connect(1).await?, 1).remove(0))
+    }
+
+    async fn connect(&self, count: usize) -> Result<Vec<Channel>> {
+        let addresses = match &self.servers {
+            Servers::Cluster(cluster) => cluster.addresses().await?,
+            Servers::NoOp(_, address) => vec![*address],
+        };
+        try_join_all(addresses.into_iter().cycle().take(count).map(Channel::open)).await
+    }
+}
