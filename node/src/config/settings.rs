@@ -306,7 +306,7 @@ keys! {
         pub raft_election_timeout_min: Duration,
         /// Maximum Raft election timeout. Followers also wait this long after the last contact with
         /// the leader (leader stickiness) before their election timeout starts, so failover takes
-        /// the sum of both
+        /// at most the sum of both
         #[arg(default_value = "600ms", value_name = "TIME", value_parser = parse_duration)]
         pub raft_election_timeout_max: Duration,
         /// Size of the newest part of the log that is retained even after a checkpoint, so that

@@ -95,7 +95,7 @@ pub struct StoreOptions {
 ///
 /// openraft uses the maximum election timeout as the leader stickiness period and adds a random
 /// timeout between the two bounds. With 300..600 ms, a leader is therefore replaced 0.9 to 1.2 s
-/// after it goes silent.
+/// after it goes silent, unless the failure detector acts sooner.
 pub(crate) fn raft_config(
     options: &StoreOptions,
 ) -> Result<openraft::Config, openraft::ConfigError> {

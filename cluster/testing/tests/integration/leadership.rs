@@ -10,13 +10,13 @@ use hearth_testing::workload::put_until_acknowledged;
 
 use crate::fixture::{leader_and_term, other_nodes, retry, start_cluster, wait_until};
 
-/// Timeouts with which an unresponsive leader is replaced only after at least 30 s.
+/// Timeouts with which Raft itself replaces a leader only after at least 30 s.
 const LONG_TIMEOUT_FLAGS: [&str; 3] = [
     "--raft-election-timeout-min=10s",
     "--raft-election-timeout-max=20s",
     "--storage-stall-timeout=60s",
 ];
-/// Shorter than the time it takes to replace an unresponsive leader.
+/// Shorter than the time that Raft itself takes to replace a leader.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn long_timeout_options() -> Options {

@@ -1,4 +1,4 @@
-//! Fast failover when the leader's process dies.
+//! Fast failover when the leader's process dies or goes silent.
 //!
 //! Raft waits until the leader has been silent for longer than a plausible pause. A process that
 //! dies is easier to detect: the kernel closes its connections and nothing listens on its port.
@@ -11,14 +11,19 @@
 //! agreement may have timed out. The leader is therefore also considered dead if nothing responds
 //! on its port, it has no connection to this node, and it sends no heartbeats.
 //!
-//! **Cases that are not detected.** With a paused process, a slow disk or packet loss, connections
-//! stay open and Raft's own timeouts apply. If a middlebox resets a connection, either a new one
-//! succeeds or the other voters still have theirs. A host that fails closes no connections, so it
-//! also looks like silence.
+//! **Silence.** A paused process, a failed host and a partition close no connections. Each follower
+//! therefore pings the leader once per heartbeat interval. If neither the response nor a Raft
+//! message arrives for much longer than recent responses took ([`LeaderDelays`]), it seeks the same
+//! agreement. Raft's own timeouts keep running, and are the upper bound.
+//!
+//! **Cases that are not detected.** The leader responds to pings without involving its Raft core or
+//! its disk, so slow fsyncs and slow commands are not silence. If a middlebox resets a connection,
+//! either a new one succeeds or the other voters still have theirs.
 //!
 //! **Safety** is provided by Raft. This module only decides when a node campaigns.
 
 use std::cmp::Reverse;
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,19 +31,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::consensus::election_gate::ElectionGate;
 use crate::consensus::state_machine::Raft;
+use crate::store::background::leader_delays::LeaderDelays;
 use crate::store::leader_router::LeaderRouter;
 use crate::transport::frame;
 use crate::transport::frame::KEEPALIVE;
 use crate::transport::handshake::client::{ConnectError, Connection};
 use crate::transport::handshake::message::{Channel, ProcessV1};
+use crate::transport::rpc::message::RequestV1;
 use crate::types::member::Member;
 
 /// The topic of the requests that voters send each other about a dead leader.
@@ -62,6 +70,8 @@ const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_millis(60);
 const SHORT_CONNECTION_THRESHOLD: Duration = Duration::from_millis(100);
 /// Time after which fast failover gives up, because Raft's own timeouts have fired by then.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between checks while a ping is unanswered.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A leader and its term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,10 +123,11 @@ impl FailureDetector {
             let current = leadership.borrow_and_update().clone();
             let result = match current.leader {
                 Some((id, member)) if !current.is_leader => {
-                    tokio::select! {
+                    let leader = Leader { id, term: current.term };
+                    let changed = tokio::select! {
                         changed = leadership.changed() => changed,
+                        never = self.ping_leader(leader, &member) => match never {},
                         process = self.wait_until_dead(id, &member) => {
-                            let leader = Leader { id, term: current.term };
                             let dead = DeadLeader { leader, process };
                             self.detected.send_replace(Some(dead));
                             let failover = self.run_failover(dead, &member);
@@ -130,7 +141,12 @@ impl FailureDetector {
                             self.detected.send_replace(None);
                             changed
                         }
+                    };
+                    let was_silent = self.detected.send_replace(None).is_some();
+                    if leadership.borrow().leader.as_ref().is_none_or(|(next, _)| *next != id) {
+                        self.abort_requests_if_silent(id, &member, was_silent);
                     }
+                    changed
                 }
                 _ => leadership.changed().await,
             };
@@ -138,6 +154,82 @@ impl FailureDetector {
                 return;
             }
         }
+    }
+
+    /// Measures the leader's response times, and tries to replace it while a response is overdue.
+    async fn ping_leader(&self, leader: Leader, member: &Member) -> Infallible {
+        let config = self.raft.config();
+        // Raft's own timeouts have fired by then.
+        let ping_timeout = 3 * Duration::from_millis(config.election_timeout_max);
+        let mut delays = LeaderDelays::new(config);
+        loop {
+            sleep(Duration::from_millis(config.heartbeat_interval)).await;
+            let link = self.router.peers.link(Channel::Control, leader.id, &member.peer);
+            let (ping, sent_at) = (RequestV1::CurrentVote, Instant::now());
+            let is_answered = tokio::select! {
+                biased;
+                response = link.call(&ping, ping_timeout) => response.is_ok(),
+                never = self.fail_over_while_silent(leader, member, &delays) => match never {},
+            };
+            self.detected.send_replace(None);
+            if is_answered {
+                delays.record(sent_at.elapsed());
+            } else {
+                // The next ping may have to connect first, which the known delays do not cover.
+                delays = LeaderDelays::new(config);
+                sleep(RECONNECT_DELAY).await;
+            }
+        }
+    }
+
+    /// Runs while a ping is unanswered, and attempts a failover once the leader counts as silent.
+    async fn fail_over_while_silent(
+        &self,
+        leader: Leader,
+        member: &Member,
+        delays: &LeaderDelays,
+    ) -> Infallible {
+        let (mut waited, mut own_stall) = (Duration::ZERO, Duration::ZERO);
+        loop {
+            let due = Instant::now() + SILENCE_CHECK_INTERVAL;
+            sleep_until(due).await;
+            waited += SILENCE_CHECK_INTERVAL;
+            own_stall += due.elapsed();
+            let is_silent = match delays.timeout(own_stall) {
+                Some(limit) if waited >= limit => !self.has_heard_from(leader, limit).await,
+                _ => false,
+            };
+            self.detected.send_replace(is_silent.then_some(DeadLeader { leader, process: None }));
+            if is_silent {
+                self.attempt_failover(leader, member).await;
+            }
+        }
+    }
+
+    /// Returns whether Raft has received a message from `leader` within `period`. Those messages use
+    /// other connections than the pings.
+    async fn has_heard_from(&self, leader: Leader, period: Duration) -> bool {
+        let heard = self.raft.with_raft_state(move |state| {
+            state.vote_ref().leader_id.term == leader.term
+                && state.vote_last_modified().is_some_and(|heard| heard.elapsed() < period)
+        });
+        heard.await.unwrap_or(true)
+    }
+
+    /// Fails the requests that wait for a deposed leader, so that they can go to its successor. A
+    /// leader that still responds, as after a leadership transfer, is left to report their outcomes.
+    fn abort_requests_if_silent(&self, id: u64, member: &Member, was_silent: bool) {
+        let [forward, control] = [Channel::Forward, Channel::Control]
+            .map(|channel| self.router.peers.link(channel, id, &member.peer));
+        let limit = Duration::from_millis(self.raft.config().election_timeout_max);
+        tokio::spawn(async move {
+            // A ping that fails early is not silence. The last responses of a node that has shut
+            // down may still be unread.
+            let ping = RequestV1::CurrentVote;
+            if was_silent || timeout(limit, control.call(&ping, 2 * limit)).await.is_err() {
+                tokio::join!(forward.abort_calls(), control.abort_calls());
+            }
+        });
     }
 
     /// Waits until the leader's process has exited, and returns that process's identity if known.
@@ -312,7 +404,7 @@ impl FailureDetector {
         }
         tracing::info!(
             leader = %member,
-            "the leader's process has died; starting an election immediately"
+            "the leader has died or gone silent; starting an election immediately"
         );
         // Pass no log ID. openraft 0.10.0-alpha.37 would wait for that entry to be durable, and it
         // considers nothing durable between startup and the first message from a leader. The voters

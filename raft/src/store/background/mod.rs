@@ -7,6 +7,7 @@ pub(crate) mod failure_detector;
 pub(crate) mod file_scrub;
 pub(crate) mod history;
 pub(crate) mod key_expiry;
+mod leader_delays;
 pub(crate) mod log_regression;
 pub(crate) mod repair;
 pub(crate) mod scrub;

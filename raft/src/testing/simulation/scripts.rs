@@ -8,6 +8,7 @@
 //! - `get NODE KEY`: performs a linearizable read.
 //! - `get_local NODE KEY`: reads from the node's applied state.
 //! - `log_status NODE`: reports whether the node's log has been purged.
+//! - `term`: reports whether the term of `follower` has changed since `elect`.
 //! - `hold NODE NODE`, `release NODE NODE`: holds or releases the messages between two nodes.
 //! - `power_off NODE…`, `power_on NODE…`: cuts or restores power.
 //! - `wait TIME`: advances the simulated time.
@@ -48,6 +49,8 @@ struct Script {
     /// Names of the nodes in the roles `leader`, `follower` and `other`.
     roles: [&'static str; 3],
     powered_off: BTreeSet<&'static str>,
+    /// The leader's term at the end of the last `elect`.
+    term: u64,
 }
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
@@ -55,7 +58,7 @@ type ScriptResult<T> = Result<T, Box<dyn Error>>;
 impl Script {
     fn new() -> Self {
         let (sim, world, disks) = new_simulation(1, World { is_scripted: true, ..World::new() });
-        Self { sim, world, _disks: disks, roles: NODES, powered_off: BTreeSet::new() }
+        Self { sim, world, _disks: disks, roles: NODES, powered_off: BTreeSet::new(), term: 0 }
     }
 
     fn node(&self, role: Option<&str>) -> ScriptResult<&'static str> {
@@ -91,7 +94,9 @@ impl Script {
                 break;
             }
         }
-        self.wait(SETTLE_TIME)
+        self.wait(SETTLE_TIME)?;
+        self.term = self.inspect(self.roles[0], Store::internals)?.term;
+        Ok(())
     }
 
     /// Runs `task` against a node's store and returns its result.
@@ -212,6 +217,10 @@ impl Runner for Script {
                     _ => "purged".to_owned(),
                 });
             }
+            "term" => {
+                let term = self.inspect(self.roles[1], Store::internals)?.term;
+                output.push(if term == self.term { "unchanged" } else { "changed" }.to_owned());
+            }
             "hold" | "release" => {
                 let pair = (self.node(arguments.next_pos())?, self.node(arguments.next_pos())?);
                 match command.name.as_str() {
@@ -263,6 +272,7 @@ fn run_each_in_a_child() {
         "consensus/batcher.txt",
         "storage/log/recovery.txt",
         "state/idempotency.txt",
+        "store/background/failure_detector.txt",
     ];
     let failed: Vec<String> = scripts
         .iter()

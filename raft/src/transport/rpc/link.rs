@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
@@ -58,6 +58,8 @@ pub(crate) struct Link {
     registry: Arc<PeerRegistry>,
     state: tokio::sync::Mutex<ConnectionState>,
     next_id: AtomicU64,
+    /// Wakes the callers that are waiting for a connection. See [`Link::abort_calls`].
+    aborted: Notify,
 }
 
 /// A link's current connection and any connection attempt in progress.
@@ -175,6 +177,7 @@ impl Link {
             registry,
             state: tokio::sync::Mutex::default(),
             next_id: AtomicU64::new(1),
+            aborted: Notify::new(),
         }
     }
 
@@ -215,9 +218,15 @@ impl Link {
         // when it does not.
         let live = match self.try_connection() {
             Some(live) => live,
-            None => tokio::time::timeout_at(deadline, self.get_or_connect())
-                .await
-                .map_err(timed_out)??,
+            None => tokio::select! {
+                biased;
+                () = self.aborted.notified() => {
+                    return Err(CallError::NotSent(format!("{}: aborted", self.address)));
+                }
+                live = tokio::time::timeout_at(deadline, self.get_or_connect()) => {
+                    live.map_err(timed_out)??
+                }
+            },
         };
         if live.version < version {
             return Err(CallError::UnsupportedByPeer(self.address.clone()));
@@ -254,6 +263,15 @@ impl Link {
                 )))
             }
         }
+    }
+
+    /// Fails the calls in progress as if the connection had been lost. Later calls reconnect.
+    pub(crate) async fn abort_calls(&self) {
+        self.aborted.notify_waiters();
+        let Some(live) = self.state.lock().await.live.take() else { return };
+        live.pending.close();
+        // Callers that wait for room in the queue keep the connection from being dropped.
+        live.tasks.iter().for_each(AbortHandle::abort);
     }
 
     /// Returns the open connection without waiting, or `None` if there is none or the connection
