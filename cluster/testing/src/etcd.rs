@@ -2,16 +2,22 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use http::Method;
 use serde_json::{Value, json};
+use tokio::task::JoinSet;
 
 use crate::address::free_address;
 use crate::cluster::READY_TIMEOUT;
 use crate::http::Client;
+use crate::network::{Network, Relay};
 use crate::process::{Process, log_tail};
 use crate::wait;
+
+/// Delay before a writer repeats a failed write.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Real `etcd` processes, killed on drop.
 #[derive(Debug)]
@@ -20,6 +26,7 @@ pub struct EtcdCluster {
     pub members: Vec<EtcdMember>,
     program: PathBuf,
     environment: Vec<(String, String)>,
+    _relays: Vec<Relay>,
 }
 
 /// One member of an [`EtcdCluster`].
@@ -46,7 +53,7 @@ impl EtcdCluster {
     /// # Errors
     /// As [`EtcdCluster::restart_all`].
     pub async fn start(program: &Path, directory: &Path, flags: &[String]) -> Result<Self> {
-        let mut cluster = Self::prepare(program, directory, &Self::NAMES, flags)?;
+        let mut cluster = Self::prepare(program, directory, &Self::NAMES, flags, None)?;
         cluster.restart_all().await?;
         Ok(cluster)
     }
@@ -58,7 +65,7 @@ impl EtcdCluster {
     /// As [`EtcdCluster::restart_all`].
     pub async fn start_without_durability(program: &Path, directory: &Path) -> Result<Self> {
         let flags = ["--unsafe-no-fsync", "--log-level=error"].map(str::to_owned);
-        let mut cluster = Self::prepare(program, directory, &Self::NAMES[..1], &flags)?;
+        let mut cluster = Self::prepare(program, directory, &Self::NAMES[..1], &flags, None)?;
         cluster.environment = [("GOMAXPROCS", "1"), ("GOGC", "400")]
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
@@ -66,20 +73,42 @@ impl EtcdCluster {
         Ok(cluster)
     }
 
-    fn prepare(program: &Path, directory: &Path, names: &[&str], flags: &[String]) -> Result<Self> {
-        let peers =
-            names.iter().map(|name| Ok((name, free_address()?))).collect::<Result<Vec<_>>>()?;
+    /// Like [`EtcdCluster::start`], but the members reach each other through `network`, which must
+    /// be [`Network::opaque`].
+    ///
+    /// # Errors
+    /// As [`EtcdCluster::restart_all`].
+    pub async fn start_on(network: &Network, program: &Path, directory: &Path) -> Result<Self> {
+        let mut cluster = Self::prepare(program, directory, &Self::NAMES, &[], Some(network))?;
+        cluster.restart_all().await?;
+        Ok(cluster)
+    }
+
+    fn prepare(
+        program: &Path,
+        directory: &Path,
+        names: &[&str],
+        flags: &[String],
+        network: Option<&Network>,
+    ) -> Result<Self> {
+        let (mut peers, mut relays) = (Vec::new(), Vec::new());
+        for name in names {
+            let listen = free_address()?;
+            let relay = network.map(|network| network.start_relay(name, listen)).transpose()?;
+            peers.push((name, listen, relay.as_ref().map_or(listen, |relay| relay.address)));
+            relays.extend(relay);
+        }
         let initial: Vec<_> =
-            peers.iter().map(|(name, peer)| format!("{name}=http://{peer}")).collect();
+            peers.iter().map(|(name, _, peer)| format!("{name}=http://{peer}")).collect();
         let mut members = Vec::new();
-        for (name, peer) in peers {
+        for (name, listen, peer) in peers {
             let address = free_address()?;
             let mut arguments = vec![
                 format!("--name={name}"),
                 format!("--data-dir={}/{name}/data", directory.display()),
                 format!("--listen-client-urls=http://{address}"),
                 format!("--advertise-client-urls=http://{address}"),
-                format!("--listen-peer-urls=http://{peer}"),
+                format!("--listen-peer-urls=http://{listen}"),
                 format!("--initial-advertise-peer-urls=http://{peer}"),
                 format!("--initial-cluster={}", initial.join(",")),
             ];
@@ -93,7 +122,7 @@ impl EtcdCluster {
                 arguments,
             });
         }
-        Ok(Self { members, program: program.to_owned(), environment: Vec::new() })
+        Ok(Self { members, program: program.to_owned(), environment: Vec::new(), _relays: relays })
     }
 
     /// Starts the members that are not running, and waits until all serve linearizable reads.
@@ -123,9 +152,60 @@ impl EtcdCluster {
         });
         ready.await.flatten()
     }
+
+    /// Waits for a leader, and returns its index and its process.
+    ///
+    /// # Errors
+    /// If there is no leader within [`READY_TIMEOUT`].
+    pub async fn leader(&self) -> Result<(usize, &Process)> {
+        let found = wait::until(READY_TIMEOUT, "an etcd leader", async || {
+            for (index, member) in self.members.iter().enumerate() {
+                if member.is_leader().await? {
+                    return Ok(index);
+                }
+            }
+            Err(anyhow!("no member is the leader"))
+        });
+        let index: usize = found.await?;
+        Ok((index, self.members[index].process.as_ref().context("etcd is down")?))
+    }
+
+    /// Starts `count` writers per member, which run until the result is dropped.
+    #[must_use]
+    pub fn start_writers(&self, count: usize) -> JoinSet<()> {
+        let mut writers = JoinSet::new();
+        for member in self.members.iter().flat_map(|member| std::iter::repeat_n(member, count)) {
+            let client = member.client.clone();
+            writers.spawn(async move {
+                loop {
+                    if put(&client).await.is_err() {
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                }
+            });
+        }
+        writers
+    }
 }
 
 impl EtcdMember {
+    /// Writes a small value through this member.
+    ///
+    /// # Errors
+    /// If the write is not acknowledged.
+    pub async fn put(&self) -> Result<()> {
+        put(&self.client).await
+    }
+
+    /// Returns this member's Raft term.
+    ///
+    /// # Errors
+    /// If the status request fails.
+    pub async fn term(&self) -> Result<u64> {
+        let status = call(&self.client, "maintenance/status", &json!({})).await?;
+        Ok(status["raftTerm"].as_str().context("etcd status has no term")?.parse()?)
+    }
+
     /// Returns whether this member considers itself the leader.
     ///
     /// # Errors
@@ -135,6 +215,10 @@ impl EtcdMember {
         Ok(status["leader"]
             == *status["header"].get("member_id").context("etcd status has no member ID")?)
     }
+}
+
+async fn put(client: &Client) -> Result<()> {
+    call(client, "kv/put", &json!({ "key": "aw==", "value": "eA==" })).await.map(drop)
 }
 
 /// Calls `method`, for example `kv/put`, through etcd's JSON gateway. Keys and values are in

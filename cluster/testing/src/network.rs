@@ -50,6 +50,8 @@ pub struct Network {
     faults: watch::Sender<LinkFaults>,
     /// Number of chunks that were blocked or delayed, plus connections that were reset.
     disruptions: Arc<AtomicU64>,
+    /// Whether the nodes use a protocol other than Hearth's.
+    is_opaque: bool,
 }
 
 /// A TCP proxy in front of one node. Dropping it closes the listener and all connections.
@@ -67,6 +69,13 @@ impl Drop for Relay {
 }
 
 impl Network {
+    /// Returns a network for any protocol. It cannot identify callers, so faults apply only to the
+    /// connections that the named nodes accept.
+    #[must_use]
+    pub fn opaque() -> Self {
+        Self { is_opaque: true, ..Self::default() }
+    }
+
     /// Partitions the named nodes from all other nodes. Replaces the previous partition.
     pub fn partition(&self, names: impl IntoIterator<Item = String>) {
         self.faults.send_modify(|faults| faults.partitioned = names.into_iter().collect());
@@ -113,6 +122,7 @@ impl Network {
             .context("register the relay listener with the runtime")?;
         let (name, faults, disruptions) =
             (name.to_owned(), self.faults.subscribe(), Arc::clone(&self.disruptions));
+        let is_opaque = self.is_opaque;
         let accept_task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((caller, _)) = listener.accept().await {
@@ -124,7 +134,7 @@ impl Network {
                     faults: faults.clone(),
                     disruptions: Arc::clone(&disruptions),
                 };
-                connections.spawn(proxy_connection(caller, target, link));
+                connections.spawn(proxy_connection(caller, target, link, is_opaque));
             }
         });
         Ok(Relay { address, accept_task })
@@ -133,17 +143,28 @@ impl Network {
 
 /// Proxies a connection from `caller` to `target` until it is closed. Errors are left for the two
 /// endpoints to detect.
-async fn proxy_connection(mut caller: TcpStream, target: SocketAddr, mut link: Link) {
+async fn proxy_connection(
+    mut caller: TcpStream,
+    target: SocketAddr,
+    mut link: Link,
+    is_opaque: bool,
+) {
     let proxy = async {
-        let (id, handshake) = read_frame(&mut caller).await?;
-        link.is_bulk =
-            matches!(caller_channel(&handshake), Some(Channel::Append | Channel::Snapshot));
-        link.caller = caller_name(&handshake).unwrap_or_default();
+        let mut first_frame = None;
+        if !is_opaque {
+            let (id, handshake) = read_frame(&mut caller).await?;
+            link.is_bulk =
+                matches!(caller_channel(&handshake), Some(Channel::Append | Channel::Snapshot));
+            link.caller = caller_name(&handshake).unwrap_or_default();
+            first_frame = Some(encode_frame(id, &handshake));
+        }
         link.clone().wait_unblocked(Sender::Caller).await?;
         let mut node = TcpStream::connect(target).await?;
         node.set_nodelay(true)?;
         caller.set_nodelay(true)?;
-        node.write_all(&encode_frame(id, &handshake)).await?;
+        if let Some(frame) = first_frame {
+            node.write_all(&frame).await?;
+        }
         let ((from_caller, to_caller), (from_node, to_node)) = (caller.split(), node.split());
         let forwarding = async {
             tokio::try_join!(

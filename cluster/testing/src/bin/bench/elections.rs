@@ -2,7 +2,7 @@
 //!
 //! A connection reset resembles a process exit, after which followers campaign without waiting for
 //! the election timeout. Resets alone must not depose a healthy leader. Any other fault that
-//! outlasts the election timeout does depose it. Both server versions get the same sequence of
+//! outlasts the election timeout does depose it. All servers get the same sequence of
 //! faults. Writers on every node record the outcome of each write. The slow-disk fault needs root
 //! and `/dev/fuse`.
 
@@ -10,14 +10,19 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
+use hearth_testing::etcd::EtcdCluster;
 use hearth_testing::http::Outcome;
+use hearth_testing::network::Network;
 use hearth_testing::power_loss::rules::DirectorySemantics;
+use hearth_testing::process::Process;
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rustix::process::Signal;
+use tokio::task::JoinSet;
 
 use crate::output;
 
@@ -25,6 +30,10 @@ use crate::output;
 /// happens to stall during a reset accepts no new connection and is considered dead.
 const ELECTIONS_MAX: u64 = 1;
 const ELECTIONS_PERIOD_SECONDS: u64 = 600;
+const SHORT_PAUSE: Duration = Duration::from_millis(100);
+/// One-way delay of a slow link.
+const LINK_DELAY: Duration = Duration::from_millis(50);
+const BUSY_THREADS_PER_CORE: usize = 8;
 
 /// Count the elections caused by transient faults on the leader.
 #[derive(clap::Args)]
@@ -38,7 +47,7 @@ pub struct Arguments {
     /// Maximum random interval between faults, in milliseconds.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     pause_ms_max: u64,
-    /// Maximum random duration of a fault, in milliseconds. Followers time out after 900 to
+    /// Maximum random duration of a fault, in milliseconds. Followers time out after 250 to
     /// 1,200 ms.
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(1..))]
     fault_ms_max: u64,
@@ -48,6 +57,9 @@ pub struct Arguments {
     /// Baseline hearthd executable to compare with.
     #[arg(long, value_name = "PATH")]
     before: Option<PathBuf>,
+    /// etcd executable to compare with under pauses, CPU saturation and slow links.
+    #[arg(long, value_name = "PATH")]
+    etcd: Option<PathBuf>,
 }
 
 /// A fault injected into the leader.
@@ -57,6 +69,12 @@ enum Fault {
     Resets,
     /// Pause the leader with SIGSTOP.
     Pauses,
+    /// Pause the leader for 100 ms.
+    ShortPauses,
+    /// Saturate all cores with busy threads.
+    Cpu,
+    /// Delay all peer traffic by 50 ms in each direction.
+    SlowLinks,
     /// Delay every fsync on the leader. Needs root and /dev/fuse.
     SlowDisk,
     /// Partition the leader from its peers.
@@ -70,6 +88,9 @@ impl fmt::Display for Fault {
         f.pad(match self {
             Self::Resets => "connections reset",
             Self::Pauses => "process paused",
+            Self::ShortPauses => "paused for 100 ms",
+            Self::Cpu => "CPU saturated",
+            Self::SlowLinks => "50 ms links",
             Self::SlowDisk => "slow fsync",
             Self::Partitions => "partitioned",
             Self::OneWay => "one-way partition",
@@ -103,6 +124,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 ));
             }
         }
+        if let Some(program) = &arguments.etcd
+            && matches!(fault, Fault::Pauses | Fault::ShortPauses | Fault::Cpu | Fault::SlowLinks)
+        {
+            let counts = run_etcd_with_fault(&arguments, *fault, program).await?;
+            let [faults, elections] = counts.map(|count| count.to_string());
+            table.add_row([fault.to_string(), "etcd".to_owned(), faults, elections]);
+        }
     }
     println!("{table}");
     ensure!(violations.is_empty(), "{}", violations.join("; "));
@@ -128,17 +156,19 @@ async fn run_with_fault(
     let term = async || clients[0].metric("hearth_raft_term").await;
     let initial_term = term().await?;
     let writes = Workload::start(&clients, arguments.writers, "elections");
-    let (started, run_time) = (Instant::now(), Duration::from_secs(arguments.seconds));
-    // A fixed seed gives every server the same sequence of faults.
-    let mut rng = seed::rng(0);
-    let mut faults = 0;
-    while started.elapsed() < run_time {
-        tokio::time::sleep(random_duration(arguments.pause_ms_max, &mut rng)).await;
-        let duration = random_duration(arguments.fault_ms_max, &mut rng);
+    let faults = repeat_fault(arguments, async |duration: Duration| {
         let leader = cluster.leader().await?;
-        inject_fault(&cluster, fault, leader, duration).await?;
-        faults += 1;
-    }
+        let node = cluster.node(leader);
+        let network = cluster.network().context("the cluster has no simulated network")?;
+        if fault == Fault::SlowDisk {
+            node.simulated_disk()?.set_sync_delay(duration);
+            tokio::time::sleep(duration).await;
+            node.simulated_disk()?.set_sync_delay(Duration::ZERO);
+            return Ok(());
+        }
+        inject_fault(network, &node.name, node.process()?, fault, duration).await
+    })
+    .await?;
     let write_history = writes.stop().await?;
     cluster.wait_converged().await?;
     for client in &clients {
@@ -150,36 +180,88 @@ async fn run_with_fault(
     Ok([faults, elections, acknowledged, unknown])
 }
 
+/// Like [`run_with_fault`], but for etcd. Returns the numbers of faults and elections.
+async fn run_etcd_with_fault(
+    arguments: &Arguments,
+    fault: Fault,
+    program: &Path,
+) -> Result<[u64; 2]> {
+    let (directory, network) = (tempfile::tempdir()?, Network::opaque());
+    let etcd = EtcdCluster::start_on(&network, program, directory.path()).await?;
+    let initial_term = etcd.members[0].term().await?;
+    let _writers = etcd.start_writers(arguments.writers);
+    let faults = repeat_fault(arguments, async |duration: Duration| {
+        let (leader, process) = etcd.leader().await?;
+        inject_fault(&network, EtcdCluster::NAMES[leader], process, fault, duration).await
+    })
+    .await?;
+    Ok([faults, etcd.members[0].term().await? - initial_term])
+}
+
+/// Calls `inject` at random intervals with random durations, and returns the number of calls.
+async fn repeat_fault(
+    arguments: &Arguments,
+    mut inject: impl AsyncFnMut(Duration) -> Result<()>,
+) -> Result<u64> {
+    let (started, run_time) = (Instant::now(), Duration::from_secs(arguments.seconds));
+    // A fixed seed gives every server the same sequence of faults.
+    let mut rng = seed::rng(0);
+    let mut faults = 0;
+    while started.elapsed() < run_time {
+        tokio::time::sleep(random_duration(arguments.pause_ms_max, &mut rng)).await;
+        inject(random_duration(arguments.fault_ms_max, &mut rng)).await?;
+        faults += 1;
+    }
+    Ok(faults)
+}
+
 fn random_duration(max_ms: u64, rng: &mut StdRng) -> Duration {
     Duration::from_millis(rng.random_range(0..max_ms))
 }
 
 async fn inject_fault(
-    cluster: &Cluster,
+    network: &Network,
+    leader: &str,
+    process: &Process,
     fault: Fault,
-    leader: usize,
     duration: Duration,
 ) -> Result<()> {
-    let node = cluster.node(leader);
-    let network = cluster.network().context("the cluster has no simulated network")?;
-    let names = || [node.name.clone()];
+    let duration = if fault == Fault::ShortPauses { SHORT_PAUSE } else { duration };
     match fault {
-        Fault::Resets => {
-            network.reset_connections(&node.name);
-            return Ok(());
+        Fault::Resets => network.reset_connections(leader),
+        Fault::Pauses | Fault::ShortPauses => {
+            process.pause()?;
+            tokio::time::sleep(duration).await;
+            process.signal(Signal::CONT)?;
         }
-        Fault::Pauses => cluster.pause(leader)?,
-        Fault::SlowDisk => node.simulated_disk()?.set_sync_delay(duration),
-        Fault::Partitions => network.partition(names()),
-        Fault::OneWay => network.block_outbound(names()),
-    }
-    tokio::time::sleep(duration).await;
-    match fault {
-        Fault::Resets => {}
-        Fault::Pauses => cluster.resume(leader)?,
-        Fault::SlowDisk => node.simulated_disk()?.set_sync_delay(Duration::ZERO),
-        Fault::Partitions => network.partition([]),
-        Fault::OneWay => network.block_outbound([]),
+        Fault::Cpu => {
+            let (until, mut threads) = (Instant::now() + duration, JoinSet::new());
+            for _ in 0..BUSY_THREADS_PER_CORE * std::thread::available_parallelism()?.get() {
+                threads.spawn_blocking(move || {
+                    while Instant::now() < until {
+                        std::hint::spin_loop();
+                    }
+                });
+            }
+            threads.join_all().await;
+        }
+        Fault::SlowLinks => {
+            // Hearth's nodes have the same names.
+            network.set_delays(EtcdCluster::NAMES.map(|name| (name.to_owned(), LINK_DELAY)));
+            tokio::time::sleep(duration).await;
+            network.set_delays([]);
+        }
+        Fault::SlowDisk => bail!("a slow disk needs a simulated disk"),
+        Fault::Partitions => {
+            network.partition([leader.to_owned()]);
+            tokio::time::sleep(duration).await;
+            network.partition([]);
+        }
+        Fault::OneWay => {
+            network.block_outbound([leader.to_owned()]);
+            tokio::time::sleep(duration).await;
+            network.block_outbound([]);
+        }
     }
     Ok(())
 }

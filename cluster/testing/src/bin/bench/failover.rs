@@ -6,10 +6,14 @@
 //! until the first and until both acknowledge. The killed node is then restarted. At the end, every
 //! node is checked against all write histories: each acknowledged write must be present exactly
 //! once, and no rejected write may be present.
+//!
+//! With `--pause`, the leader gets SIGSTOP instead, which is what a failed machine looks like.
 
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use hearth_testing::etcd::EtcdCluster;
 use hearth_testing::http::Outcome;
 use hearth_testing::seed;
 use hearth_testing::workload::{Workload, WriteHistory, put_until_acknowledged};
@@ -24,6 +28,10 @@ const WRITES_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITES_BETWEEN_KILLS: u64 = 200;
 /// Maximum random delay before a kill, in milliseconds.
 const PAUSE_MS_MAX: u64 = 500;
+/// Time under load before a leader is paused, in which the followers learn its response times.
+const SETTLE_TIME: Duration = Duration::from_secs(4);
+/// Timeout for a probe write to etcd, where a write to a paused leader would block for seconds.
+const ETCD_PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Measure how long writes are unavailable after the leader is killed.
 #[derive(clap::Args)]
@@ -34,6 +42,12 @@ pub struct Arguments {
     /// Number of writers per node.
     #[arg(long, default_value_t = 4)]
     writers: usize,
+    /// Pause the leader instead of killing it.
+    #[arg(long)]
+    pause: bool,
+    /// etcd executable to compare with, as a path or a name on PATH.
+    #[arg(long, value_name = "PATH", requires = "pause")]
+    etcd: Option<PathBuf>,
     #[command(flatten)]
     servers: ServerArguments,
 }
@@ -45,17 +59,27 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
     let mut table = output::table(0, ["round", "first write, ms", "at both nodes, ms", "term"]);
     let mut recovery_times = Vec::new();
+    let mut etcd_times_ms = Vec::new();
     let mut write_histories: Vec<WriteHistory> = Vec::new();
     for round in 1..=arguments.rounds {
+        let pause = seed::rng(u64::from(round)).random_range(0..PAUSE_MS_MAX);
+        let settle_time = if arguments.pause { SETTLE_TIME } else { Duration::ZERO };
+        let delay = settle_time + Duration::from_millis(pause);
+        if let Some(program) = &arguments.etcd {
+            etcd_times_ms.push(ms(measure_etcd(program, arguments.writers, delay).await?));
+        }
         let writes = Workload::start(&clients, arguments.writers, &format!("failover-{round}"));
         writes.wait_acknowledged(&[0, 1, 2], WRITES_BETWEEN_KILLS).await?;
-        let pause = seed::rng(u64::from(round)).random_range(0..PAUSE_MS_MAX);
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+        tokio::time::sleep(delay).await;
 
         let leader = cluster.leader().await?;
         let survivors = [(leader + 1) % 3, (leader + 2) % 3];
         let killed_at = Instant::now();
-        cluster.kill(leader)?;
+        if arguments.pause {
+            cluster.pause(leader)?;
+        } else {
+            cluster.kill(leader)?;
+        }
         let probe = async |node: usize| {
             let key = format!("probe-{round}-{node}");
             put_until_acknowledged(&clients[node], &key, "x", WRITES_TIMEOUT).await?;
@@ -64,7 +88,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let (probe_a, probe_b) = tokio::try_join!(probe(survivors[0]), probe(survivors[1]))?;
         let (first, both) = (probe_a.min(probe_b), probe_a.max(probe_b));
         writes.wait_acknowledged(&survivors, WRITES_BETWEEN_KILLS).await?;
-        cluster.restart(leader).await?;
+        if arguments.pause {
+            cluster.resume(leader)?;
+        } else {
+            cluster.restart(leader).await?;
+        }
         write_histories.push(writes.stop().await?);
         let term = clients[leader].metric("hearth_raft_term").await?;
         let [first_ms, both_ms] = [first, both].map(|time| format!("{:.0}", ms(time)));
@@ -80,6 +108,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         ms(median),
         ms(worst)
     );
+    if arguments.etcd.is_some() {
+        let medians = [ms(median), output::median(etcd_times_ms)];
+        let row = ("first write, ms".to_owned(), medians, 0.35);
+        println!("{}", output::targets_table([row]));
+    }
 
     cluster.wait_converged().await?;
     for client in &clients {
@@ -96,6 +129,23 @@ pub async fn run(arguments: Arguments) -> Result<()> {
          duplicated or reordered: 0"
     );
     Ok(())
+}
+
+/// Pauses the leader of a new etcd cluster after `delay` under load, and returns the time until a
+/// survivor acknowledges a write.
+async fn measure_etcd(program: &Path, writers: usize, delay: Duration) -> Result<Duration> {
+    let directory = tempfile::tempdir()?;
+    let etcd = EtcdCluster::start(program, directory.path(), &[]).await?;
+    let _writers = etcd.start_writers(writers);
+    tokio::time::sleep(delay).await;
+    let (leader, process) = etcd.leader().await?;
+    let survivor = &etcd.members[(leader + 1) % 3];
+    let paused_at = Instant::now();
+    process.pause()?;
+    while !matches!(tokio::time::timeout(ETCD_PROBE_TIMEOUT, survivor.put()).await, Ok(Ok(()))) {
+        ensure!(paused_at.elapsed() < WRITES_TIMEOUT, "etcd acknowledged no write");
+    }
+    Ok(paused_at.elapsed())
 }
 
 fn ms(time: Duration) -> f64 {
