@@ -6,6 +6,7 @@
 //! own flush is not relied on: a checkpoint syncs each of sled's files before the manifest refers
 //! to it.
 
+use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -21,6 +22,19 @@ pub(crate) fn free_disk_bytes(path: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(path)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
+
+/// Starts writing the dirty pages of `file` to disk, and frees those that are already written. This
+/// is only a hint: it makes nothing durable, and leaves write errors for the next sync to report.
+#[cfg(target_os = "linux")]
+pub(crate) fn write_behind(file: &File) {
+    if let Err(error) = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed) {
+        tracing::debug!(%error, "failed to start writeback");
+    }
+}
+
+/// Does nothing, because macOS has no such call.
+#[cfg(target_os = "macos")]
+pub(crate) fn write_behind(_: &File) {}
 
 /// Returns the monotonic time since boot, including the time spent suspended.
 pub(crate) fn time_since_boot() -> Duration {

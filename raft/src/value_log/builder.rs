@@ -94,8 +94,11 @@ impl ValueImporter {
     /// Returns any file system error.
     pub(crate) fn add(&mut self, value: &[u8]) -> io::Result<ValueRef> {
         let address = self.end;
-        let new_builder = || SegmentBuilder::new(&self.directory, address);
-        let builder = self.builder.get_or_insert_with(new_builder);
+        let builder = self.builder.get_or_insert_with(|| {
+            let mut builder = SegmentBuilder::new(&self.directory, address);
+            builder.writer.is_offline = true;
+            builder
+        });
         builder.add(address, value)?;
         self.end += value.len() as u64;
         if let Some(full) = self.builder.take_if(|builder| builder.is_full()) {

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec;
-use crate::sys::is_disk_full_error;
+use crate::sys::{is_disk_full_error, write_behind};
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::index::SegmentIndex;
 
@@ -254,6 +254,9 @@ impl Drop for ValueFile {
 /// later call fails (invariant 6 in `architecture.md`).
 pub(super) struct FileWriter {
     pub(super) handle: Arc<ValueFile>,
+    /// Whether no Raft log is in use. Writes then keep the disk busy instead of waiting for a sync
+    /// every [`SYNC_BYTES`].
+    pub(super) is_offline: bool,
     /// Created by the first write, and closed once the file is finished.
     file: Option<File>,
     /// Boxed because its state takes 576 bytes.
@@ -268,6 +271,7 @@ impl FileWriter {
     pub(super) fn new(directory: &Arc<ValueDirectory>) -> Self {
         Self {
             handle: ValueFile::new(directory, directory.allocate()),
+            is_offline: false,
             file: None,
             hasher: Box::default(),
             bytes: 0,
@@ -282,7 +286,11 @@ impl FileWriter {
             self.write_at_end(MAGIC)?;
         }
         self.write_at_end(bytes)?;
-        if self.bytes - self.synced_bytes >= SYNC_BYTES {
+        if self.is_offline
+            && let Some(file) = &self.file
+        {
+            write_behind(file);
+        } else if self.bytes - self.synced_bytes >= SYNC_BYTES {
             self.sync()?;
         }
         Ok(())
