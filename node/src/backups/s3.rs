@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 /// Maximum size of a chunk that a [`ChunkWriter`] sends.
-const CHUNK_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum number of queued chunks before a [`ChunkWriter`] blocks.
 const QUEUED_CHUNKS: usize = 2;
 

@@ -375,7 +375,8 @@ impl Store {
     /// Prepares a backup of `view`, without writing it yet.
     pub fn backup(&self, view: View) -> Backup {
         let clock_ms = self.clock_ms(&view);
-        Backup::new(view, self.identity.cluster_id, &self.identity.name, clock_ms)
+        let activity = Arc::clone(self.state.activity());
+        Backup::new(view, self.identity.cluster_id, &self.identity.name, clock_ms, activity)
     }
 
     /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since

@@ -4,6 +4,7 @@
 //! while a CPU is running such work waits several milliseconds for the time slice to end, and each
 //! request passes between threads several times.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -12,6 +13,31 @@ use parking_lot::{Condvar, Mutex};
 const SLEEP_MIN: Duration = Duration::from_micros(200);
 /// Maximum sleep. A burst that took longer was blocked, not using the CPU.
 const SLEEP_MAX: Duration = Duration::from_millis(20);
+/// Time without requests after which a node counts as idle.
+const IDLE_AFTER: Duration = Duration::from_millis(100);
+
+/// A counter that advances while the node serves reads or applies writes.
+#[derive(Debug, Default)]
+pub(crate) struct Activity(AtomicU64);
+
+impl Activity {
+    pub(crate) fn record(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns a function that tells whether the node is busy at the given time. It ignores earlier
+    /// activity, such as the request that started the task.
+    pub(crate) fn observer(&self) -> impl FnMut(Instant) -> bool {
+        let (mut seen, mut busy_until) = (self.0.load(Ordering::Relaxed), None);
+        move |now: Instant| {
+            let count = self.0.load(Ordering::Relaxed);
+            if count != seen {
+                (seen, busy_until) = (count, Some(now + IDLE_AFTER));
+            }
+            Some(now) < busy_until
+        }
+    }
+}
 
 /// A throttle that makes a task sleep for as long as it has worked.
 pub(crate) struct Throttle<'a> {
@@ -107,6 +133,18 @@ mod tests {
             throttle.pause();
             assert!(started.elapsed() >= 4 * SLEEP_MIN);
         }
+    }
+
+    #[test]
+    fn node_is_busy_shortly_after_activity() {
+        let (activity, now) = (Activity::default(), Instant::now());
+        activity.record();
+        let mut is_busy = activity.observer();
+        assert!(!is_busy(now));
+        activity.record();
+        assert!(is_busy(now));
+        assert!(is_busy(now + IDLE_AFTER / 2));
+        assert!(!is_busy(now + IDLE_AFTER));
     }
 
     #[test]

@@ -16,6 +16,10 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, progress_style};
 use crate::support::private_files;
 use crate::support::text::format_size;
+use crate::sys::files::start_writeback;
+
+/// Number of bytes after which writeback starts, so that the disk works during the download.
+const WRITEBACK_BYTES: usize = 4 << 20;
 
 /// Writes the backup to a temporary file, verifies its checksum, and then renames it into place.
 ///
@@ -94,10 +98,16 @@ impl Save {
         let mut name = self.file.clone().into_os_string();
         name.push(".part");
         let temporary = PartialFile(name.into());
-        let mut file = temporary.create()?;
-        let header = self
-            .stream_backup(client, async |chunk| temporary.with_context(file.write_all(chunk)))
-            .await?;
+        let (mut file, mut dirty_bytes) = (temporary.create()?, 0);
+        let write = async |chunk: &[u8]| {
+            if dirty_bytes >= WRITEBACK_BYTES {
+                start_writeback(&file);
+                dirty_bytes = 0;
+            }
+            dirty_bytes += chunk.len();
+            temporary.with_context(file.write_all(chunk))
+        };
+        let header = self.stream_backup(client, write).await?;
         temporary.with_context(file.sync_all())?;
         let bytes = temporary.with_context(file.metadata())?.len();
         temporary.persist(&self.file)?;

@@ -42,6 +42,7 @@ use crate::storage::hash_check::HashChecks;
 use crate::storage::quarantine::Quarantine;
 use crate::threads::background;
 use crate::threads::blocking::in_place;
+use crate::threads::throttle::Activity;
 use crate::types::raft::{Entry, StoredMembership, TypeConfig};
 use crate::types::write_outcome::CommittedWrite;
 use crate::value_log::ValueLog;
@@ -94,6 +95,7 @@ struct Shared {
     has_failed: AtomicBool,
     hash_checks: HashChecks,
     quarantine: Quarantine,
+    activity: Arc<Activity>,
 }
 
 /// The locked state. A panic marks it as failed, because the mutex has no poisoning.
@@ -144,6 +146,11 @@ impl StateHandle {
     /// Returns the quarantine status, which determines whether the state may be read.
     pub(crate) fn quarantine(&self) -> &Quarantine {
         &self.0.quarantine
+    }
+
+    /// Returns the counter that tells background work whether it competes with requests.
+    pub(crate) fn activity(&self) -> &Arc<Activity> {
+        &self.0.activity
     }
 
     /// Returns the log index of the last applied entry.
@@ -314,6 +321,7 @@ impl StateHandle {
 
     /// Returns a view that includes every entry whose reply was sent before the call.
     pub(crate) fn view(&self) -> View {
+        self.0.activity.record();
         self.request_view();
         if let Some(view) = self.latest_view()
             && view.applied_index() >= self.applied_index()
@@ -393,6 +401,7 @@ impl StateHandle {
 
     /// Announces the progress of `state` after a change, and publishes a view if one was requested.
     fn publish_progress(&self, state: &State) {
+        self.0.activity.record();
         // Store the index before publishing the view. Once a reader has seen the view, neither it
         // nor another node may observe a lower index, because a read would then wait only for that
         // lower index.

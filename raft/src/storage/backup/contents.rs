@@ -3,28 +3,33 @@
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
+use std::time::Instant;
 
 use crate::state::contents::State;
 use crate::state::history::History;
 use crate::state::record::{Metadata, Record, reuse_content_type};
 use crate::storage::snapshot::items::{
-    self, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, StateEntry, StreamKind,
+    self, ItemKindV1, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, StreamKind,
 };
 use crate::storage::snapshot::restore::StateBuilder;
-use crate::threads::throttle::{Throttle, ThrottleControl};
+use crate::threads::throttle::{Activity, Throttle, ThrottleControl};
 
 /// Size of the chunks in which items are written. Throttling applies after each chunk.
-const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// Writes `state` to `out`, throttled to a 50 % duty cycle.
+/// Writes `state` to `out`, throttled to a 50 % duty cycle while there is `activity`.
 ///
 /// # Errors
 /// Returns any error from `out`, and fails if a value cannot be read or is corrupt.
-pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
+pub(super) fn write(state: &State, activity: &Activity, out: &mut impl Write) -> io::Result<()> {
     let throttle_control = ThrottleControl::default();
     let buffered = io::BufWriter::with_capacity(
         CHUNK_BYTES,
-        ThrottledWriter { out, throttle: Throttle::new(&throttle_control) },
+        ThrottledWriter {
+            out,
+            throttle: Throttle::new(&throttle_control),
+            is_busy: activity.observer(),
+        },
     );
     let mut writer = ItemWriter::new(buffered, StreamKind::Backup)?;
     writer.put(&ItemV2::meta(&State {
@@ -32,19 +37,10 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
         history: History::default(),
         ..state.clone()
     }))?;
-    for entry in items::entries(state, items::START) {
-        let StateEntry::Key(key, record) = entry else {
-            entry.write_to(&mut writer)?;
-            continue;
-        };
-        let stored;
-        let value = match record.inline_value() {
-            Some(value) => value,
-            None => {
-                stored = state.pin_record(&key.into(), record).read_or_fetch(&state.history.log)?;
-                &stored[..]
-            }
-        };
+    let (mut read_value, mut value) = (state.value_reader(), Vec::new());
+    for (key, record) in &state.keys {
+        value.clear();
+        read_value(key, record, &mut value)?;
         writer.put(&ItemV2::KeyWithValue {
             key,
             revision: record.revision,
@@ -52,8 +48,11 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<()> {
             version: record.version,
             expires_at_ms: record.expires_at_ms,
             content_type: &record.content_type,
-            value,
+            value: &value,
         })?;
+    }
+    for entry in items::entries(state, (ItemKindV1::Ages, b"".as_slice())) {
+        entry.write_to(&mut writer)?;
     }
     writer.finish()?.flush()
 }
@@ -113,16 +112,19 @@ pub(super) fn read_state(
     builder.finish(&meta, History::default())
 }
 
-/// A writer that applies throttling after each write.
-struct ThrottledWriter<'a, W> {
+/// A writer that applies throttling after each write, unless the node is idle.
+struct ThrottledWriter<'a, W, F> {
     out: &'a mut W,
     throttle: Throttle<'a>,
+    is_busy: F,
 }
 
-impl<W: Write> Write for ThrottledWriter<'_, W> {
+impl<W: Write, F: FnMut(Instant) -> bool> Write for ThrottledWriter<'_, W, F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
-        self.throttle.pause();
+        if (self.is_busy)(Instant::now()) {
+            self.throttle.pause();
+        }
         Ok(written)
     }
 

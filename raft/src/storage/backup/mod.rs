@@ -1,9 +1,9 @@
 //! Backups: a copy of the entire store in one file.
 //!
 //! **Design.** A backup takes a view of the state, which copies nothing, and writes it item by item
-//! on a low-priority thread that is throttled to a 50 % duty cycle. Large values are read from
-//! their files, bypassing the cache. It needs extra memory and disk space only for data that is
-//! overwritten in the meantime, and it blocks no request.
+//! on a low-priority thread, which is throttled to a 50 % duty cycle while the node serves
+//! requests. Large values are read from their files, bypassing the cache. It needs extra memory and
+//! disk space only for data that is overwritten in the meantime, and it blocks no request.
 //!
 //! **Layout.** Two lines of text, so that `head -2` identifies the file, followed by the items of
 //! the state (see `contents`) and a checksum line.
@@ -28,6 +28,7 @@ use std::fs::{self, File};
 use std::future::Future;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,7 @@ use crate::state::contents::{State, View};
 use crate::state::record::Record;
 use crate::storage::disk::files::{invalid_data, sync_directory};
 use crate::threads::background;
+use crate::threads::throttle::Activity;
 use crate::types::id_codec::LogIdV1;
 use crate::value_log::builder::ValueImporter;
 
@@ -162,13 +164,20 @@ pub struct Backup {
     /// Metadata of the backup.
     pub header: BackupHeader,
     view: View,
+    activity: Arc<Activity>,
     omits_damaged: bool,
 }
 
 impl Backup {
     /// Creates a backup of `view`, taken on `node` of the cluster `cluster_id` at the cluster clock
-    /// time `clock_ms`.
-    pub(crate) fn new(view: View, cluster_id: u128, node: &str, clock_ms: u64) -> Self {
+    /// time `clock_ms`. Writing it yields to `activity`.
+    pub(crate) fn new(
+        view: View,
+        cluster_id: u128,
+        node: &str,
+        clock_ms: u64,
+        activity: Arc<Activity>,
+    ) -> Self {
         let header = BackupHeader {
             hearth: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: format!("{cluster_id:032x}"),
@@ -184,7 +193,7 @@ impl Backup {
             omitted_keys: 0,
             omitted: Vec::new(),
         };
-        Self { header, view, omits_damaged: false }
+        Self { header, view, activity, omits_damaged: false }
     }
 
     /// Makes [`Backup::write`] leave out the keys whose values no member can read, instead of
@@ -281,7 +290,7 @@ impl Backup {
             (self.header.clone(), State::clone(&self.view))
         };
         out.write_all(format!("{}\n", serde_json::to_string(&header)?).as_bytes())?;
-        contents::write(&state, &mut out)?;
+        contents::write(&state, &self.activity, &mut out)?;
         let ChecksumStream { inner: out, hasher, .. } = out;
         out.write_all(checksum_line(&hasher).as_bytes())?;
         out.flush()
@@ -457,8 +466,6 @@ fn io_error_for(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use tempfile::TempDir;
 
     use super::*;
@@ -477,7 +484,7 @@ mod tests {
     }
 
     fn sample() -> Backup {
-        Backup::new(Arc::new(sample_state()), 0xabc, "n1", 1_700_000_000_000)
+        Backup::new(Arc::new(sample_state()), 0xabc, "n1", 1_700_000_000_000, Arc::default())
     }
 
     fn sample_file() -> (TempDir, PathBuf, Vec<u8>) {

@@ -454,10 +454,12 @@ impl RpcServer {
     fn try_handle_inline(&self, from: u64, frame: &Frame) -> io::Result<Option<ResponseV1>> {
         Ok(match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
             RequestV1::CurrentVote => Some(ResponseV1::CurrentVote(self.read_index.current_vote())),
-            RequestV1::ReadIndex { sender_vote } => self
-                .read_index
-                .index_for_follower_vote(from, sender_vote)
-                .map(|index| ResponseV1::ReadIndex(Ok(index))),
+            RequestV1::ReadIndex { sender_vote } => {
+                self.state.activity().record();
+                self.read_index
+                    .index_for_follower_vote(from, sender_vote)
+                    .map(|index| ResponseV1::ReadIndex(Ok(index)))
+            }
             _ => None,
         })
     }
