@@ -99,6 +99,17 @@ impl Segment {
         })
     }
 
+    /// Extends the file to `bytes` without writing to it, and returns whether that worked. If not,
+    /// [`Segment::preallocate`] reports the reason, or succeeds on a file system without this call.
+    pub(super) fn allocate(&mut self, bytes: u64) -> bool {
+        let (flags, more) = (rustix::fs::FallocateFlags::empty(), bytes - self.file_len);
+        // On macOS, the call is emulated, and allocates the whole length again.
+        let is_allocated = cfg!(target_os = "linux")
+            && rustix::fs::fallocate(&*self.file, flags, self.file_len, more).is_ok();
+        self.file_len += if is_allocated { more } else { 0 };
+        is_allocated
+    }
+
     /// Extends the file with zeros to `target` bytes if space allows, and to at least `required`
     /// bytes.
     ///

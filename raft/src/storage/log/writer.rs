@@ -22,6 +22,8 @@ const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// not have to write a new file length or allocate blocks. Enough for about 3,000 puts of 300
 /// bytes.
 const PREALLOCATE_BYTES: u64 = 1 << 20;
+/// For a frame of this size, writing as many zeros costs more than a new file length.
+const LARGE_FRAME_BYTES: usize = 64 << 10;
 
 /// The writer's state, including the active segment.
 pub(super) struct Writer {
@@ -176,6 +178,9 @@ impl Writer {
             // Preallocate first so that the frame write cannot run out of space. A failed frame
             // write is never retried.
             self.retry_while_disk_full(shared, |writer| {
+                if group.frame.bytes.len() >= LARGE_FRAME_BYTES && writer.segment.allocate(end) {
+                    return Ok(());
+                }
                 writer.segment.preallocate(end, end + PREALLOCATE_BYTES)
             })?;
         }
