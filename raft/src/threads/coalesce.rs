@@ -26,6 +26,9 @@ impl<T: Clone + Send + 'static> Coalescer<T> {
         tokio::spawn(async move {
             let mut waiters = Vec::new();
             while queue.recv_many(&mut waiters, QUEUE_CAPACITY).await > 0 {
+                // Callers whose input has arrived join this request instead of causing another.
+                tokio::task::yield_now().await;
+                waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(QUEUE_CAPACITY));
                 let response = request().await;
                 for waiter in waiters.drain(..) {
                     // A waiter may have given up.

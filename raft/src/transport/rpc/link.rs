@@ -22,7 +22,7 @@ use crate::codec;
 use crate::transport::frame;
 use crate::transport::frame::{KEEPALIVE, READ_TIMEOUT};
 use crate::transport::handshake::client::{ConnectError, Connection};
-use crate::transport::handshake::message::HandshakeV1;
+use crate::transport::handshake::message::{Channel, HandshakeV1};
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 
@@ -315,7 +315,10 @@ impl Link {
     ) -> impl Future<Output = Result<Arc<LiveConnection>, ConnectError>> + use<> {
         let (address, handshake, registry) =
             (self.address.clone(), self.handshake.clone(), Arc::clone(&self.registry));
-        async move { Ok(Arc::new(LiveConnection::start(registry.connect(&address, &handshake).await?))) }
+        async move {
+            let connection = registry.connect(&address, &handshake).await?;
+            Ok(Arc::new(LiveConnection::start(connection, handshake.channel)))
+        }
     }
 }
 
@@ -329,7 +332,7 @@ impl LiveConnection {
         self.pending.is_open() && !self.frames.is_closed()
     }
 
-    fn start(connection: Connection) -> Self {
+    fn start(connection: Connection, channel: Channel) -> Self {
         let Connection { mut reader, mut writer, version, .. } = connection;
         let pending = Arc::new(PendingRequests::new());
         let (frames, mut queue) = mpsc::channel::<Bytes>(QUEUE_FRAMES_MAX);
@@ -344,8 +347,10 @@ impl LiveConnection {
                 };
                 let Some(frame) = frame else { break };
                 // Yield so that other tasks can queue their frames first. The whole batch then
-                // costs one system call and one wakeup on the peer.
-                tokio::task::yield_now().await;
+                // costs one system call and one wakeup on the peer. Only writes come in such numbers.
+                if channel == Channel::Forward {
+                    tokio::task::yield_now().await;
+                }
                 buffer.clear();
                 frame::coalesce_frames(frame, &mut queue, &mut buffer);
                 // The read task reports the failure to callers, after delivering any responses that
