@@ -5,8 +5,8 @@ use std::task::{Poll, ready};
 
 use axum::body::Body;
 use axum::response::Response;
-use futures_util::stream::{self, BoxStream};
-use futures_util::{FutureExt, StreamExt};
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use hearth_etcd::Message;
 use hearth_etcd::proto::RangeResponse;
 
@@ -112,13 +112,14 @@ fn until_interrupted<M: Message>(
     call: Arc<Call>,
     mut responses: BoxStream<'static, Result<M, Error>>,
 ) -> BoxStream<'static, Result<M, Error>> {
-    let mut interrupted = Some(Box::pin(interruption(Arc::clone(&call))));
+    // The set polls the future only when it was woken, which saves two shared locks per message.
+    let mut interrupted = Some(FuturesUnordered::from_iter([interruption(Arc::clone(&call))]));
     let responses = stream::poll_fn(move |cx| {
         let Some(future) = &mut interrupted else {
             return Poll::Ready(None);
         };
-        let response = match future.poll_unpin(cx) {
-            Poll::Ready(error) => Some(Err(error)),
+        let response = match future.poll_next_unpin(cx) {
+            Poll::Ready(error) => error.map(Err),
             Poll::Pending => {
                 ready!(responses.poll_next_unpin(cx)).map(|response| revalidated(&call, response))
             }

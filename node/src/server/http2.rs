@@ -21,7 +21,7 @@ use bytes::{Buf, Bytes};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -32,6 +32,7 @@ use crate::request::streams::IsStream;
 use crate::server::authority_repair::AuthorityRepair;
 use crate::server::body::{DrainLimits, RequestBody, UnreadBodySlot};
 use crate::server::connection::Connection;
+use crate::server::stream_executor::{StreamExecutor, StreamSet};
 use crate::server::timeout_stream::{ClientStream, TIMEOUT_CHECK_INTERVAL, TimeoutStream};
 use crate::server::write_batcher::WriteBatcher;
 
@@ -99,11 +100,13 @@ where
     let (server, is_grpc) = (&connection.server, connection.server.service.serves_grpc);
     let limits = if is_grpc { GRPC_LIMITS } else { HTTP_LIMITS };
     let activity = Arc::new(ActivityTracker::new(limits));
-    let mut builder = http2_builder(&server.limits, limits);
+    let (mut streams, executor) = StreamSet::new(is_grpc);
+    let mut builder = http2_builder(executor, &server.limits, limits);
     if is_grpc {
         let watches_max = u32::try_from(server.app.streams.streams_max()).unwrap_or(u32::MAX);
         builder
             .max_concurrent_streams(limits.streams_max.saturating_add(watches_max))
+            .auto_date_header(false)
             .max_local_error_reset_streams(GRPC_STREAM_ERRORS_MAX)
             // A burst of calls whose deadlines have passed must not end the client's watches.
             .max_pending_accept_reset_streams(limits.resets_max as usize);
@@ -153,7 +156,7 @@ where
             }
         };
         tokio::select! {
-            result = connection_future.as_mut() => return result,
+            result = streams.run(connection_future.as_mut()) => return result,
             () = activity.too_many_resets.notified() => return Ok(()),
             // Also completes if the sender is dropped.
             _ = stop.wait_for(|stop| *stop), if closing_since.is_none() => {
@@ -184,10 +187,11 @@ async fn certificate_expiry(connection: &Connection) {
 }
 
 fn http2_builder(
+    executor: StreamExecutor,
     limits: &RequestLimits,
     connection: ConnectionLimits,
-) -> http2::Builder<TokioExecutor> {
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+) -> http2::Builder<StreamExecutor> {
+    let mut builder = http2::Builder::new(executor);
     builder
         .max_concurrent_streams(connection.streams_max)
         .max_header_list_size(u32::try_from(limits.header_bytes_max).unwrap_or(u32::MAX))

@@ -21,6 +21,7 @@ mod pause_detector;
 mod protocol;
 mod proxies;
 pub(crate) mod request_id;
+mod stream_executor;
 mod timeout_stream;
 mod write_batcher;
 

@@ -2,8 +2,8 @@
 //!
 //! h2 0.4 writes and flushes each DATA frame of 256 bytes or more separately. An event for many
 //! watches then costs one system call per watch, and a gRPC response needs a second one for its
-//! trailers. Here a flush only wakes the connection's task, which puts it behind the tasks that are
-//! ready. The data is written when the task next polls for input, which h2 does every time it runs.
+//! trailers. Here a flush only wakes the connection, which lets the streams that are ready run
+//! first. The data is written when it next polls for input, which h2 does every time it runs.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -79,7 +79,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteBatcher<S> {
         }
         // h2 writes at most one frame and its own buffer at a time.
         let bytes = parts.iter().map(|part| part.len()).sum();
-        self.output.reserve(bytes);
+        // Growing in steps would copy a bulk response several times.
+        let ahead = if bytes > 8 * 1024 { OUTPUT_BYTES_MAX } else { 256 };
+        if self.output.len() + bytes > self.output.capacity() {
+            self.output.reserve(bytes + ahead);
+        }
         for part in parts {
             self.output.extend_from_slice(part);
         }

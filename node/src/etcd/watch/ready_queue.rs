@@ -18,6 +18,7 @@ pub(super) enum Input {
 pub(super) struct ReadyQueue {
     sender: mpsc::UnboundedSender<Input>,
     receiver: mpsc::UnboundedReceiver<Input>,
+    turns: u8,
 }
 
 /// The waker of one input. It queues the input once, until [`Signal::reset`] is called.
@@ -30,7 +31,7 @@ pub(super) struct Signal {
 impl ReadyQueue {
     pub(super) fn new() -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
-        Self { sender, receiver }
+        Self { sender, receiver, turns: 0 }
     }
 
     /// Queues a new input, and returns its signal.
@@ -46,6 +47,10 @@ impl ReadyQueue {
 
     /// Waits for the next input. Yields to other tasks regularly, even if inputs are always ready.
     pub(super) async fn next(&mut self) -> Input {
+        self.turns = self.turns.wrapping_add(1);
+        if self.turns == 0 {
+            tokio::task::yield_now().await;
+        }
         // The channel cannot close, because `self` holds a sender.
         self.receiver.recv().await.unwrap_or(Input::Requests)
     }
