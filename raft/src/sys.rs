@@ -23,6 +23,19 @@ pub(crate) fn free_disk_bytes(path: &Path) -> io::Result<u64> {
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
+/// Fills `buffer` from `offset` on if the data is in the page cache, and otherwise returns false.
+/// It always does so on macOS, and on file systems without `RWF_NOWAIT`, such as FUSE.
+#[cfg_attr(target_os = "macos", allow(unused_variables, reason = "macOS has no such call"))]
+pub(crate) fn try_read_at(file: &File, buffer: &mut [u8], offset: u64) -> bool {
+    #[cfg(target_os = "linux")]
+    {
+        let (bytes, flags) = (buffer.len(), rustix::io::ReadWriteFlags::NOWAIT);
+        rustix::io::preadv2(file, &mut [io::IoSliceMut::new(buffer)], offset, flags) == Ok(bytes)
+    }
+    #[cfg(target_os = "macos")]
+    false
+}
+
 /// Starts writing the dirty pages of `file` to disk, and frees those that are already written. This
 /// is only a hint: it makes nothing durable, and leaves write errors for the next sync to report.
 #[cfg(target_os = "linux")]

@@ -74,7 +74,7 @@ fn write(view: &State, send: &mut dyn FnMut(SnapshotResponse) -> io::Result<()>)
 
 fn warn_about_omissions(view: &State) {
     let (mut ttls, mut content_types, mut lock_entries) = (0, 0, 0);
-    for (key, record) in &view.keys {
+    for (key, record) in view.keys.iter() {
         ttls += usize::from(!key.is_internal() && record.expires_at_ms().is_some());
         content_types += usize::from(!record.content_type.is_empty());
         lock_entries += usize::from(lock_name_of_key(key).is_some());

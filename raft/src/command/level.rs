@@ -7,7 +7,8 @@
 pub(crate) const LEVEL_OLDEST: u16 = 7;
 
 /// Adds larger keys, values, transactions and replies, range deletes of any number of keys,
-/// compactions with a summary of their deletions, and users and roles.
+/// compactions with a summary of their deletions, users and roles, and small values in the value
+/// log.
 pub(crate) const LEVEL_8: u16 = 8;
 
 /// The newest level that this build supports.

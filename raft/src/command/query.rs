@@ -88,6 +88,12 @@ pub struct RangeQuery {
 }
 
 impl RangeQuery {
+    /// Returns whether the query sorts by key and has no filter.
+    pub fn is_plain(&self) -> bool {
+        let filters = [&self.revisions, &self.created_revisions];
+        self.sort_by == SortKey::Key && filters == [&(0..=u64::MAX); 2]
+    }
+
     /// Returns a query for all current keys in `range` and their values, in ascending key order.
     pub fn new(range: KeyRange) -> Self {
         Self {

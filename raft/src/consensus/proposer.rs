@@ -165,7 +165,7 @@ impl Proposer {
         let (values, metrics) = (Arc::clone(&self.values), Arc::clone(&self.metrics));
         let batcher = Arc::downgrade(&self.batcher);
         tokio::spawn(async move {
-            let read = read_values(&values, &records);
+            let read = read_values(&values, &records, false);
             let error = match tokio::time::timeout_at(proposal.caller.deadline, read).await {
                 Ok(Ok(_)) => return batcher.upgrade().map_or((), |it| it.propose(proposal)),
                 Ok(Err(error)) => ProposeError::Unreadable(error.to_string()),

@@ -1,10 +1,10 @@
 //! Reads changes from the value log.
 
 use std::io;
-use std::sync::Arc;
 
 use crate::codec;
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
+use crate::mvcc::prefix_index::PrefixIndex;
 use crate::state::event::{Change, Event, EventId};
 use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1};
 use crate::state::record::{PinnedRecord, Record, RecordV1, ValueV1};
@@ -14,6 +14,8 @@ use crate::value_log::replicas::ReplicaRequestV1;
 
 /// Maximum number of changes that one call scans for events, which takes a few milliseconds.
 const SCANNED_CHANGES_MAX: usize = 16 * 1024;
+/// Number of cursors that can be offered a change in the time that it takes to read one.
+const CURSORS_PER_CHANGE: usize = 8;
 
 /// Reads the changes after the compacted revision of the state that owns the log.
 ///
@@ -24,7 +26,6 @@ pub(crate) struct ChangeReader<'a> {
     frames: FrameReader<'a>,
     /// A second reader for previous records, so that a scan keeps its buffer.
     lookups: FrameReader<'a>,
-    last_content_type: Arc<str>,
 }
 
 /// The result of scanning a part of the history.
@@ -36,6 +37,27 @@ pub(crate) struct EventBatch {
     pub(crate) scanned: EventId,
 }
 
+/// One reader's part in a scan of the history.
+pub(crate) struct EventCursor {
+    pub(crate) range: KeyRange,
+    /// A prefix of all keys in `range`.
+    prefix: Key,
+    pub(crate) events_max: usize,
+    pub(crate) batch: EventBatch,
+}
+
+impl EventCursor {
+    /// Creates a cursor for up to `events_max` events in `range` after `after`.
+    pub(crate) fn new(range: KeyRange, after: EventId, events_max: usize) -> Self {
+        let batch = EventBatch { events: Vec::new(), scanned: after };
+        Self { prefix: range.common_prefix(), range, events_max, batch }
+    }
+
+    fn has_room(&self) -> bool {
+        self.batch.events.len() < self.events_max
+    }
+}
+
 /// Returns whether a watch on `range` receives the changes of `key`. Only a range that starts at an
 /// internal key receives internal keys.
 pub(crate) fn is_watched(range: &KeyRange, key: &[u8]) -> bool {
@@ -45,12 +67,7 @@ pub(crate) fn is_watched(range: &KeyRange, key: &[u8]) -> bool {
 
 impl<'a> ChangeReader<'a> {
     pub(crate) fn new(log: &'a ValueLog) -> Self {
-        Self {
-            log,
-            frames: FrameReader::new(log),
-            lookups: FrameReader::new(log),
-            last_content_type: Arc::default(),
-        }
+        Self { log, frames: FrameReader::new(log), lookups: FrameReader::new(log) }
     }
 
     /// Returns the next events in `range` after `after`: at most `events_max`, and possibly none.
@@ -63,27 +80,41 @@ impl<'a> ChangeReader<'a> {
         revision: u64,
         events_max: usize,
     ) -> io::Result<EventBatch> {
-        let (events, scanned) = (Vec::new(), after);
-        let mut batch = EventBatch { events, scanned };
-        match self.scan(range, revision, events_max, &mut batch) {
-            Err(error) if batch.scanned == after => Err(error),
-            // The next call meets the error again.
-            _ => Ok(batch),
-        }
+        let mut cursors = [EventCursor::new(range.clone(), after, events_max)];
+        self.advance(&mut cursors, revision)?;
+        let [cursor] = cursors;
+        Ok(cursor.batch)
     }
 
-    /// Continues `batch` with the events in `range`.
+    /// Like [`ChangeReader::events`] for the first of `cursors`. The same scan advances the others
+    /// whose position it passes.
+    pub(crate) fn advance(&mut self, cursors: &mut [EventCursor], revision: u64) -> io::Result<()> {
+        let after = cursors[0].batch.scanned;
+        let mut scanned = after;
+        let result = self.scan(cursors, revision, &mut scanned);
+        for cursor in cursors.iter_mut().filter(|it| it.has_room() && it.batch.scanned >= after) {
+            cursor.batch.scanned = cursor.batch.scanned.max(scanned);
+        }
+        cursors[0].batch.scanned = scanned;
+        // After any progress, the next call meets the error again.
+        result.or_else(|error| if scanned == after { Err(error) } else { Ok(()) })
+    }
+
+    /// Offers the changes after `scanned` to `cursors`, until the first is full.
     fn scan(
         &mut self,
-        range: &KeyRange,
+        cursors: &mut [EventCursor],
         revision: u64,
-        events_max: usize,
-        batch: &mut EventBatch,
+        scanned: &mut EventId,
     ) -> io::Result<()> {
-        let after = batch.scanned;
+        let mut index = PrefixIndex::default();
+        for (number, cursor) in cursors.iter().enumerate() {
+            index.add(&cursor.prefix, number);
+        }
+        let after = *scanned;
         let (next_revision, next_position) = after.next_event();
         let mut address = self.log.seek(next_revision, next_position);
-        let mut budget = SCANNED_CHANGES_MAX;
+        let mut work = 0;
         while address < self.log.end() {
             let (change, next) = read_change(&mut self.frames, address)?;
             address = next;
@@ -94,28 +125,27 @@ impl<'a> ChangeReader<'a> {
             if change.revision > revision {
                 break;
             }
-            batch.scanned = id.before_event();
-            if batch.events.len() >= events_max || budget == 0 {
+            *scanned = id.before_event();
+            if !cursors[0].has_room() || work >= SCANNED_CHANGES_MAX * CURSORS_PER_CHANGE {
                 return Ok(());
             }
-            budget -= 1;
-            if is_watched(range, change.key) {
-                let previous = match change.previous {
-                    PreviousV1::At(address) => match read_change(&mut self.lookups, address)?.0 {
-                        ChangeV1 { outcome: OutcomeV1::Put(record), .. } => {
-                            PreviousV1::Record(record)
-                        }
-                        _ => return Err(broken_chain(self.log, address)),
-                    },
-                    previous => previous,
-                };
-                let change = ChangeV1 { previous, ..change };
-                let event = to_event(change, self.log, &mut self.last_content_type);
-                batch.events.push(event);
+            work += CURSORS_PER_CHANGE;
+            let mut event = None;
+            for number in index.matching(change.key) {
+                work += 1;
+                let cursor = &mut cursors[number];
+                let is_due = cursor.has_room() && (after..id).contains(&cursor.batch.scanned);
+                if is_due && is_watched(&cursor.range, change.key) {
+                    if event.is_none() {
+                        event = Some(read_event(&mut self.lookups, self.log, change)?);
+                    }
+                    cursor.batch.events.extend(event.clone());
+                    cursor.batch.scanned = id;
+                }
             }
-            batch.scanned = id;
+            *scanned = id;
         }
-        batch.scanned = after.max(EventId::end_of(revision));
+        *scanned = after.max(EventId::end_of(revision));
         Ok(())
     }
 
@@ -147,7 +177,7 @@ impl<'a> ChangeReader<'a> {
                 (OutcomeV1::Put(record), _) | (_, PreviousV1::Record(record))
                     if record.revision <= revision =>
                 {
-                    return Ok(record.to_record(key, &mut self.last_content_type));
+                    return Ok(record.to_record());
                 }
                 (OutcomeV1::Put(record), _) if record.skip_address > boundary => {
                     record.skip_address
@@ -165,11 +195,26 @@ impl<'a> ChangeReader<'a> {
     }
 }
 
+/// Converts a change, after reading its previous record if necessary.
+fn read_event(
+    frames: &mut FrameReader<'_>,
+    log: &ValueLog,
+    change: ChangeV1<'_>,
+) -> io::Result<Event> {
+    let previous = match change.previous {
+        PreviousV1::At(address) => match read_change(frames, address)?.0.outcome {
+            OutcomeV1::Put(record) => PreviousV1::Record(record),
+            OutcomeV1::Removed(_) => return Err(broken_chain(log, address)),
+        },
+        previous => previous,
+    };
+    Ok(to_event(ChangeV1 { previous, ..change }, log))
+}
+
 /// Converts a change whose previous record is not [`PreviousV1::At`].
-pub(super) fn to_event(change: ChangeV1<'_>, log: &ValueLog, content_type: &mut Arc<str>) -> Event {
+pub(super) fn to_event(change: ChangeV1<'_>, log: &ValueLog) -> Event {
     let key = Key::from(change.key);
-    let mut pin =
-        |record: RecordV1<'_>| PinnedRecord::new(&key, record.to_record(&key, content_type), log);
+    let pin = |record: RecordV1<'_>| PinnedRecord::new(&key, record.to_record(), log);
     Event {
         id: EventId::within_revision(change.revision, change.position),
         change: match change.outcome {
@@ -214,7 +259,7 @@ pub(super) fn fetch_record(
     let request = ReplicaRequestV1::Record { key: key.clone(), revision };
     let response = log.fetch_blocking(request, local).map_err(unreadable)?;
     let record: RecordV1<'_> = codec::decode_v2("record", &response)?;
-    Ok(record.to_record(key, &mut Arc::default()))
+    Ok(record.to_record())
 }
 
 pub(super) fn unreadable(error: io::Error) -> io::Error {

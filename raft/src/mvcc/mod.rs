@@ -15,6 +15,7 @@
 //! revision.
 
 pub(crate) mod changes;
+pub(crate) mod prefix_index;
 pub(crate) mod range;
 pub(crate) mod replica;
 pub(crate) mod values;

@@ -35,8 +35,7 @@ pub struct RangeRequest {
     pub count_values: bool,
     /// Whether to list in descending order.
     pub reverse: bool,
-    /// Whether to count all keys in the range and in each listed common prefix, which takes time
-    /// linear in their number.
+    /// Whether to count all keys in the range and in each listed common prefix.
     pub count: bool,
 }
 
@@ -140,7 +139,7 @@ pub(crate) fn read_page(state: &State, request: &RangeRequest) -> io::Result<Ran
     assert!((state.compacted_revision()..=state.revision()).contains(&revision));
     let (rest, rollup) = (request.remaining_range(), request.rollup.as_ref());
     let mut keys = keys_at(state, &rest, revision, request.reverse, rollup);
-    let count = |range: &KeyRange| keys_at(state, range, revision, false, None).count() as u64;
+    let count = |range: &KeyRange| count_at(state, range, revision);
     let mut record_of = record_reader(state, revision);
     let (mut records, mut prefixes, mut bytes) = (Vec::new(), Vec::new(), 0);
     while records.len() + prefixes.len() < request.limit
@@ -179,12 +178,14 @@ pub(crate) fn read_query(
     let revision = query.revision.unwrap_or(state.revision());
     assert!((state.compacted_revision()..=state.revision()).contains(&revision));
     let mut selection = Selection::new(query, bytes_max);
-    let (mut record_of, mut count) = (record_reader(state, revision), 0);
-    let reverse = selection.is_descending();
-    for (key, source) in keys_at(state, &query.range, revision, reverse, None) {
-        count += 1;
-        if !selection.is_complete() {
-            selection.offer(key, &record_of(key, source)?);
+    let mut record_of = record_reader(state, revision);
+    let mut keys = keys_at(state, &query.range, revision, selection.is_descending(), None);
+    while !selection.is_complete()
+        && let Some((key, source)) = keys.next()
+    {
+        match source {
+            Source::Current(record) => selection.offer(key, record),
+            source => selection.offer(key, &record_of(key, source)?),
         }
     }
     let pin = |(key, record)| {
@@ -196,15 +197,31 @@ pub(crate) fn read_query(
         has_more: selection.has_more(),
         records: selection.into_entries().map(pin).collect(),
         prefixes: Vec::new(),
-        count: Some(count),
+        count: Some(count_at(state, &query.range, revision)),
     })
+}
+
+/// Counts the keys that [`keys_at`] would return without a rollup.
+fn count_at(state: &State, range: &KeyRange, revision: u64) -> u64 {
+    if range.is_single() {
+        return keys_at(state, range, revision, false, None).count() as u64;
+    }
+    let (created_max, deleted) = match revision == state.revision() {
+        true => (u64::MAX, 0),
+        false => (revision, deleted_keys(state, range, revision, false).count()),
+    };
+    let surviving = |part| state.keys.count_created(&part, created_max);
+    let [low, high] = range.without_internal_keys().map(surviving);
+    (low + high + deleted) as u64
 }
 
 /// Returns the sum of the hashes of all keys at `revision`, which must be readable.
 pub(crate) fn hash_keys(state: &State, revision: u64) -> io::Result<u64> {
     let mut record_of = record_reader(state, revision);
     keys_at(state, &KeyRange::all(), revision, false, None)
-        .try_fold(0, |sum: u64, (key, source)| Ok(sum.wrapping_add(record_of(key, source)?.hash)))
+        .try_fold(0, |sum: u64, (key, source)| {
+            Ok(sum.wrapping_add(record_of(key, source)?.hash(key)))
+        })
 }
 
 /// Returns whether it is certain that no key in `range` changed between revision `after` and the

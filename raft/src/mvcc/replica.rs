@@ -7,15 +7,14 @@
 //! | `Record` | a [`RecordV1`] |
 //! | `Changes` | a list of [`ChangeV1`], and the position up to which the history was scanned |
 //! | `Unreadable` | a list of keys |
+//! | `Values` | a list of values, which is not empty |
 
 use std::io;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::codec;
-use crate::command::key::KeyRange;
-use crate::mvcc::changes::{ChangeReader, EventBatch, to_event, unreadable};
+use crate::mvcc::changes::{ChangeReader, EventBatch, EventCursor, to_event, unreadable};
 use crate::mvcc::range::local_record;
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
@@ -36,6 +35,7 @@ pub(crate) fn respond(state: &State, request: &ReplicaRequestV1) -> io::Result<O
     let (ReplicaRequestV1::Value { revision, .. }
     | ReplicaRequestV1::Record { revision, .. }
     | ReplicaRequestV1::Changes { revision, .. }
+    | ReplicaRequestV1::Values { revision, .. }
     | ReplicaRequestV1::Unreadable { revision, .. }) = *request;
     if revision > state.revision() {
         let reason = format!("it has not applied revision {revision} yet");
@@ -82,6 +82,16 @@ fn read(state: &State, request: &ReplicaRequestV1) -> io::Result<Option<Bytes>> 
             let keys: Vec<_> = unreadable.map(|(key, _)| key).collect();
             Some(codec::encode("keys", &keys)?.into())
         }
+        ReplicaRequestV1::Values { records, .. } => {
+            let values = records.iter().map_while(|(key, revision)| {
+                let at = oldest.max(*revision).min(state.revision());
+                let record =
+                    local_record(state, key, at).ok()?.filter(Record::is_small_but_stored)?;
+                state.pin_record(key, &record).read_uncached().ok()
+            });
+            let values: Vec<Bytes> = values.collect();
+            (!values.is_empty()).then_some(codec::encode("values", &values)?.into())
+        }
         ReplicaRequestV1::Record { .. } => None,
     })
 }
@@ -118,17 +128,16 @@ fn to_change(event: &Event) -> ChangeV1<'_> {
 /// Blocks on disk and network I/O.
 pub(crate) fn read_events(
     log: &ValueLog,
-    range: &KeyRange,
-    after: EventId,
+    cursor: EventCursor,
     revision: u64,
-    events_max: usize,
 ) -> io::Result<EventBatch> {
-    let local = match ChangeReader::new(log).events(range, after, revision, events_max) {
+    let (range, after, events_max) = (cursor.range, cursor.batch.scanned, cursor.events_max);
+    let local = match ChangeReader::new(log).events(&range, after, revision, events_max) {
         Ok(batch) => return Ok(batch),
         Err(error) => error,
     };
     let request = ReplicaRequestV1::Changes {
-        range: range.clone(),
+        range,
         after: after.parts(),
         revision,
         events_max: u32::try_from(events_max).unwrap_or(EVENTS_MAX),
@@ -136,10 +145,8 @@ pub(crate) fn read_events(
     let response = log.fetch_blocking(request, local).map_err(unreadable)?;
     let (changes, (revision, position)): (Vec<ChangeV1<'_>>, _) =
         codec::decode_v2("changes", &response)?;
-    let content_type = &mut Arc::default();
-    let events = changes.into_iter();
     Ok(EventBatch {
-        events: events.map(|it| to_event(it, log, content_type)).collect(),
+        events: changes.into_iter().map(|change| to_event(change, log)).collect(),
         scanned: EventId::within_revision(revision, position),
     })
 }

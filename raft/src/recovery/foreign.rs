@@ -16,7 +16,7 @@ use crate::recovery::new_cluster::{NewCluster, RestoreCounts, StagedCluster};
 use crate::recovery::restore::{check_empty, remove_empty_store};
 use crate::state::auth::ACCOUNTS_KEY;
 use crate::state::contents::State;
-use crate::state::record::{Metadata, Record};
+use crate::state::record::{Metadata, Record, inline_bytes_max};
 use crate::state::sessions::{encode_session, session_expiry};
 use crate::storage::disk::data_dir::DataDir;
 use crate::types::member::Member;
@@ -67,8 +67,9 @@ pub async fn restore_foreign(
     let mut add = |entry: KeyValue| {
         let KeyValue { key, value, revision, created_revision, version, session } = entry;
         let expiry = session.filter(|id| source.sessions.contains_key(id)).map(session_expiry);
-        let metadata = Metadata::new(Arc::default(), revision, created_revision, version, expiry);
-        let record = Record::import(&key, metadata, &value, &mut staged.importer)?;
+        let metadata = Metadata::new("".into(), revision, created_revision, version, expiry);
+        let bytes_max = inline_bytes_max(state.keys.len());
+        let record = Record::import(&key, metadata, &value, bytes_max, &mut staged.importer)?;
         state.track_record(&key, &record);
         state.keys.insert(key, record);
         Ok(())

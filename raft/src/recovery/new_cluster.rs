@@ -193,7 +193,7 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
         ..RestoreCounts::default()
     };
     let (mut dropped, mut locks) = (Vec::new(), BTreeSet::new());
-    for (key, record) in &state.keys {
+    for (key, record) in state.keys.iter() {
         if let Some(id) = key.strip_prefix(TOKEN_PREFIX.as_bytes()) {
             // A token in the layout of an unreleased build decodes without a name, and cannot be
             // used.

@@ -236,13 +236,15 @@ impl Replay {
 /// Copies the live values of `state` to `importer`, and points its records at the copies. The
 /// history is left behind.
 fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<()> {
-    let keys: Vec<_> = state.keys.keys().cloned().collect();
+    let keys: Vec<_> = state.keys.iter().map(|(key, _)| key.clone()).collect();
     for key in keys {
         let Some(old) = state.pin(&key) else {
             continue;
         };
         let value = old.read_uncached()?;
-        let record = Record::import(&key, Metadata::clone(&old), &value, importer)?;
+        // The state hash depends on whether the value is inline.
+        let bytes_max = old.inline_value().map_or(0, <[u8]>::len);
+        let record = Record::import(&key, Metadata::clone(&old), &value, bytes_max, importer)?;
         state.keys.insert(key, record);
     }
     Ok(())

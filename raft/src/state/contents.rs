@@ -8,11 +8,13 @@ use smol_str::SmolStr;
 
 use crate::command::accounts::Accounts;
 use crate::command::key::Key;
+use crate::command::level::LEVEL_8;
 use crate::state::ages::AgeList;
 use crate::state::dirty_set::DirtySet;
 use crate::state::history::History;
 use crate::state::idempotency_table::IdempotencyTable;
-use crate::state::record::Record;
+use crate::state::key_index::KeyIndex;
+use crate::state::record::{INLINE_VALUE_BYTES_MAX, inline_bytes_max};
 use crate::state::usage::SessionIndex;
 use crate::types::member_change::cluster_feature_level;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
@@ -27,7 +29,7 @@ pub type View = Arc<State>;
 #[derive(Debug, Clone, Default)]
 pub struct State {
     /// Keys in byte order.
-    pub keys: OrdMap<Key, Record>,
+    pub keys: KeyIndex,
     /// The changes of keys since the compacted revision, and the large values.
     pub(crate) history: History,
     /// Age lists by name, in byte order. Each list is in insertion order.
@@ -90,6 +92,14 @@ impl State {
     /// Returns the feature level of the last membership that was applied.
     pub(crate) fn feature_level(&self) -> u16 {
         cluster_feature_level(self.membership.nodes().map(|(_, member)| member))
+    }
+
+    /// Returns the maximum size of a new value that is kept in memory.
+    pub(crate) fn inline_bytes_max(&self) -> usize {
+        match inline_bytes_max(self.keys.len()) {
+            lower @ ..INLINE_VALUE_BYTES_MAX if self.feature_level() >= LEVEL_8 => lower,
+            _ => INLINE_VALUE_BYTES_MAX,
+        }
     }
 
     /// Returns the number of keys, sessions, lock entries and tokens.

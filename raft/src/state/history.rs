@@ -254,12 +254,13 @@ impl Changes {
         key: &Key,
         mut metadata: Metadata,
         value: &[u8],
+        inline_bytes_max: usize,
         previous: Option<&Record>,
     ) -> Record {
         self.is_modified = true;
-        let mut form = ValueV1::new(key, value);
+        let mut form = ValueV1::new(key, value, inline_bytes_max);
         if !has_history(key) {
-            return Record::new(key, metadata, form);
+            return Record::new(metadata, form);
         }
         metadata.skip_address = previous.map_or(0, |previous| match previous.version {
             version if version.isqrt().pow(2) == version => previous.address,
@@ -272,7 +273,7 @@ impl Changes {
             reference.address = log.end() + self.bytes.len() as u64;
             self.bytes.extend_from_slice(value);
         }
-        let record = Record::new(key, metadata, form);
+        let record = Record::new(metadata, form);
         self.pending.push(PendingChange {
             key: key.clone(),
             address,

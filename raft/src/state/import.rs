@@ -5,8 +5,6 @@
 //! same command compacts that revision. A read of any retained revision then finds an imported
 //! record as if it had been written at the revision that it names.
 
-use std::sync::Arc;
-
 use crate::command::key::Key;
 use crate::command::query::KeyValue;
 use crate::command::reply::Reply;
@@ -46,7 +44,7 @@ impl State {
                     capacity.map_err(Reply::SessionFailed)?;
                 }
                 let metadata = Metadata::new(
-                    Arc::default(),
+                    "".into(),
                     put.revision,
                     put.created_revision,
                     put.version,

@@ -7,10 +7,12 @@
 //! No result of a command depends on these sizes, so they may differ between versions.
 
 use crate::command::key;
-use crate::state::record::{self, INLINE_VALUE_BYTES_MAX, Record};
+use crate::state::record::{self, Record};
 
-/// Size of a key's entry in the index or in the expiry index, with its share of the branch nodes.
-const INDEX_ENTRY_BYTES: u64 = 92;
+/// Size of a key's entry in the index, with its share of the branch nodes.
+const INDEX_ENTRY_BYTES: u64 = 48;
+/// The same for the expiry index.
+const EXPIRY_ENTRY_BYTES: u64 = 92;
 /// The same for a tombstone.
 const TOMBSTONE_ENTRY_BYTES: u64 = 124;
 /// The same for an age list.
@@ -42,29 +44,39 @@ fn name_bytes(length: usize) -> u64 {
 }
 
 /// Returns the memory of a key, given the lengths of its parts. A key `is_expiring` if it has a TTL
-/// or a session.
-pub(super) fn key_bytes(key: usize, value: usize, content_type: usize, is_expiring: bool) -> u64 {
+/// or a session. `value` is `None` if the value is not in memory.
+pub(super) fn key_bytes(
+    key: usize,
+    value: Option<usize>,
+    content_type: usize,
+    is_expiring: bool,
+) -> u64 {
     let record = match value {
-        ..=INLINE_VALUE_BYTES_MAX => allocation_bytes(record::HEADER_BYTES + value),
-        _ => allocation_bytes(record::HEADER_BYTES + record::VALUE_REF_BYTES) + EXTENT_BYTES,
+        Some(value) => allocation_bytes(record::HEADER_BYTES + value),
+        None => allocation_bytes(record::HEADER_BYTES + record::VALUE_REF_BYTES) + EXTENT_BYTES,
     };
     let content_type = match content_type {
         0 => 0,
-        length => allocation_bytes(ARC_HEADER_BYTES + length),
+        length => 32 + name_bytes(length),
     };
     // The expiry index has its own copy of the key.
-    let indexes = 1 + u64::from(is_expiring);
-    record + content_type + indexes * (INDEX_ENTRY_BYTES + name_bytes(key))
+    let expiry = u64::from(is_expiring) * (EXPIRY_ENTRY_BYTES + name_bytes(key));
+    record + content_type + INDEX_ENTRY_BYTES + name_bytes(key) + expiry
 }
 
 /// Returns the memory of `key` and its record.
 pub(super) fn record_bytes(key: &[u8], record: &Record) -> u64 {
     let (content_type, is_expiring) = (record.content_type.len(), record.expires_at_ms.is_some());
     if !key.starts_with(key::INTERNAL_KEY_PREFIX.as_bytes()) {
-        return key_bytes(key.len(), record.value_bytes(), content_type, is_expiring);
+        return key_bytes(
+            key.len(),
+            record.inline_value().map(<[u8]>::len),
+            content_type,
+            is_expiring,
+        );
     }
     // An internal value is inline at any size. Most are sessions or refer to one.
-    key_bytes(key.len(), 0, content_type, is_expiring)
+    key_bytes(key.len(), Some(0), content_type, is_expiring)
         + allocation_bytes(record.value_bytes())
         + SESSION_ENTRY_BYTES
 }

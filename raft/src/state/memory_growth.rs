@@ -3,7 +3,7 @@
 use crate::command::op::{Attachment, Expiry, Op, TxnOp};
 use crate::state::contents::State;
 use crate::state::memory::{age_list_bytes, key_bytes, record_bytes};
-use crate::state::record::Record;
+use crate::state::record::{INLINE_VALUE_BYTES_MAX, Record};
 
 /// Maximum size of a session, lock entry or token without its value, for typical names.
 const INTERNAL_RECORD_BYTES: u64 = 1024;
@@ -16,17 +16,18 @@ const COUNTER_BYTES_MAX: usize = 20;
 /// All branches of a transaction count, because its conditions may change before it is applied.
 pub(crate) fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
     let old = |key: &[u8]| state.and_then(|state| state.get(key));
+    let inline_bytes_max = state.map_or(INLINE_VALUE_BYTES_MAX, State::inline_bytes_max);
     // `None` keeps the key's value or expiry.
     let put = |key: &[u8], value: Option<usize>, content_type: usize, expires: Option<bool>| {
         let old = old(key);
         let value = value.unwrap_or_else(|| old.map_or(0, Record::value_bytes));
         let expires = expires.unwrap_or_else(|| old.is_none_or(|old| old.expires_at_ms.is_some()));
-        key_bytes(key.len(), value, content_type, expires)
+        key_bytes(key.len(), (value <= inline_bytes_max).then_some(value), content_type, expires)
             .saturating_sub(old.map_or(0, |old| record_bytes(key, old)))
     };
     let add = |key: &[u8]| match old(key) {
         Some(_) => 0,
-        None => key_bytes(key.len(), COUNTER_BYTES_MAX, COUNTER_BYTES_MAX, false),
+        None => key_bytes(key.len(), Some(COUNTER_BYTES_MAX), COUNTER_BYTES_MAX, false),
     };
     match op {
         Op::Put { key, value, content_type, expiry, .. } => {

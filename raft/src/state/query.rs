@@ -14,6 +14,9 @@ type Rank = (u64, u64);
 pub(crate) struct Selection<'a> {
     query: &'a RangeQuery,
     bytes_max: usize,
+    /// The result if it is sorted by key, and therefore arrives in order.
+    in_order: Vec<(Key, Record)>,
+    /// The result otherwise.
     entries: BTreeMap<Rank, (Key, Record)>,
     bytes: usize,
     offered: u64,
@@ -27,6 +30,7 @@ impl<'a> Selection<'a> {
         Self {
             query,
             bytes_max,
+            in_order: Vec::new(),
             entries: BTreeMap::new(),
             bytes: 0,
             offered: 0,
@@ -66,7 +70,15 @@ impl<'a> Selection<'a> {
         {
             return;
         }
+        let has_room = self.in_order.len() < query.limit && self.bytes < self.bytes_max.max(1);
         self.bytes += entry_bytes(key, record, query.keys_only);
+        if query.sort_by == SortKey::Key {
+            match has_room {
+                true => self.in_order.push((key.clone(), record.clone())),
+                false => self.first_excluded = Some(rank),
+            }
+            return;
+        }
         self.entries.insert(rank, (key.clone(), record.clone()));
         while let Some((&last, (key, record))) = self.entries.last_key_value() {
             let preceding_bytes = self.bytes - entry_bytes(key, record, query.keys_only);
@@ -80,7 +92,7 @@ impl<'a> Selection<'a> {
 
     /// Returns the entries in the order of the query.
     pub(crate) fn into_entries(self) -> impl Iterator<Item = (Key, Record)> + use<> {
-        self.entries.into_values()
+        self.in_order.into_iter().chain(self.entries.into_values())
     }
 }
 

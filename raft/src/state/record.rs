@@ -1,5 +1,6 @@
 //! The record stored under a key.
 
+use std::cell::RefCell;
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Deref;
@@ -7,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -18,14 +20,23 @@ use crate::value_log::segment::OpenFile;
 use crate::value_log::{Segment, ValueLog, ValueRef};
 
 /// Maximum size of a value that is kept in memory. Larger values are only in the value log.
-///
-/// The state hash covers inline values and the digests of the others, so all members must agree on
-/// this size.
 pub const INLINE_VALUE_BYTES_MAX: usize = 512;
+/// The same for a value that is written while there are at least [`SMALL_STORE_KEYS_MAX`] keys.
+const TINY_VALUE_BYTES_MAX: usize = 64;
+/// The small values of this many keys take at most 20 MiB.
+const SMALL_STORE_KEYS_MAX: usize = 40_000;
 /// Size of a [`ValueRef`] in a record: the digest, the length and the address.
 pub(super) const VALUE_REF_BYTES: usize = 20;
 /// Size of the part of a [`ValueRef`] that is the same on every node.
 const VALUE_IDENTITY_BYTES: usize = 12;
+
+/// Returns the maximum size of a new value that a store with this number of `keys` keeps in memory.
+///
+/// The state hash covers inline values and the digests of the others, so a change to this rule
+/// needs a feature level.
+pub(crate) fn inline_bytes_max(keys: usize) -> usize {
+    if keys < SMALL_STORE_KEYS_MAX { INLINE_VALUE_BYTES_MAX } else { TINY_VALUE_BYTES_MAX }
+}
 
 /// A key's [`Metadata`], and either its value or a reference to the value. There may be millions of
 /// records, so each is a single allocation. Cheap to clone.
@@ -36,7 +47,7 @@ pub struct Record(ThinArc<Metadata, u8>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Metadata {
     /// The value's media type, or empty if none was specified.
-    pub content_type: Arc<str>,
+    pub content_type: ContentType,
     /// The revision that last wrote the key.
     pub revision: u64,
     /// The revision that created the key.
@@ -48,24 +59,20 @@ pub struct Metadata {
     /// the key is attached to. `None` if the key never expires. See [`Metadata::expires_at_ms`] and
     /// [`Metadata::session`].
     pub(crate) expires_at_ms: Option<NonZeroU64>,
-    /// The record's contribution to [`State::hash`](crate::state::contents::State::hash).
-    /// [`Record::new`] computes it, so that overwriting a value does not have to read it again.
-    pub(crate) hash: u64,
     /// The address of the change that wrote this record, or 0 if it is not in the value log.
     pub(crate) address: u64,
     /// The address of an earlier change of the same key, or 0. See [`crate::mvcc`].
     pub(crate) skip_address: u64,
-    /// Whether the record holds a [`ValueRef`] instead of the value.
-    is_stored: bool,
 }
 
-/// Size of the reference count, the value length and the metadata.
-pub(super) const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>();
-const _: () = assert!(HEADER_BYTES == 96);
+/// Size of the reference count, the value length, the metadata, and the first byte of the slice,
+/// which is 1 if a [`ValueRef`] follows and 0 if the value does.
+pub(super) const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>() + 1;
+const _: () = assert!(HEADER_BYTES + VALUE_REF_BYTES <= 96, "the next size class is 112");
 
 impl Metadata {
     pub(crate) fn new(
-        content_type: Arc<str>,
+        content_type: ContentType,
         revision: u64,
         created_revision: u64,
         version: u64,
@@ -77,10 +84,8 @@ impl Metadata {
             created_revision,
             version,
             expires_at_ms,
-            hash: 0,
             address: 0,
             skip_address: 0,
-            is_stored: false,
         }
     }
 }
@@ -94,8 +99,8 @@ pub(crate) enum ValueV1<'a> {
 
 impl<'a> ValueV1<'a> {
     /// Returns the form in which `key` holds `value`. A stored value has address 0.
-    pub(crate) fn new(key: &[u8], value: &'a [u8]) -> Self {
-        if is_inline(key, value) {
+    pub(crate) fn new(key: &[u8], value: &'a [u8], inline_bytes_max: usize) -> Self {
+        if is_inline(key, value, inline_bytes_max) {
             Self::Inline(value)
         } else {
             Self::Stored(ValueRef::new(0, value))
@@ -104,8 +109,8 @@ impl<'a> ValueV1<'a> {
 }
 
 /// Internal keys are always inline, because applying commands decodes them.
-fn is_inline(key: &[u8], value: &[u8]) -> bool {
-    value.len() <= INLINE_VALUE_BYTES_MAX || key.starts_with(INTERNAL_KEY_PREFIX.as_bytes())
+fn is_inline(key: &[u8], value: &[u8], bytes_max: usize) -> bool {
+    value.len() <= bytes_max || key.starts_with(INTERNAL_KEY_PREFIX.as_bytes())
 }
 
 /// Frozen layout of a record in bases, journals and the value log. See [`Metadata`] for the fields.
@@ -136,54 +141,56 @@ impl<'a> RecordV1<'a> {
         }
     }
 
-    /// Creates the record of `key`. `last_content_type` is that of the previous call, kept for
-    /// reuse because most keys have the same one.
-    pub(crate) fn to_record(self, key: &[u8], last_content_type: &mut Arc<str>) -> Record {
-        if **last_content_type != *self.content_type {
-            *last_content_type = reuse_content_type(self.content_type, None);
-        }
+    pub(crate) fn to_record(self) -> Record {
         let metadata = Metadata {
             address: self.address,
             skip_address: self.skip_address,
             ..Metadata::new(
-                Arc::clone(last_content_type),
+                self.content_type.into(),
                 self.revision,
                 self.created_revision,
                 self.version,
                 self.expires_at_ms,
             )
         };
-        Record::new(key, metadata, self.value)
+        Record::new(metadata, self.value)
     }
 }
 
 impl<'a> From<&'a Record> for RecordV1<'a> {
     fn from(record: &'a Record) -> Self {
-        let inline = || ValueV1::Inline(&record.0.slice);
+        let inline = || ValueV1::Inline(record.payload());
         Self::new(record, record.stored_value().map_or_else(inline, ValueV1::Stored))
     }
 }
 
 impl Record {
-    /// Creates the record for `key`. An inline value is copied.
-    pub(crate) fn new(key: &[u8], mut metadata: Metadata, value: ValueV1<'_>) -> Self {
-        let mut reference = [0; VALUE_REF_BYTES];
-        metadata.is_stored = matches!(value, ValueV1::Stored(_));
-        let payload = match value {
-            ValueV1::Inline(bytes) => bytes,
+    /// Creates a record. An inline value is copied.
+    pub(crate) fn new(metadata: Metadata, value: ValueV1<'_>) -> Self {
+        Self(match value {
+            ValueV1::Inline(bytes) => {
+                ThinArc::from_header_and_slice(metadata, &[&[0], bytes].concat())
+            }
             ValueV1::Stored(value) => {
-                let mut out = &mut reference[..];
+                let mut slice = [1; 1 + VALUE_REF_BYTES];
+                let mut out = &mut slice[1..];
                 out.put_u64_le(value.digest);
                 out.put_u32_le(value.bytes);
                 out.put_u64_le(value.address);
-                &reference
+                ThinArc::from_header_and_slice(metadata, &slice)
             }
-        };
-        metadata.hash = record_hash(key, &metadata, payload);
-        Self(ThinArc::from_header_and_slice(metadata, payload))
+        })
     }
 
-    /// Creates a record without history. A large value is written to `importer`.
+    fn is_stored(&self) -> bool {
+        self.0.slice[0] == 1
+    }
+
+    fn payload(&self) -> &[u8] {
+        &self.0.slice[1..]
+    }
+
+    /// Creates a record without history. A value above `inline_bytes_max` goes to `importer`.
     ///
     /// # Errors
     /// Returns any file system error.
@@ -191,41 +198,56 @@ impl Record {
         key: &[u8],
         mut metadata: Metadata,
         value: &[u8],
+        inline_bytes_max: usize,
         importer: &mut ValueImporter,
     ) -> io::Result<Self> {
         (metadata.address, metadata.skip_address) = (0, 0);
-        let value = if is_inline(key, value) {
+        let value = if is_inline(key, value, inline_bytes_max) {
             ValueV1::Inline(value)
         } else {
             ValueV1::Stored(importer.add(value)?)
         };
-        Ok(Self::new(key, metadata, value))
+        Ok(Self::new(metadata, value))
     }
 
     /// Returns the length of the value.
     pub fn value_bytes(&self) -> usize {
-        self.stored_value().map_or(self.0.slice.len(), |value| value.bytes as usize)
+        self.stored_value().map_or(self.payload().len(), |value| value.bytes as usize)
     }
 
     /// Returns the value if it is in memory. Otherwise, use [`State::pin`](crate::State::pin) and
     /// [`Store::read_value`](crate::Store::read_value).
     pub fn inline_value(&self) -> Option<&[u8]> {
-        (!self.is_stored).then_some(&self.0.slice)
+        (!self.is_stored()).then(|| self.payload())
+    }
+
+    /// Returns whether the value is in the value log only because the store is large.
+    pub(crate) fn is_small_but_stored(&self) -> bool {
+        self.is_stored() && self.value_bytes() <= INLINE_VALUE_BYTES_MAX
     }
 
     /// Returns the reference to the value if the value is in the value log.
     pub(crate) fn stored_value(&self) -> Option<ValueRef> {
-        let mut reference = &self.0.slice;
-        self.is_stored.then(|| ValueRef {
+        let mut reference = self.payload();
+        self.is_stored().then(|| ValueRef {
             digest: reference.get_u64_le(),
             bytes: reference.get_u32_le(),
             address: reference.get_u64_le(),
         })
     }
 
-    /// Computes the record's contribution to the state hash again, without reading a stored value.
-    pub(crate) fn recompute_hash(&self, key: &[u8]) -> u64 {
-        record_hash(key, self, &self.0.slice)
+    /// Computes the record's contribution to the state hash, without reading a stored value.
+    pub(crate) fn hash(&self, key: &[u8]) -> u64 {
+        let seed = xxh3_64_with_seed(key, self.revision) ^ self.created_revision.rotate_left(32);
+        let mut hash = xxh3_64_with_seed(self.content_type.as_bytes(), seed);
+        hash = splitmix64(hash ^ self.version);
+        if let Some(expires_at_ms) = self.expires_at_ms {
+            hash = splitmix64(hash ^ expires_at_ms.get());
+        }
+        match self.is_stored() {
+            true => xxh3_64_with_seed(&self.payload()[..VALUE_IDENTITY_BYTES], !hash),
+            false => xxh3_64_with_seed(self.payload(), hash),
+        }
     }
 
     /// Returns the reference count.
@@ -351,6 +373,13 @@ impl PinnedRecord {
         })
     }
 
+    /// Adds the verified `bytes` of the value to the cache.
+    pub(crate) fn cache(&self, bytes: &Bytes) {
+        if let (Some(segment), Some(value)) = (self.segment(), self.stored_value()) {
+            segment.cache(value, bytes);
+        }
+    }
+
     /// Returns an error that names the key.
     pub(crate) fn unreadable(&self, cause: &io::Error) -> io::Error {
         let key = self.stored_key().map(Key::to_string_lossy);
@@ -363,7 +392,7 @@ impl PinnedRecord {
         read: impl FnOnce(&Segment, ValueRef) -> io::Result<Bytes>,
     ) -> io::Result<Bytes> {
         match (self.stored_value(), self.segment()) {
-            (None, _) => Ok(Bytes::copy_from_slice(&self.record.0.slice)),
+            (None, _) => Ok(Bytes::copy_from_slice(self.payload())),
             (Some(value), Some(segment)) => read(segment, value),
             (Some(ValueRef { address, .. }), None) => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -389,39 +418,30 @@ impl Deref for PinnedRecord {
     }
 }
 
-/// Computes a key's contribution to [`State::hash`](crate::state::contents::State::hash).
-fn record_hash(key: &[u8], metadata: &Metadata, payload: &[u8]) -> u64 {
-    let Metadata {
-        content_type,
-        revision,
-        created_revision,
-        version,
-        expires_at_ms,
-        is_stored,
-        hash: _,
-        address: _,
-        skip_address: _,
-    } = metadata;
-    let mut hash = xxh3_64_with_seed(key, *revision);
-    hash = xxh3_64_with_seed(content_type.as_bytes(), hash ^ created_revision.rotate_left(32));
-    hash = splitmix64(hash ^ version);
-    if let Some(expires_at_ms) = expires_at_ms {
-        hash = splitmix64(hash ^ expires_at_ms.get());
-    }
-    if *is_stored {
-        xxh3_64_with_seed(&payload[..VALUE_IDENTITY_BYTES], !hash)
-    } else {
-        xxh3_64_with_seed(payload, hash)
+/// A media type, which may be empty. Cheap to clone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContentType(Option<triomphe::Arc<SmolStr>>);
+
+/// Shares the allocation of the previous call if it can, because most keys have the same type.
+impl From<&str> for ContentType {
+    fn from(text: &str) -> Self {
+        thread_local!(static LAST: RefCell<ContentType> = RefCell::default());
+        if text.is_empty() {
+            return Self(None);
+        }
+        LAST.with_borrow_mut(|last| {
+            if **last != *text {
+                *last = Self(Some(triomphe::Arc::new(text.into())));
+            }
+            last.clone()
+        })
     }
 }
 
-/// Returns the media type `new`, reusing the allocation of `old` if they are equal, which is almost
-/// always the case.
-pub(crate) fn reuse_content_type(new: &str, old: Option<&Arc<str>>) -> Arc<str> {
-    match old {
-        Some(old) if **old == *new => Arc::clone(old),
-        // The default value does not allocate.
-        _ if new.is_empty() => Arc::default(),
-        _ => new.into(),
+impl Deref for ContentType {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        self.0.as_ref().map_or("", |text| text)
     }
 }

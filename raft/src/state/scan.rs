@@ -5,6 +5,7 @@ use std::io;
 use crate::command::key::{Key, KeyRange};
 use crate::command::op::PREFIX_KEYS_MAX;
 use crate::state::contents::State;
+use crate::state::prefetch::Prefetch;
 use crate::state::record::{PinnedRecord, Record};
 use crate::value_log::ValueRef;
 use crate::value_log::segment::OpenFile;
@@ -45,7 +46,14 @@ impl State {
                 .map(|it| it.read_value_uncached(value, &mut file))
             {
                 Some(Ok(bytes)) => bytes,
-                _ => pinned.read_or_fetch(&self.history.log)?,
+                _ => {
+                    let next = self.range(&KeyRange { start: key.clone(), end: None });
+                    Prefetch::run(
+                        &self.history.log,
+                        next.map(|(key, it)| self.pin_record(key, it)),
+                    );
+                    pinned.read_or_fetch(&self.history.log)?
+                }
             });
             Ok(())
         }
@@ -59,7 +67,7 @@ impl State {
 
     /// Returns the current values that are in the value log.
     pub(crate) fn stored_values(&self) -> impl Iterator<Item = ValueRef> {
-        self.keys.values().filter_map(Record::stored_value)
+        self.keys.iter().filter_map(|(_, record)| record.stored_value())
     }
 
     /// Returns the keys in `range`, including internal ones, in byte order.
@@ -67,7 +75,7 @@ impl State {
         &'a self,
         range: &KeyRange,
     ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> + use<'a> {
-        self.keys.range::<_, Key>(range.bounds())
+        self.keys.range(range)
     }
 
     /// Returns the keys in `range`, without the internal ones, in byte order.
@@ -93,16 +101,15 @@ impl State {
         self.range(&KeyRange::prefix(prefix))
     }
 
-    /// Counts the keys that begin with `prefix`, stopping at `count_max`. It neither compares nor
-    /// copies them.
+    /// Counts the keys that begin with `prefix`, up to `count_max`.
     pub fn count_prefix(&self, prefix: impl AsRef<[u8]>, count_max: usize) -> usize {
-        self.scan_prefix(prefix).take(count_max).count()
+        self.keys.count_created(&KeyRange::prefix(prefix), u64::MAX).min(count_max)
     }
 
     /// Removes `keys` without a revision or history, from a copy that is saved without them.
     pub(crate) fn omit(&mut self, keys: &[Key]) {
         for key in keys {
-            if let Some(record) = self.keys.remove(key) {
+            if let Some((_, record)) = self.keys.remove(key) {
                 self.untrack_record(key, &record);
             }
         }

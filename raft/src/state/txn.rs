@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::io;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -189,10 +188,10 @@ impl State {
             Attachment::Detached | Attachment::Session(_) => None,
         };
         let (value, content_type) = match value {
-            Some(value) => (value.clone(), Arc::default()),
+            Some(value) => (value.clone(), "".into()),
             None => {
                 let old = old()?;
-                (self.read_value(changes, key, old, budget)?, Arc::clone(&old.content_type))
+                (self.read_value(changes, key, old, budget)?, old.content_type.clone())
             }
         };
         match session {
@@ -363,7 +362,7 @@ impl State {
         };
         let sum = number.checked_add(by).ok_or(TxnError::Overflow)?;
         self.upsert(changes, key.clone(), sum.to_string().as_bytes(), |old| match old {
-            Some(old) => (Arc::clone(&old.content_type), old.expires_at_ms),
+            Some(old) => (old.content_type.clone(), old.expires_at_ms),
             None => (COUNTER_CONTENT_TYPE.into(), None),
         });
         Ok(sum)
@@ -388,7 +387,7 @@ impl State {
     }
 
     pub(super) fn add_size_delta(&self, key: &[u8]) -> i64 {
-        if self.keys.contains_key(key) {
+        if self.get(key).is_some() {
             0
         } else {
             self.put_size_delta(key, INTEGER_BYTES_MAX, COUNTER_CONTENT_TYPE)

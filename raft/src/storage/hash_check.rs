@@ -110,7 +110,7 @@ fn digest(
     let mut recomputed = 0_u64;
     for (number, entry) in items::entries(view, items::START).enumerate() {
         recomputed = recomputed.wrapping_add(match entry {
-            StateEntry::Key(key, record) => record.recompute_hash(key),
+            StateEntry::Key(key, record) => record.hash(key),
             StateEntry::Ages(name, list) => hash::of_age_list(name, list),
             StateEntry::CachedResponse(response) => hash::of_cached_response(response),
         });
@@ -135,10 +135,11 @@ mod tests {
     /// Returns a copy of `state` with one bit flipped in the value of `key`.
     fn with_bit_flip(state: &State, key: &str) -> State {
         let mut state = state.clone();
-        let slot = state.keys.get_mut(key.as_bytes()).unwrap();
+        let slot = state.get(key).unwrap();
         let mut value = slot.inline_value().unwrap().to_vec();
         value[0] ^= 1;
-        *slot = Record::new(key.as_bytes(), Metadata::clone(slot), ValueV1::Inline(&value));
+        let record = Record::new(Metadata::clone(slot), ValueV1::Inline(&value));
+        state.keys.insert(key.into(), record);
         state
     }
 

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec;
-use crate::command::key::Key;
+use crate::command::key::{Key, KeyRange};
 use crate::consensus::state_machine::StateHandle;
 use crate::mvcc::replica;
 use crate::state::contents::State;
@@ -150,14 +149,14 @@ pub(super) async fn check_values_exist(
     id: u64,
     member: &Member,
 ) -> io::Result<()> {
-    let mut after = Bound::Unbounded;
+    let mut rest = KeyRange::all();
     loop {
-        let (view, start) = (own.clone(), after.clone());
-        let records = blocking(move || next_stored_records(&view, start)).await?;
+        let (view, range) = (own.clone(), rest.clone());
+        let records = blocking(move || next_stored_records(&view, &range)).await?;
         let Some((last, _)) = records.last() else {
             return Ok(());
         };
-        after = Bound::Excluded(last.clone());
+        rest = rest.after(last);
         let revision = own.revision();
         let request = ReplicaRequestV1::Unreadable { records, revision };
         let payload = codec::encode("replica request", &request)?;
@@ -178,9 +177,9 @@ pub(super) async fn check_values_exist(
 }
 
 /// Returns the keys and revisions of the next records with a stored value, for one request.
-fn next_stored_records(state: &State, start: Bound<Key>) -> Vec<(Key, u64)> {
+fn next_stored_records(state: &State, range: &KeyRange) -> Vec<(Key, u64)> {
     let (mut records, mut bytes, mut key_bytes) = (Vec::new(), 0, 0);
-    for (key, record) in state.keys.range::<_, Key>((start, Bound::Unbounded)) {
+    for (key, record) in state.range(range) {
         let Some(value) = record.stored_value() else {
             continue;
         };

@@ -19,6 +19,8 @@ use crate::value_log::replicas::Replicas;
 const FILE_PREFIX: &str = "values-";
 /// Maximum number of concurrent reads of values.
 const READS_MAX: usize = 16;
+/// Maximum number of files that stay open between reads.
+const OPEN_FILES_MAX: usize = 32;
 /// A value must fit in one shard. With four, the smallest allowed cache holds the largest value.
 const CACHE_SHARDS: usize = 4;
 /// Memory that a cached value needs in addition to its bytes.
@@ -35,6 +37,8 @@ pub(crate) struct ValueDirectory {
     next_number: AtomicU64,
     /// Verified values that were read from files.
     pub(super) cache: Cache<CacheKey, Bytes, ValueWeighter>,
+    /// Recently read files, by number. Opening one may block.
+    pub(super) open_files: Cache<u64, Arc<File>>,
     pub(crate) counters: ValueCounters,
     /// The threads on which async tasks read values.
     pub(crate) reads: BlockingPool,
@@ -98,6 +102,7 @@ impl ValueDirectory {
             path: path.to_owned(),
             next_number: AtomicU64::new(last_number + 1),
             cache: Cache::with_options(options, ValueWeighter, hasher, lifecycle),
+            open_files: Cache::new(OPEN_FILES_MAX),
             counters: ValueCounters::default(),
             reads: BlockingPool::new(READS_MAX),
             replicas: Replicas::default(),

@@ -6,8 +6,8 @@
 //! | … | the bytes of the segment |
 //! | … | its [`SegmentIndex`], in a checksummed frame |
 //!
-//! The manifest records the size and hash of the whole file ([`ValueFileV1`]). A file is opened for
-//! each read, so the number of files does not affect the number of descriptors.
+//! The manifest records the size and hash of the whole file ([`ValueFileV1`]). Only a few files
+//! stay open, so the number of files does not affect the number of descriptors.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -241,6 +241,7 @@ impl ValueFile {
 
 impl Drop for ValueFile {
     fn drop(&mut self) {
+        self.directory.open_files.remove(&self.number);
         if *self.is_obsolete.get_mut() {
             self.directory.remove(std::mem::take(&mut self.path));
         }

@@ -27,6 +27,7 @@
 //! - Bytes read from a file are verified before they are used.
 //! - Addresses are local to a node. They never enter the state hash or a backup.
 
+pub(crate) mod batch;
 pub(crate) mod builder;
 pub(crate) mod collection;
 pub(crate) mod directory;

@@ -8,9 +8,10 @@ use crate::codec::{self, FRAME_HEADER_BYTES};
 use crate::value_log::ValueLog;
 use crate::value_log::segment::OpenFile;
 
-/// Size of a read. It covers a dozen small changes, and wastes little if large values separate
-/// them.
-const WINDOW_BYTES: usize = 8 << 10;
+/// Size of a read after a jump. It covers a typical change, and little of the value after it.
+const WINDOW_BYTES_MIN: usize = 512;
+/// The size of a read doubles up to this one while each continues the previous.
+const WINDOW_BYTES_MAX: usize = 64 << 10;
 
 /// Reads frames at given addresses. Blocks on disk I/O.
 pub(crate) struct FrameReader<'a> {
@@ -73,7 +74,10 @@ impl<'a> FrameReader<'a> {
             return Err(corruption_error(self.log, address, "the segment is missing"));
         };
         let mut window = std::mem::take(&mut self.window);
-        segment.read(address, bytes.max(WINDOW_BYTES), &mut window, &mut self.open_file)?;
+        let is_sequential = offset.is_some_and(|offset| offset <= window.len() + WINDOW_BYTES_MIN);
+        let ahead = if is_sequential { 2 * window.len() } else { 0 };
+        let ahead = ahead.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        segment.read(address, bytes.max(ahead), &mut window, &mut self.open_file)?;
         (self.window, self.window_address) = (window, address);
         Ok(&self.window[..bytes.min(self.window.len())])
     }

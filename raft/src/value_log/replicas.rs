@@ -28,6 +28,8 @@ pub(crate) enum ReplicaRequestV1 {
     /// Which of `records`, each a key and the revision that wrote it, are still current but have an
     /// unreadable value. The member must have applied `revision`.
     Unreadable { records: Vec<(Key, u64)>, revision: u64 },
+    /// The small stored values of `records`, which are as above, up to the first unreadable one.
+    Values { records: Vec<(Key, u64)>, revision: u64 },
 }
 
 /// A request, and the destination of its result.

@@ -294,6 +294,13 @@ impl Segment {
         handle.read_at(file, buffer, offset)
     }
 
+    /// Returns the file and the offset of `value`, unless it is not written yet.
+    pub(super) fn locate(&self, value: ValueRef) -> Option<(&ValueFile, u64)> {
+        let contents = self.contents.read();
+        let offset = contents.index.offset_of(value.address);
+        Some((self.file()?, offset.filter(|_| value.address < contents.written)?))
+    }
+
     /// Marks the file as suspect because reading `address` failed with `error`, which it returns.
     pub(super) fn report_damage(&self, address: u64, error: io::Error) -> io::Error {
         match self.file() {

@@ -3,6 +3,7 @@
 //! **Design.** All watchers on a node read the same history, each from its own position and without
 //! a queue. The most recent events are in memory. A watcher that is further behind reads them from
 //! the value log, so it can lag, or resume after a restart, as far back as the compacted revision.
+//! Such watchers share their reads ([`scanner`]).
 //!
 //! A watcher that has caught up waits under the common prefix of its range, and a change wakes the
 //! watchers registered under any prefix of its key. This takes one lookup per distinct prefix
@@ -14,40 +15,45 @@
 //!   this is no longer possible.
 //! - Every delivered event is visible to reads, because changes are recorded only once views
 //!   include them.
-//! - A watcher is waiting, woken or reading. It is in [`WaiterIndex`] exactly while it waits.
+//! - A watcher is waiting, woken or reading. It is in [`PrefixIndex`] exactly while it waits.
 //!
 //! [`Watches`] is locked while a batch of changes is recorded, and for about 20 µs per read.
 
-mod waiters;
+mod scanner;
 pub(crate) mod watcher;
 
 use std::collections::{HashMap, VecDeque};
+use std::io;
 use std::sync::Arc;
 use std::task::Waker;
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::oneshot;
 
 use crate::command::key::KeyRange;
-use crate::mvcc::changes::{EventBatch, is_watched};
+use crate::mvcc::changes::{EventBatch, EventCursor, is_watched};
+use crate::mvcc::prefix_index::PrefixIndex;
 use crate::state::contents::State;
 use crate::state::event::{Event, EventId};
 use crate::threads::blocking::BlockingPool;
 use crate::value_log::ValueLog;
-use crate::watch::waiters::WaiterIndex;
 
-/// Maximum number of watchers woken before yielding.
-const WAKE_BATCH_SIZE: usize = 64;
+/// Maximum number of watchers woken before yielding. Those of one batch and connection share a write.
+const WAKE_BATCH_SIZE: usize = if cfg!(test) { 64 } else { 1024 };
 /// Maximum number of events in memory. With two inline values each, they take about 10 MiB.
 const RECENT_EVENTS_MAX: usize = if cfg!(test) { 64 } else { 8192 };
 /// Maximum number of events scanned per lock acquisition, which takes about 20 µs.
 const SCANNED_EVENTS_MAX: usize = 1024;
-/// Maximum number of watchers that read from disk at the same time.
-const DISK_READS_MAX: usize = 4;
+/// Maximum number of watchers that repeat a failed scan at the same time.
+const RETRIES_MAX: usize = 4;
+
+/// A watcher's cursor, and the recipient of its batch.
+type ScanRequest = (EventCursor, oneshot::Sender<io::Result<EventBatch>>);
 
 /// The watchers of a node, and their access to the history.
 pub(crate) struct Watches {
     registry: Mutex<WatchRegistry>,
-    disk_reads: BlockingPool,
+    retries: BlockingPool,
 }
 
 struct WatchRegistry {
@@ -59,7 +65,10 @@ struct WatchRegistry {
     /// All events after `recent_after`. Every ID is within its revision.
     recent: VecDeque<Event>,
     recent_after: EventId,
-    waiting: WaiterIndex,
+    waiting: PrefixIndex<u64>,
+    /// The requests that the scanner has not seen yet.
+    scan_requests: Vec<ScanRequest>,
+    is_scanning: bool,
     /// The state of each watcher, by watcher ID.
     watchers: HashMap<u64, WatcherState>,
     next_watcher_id: u64,
@@ -70,7 +79,7 @@ struct WatchRegistry {
 
 enum WatcherState {
     Reading,
-    /// The watcher has caught up and is registered in the `WaiterIndex` at `slot`.
+    /// The watcher has caught up and is registered in the `PrefixIndex` at `slot`.
     Waiting {
         waker: Waker,
         slot: usize,
@@ -102,7 +111,11 @@ impl WatchRegistry {
         if after < self.recent_after {
             return None;
         }
-        let first = self.recent.partition_point(|event| event.id <= after);
+        // Most watchers are at the end, and a binary search would miss the CPU cache at each step.
+        let first = match self.recent.iter().rev().take(2).position(|event| event.id <= after) {
+            Some(newer) => self.recent.len() - newer,
+            None => self.recent.partition_point(|event| event.id <= after),
+        };
         let mut events = Vec::new();
         for (count, event) in self.recent.range(first..).enumerate() {
             if events.len() >= events_max || count == SCANNED_EVENTS_MAX {
@@ -167,13 +180,15 @@ impl Watches {
                 compacted_revision: state.compacted_revision(),
                 recent: VecDeque::new(),
                 recent_after: EventId::end_of(state.revision()),
-                waiting: WaiterIndex::default(),
+                waiting: PrefixIndex::default(),
+                scan_requests: Vec::new(),
+                is_scanning: false,
                 watchers: HashMap::new(),
                 next_watcher_id: 0,
                 first_active_watcher_id: 0,
                 stopped: false,
             }),
-            disk_reads: BlockingPool::new(DISK_READS_MAX),
+            retries: BlockingPool::new(RETRIES_MAX),
         })
     }
 

@@ -243,6 +243,32 @@ async fn resumes_after_any_event_from_memory_and_from_disk() {
     }
 }
 
+#[tokio::test]
+async fn watchers_at_different_positions_share_scans_without_gaps() {
+    let (mut node, mut rng) = (Node::new(), StdRng::seed_from_u64(seed()));
+    let (first, mut history) = (node.state.revision(), Vec::new());
+    for _ in 0..300 {
+        let keys = [["a", "ab", "b"], ["b", "c", "d"], ["ab", "d", "e"]].choose(&mut rng).unwrap();
+        let keys = &keys[..rng.random_range(1..=3)];
+        node.write(keys);
+        history.push((node.state.revision(), keys));
+    }
+    let (node, history) = (&node, &history);
+    let readers = (0..40).map(|_| {
+        let range = KeyRange::prefix(["", "a", "ab", "e", "none"].choose(&mut rng).unwrap());
+        let (after, events_max) = (first + rng.random_range(0..300), rng.random_range(1..20));
+        async move {
+            let mut reader = node.reader(range.clone(), &after.to_string());
+            assert_eq!(reader.read(events_max).await, None);
+            let later = history.iter().filter(|(revision, _)| *revision > after);
+            let expected = later.flat_map(|(at, keys)| expected_events(&range, *at, keys));
+            assert_eq!(reader.received, expected.collect::<Vec<_>>(), "{range:?} after {after}");
+        }
+    });
+    futures_util::future::join_all(readers).await;
+    node.assert_no_watchers();
+}
+
 /// A watcher may start after a revision that is visible in a view but not yet recorded.
 #[tokio::test]
 async fn skips_late_events_before_start_position() {

@@ -6,13 +6,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
 
 use crate::command::key::{Key, KeyRange};
-use crate::mvcc::changes::EventBatch;
-use crate::mvcc::replica::read_events;
+use crate::mvcc::changes::{EventBatch, EventCursor};
 use crate::state::event::{Event, EventId};
-use crate::watch::{WatchRegistry, WatcherState, Watches};
+use crate::watch::{WatcherState, Watches};
 
 /// Maximum number of events that a watcher reads at once. A stalled watcher keeps them in memory.
 const BATCH_EVENTS_MAX: usize = 256;
@@ -45,7 +44,7 @@ pub struct Watcher {
     /// The position up to which all matching events were delivered.
     delivered: EventId,
     ends_if_stale: bool,
-    disk_read: Option<JoinHandle<io::Result<EventBatch>>>,
+    disk_read: Option<oneshot::Receiver<io::Result<EventBatch>>>,
 }
 
 impl Watches {
@@ -182,23 +181,14 @@ impl Watcher {
             None if self.scanned.last_complete_revision() < registry.compacted_revision => {
                 return Poll::Ready(Err(WatchOutcome::Overflow));
             }
-            None => self.disk_read = Some(self.read_from_disk(&registry, events_max)),
+            None => {
+                let cursor = EventCursor::new(self.range.clone(), self.scanned, events_max);
+                self.disk_read = Some(registry.request_scan(&self.watches, cursor));
+            }
         }
         // Yield, so that other tasks can take the lock.
         cx.waker().wake_by_ref();
         Poll::Pending
-    }
-
-    fn read_from_disk(
-        &self,
-        registry: &WatchRegistry,
-        events_max: usize,
-    ) -> JoinHandle<io::Result<EventBatch>> {
-        let (log, revision) = (registry.log.clone(), registry.revision);
-        let (range, after) = (self.range.clone(), self.scanned);
-        let read = move || read_events(&log, &range, after, revision, events_max);
-        let pool = self.watches.disk_reads.clone();
-        tokio::spawn(async move { pool.run(read).await })
     }
 
     /// Waits for events and discards them, for callers that read the state instead.
@@ -225,7 +215,6 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.disk_read.take().inspect(JoinHandle::abort);
         let registry = &mut *self.watches.lock();
         let Some(WatcherState::Waiting { slot, .. }) = registry.watchers.remove(&self.id) else {
             return;

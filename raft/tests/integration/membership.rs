@@ -108,7 +108,7 @@ async fn put(store: &Store, key: &str) {
 }
 
 async fn has_key(store: &Store, key: &str) -> bool {
-    store.linearizable_view().await.unwrap().keys.contains_key(key.as_bytes())
+    store.linearizable_view().await.unwrap().get(key).is_some()
 }
 
 /// Returns the names of the voters according to `store`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hearth_raft::{
     BackupReader, Member, NewCluster, Op, OpenError, Store, StoreOptions, SurvivingNode,
-    TokenPolicy, rejoin, restore,
+    TokenPolicy, Txn, TxnOp, rejoin, restore,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -216,6 +216,50 @@ async fn check_new_cluster(dir: &Path, cluster: &NewCluster, value: &[u8]) {
     assert_eq!(record.version, 2);
     assert_eq!(store.read_value(&record).await.unwrap(), value);
     close(store).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_values_of_a_large_store_stay_on_disk() {
+    let dir = TempDir::new().unwrap();
+    let [source, backup, restored] = ["source", "backup", "new"].map(|name| dir.path().join(name));
+    let store = open(&source).await.unwrap();
+    store.write(&Op::put("early", vec![1; 65])).await.unwrap();
+    for round in 0..40 {
+        let then = (0..1000).map(|number| TxnOp::Put {
+            key: format!("{round}/{number}").into(),
+            value: "".into(),
+            content_type: String::new(),
+            ttl_ms: None,
+            session: None,
+        });
+        let txn = Txn { conditions: Vec::new(), then: then.collect(), or_else: Vec::new() };
+        store.write(&Op::Txn(txn)).await.unwrap();
+    }
+    for (key, bytes) in [("late", 65), ("tiny", 64)] {
+        store.write(&Op::put(key, vec![1; bytes])).await.unwrap();
+    }
+    store.backup(store.linearizable_view().await.unwrap()).save(backup.clone()).await.unwrap();
+    assert!(fs::read(&backup).unwrap().starts_with(b"hearth-backup 3\n"));
+    close(store).await;
+
+    let check = async |dir| {
+        let store = open(dir).await.unwrap();
+        let view = store.linearizable_view().await.unwrap();
+        for (key, bytes, is_inline) in
+            [("early", 65, true), ("late", 65, false), ("tiny", 64, true)]
+        {
+            let record = view.pin(key).unwrap();
+            assert_eq!(record.inline_value().is_some(), is_inline, "{key}");
+            assert_eq!(store.read_value(&record).await.unwrap(), vec![1; bytes]);
+        }
+        close(store).await;
+    };
+    check(&source).await;
+    let (backup, member) = (BackupReader::open(&backup).unwrap(), Member::new("n1", "h:1"));
+    restore(backup, &restored, member, TokenPolicy::Drop).await.unwrap();
+    check(&restored).await;
+    SurvivingNode::inspect(&source).await.unwrap().recover(TokenPolicy::Drop).await.unwrap();
+    check(&source).await;
 }
 
 #[tokio::test]

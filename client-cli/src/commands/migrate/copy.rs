@@ -63,7 +63,7 @@ pub(super) async fn check(
     let keys = count_keys(source).await?;
     progress.start("checking", Some(keys));
     let (mut unsupported, mut boundaries) = (KeyProblems::default(), Vec::new());
-    let (mut page_keys, mut page_bytes) = (0, 0);
+    let (mut page_keys, mut page_bytes, mut earlier_keys) = (0, 0, 0);
     let (mut data_bytes, mut memory_bytes, mut lease_keys) = (0, 0, HashMap::new());
     let mut scan = Scan::new(source, 0, &[]);
     while let Some(entry) = scan.next().await? {
@@ -71,7 +71,8 @@ pub(super) async fn check(
             unsupported.add(&entry.key, &reason);
         }
         data_bytes += size_bytes(&entry) as u64;
-        memory_bytes += memory_bytes_max(&entry) as u64;
+        memory_bytes += memory_bytes_max(&entry, earlier_keys) as u64;
+        earlier_keys += 1;
         if entry.lease != 0 {
             *lease_keys.entry(entry.lease).or_default() += 1;
         }
@@ -113,10 +114,11 @@ pub(super) async fn check(
 }
 
 /// Returns an upper bound on the memory of a key in the target. See docs/reference/limits.md.
-fn memory_bytes_max(entry: &KeyValue) -> usize {
+fn memory_bytes_max(entry: &KeyValue, earlier_keys: usize) -> usize {
+    let inline_bytes_max = if earlier_keys < 40_000 { 512 } else { 64 };
     let name = if entry.key.len() > 22 { entry.key.len() + 16 } else { 0 };
-    let value = if entry.value.len() > 512 { 48 } else { entry.value.len() };
-    (188 + name + value + usize::from(entry.lease != 0) * (92 + name)) * 5 / 4
+    let value = if entry.value.len() > inline_bytes_max { 39 } else { entry.value.len() };
+    (121 + name + value + usize::from(entry.lease != 0) * (92 + name)) * 5 / 4
 }
 
 /// The clusters of a migration, and the state that its steps share.

@@ -36,12 +36,12 @@ async fn fill(api: &ApiClient, prefix: &str, rounds: usize, extra: &Value) -> us
 async fn full_store_rejects_only_growth() {
     let mut nodes = ThreeNodes::start(&[SMALLEST_QUOTA]).await;
     let api = &nodes.follower;
-    assert!(fill(api, "a", 80, &Value::Null).await < 60);
+    assert!(fill(api, "a", 100, &Value::Null).await < 90);
     // Use up the rest.
     let mut count = 0;
     while api.send(&format!("PUT /v1/kv/b/{count}"), &[], "v").await.status != 507 {
         count += 1;
-        assert!(count < 6000, "the quota is not enforced");
+        assert!(count < 9000, "the quota is not enforced");
     }
     let used = nodes.leader.metric(MEMORY_METRIC).await;
     // Each of the leader's threads may admit one transaction at the same moment.

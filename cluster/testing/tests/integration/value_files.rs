@@ -457,3 +457,32 @@ async fn disk_usage_is_bounded_under_overwrites_and_returns_after_deletes() {
     admin.send_ok("DELETE /v1/kv?prefix=k/", "").await;
     wait_reclaimed(node, MIB).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_values_of_a_large_store_are_served_and_repaired() {
+    let mut cluster = Cluster::start(Options::new(2).flags(STABLE_LEADER_FLAGS)).await.unwrap();
+    let admin = ApiClient::admin(cluster.node(0));
+    let value = |number: usize| format!("<{number:0100}>");
+    for first in (0..41_000).step_by(125) {
+        let puts = (first..first + 125).map(|number| {
+            let (round, number) = (number / 1000, number % 1000);
+            let text = if round == 40 { value(number) } else { String::new() };
+            json!({ "op": "put", "key": format!("{round}/{number:03}"), "text": text })
+        });
+        admin.send_ok("POST /v1/txn", json!({ "then": puts.collect::<Vec<_>>() })).await;
+    }
+    stop_all(&mut cluster).await;
+    let (path, offset) = find(cluster.node(0), &value(0)).unwrap();
+    let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+    file.write_all_at(&[0; 50_000], offset).unwrap();
+    cluster.restart_all().await.unwrap();
+    let page = admin.send_ok("GET /v1/kv?prefix=40/&limit=1000&values=true", "").await;
+    for number in 0..1000 {
+        assert_eq!(page["items"][number]["value"], BASE64_STANDARD.encode(value(number)));
+    }
+    wait_until("the file is repaired", async || {
+        admin.metric("hearth_storage_repairs_total").await > 0
+    })
+    .await;
+    assert!(find(cluster.node(0), &value(200)).is_some());
+}

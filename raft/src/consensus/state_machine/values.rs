@@ -74,7 +74,7 @@ async fn wait_for_values(
 ) -> io::Result<Vec<Bytes>> {
     let mut logged_kind = None;
     while !state.is_discarded() {
-        let error = match read_values(directory, records).await {
+        let error = match read_values(directory, records, false).await {
             Err(error) if error.kind() != io::ErrorKind::NotConnected => error,
             result => return result,
         };
@@ -113,7 +113,7 @@ pub(super) fn complete_replies(
     let directory = Arc::clone(directory);
     tokio::spawn(async move {
         for reply in deferred {
-            let values = read_values(&directory, &reply.records()).await;
+            let values = read_values(&directory, &reply.records(), true).await;
             complete(&mut results[reply.command], &reply, values);
         }
         respond(results);

@@ -19,7 +19,7 @@ use crate::state::history::{Changes, Removal};
 use crate::state::locks::LockRequest;
 use crate::state::memory;
 use crate::state::memory_growth::internal_value_bytes;
-use crate::state::record::{Metadata, Record, reuse_content_type};
+use crate::state::record::{ContentType, Metadata, Record};
 use crate::state::txn_budget::TxnBudget;
 use crate::types::raft::{LogId, Membership, StoredMembership};
 use crate::types::write_outcome::CommittedWrite;
@@ -298,7 +298,7 @@ impl State {
         // The key has no history, so the changes can be dropped. It stays at the first revision,
         // which makes the dirty set record every change.
         let changes = &mut Changes::default();
-        let metadata = |_: Option<&Record>| Metadata::new(Arc::default(), 1, 1, 1, None);
+        let metadata = |_: Option<&Record>| Metadata::new("".into(), 1, 1, 1, None);
         match value {
             Some(value) => self.write_record(changes, key, value, metadata),
             None => self.remove(changes, &key, Removal::Deleted),
@@ -358,10 +358,7 @@ impl State {
         content_type: &str,
         expires_at_ms: Option<NonZeroU64>,
     ) -> bool {
-        self.upsert(changes, key, value, |old| {
-            let old_content_type = old.map(|old| &old.content_type);
-            (reuse_content_type(content_type, old_content_type), expires_at_ms)
-        })
+        self.upsert(changes, key, value, |_| (content_type.into(), expires_at_ms))
     }
 
     /// Stores `value` under `key` and returns whether the key was created. `attributes` derives the
@@ -371,7 +368,7 @@ impl State {
         changes: &mut Changes,
         key: Key,
         value: &[u8],
-        attributes: impl FnOnce(Option<&Record>) -> (Arc<str>, Option<NonZeroU64>),
+        attributes: impl FnOnce(Option<&Record>) -> (ContentType, Option<NonZeroU64>),
     ) -> bool {
         let revision = changes.revision();
         self.write_record(changes, key, value, |old| {
@@ -390,22 +387,10 @@ impl State {
         value: &[u8],
         metadata: impl FnOnce(Option<&Record>) -> Metadata,
     ) -> bool {
-        let new =
-            |old: Option<&Record>| changes.put(&self.history.log, &key, metadata(old), value, old);
-        // Traverse the tree only once if the key exists, because the tree nodes are unlikely to be
-        // in the CPU cache.
-        let (record, old) = match self.keys.get_mut(&key) {
-            Some(slot) => {
-                let record = new(Some(slot));
-                let old = std::mem::replace(slot, record.clone());
-                (record, Some(old))
-            }
-            None => {
-                let record = new(None);
-                self.keys.insert(key.clone(), record.clone());
-                (record, None)
-            }
-        };
+        let (log, inline_bytes_max) = (&self.history.log, self.inline_bytes_max());
+        let (record, old) = self.keys.upsert(&key, |old| {
+            changes.put(log, &key, metadata(old), value, inline_bytes_max, old)
+        });
         // Untrack the old record first. If both records have the same expiry time, the opposite
         // order would remove the new record's entry from the expiry index.
         if let Some(old) = &old {
@@ -418,7 +403,7 @@ impl State {
 
     /// Removes `key`, and returns whether it existed.
     pub(crate) fn remove(&mut self, changes: &mut Changes, key: &[u8], removal: Removal) -> bool {
-        let Some((key, old)) = self.keys.remove_with_key(key) else {
+        let Some((key, old)) = self.keys.remove(key) else {
             return false;
         };
         self.untrack_record(&key, &old);
@@ -432,7 +417,7 @@ impl State {
         self.data_bytes += record_bytes(key, record);
         self.stored_bytes += stored_bytes(record);
         self.memory_bytes += memory::record_bytes(key, record);
-        self.hash = self.hash.wrapping_add(record.hash);
+        self.hash = self.hash.wrapping_add(record.hash(key));
         self.sessions.track(key, record);
         self.track_accounts(key, record);
         if let Some(expires_at_ms) = record.expires_at_ms {
@@ -447,7 +432,7 @@ impl State {
         self.data_bytes -= bytes;
         self.stored_bytes -= stored_bytes(record);
         self.memory_bytes -= memory::record_bytes(key, record);
-        self.hash = self.hash.wrapping_sub(record.hash);
+        self.hash = self.hash.wrapping_sub(record.hash(key));
         self.sessions.untrack(key, record);
         if let Some(expires_at_ms) = record.expires_at_ms {
             let removed = self.expiries.remove(&(expires_at_ms, Key::from(key)));

@@ -127,13 +127,13 @@ fn keys_expire_by_command_timestamp() {
         "keys must not expire early"
     );
     assert_eq!(expire(&mut state, 1101, 1), Reply::Expired { keys: 1 });
-    assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["b", "c", "d", "e"]);
+    assert_eq!(state.keys.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["b", "c", "d", "e"]);
     assert_eq!(expire(&mut state, 1101, 10), Reply::Expired { keys: 1 });
     // A leader with a lagging clock expires nothing and does not move the cluster clock backwards.
     assert_eq!(expire(&mut state, 50, 10), Reply::Expired { keys: 0 });
     assert_eq!(state.clock_ms, 1101);
     assert_eq!(expire(&mut state, 9999, 10), Reply::Expired { keys: 2 });
-    assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["d"]);
+    assert_eq!(state.keys.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["d"]);
     assert!(state.expiries.is_empty());
 
     apply_when(&mut state, 10_000, plain(&put_with_ttl("n", 100)));

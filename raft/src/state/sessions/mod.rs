@@ -200,7 +200,7 @@ impl State {
 
     /// Checks that one more key can be attached to a session.
     pub(super) fn check_session_capacity(&self, session: u64) -> Result<(), SessionError> {
-        if !self.keys.contains_key(&session_key(session)) {
+        if self.get(session_key(session)).is_none() {
             return Err(SessionError::NoSession);
         }
         if self.attached_key_count(session) >= SESSION_KEYS_MAX {

@@ -224,10 +224,10 @@ pub(crate) fn dump_state(state: &State) -> Vec<String> {
         state.stored_bytes,
         state.hash
     )];
-    for (key, record) in &state.keys {
+    for (key, record) in state.keys.iter() {
         let Metadata { content_type, revision, created_revision, version, expires_at_ms, .. } =
             &**record;
-        let value = value_of(state, key);
+        let (value, content_type) = (value_of(state, key), &**content_type);
         let (len, checksum) = (value.len(), crc32fast::hash(&value));
         lines.push(format!(
             "{key:?}: {len} bytes {checksum:08x} {content_type} {revision} {created_revision} \

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::state::contents::State;
 use crate::state::history::History;
-use crate::state::record::{Metadata, Record, reuse_content_type};
+use crate::state::record::{INLINE_VALUE_BYTES_MAX, Metadata, Record};
 use crate::storage::snapshot::items::{
     self, ItemKindV1, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, StreamKind,
 };
@@ -38,9 +38,12 @@ pub(super) fn write(state: &State, activity: &Activity, out: &mut impl Write) ->
         ..state.clone()
     }))?;
     let (mut read_value, mut value) = (state.value_reader(), Vec::new());
-    for (key, record) in &state.keys {
+    for (key, record) in state.keys.iter() {
         value.clear();
         read_value(key, record, &mut value)?;
+        if record.is_small_but_stored() {
+            writer.put(&ItemV2::StoredValue)?;
+        }
         writer.put(&ItemV2::KeyWithValue {
             key,
             revision: record.revision,
@@ -82,10 +85,14 @@ pub(super) fn read_items(
 /// See [`read_items`]. Also returns `InvalidData` if the state does not match its metadata.
 pub(super) fn read_state(
     input: impl Read,
-    mut import: impl FnMut(&[u8], Metadata, &[u8]) -> io::Result<Record>,
+    mut import: impl FnMut(&[u8], Metadata, &[u8], usize) -> io::Result<Record>,
 ) -> io::Result<State> {
-    let (mut builder, mut last_content_type) = (StateBuilder::default(), Arc::default());
+    let (mut builder, mut inline_bytes_max) = (StateBuilder::default(), INLINE_VALUE_BYTES_MAX);
     let meta = read_items(input, |item| {
+        if let ItemV2::StoredValue = item {
+            inline_bytes_max = 0;
+            return Ok(());
+        }
         let ItemV2::KeyWithValue {
             key,
             revision,
@@ -98,15 +105,10 @@ pub(super) fn read_state(
         else {
             return builder.add_list_or_response(item);
         };
-        last_content_type = reuse_content_type(content_type, Some(&last_content_type));
-        let metadata = Metadata::new(
-            Arc::clone(&last_content_type),
-            revision,
-            created_revision,
-            version,
-            expires_at_ms,
-        );
-        builder.add_key(key, import(key, metadata, value)?);
+        let metadata =
+            Metadata::new(content_type.into(), revision, created_revision, version, expires_at_ms);
+        builder.add_key(key, import(key, metadata, value, inline_bytes_max)?);
+        inline_bytes_max = INLINE_VALUE_BYTES_MAX;
         Ok(())
     })?;
     builder.finish(&meta, History::default())

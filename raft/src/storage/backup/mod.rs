@@ -44,8 +44,9 @@ use crate::value_log::builder::ValueImporter;
 
 /// Prefix of the first line, which is followed by the format version.
 const MAGIC: &str = "hearth-backup ";
-/// Format version that this release writes and reads. Format 1 belonged to unreleased builds.
-const FORMAT: u32 = 2;
+/// The newest format. It adds one kind of item to format 2, and is written only if that occurs.
+/// Format 1 belonged to unreleased builds.
+const FORMAT: u32 = 3;
 /// Maximum length of each of the first two lines.
 const LINE_BYTES_MAX: u64 = 4096;
 /// The part of the second line that lists omitted keys.
@@ -207,7 +208,7 @@ impl Backup {
     /// writes spaces, which may precede the header, so that a download does not time out.
     fn without_damaged_keys(&self, out: &mut impl Write) -> io::Result<(BackupHeader, State)> {
         let (mut damaged, mut spaces, started) = (Vec::new(), 0, Instant::now());
-        for (key, record) in &self.view.keys {
+        for (key, record) in self.view.keys.iter() {
             let record = self.view.pin_record(key, record);
             if let Err(error) = record.read_or_fetch(&self.view.history.log) {
                 tracing::warn!(%error, "omitting a key from a backup");
@@ -283,7 +284,9 @@ impl Backup {
 
     fn write_blocking(&self, out: &mut impl Write) -> io::Result<()> {
         let mut out = ChecksumStream::new(out);
-        out.write_all(format!("{MAGIC}{FORMAT}\n").as_bytes())?;
+        let needs_newest = self.view.keys.iter().any(|(_, it)| it.is_small_but_stored());
+        let format = if needs_newest { FORMAT } else { 2 };
+        out.write_all(format!("{MAGIC}{format}\n").as_bytes())?;
         let (header, state) = if self.omits_damaged {
             self.without_damaged_keys(&mut out)?
         } else {
@@ -328,7 +331,7 @@ impl<R: Read> BackupReader<R> {
             .ok()
             .and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
         match format {
-            Some(FORMAT) => {}
+            Some(2..=FORMAT) => {}
             Some(1) => return Err(BackupError::RetiredFormat { path: source }),
             Some(found) => {
                 return Err(BackupError::UnsupportedFormat { path: source, found });
@@ -361,9 +364,9 @@ impl<R: Read> BackupReader<R> {
     pub(crate) fn read_state(self, importer: &mut ValueImporter) -> Result<State, BackupError> {
         let (path, mut import_error) = (self.source.clone(), None);
         let state = self.read_with(|input| {
-            contents::read_state(input, |key, metadata, value| {
+            contents::read_state(input, |key, metadata, value, inline_bytes_max| {
                 // Keep the error aside, so that it is not attributed to the backup.
-                Record::import(key, metadata, value, importer)
+                Record::import(key, metadata, value, inline_bytes_max, importer)
                     .map_err(|error| import_error.insert(error).kind().into())
             })
         });
@@ -563,7 +566,7 @@ mod tests {
         for (bytes, fragment) in [
             (&b""[..], "is not a Hearth backup"),
             (b"\xff\x00\x12", "is not a Hearth backup"),
-            (&newer, "has backup format 7, but this release supports only formats up to 2"),
+            (&newer, "has backup format 7, but this release supports only formats up to 3"),
             (&older, "Restore it with Hearth 0.2.0"),
             (&good[..good.len() - 1], "is truncated"),
             (&good[..good.len() / 2], "is truncated"),

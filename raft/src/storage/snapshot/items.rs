@@ -16,6 +16,7 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
+use crate::command::key::KeyRange;
 use crate::command::reply::Reply;
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
@@ -135,6 +136,9 @@ pub(crate) enum ItemV2<'a> {
     Meta(Box<MetaV3>),
     /// The last item of a stream.
     End { items: u64, checksum: u32 },
+    /// Precedes a `KeyWithValue` whose value belongs in the value log although it is small, which
+    /// affects the state hash. Appears only in backups of format 3.
+    StoredValue,
 }
 
 /// The kind of data that an item holds.
@@ -157,7 +161,7 @@ impl<'a> ItemV2<'a> {
         Self::Meta(Box::new(state.into()))
     }
 
-    /// Returns the item's position, or `None` for the `Meta` and `End` items.
+    /// Returns the item's position, or `None` if it holds no data.
     pub(crate) fn position(&self) -> Option<Position<'a>> {
         match *self {
             Self::Key { key, .. } | Self::KeyWithValue { key, .. } | Self::KeyRemoved { key } => {
@@ -169,7 +173,7 @@ impl<'a> ItemV2<'a> {
             Self::CachedResponse { key, .. } | Self::CachedResponseRemoved { key } => {
                 Some((ItemKindV1::CachedResponse, key.as_bytes()))
             }
-            Self::Meta(_) | Self::End { .. } => None,
+            Self::Meta(_) | Self::End { .. } | Self::StoredValue => None,
         }
     }
 }
@@ -192,10 +196,8 @@ pub(crate) fn entries<'a>(
     from: Position<'_>,
 ) -> impl Iterator<Item = StateEntry<'a>> {
     // Keys sort first, so they are either scanned from `from` or skipped.
-    let keys = (from.0 == ItemKindV1::Key).then(|| {
-        let range = (Bound::Included(from.1), Bound::Unbounded);
-        state.keys.range::<_, [u8]>(range)
-    });
+    let keys = (from.0 == ItemKindV1::Key)
+        .then(|| state.keys.range(&KeyRange { start: from.1.into(), end: None }));
     // The other kinds have text names, so a position among them is valid UTF-8.
     let name = str::from_utf8(from.1).unwrap_or_default();
     // The range to scan in the map for `kind`. It is empty if `kind` sorts before `from`.
@@ -395,6 +397,7 @@ mod tests {
     /// These bytes are frozen, so that backups in format 2 stay readable.
     #[test]
     fn golden_bytes() {
+        assert_eq!(codec::encode_v2("item", &ItemV2::StoredValue).unwrap(), [2, 9]);
         let item = ItemV2::KeyWithValue {
             key: b"k",
             revision: 5,

@@ -4,7 +4,6 @@
 //! [checkpoint](crate::storage::checkpoint), and a [backup](crate::storage::backup). The `items`
 //! module defines the format, and `restore` rebuilds a state from it.
 
-mod bulk_load;
 pub(crate) mod frames;
 pub(crate) mod items;
 pub(crate) mod restore;

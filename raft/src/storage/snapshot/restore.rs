@@ -12,7 +12,6 @@ use crate::state::history::History;
 use crate::state::memory;
 use crate::state::record::Record;
 use crate::storage::disk::files::invalid_data;
-use crate::storage::snapshot::bulk_load::BulkLoader;
 use crate::storage::snapshot::items::{ItemV2, MetaV3};
 use crate::types::raft::StoredMembership;
 
@@ -20,10 +19,8 @@ use crate::types::raft::StoredMembership;
 #[derive(Default)]
 pub(crate) struct StateBuilder {
     state: State,
-    /// Buffers keys as long as they arrive in ascending order.
-    keys: BulkLoader<Key, Record>,
-    /// The content type of the previous key, kept for reuse because most keys have the same one.
-    last_content_type: Arc<str>,
+    /// The sorted keys, which enter the index all at once.
+    keys: Vec<(Key, Record)>,
 }
 
 /// One range of a state, to be appended to the other ranges. Its keys are kept in a vector so that
@@ -43,7 +40,7 @@ impl RestoredRange {
         let ItemV2::Key { key, record } = item else {
             return self.rest.add_list_or_response(item);
         };
-        let record = record.to_record(key, &mut self.rest.last_content_type);
+        let record = record.to_record();
         self.rest.state.track_record(key, &record);
         self.keys.push((key.into(), record));
         Ok(())
@@ -54,7 +51,7 @@ impl StateBuilder {
     /// Adds a key that has not been added before.
     pub(crate) fn add_key(&mut self, key: &[u8], record: Record) {
         self.state.track_record(key, &record);
-        self.keys.insert(&mut self.state.keys, key.into(), record);
+        self.keys.push((key.into(), record));
     }
 
     /// Adds a chunk of an age list or a cached response.
@@ -72,9 +69,7 @@ impl StateBuilder {
     /// all sort after the existing ones.
     pub(crate) fn append(&mut self, range: RestoredRange) {
         let RestoredRange { keys, rest: Self { state: other, .. } } = range;
-        for (key, record) in keys {
-            self.keys.insert(&mut self.state.keys, key, record);
-        }
+        self.keys.extend(keys);
         self.state.ages.extend(other.ages);
         self.state.expiries.extend(other.expiries);
         self.state.cached_responses.extend(other.cached_responses);
@@ -93,10 +88,10 @@ impl StateBuilder {
     /// # Errors
     /// Returns `InvalidData` if the item is not a change.
     pub(crate) fn apply_change(&mut self, item: ItemV2<'_>) -> io::Result<()> {
-        self.keys.flush(&mut self.state.keys);
+        self.state.keys.extend(std::mem::take(&mut self.keys));
         match item {
             ItemV2::Key { key, record } => {
-                let record = record.to_record(key, &mut self.last_content_type);
+                let record = record.to_record();
                 self.state.restore_key(key, record);
             }
             ItemV2::Ages { name, revision, created_revision, ages } => {
@@ -109,7 +104,10 @@ impl StateBuilder {
             ItemV2::KeyRemoved { key } => self.state.discard_key(key),
             ItemV2::AgesRemoved { name } => self.state.remove_age_list(name),
             ItemV2::CachedResponseRemoved { key } => self.state.remove_cached_response(key),
-            ItemV2::KeyWithValue { .. } | ItemV2::Meta(_) | ItemV2::End { .. } => {
+            ItemV2::KeyWithValue { .. }
+            | ItemV2::StoredValue
+            | ItemV2::Meta(_)
+            | ItemV2::End { .. } => {
                 return Err(invalid_data("expected a change, found another kind of item"));
             }
         }
@@ -122,7 +120,7 @@ impl StateBuilder {
     /// Returns `InvalidData`, with the actual and expected totals, if the state does not match
     /// `meta`.
     pub(crate) fn finish(mut self, meta: &MetaV3, history: History) -> io::Result<State> {
-        self.keys.flush(&mut self.state.keys);
+        self.state.keys.extend(self.keys);
         let state = State {
             clock_ms: meta.clock_ms,
             last_applied: meta.last_applied.map(Into::into),
@@ -162,19 +160,15 @@ impl StateBuilder {
 impl State {
     /// Restores a key, replacing any existing record.
     fn restore_key(&mut self, key: &[u8], record: Record) {
-        match self.keys.get_mut(key) {
-            Some(slot) => {
-                let old = std::mem::replace(slot, record.clone());
-                self.untrack_record(key, &old);
-            }
-            None => drop(self.keys.insert(key.into(), record.clone())),
+        if let Some(old) = self.keys.insert(key.into(), record.clone()) {
+            self.untrack_record(key, &old);
         }
         self.track_record(key, &record);
     }
 
     /// Removes `key`, if present, and subtracts it from the state's totals.
     pub(crate) fn discard_key(&mut self, key: &[u8]) {
-        if let Some(old) = self.keys.remove(key) {
+        if let Some((_, old)) = self.keys.remove(key) {
             self.untrack_record(key, &old);
         }
     }

@@ -30,17 +30,18 @@ impl Store {
     /// [`ReadError::Io`] if no member can read it.
     pub async fn read_value(&self, record: &PinnedRecord) -> Result<Bytes, ReadError> {
         let directory = self.checkpoints.value_directory();
-        let read = read_values(directory, std::slice::from_ref(record)).await;
+        let read = read_values(directory, std::slice::from_ref(record), false).await;
         Ok(read.map_err(read_error)?.pop().unwrap_or_default())
     }
 
-    /// Returns the values of `records`, in order. The caller must bound their total size.
+    /// Returns the values of `records`, in order. The caller must bound their total size. They may
+    /// share their memory. Several values count as a scan, which does not fill the cache.
     ///
     /// # Errors
     /// See [`Store::read_value`].
     pub async fn read_values(&self, records: Vec<PinnedRecord>) -> Result<Vec<Bytes>, ReadError> {
         let directory = self.checkpoints.value_directory();
-        read_values(directory, &records).await.map_err(read_error)
+        read_values(directory, &records, records.len() > 1).await.map_err(read_error)
     }
 
     /// Reads one page of keys from `view`, at its revision or an earlier one. The caller must bound
@@ -51,7 +52,7 @@ impl Store {
     /// requested revision, and the errors of [`Store::read_value`].
     pub async fn range(&self, view: View, request: RangeRequest) -> Result<RangePage, ReadError> {
         let is_current = check_revision(&view, request.revision, view.compacted_revision())?;
-        let is_quick = is_current && !request.count;
+        let is_quick = is_current && !(request.count && request.rollup.is_some());
         self.scan(is_quick, move || range::read_page(&view, &request)).await
     }
 
@@ -69,8 +70,9 @@ impl Store {
         bytes_max: usize,
     ) -> Result<RangePage, ReadError> {
         let is_current = check_revision(&view, query.revision, view.oldest_complete_revision())?;
-        let is_quick = is_current
-            && (query.range.is_single() || view.range(&query.range).nth(QUICK_KEYS_MAX).is_none());
+        let is_short = query.limit == 0 || query.limit <= QUICK_KEYS_MAX && query.is_plain();
+        let is_small = || view.keys.count_created(&query.range, u64::MAX) <= QUICK_KEYS_MAX;
+        let is_quick = is_current && (is_short || query.range.is_single() || is_small());
         self.scan(is_quick, move || range::read_query(&view, &query, bytes_max)).await
     }
 

@@ -18,6 +18,7 @@ use crate::command::key::{Key, KeyRange};
 use crate::mvcc::changes::ChangeReader;
 use crate::state::contents::State;
 use crate::state::event::EventId;
+use crate::state::prefetch::Prefetch;
 use crate::state::record::PinnedRecord;
 use crate::store::background::history::GarbageCollector;
 use crate::store::metrics::RepairMetrics;
@@ -98,13 +99,14 @@ impl Repairer {
 
     /// Returns the number of keys whose current value is lost.
     fn count_lost_values(&self) -> i64 {
-        let state = &self.collector.state;
         let mut keys = self.lost_keys.lock();
-        keys.retain(|key, address| {
-            let current = state.with_state(|state| state.get(key)?.stored_value());
-            current.is_some_and(|value| value.address == *address)
-        });
+        keys.retain(|key, address| self.is_current(key, *address));
         i64::try_from(keys.len()).unwrap_or(i64::MAX)
+    }
+
+    fn is_current(&self, key: &Key, address: u64) -> bool {
+        let current = self.collector.state.with_state(|state| state.get(key)?.stored_value());
+        current.is_some_and(|value| value.address == address)
     }
 
     /// Verifies `segment`, and replaces it if it is damaged. Returns `false` if that has to be
@@ -122,8 +124,9 @@ impl Repairer {
         let values = live_values(&view, revision, segment);
         let (mut patches, mut lost) = (BTreeMap::new(), BTreeSet::new());
         let (mut wasted, mut fetched_count, mut has_read_error) = (Duration::ZERO, 0, false);
-        for LiveValue { value, owner } in &values {
-            let local = match segment.read_value_uncached(*value, &mut OpenFile::default()) {
+        let mut open_file = OpenFile::default();
+        for (index, LiveValue { value, owner }) in values.iter().enumerate() {
+            let local = match segment.read_value_uncached(*value, &mut open_file) {
                 Ok(bytes) => {
                     // The copy may give up a page that this value shares with unreadable bytes.
                     patches.extend(is_retry.then_some((value.address, bytes)));
@@ -134,10 +137,18 @@ impl Repairer {
             };
             let is_corrupt = local.kind() == io::ErrorKind::InvalidData;
             let (record, started) = (owner.record(&view, *value), Instant::now());
-            let request = record.and_then(|record| record.replica_request());
+            let request = record.as_ref().and_then(PinnedRecord::replica_request);
             let fetched = match request.filter(|_| wasted < FAILED_FETCHES_TIMEOUT) {
                 Some(request) if segment.holds(*value) => {
-                    view.history.log.fetch_blocking(request, local)
+                    let next =
+                        values[index + 1..].iter().map_while(|it| it.owner.record(&view, it.value));
+                    // Failed batches must leave time for the values that members do have.
+                    if wasted < FAILED_FETCHES_TIMEOUT / 10 {
+                        Prefetch::run(&view.history.log, record.iter().cloned().chain(next));
+                    }
+                    let cached =
+                        record.filter(|it| it.is_small_but_stored()).and_then(|it| it.try_read());
+                    cached.map_or_else(|| view.history.log.fetch_blocking(request, local), Ok)
                 }
                 _ => Err(local),
             };
@@ -225,6 +236,7 @@ impl Repairer {
     /// Logs and counts a lost value if it is current and was not known to be lost.
     fn record_loss(&self, owner: &Owner, address: u64, error: &io::Error) {
         if let Owner::Key(key) = owner
+            && self.is_current(key, address)
             && self.lost_keys.lock().insert(key.clone(), address) != Some(address)
         {
             let key = key.to_string_lossy();

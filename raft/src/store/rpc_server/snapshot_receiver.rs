@@ -223,7 +223,7 @@ fn check_no_value_is_lost(own: &State, snapshot: &State) -> io::Result<()> {
         let segment = state.history.log.segment_at(value.address);
         segment.is_some_and(|segment| segment.read_value_uncached(value, open_file).is_ok())
     };
-    for (key, record) in &own.keys {
+    for (key, record) in own.keys.iter() {
         if let Some(own_value) = record.stored_value()
             && let Some(same) = snapshot.get(key).filter(|it| it.revision == record.revision)
             && let Some(value) = same.stored_value()

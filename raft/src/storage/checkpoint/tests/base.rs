@@ -81,7 +81,7 @@ fn avoids_blob_files_and_write_amplification() {
         let amplification = write_base(&path, |put| {
             // Odd numbers are absent.
             for number in (1..=keys).map(|number| 2 * number) {
-                let metadata = Metadata::new(Arc::default(), number, 1, 1, None);
+                let metadata = Metadata::new("".into(), number, 1, 1, None);
                 put(ItemV2::Key {
                     key: &key(number),
                     record: RecordV1::new(&metadata, ValueV1::Inline(&value)),
@@ -143,7 +143,7 @@ fn example_looks_up_keys_in_a_checkpoint() {
         if base::parse_number(&name).is_some() {
             let copy = TempDir::new().unwrap();
             let db = example::open_copy(&dir.path().join(name), copy.path()).unwrap();
-            for key in state.keys.keys() {
+            for key in state.keys.iter().map(|(key, _)| key) {
                 found.extend(example::lookup(&db, key).unwrap().map(|text| (&**key, text)));
             }
         }

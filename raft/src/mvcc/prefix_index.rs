@@ -1,21 +1,21 @@
-//! The index from which a changed key finds the watchers that wait for it.
+//! The index from which a changed key finds its watchers.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::command::key::Key;
 
-/// Waiting watchers, indexed by key prefix.
+/// Watchers, indexed by key prefix.
 #[derive(Default)]
-pub(super) struct WaiterIndex {
+pub(crate) struct PrefixIndex<T> {
     /// Contains no empty lists.
-    by_prefix: HashMap<Key, Vec<u64>>,
+    by_prefix: HashMap<Key, Vec<T>>,
     /// Number of prefixes in `by_prefix` of each length.
     prefix_counts_by_length: BTreeMap<usize, usize>,
 }
 
-impl WaiterIndex {
+impl<T: Copy + Default> PrefixIndex<T> {
     /// Adds a watcher and returns its slot under `prefix`.
-    pub(super) fn add(&mut self, prefix: &Key, watcher: u64) -> usize {
+    pub(crate) fn add(&mut self, prefix: &Key, watcher: T) -> usize {
         let watchers = match self.by_prefix.get_mut(prefix) {
             Some(watchers) => watchers,
             None => {
@@ -28,7 +28,7 @@ impl WaiterIndex {
     }
 
     /// Removes the watcher at `slot` and returns the watcher that moved into that slot, if any.
-    pub(super) fn remove(&mut self, prefix: &[u8], slot: usize) -> Option<u64> {
+    pub(crate) fn remove(&mut self, prefix: &[u8], slot: usize) -> Option<T> {
         let watchers = self.by_prefix.get_mut(prefix)?;
         watchers.swap_remove(slot);
         let moved = watchers.get(slot).copied();
@@ -39,7 +39,7 @@ impl WaiterIndex {
     }
 
     /// Removes and returns all watchers registered under exactly this prefix.
-    fn take(&mut self, prefix: &[u8]) -> Option<Vec<u64>> {
+    fn take(&mut self, prefix: &[u8]) -> Option<Vec<T>> {
         let watchers = self.by_prefix.remove(prefix)?;
         if let Some(prefixes) = self.prefix_counts_by_length.get_mut(&prefix.len()) {
             *prefixes -= 1;
@@ -50,8 +50,14 @@ impl WaiterIndex {
         Some(watchers)
     }
 
+    /// Returns the watchers whose prefix matches `key`.
+    pub(crate) fn matching(&self, key: &[u8]) -> impl Iterator<Item = T> {
+        let prefixes = self.prefix_counts_by_length.keys().map_while(|length| key.get(..*length));
+        prefixes.filter_map(|prefix| self.by_prefix.get(prefix)).flatten().copied()
+    }
+
     /// Removes all watchers whose prefix matches `key`, and passes each to `on_match`.
-    pub(super) fn take_matching(&mut self, key: &[u8], mut on_match: impl FnMut(u64)) {
+    pub(crate) fn take_matching(&mut self, key: &[u8], mut on_match: impl FnMut(T)) {
         let mut from = 0;
         while let Some((&length, _)) = self.prefix_counts_by_length.range(from..).next()
             && length <= key.len()
@@ -62,7 +68,7 @@ impl WaiterIndex {
     }
 
     /// Removes and returns all watchers.
-    pub(super) fn take_all(&mut self) -> impl Iterator<Item = u64> + use<> {
+    pub(crate) fn take_all(&mut self) -> impl Iterator<Item = T> + use<T> {
         std::mem::take(self).by_prefix.into_values().flatten()
     }
 }
