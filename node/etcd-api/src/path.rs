@@ -2,6 +2,8 @@
 
 /// Reads a range of keys.
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
+/// Reads a range of keys in chunks. Added in etcd 3.7.
+pub const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 /// Writes a key.
 pub const PUT: &str = "/etcdserverpb.KV/Put";
 /// Deletes a range of keys.

@@ -46,14 +46,14 @@ pub(super) fn writable_key(key: &[u8]) -> Result<Key, Error> {
 
 /// Converts a stored record and its value.
 pub(super) fn key_value(key: &Key, metadata: &Metadata, value: Bytes) -> proto::KeyValue {
-    entry(KeyValue {
-        key: key.clone(),
+    proto::KeyValue {
+        key: Bytes::copy_from_slice(key),
+        create_revision: metadata.created_revision.cast_signed(),
+        mod_revision: metadata.revision.cast_signed(),
+        version: metadata.version.cast_signed(),
         value,
-        revision: metadata.revision,
-        created_revision: metadata.created_revision,
-        version: metadata.version,
-        session: metadata.session(),
-    })
+        lease: metadata.session().unwrap_or(0).cast_signed(),
+    }
 }
 
 /// Converts a key-value pair from the reply to a transaction.

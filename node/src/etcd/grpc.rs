@@ -21,9 +21,10 @@ use flate2::bufread::MultiGzDecoder;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use hearth_etcd::Message;
-use hearth_etcd::proto::RangeResponse;
+use hearth_etcd::proto::{KeyValue, RangeResponse};
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame};
+use prost::encoding::message;
 use tonic::{Code, Status};
 
 use crate::etcd::call::Call;
@@ -113,7 +114,7 @@ impl MessageReader {
 
     /// Consumes exactly `bytes`.
     async fn take(&mut self, mut bytes: usize) -> Result<Bytes, Error> {
-        let mut chunks = ChunkBuffer::default();
+        let mut chunks = ChunkBuffer::expecting(bytes);
         while bytes > 0 {
             if !self.wait_for_data().await? {
                 let message = "the request ended before its message was complete";
@@ -196,10 +197,30 @@ pub(super) fn range_response(
     pairs: UnreadPairs,
 ) -> Result<Response, Error> {
     let head = encode(head, pairs.encoded_bytes())?;
-    let rest = pairs.read(call).map_ok(|kvs| {
-        prost::Message::encode_to_vec(&RangeResponse { kvs, ..RangeResponse::default() }).into()
-    });
+    let rest = pairs.read(call).map_ok(|kvs| stream::iter(encode_pairs(kvs)).map(Ok)).try_flatten();
     Ok(respond_with(pieces::split(call, stream::iter([Ok(head)]).chain(rest).boxed(), false)))
+}
+
+/// Encodes the field `kvs` in parts that need not be copied into pieces, unless a pair is larger.
+fn encode_pairs(kvs: Vec<KeyValue>) -> impl Iterator<Item = Bytes> {
+    const TAG: u32 = 2;
+    let mut pairs = kvs.into_iter().map(|kv| (message::encoded_len(TAG, &kv), kv)).peekable();
+    std::iter::from_fn(move || {
+        let bytes_max = pairs.peek()?.0.max(PIECE_BYTES_MAX);
+        let mut part = Vec::with_capacity(bytes_max);
+        while let Some((_, kv)) = pairs.next_if(|(bytes, _)| part.len() + bytes <= bytes_max) {
+            message::encode(TAG, &kv, &mut part);
+        }
+        Some(part.into())
+    })
+}
+
+/// Returns a response of several `messages`, which are produced as the client reads them.
+pub(super) fn chunked_response<M: Message>(
+    call: &Call,
+    messages: BoxStream<'static, Result<M, Error>>,
+) -> Response {
+    respond_with(pieces::split(call, messages.map(|it| encode(&it?, 0)).boxed(), false))
 }
 
 /// Returns the response of a streaming call. The first error ends it.

@@ -12,7 +12,8 @@ use crate::etcd::call::Call;
 use crate::etcd::error::Error;
 use crate::etcd::transport::Transport;
 use crate::etcd::{
-    accounts, auth, concurrency, import, kv, lease, maintenance, members, probes, snapshot, watch,
+    accounts, auth, concurrency, grpc, import, kv, lease, maintenance, members, probes, snapshot,
+    watch,
 };
 use crate::security::grant::Role::{self, Admin, Read, Write};
 
@@ -74,6 +75,14 @@ macro_rules! stream {
     };
 }
 
+/// A stream that ends by itself, and is subject to the limits of a unary call.
+const RANGE_STREAM: Handler = Handler::Stream(|call, transport, body| {
+    Box::pin(async move {
+        let request = transport.read_request(&call, body).await?;
+        Ok(grpc::chunked_response(&call, kv::range_stream(Arc::clone(&call), request).await?))
+    })
+});
+
 macro_rules! methods {
     ($($path:ident $gateway_paths:tt $role:expr => $handler:expr;)*) => {
         &[$(Method {
@@ -92,6 +101,7 @@ pub(super) static METHODS: &[Method] = methods! {
     // The handler requires the write role for each write.
     TXN                ["kv/txn"]                 Some(Read)  => unary!(kv::txn);
     DELETE_RANGE       ["kv/deleterange"]         Some(Write) => unary!(kv::delete_range);
+    RANGE_STREAM       []                         Some(Read)  => RANGE_STREAM;
     COMPACT            ["kv/compaction"]          Some(Admin) => unary!(kv::compact);
     WATCH              ["watch"]                  Some(Read)  => stream!(watch::watch);
     LEASE_GRANT        ["lease/grant"]            Some(Write) => unary!(lease::grant);

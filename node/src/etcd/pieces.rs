@@ -77,6 +77,10 @@ impl Remainder {
         self.stalled_for = None;
         while self.current.is_empty() {
             match ready!(self.rest.poll_next_unpin(cx)) {
+                Some(Ok(part)) if (1..=PIECE_BYTES_MAX).contains(&part.len()) => {
+                    self.stalled_for = Some(Duration::ZERO);
+                    return Poll::Ready(Some(Ok(part)));
+                }
                 Some(Ok(part)) => self.current = part,
                 end => return Poll::Ready(end),
             }

@@ -14,14 +14,21 @@ pub(crate) struct ChunkBuffer {
     /// The only chunk so far. Empty once a second chunk has arrived.
     first: Bytes,
     joined: Vec<u8>,
+    expected_bytes: usize,
 }
 
 impl ChunkBuffer {
+    /// Creates a buffer for a body whose memory is reserved.
+    pub(crate) fn expecting(expected_bytes: usize) -> Self {
+        Self { expected_bytes, ..Self::default() }
+    }
+
     pub(crate) fn push(&mut self, chunk: Bytes) {
         if self.joined.is_empty() && self.first.is_empty() {
             self.first = chunk;
             return;
         }
+        self.joined.reserve_exact(std::mem::take(&mut self.expected_bytes));
         self.joined.extend_from_slice(&std::mem::take(&mut self.first));
         self.joined.extend_from_slice(&chunk);
     }

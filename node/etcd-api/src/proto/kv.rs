@@ -76,6 +76,12 @@ messages! {
         count: int64 = 4,
     }
 
+    /// One chunk of a streamed range.
+    RangeStreamResponse {
+        /// The next keys. Only the last chunk has the other fields.
+        range_response: RangeResponse = 1,
+    }
+
     /// Writes a key.
     PutRequest {
         /// The key.

@@ -8,11 +8,14 @@
 pub(super) mod read;
 mod request;
 
+use std::sync::Arc;
+
+use futures_util::stream::BoxStream;
 use hearth_etcd::Code;
 use hearth_etcd::proto::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
-    TxnRequestOp, TxnResponse, TxnResponseOp,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
+    ResponseOp, SortTarget, TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,
 };
 use hearth_raft::{
     ENTRY_OVERHEAD_BYTES, KeyRange, Op, Reply, SessionError, Store, Txn, TxnError, TxnReply,
@@ -39,6 +42,21 @@ pub(super) async fn range(
     let query = request::range_query(&request)?;
     call.authorize(Role::Read, &query.range)?;
     read::range(call, &request, &query).await
+}
+
+/// `KV.RangeStream`: like [`range`], but in chunks, and of any size.
+pub(super) async fn range_stream(
+    call: Arc<Call>,
+    request: RangeRequest,
+) -> Result<BoxStream<'static, Result<RangeStreamResponse, Error>>, Error> {
+    let query = request::range_query(&request)?;
+    call.authorize(Role::Read, &query.range)?;
+    if query.reverse || !query.is_plain() || request.sort_target != SortTarget::Key as i32 {
+        let message =
+            "RangeStream supports neither custom sort orders nor revision filters. Use Range";
+        return Err(Error::new(Code::Unimplemented, message));
+    }
+    read::range_stream(call, request, query).await
 }
 
 /// `KV.Put`: sets a key.

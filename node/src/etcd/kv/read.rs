@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{Stream, stream};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use hearth_etcd::Code;
-use hearth_etcd::proto::{KeyValue, RangeRequest, RangeResponse, SortOrder, SortTarget};
+use hearth_etcd::proto::{
+    KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder, SortTarget,
+};
 use hearth_raft::{Key, PinnedRecord, RangeQuery, Store, View};
 use prost::{Message, length_delimiter_len};
 
@@ -22,6 +25,8 @@ const RESPONSE_BYTES_MAX: usize = 2 << 30;
 const SORTED_BYTES_MAX: usize = 128 << 20;
 /// Size of the pairs at which a batch ends. A larger response is read and encoded batch by batch.
 const BATCH_BYTES: usize = 256 * 1024;
+/// Number of keys that a `RangeStream` selects at a time.
+const PAGE_KEYS_MAX: usize = 8192;
 /// Memory per byte of a response: the message, and its encoding as protobuf or base64.
 pub(super) const RESPONSE_MEMORY_FACTOR: usize = 3;
 
@@ -96,6 +101,23 @@ pub(super) async fn range(
     request: &RangeRequest,
     query: &RangeQuery,
 ) -> Result<(RangeResponse, Option<UnreadPairs>), Error> {
+    let (head, mut pairs, is_one_batch) = select(call, request, query).await?;
+    call.pace(Cost::of_bytes(pairs.sizes().sum())).await?;
+    let (kvs, unread) = match is_one_batch {
+        true => (pairs.read_batch(call.store().await?, usize::MAX).await?, None),
+        false => (Vec::new(), Some(pairs)),
+    };
+    let response = response(request, kvs, head.more, head.count.cast_unsigned());
+    Ok((RangeResponse { header: head.header, ..response }, unread))
+}
+
+/// Selects the pairs of `query`, and reserves the memory for a batch. Also returns the other fields
+/// of the response, and whether one batch suffices.
+async fn select(
+    call: &Call,
+    request: &RangeRequest,
+    query: &RangeQuery,
+) -> Result<(RangeResponse, UnreadPairs, bool), Error> {
     let store = call.store().await?;
     let is_sorted_here = request.sort_target == SortTarget::Value as i32;
     let bytes_max = if is_sorted_here { SORTED_BYTES_MAX } else { RESPONSE_BYTES_MAX };
@@ -122,18 +144,45 @@ pub(super) async fn range(
         let (bytes, largest) = (pairs.sizes().sum::<usize>(), pairs.sizes().max().unwrap_or(0));
         let batch_bytes = if is_sorted_here { bytes } else { bytes.min(BATCH_BYTES + largest) };
         let size = ResultSize::unpaced(list_bytes + batch_bytes * RESPONSE_MEMORY_FACTOR);
-        Ok(((header, page.has_more, page.count, pairs, bytes, batch_bytes == bytes), size))
+        Ok(((header, page.has_more, page.count, pairs, batch_bytes == bytes), size))
     };
     let view = call.read_view(request.serializable, query.revision).await?;
     let (result, reservation) = call.read_and_reserve(view, read).await?;
-    let (header, more, count, mut pairs, bytes, is_one_batch) = result;
+    let (header, more, count, pairs, is_one_batch) = result;
     call.hold(reservation);
-    call.pace(Cost::of_bytes(bytes)).await?;
-    let (kvs, unread) = match is_one_batch {
-        true => (pairs.read_batch(store, usize::MAX).await?, None),
-        false => (Vec::new(), Some(pairs)),
-    };
-    Ok((RangeResponse { header, ..response(request, kvs, more, count.unwrap_or(0)) }, unread))
+    let count = count.unwrap_or(0).cast_signed();
+    Ok((RangeResponse { header, kvs: Vec::new(), more, count }, pairs, is_one_batch))
+}
+
+/// Runs `query` in pages at one revision, and returns a chunk for each batch of pairs. It is not
+/// paced, because a client that reads slowly would hold the turn of others.
+pub(super) async fn range_stream(
+    call: Arc<Call>,
+    mut request: RangeRequest,
+    mut query: RangeQuery,
+) -> Result<BoxStream<'static, Result<RangeStreamResponse, Error>>, Error> {
+    let (mut last, _) = range(&call, &request, &RangeQuery { limit: 0, ..query.clone() }).await?;
+    drop(call.take_reservation());
+    last.more = !request.count_only && last.count.cast_unsigned() > query.limit as u64;
+    query.revision = query.revision.or(last.header.as_ref().map(|it| it.revision.cast_unsigned()));
+    request.serializable = true;
+    let pages =
+        stream::try_unfold((call, request, query), |(call, request, mut rest)| async move {
+            if rest.limit == 0 {
+                return Ok::<_, Error>(None);
+            }
+            call.revalidate()?;
+            let page = RangeQuery { limit: rest.limit.min(PAGE_KEYS_MAX), ..rest.clone() };
+            let (head, pairs, _) = select(&call, &request, &page).await?;
+            let Some((last_key, _)) = pairs.records.as_slice().last() else { return Ok(None) };
+            rest.range = rest.range.after(last_key);
+            rest.limit = if head.more { rest.limit - pairs.records.len() } else { 0 };
+            Ok(Some((pairs.read(&call), (call, request, rest))))
+        });
+    let chunks =
+        pages.try_flatten().map_ok(|kvs| RangeResponse { kvs, ..RangeResponse::default() });
+    let chunks = chunks.chain(stream::iter([Ok(last)]));
+    Ok(chunks.map_ok(|chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }
 
 /// Returns the response, without a header, for the results of the query for `request`.

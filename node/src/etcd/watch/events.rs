@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Poll, Wake};
 
 use hearth_etcd::proto::{self, EventType, FilterType, WatchCreateRequest};
-use hearth_raft::{Change, Event, EventId, Key, PinnedRecord, WatchOutcome, Watcher};
+use hearth_raft::{Change, Event, EventId, PinnedRecord, WatchOutcome, Watcher};
 
 use crate::etcd::call::Call;
 use crate::etcd::convert::key_value;
@@ -63,6 +63,10 @@ pub(super) struct Message {
     pub(super) is_fragment: bool,
     bytes: usize,
     reserved_bytes: usize,
+    /// The records whose values are not in memory, in the order of their pairs.
+    unread: Vec<PinnedRecord>,
+    /// For each of those, the index of its event and whether it is the previous pair.
+    unread_pairs: Vec<(usize, bool)>,
 }
 
 /// The result of reading from a watch.
@@ -153,7 +157,7 @@ impl Watch {
                     message.is_fragment = is_same_revision;
                     break;
                 }
-                message.events.push(convert(call, event, previous).await?);
+                message.push(event, previous);
                 message.revision = revision;
             }
             let ends_revision = event.id == EventId::end_of(revision);
@@ -169,6 +173,10 @@ impl Watch {
         }
         if message.events.is_empty() {
             return Ok(Delivery::Idle);
+        }
+        if !message.unread.is_empty() {
+            // Boxed, so that reads from disk do not enlarge the future of every message.
+            Box::pin(message.read_values(call)).await?;
         }
         self.was_active = true;
         Ok(Delivery::Message(message))
@@ -192,6 +200,40 @@ impl Selection {
 }
 
 impl Message {
+    fn push(&mut self, event: &Event, previous: Option<&PinnedRecord>) {
+        let index = self.events.len();
+        let mut pair = |record: &PinnedRecord, is_previous| {
+            let value = record.try_read();
+            if value.is_none() {
+                self.unread.push(record.clone());
+                self.unread_pairs.push((index, is_previous));
+            }
+            key_value(&event.key, record, value.unwrap_or_default())
+        };
+        let (kind, kv) = match &event.change {
+            Change::Put(record) => (EventType::Put, pair(record, false)),
+            Change::Deleted | Change::Expired => {
+                let (key, mod_revision) =
+                    (event.key.to_vec().into(), event.id.revision().cast_signed());
+                (EventType::Delete, proto::KeyValue { key, mod_revision, ..Default::default() })
+            }
+        };
+        let prev_kv = previous.map(|record| pair(record, true));
+        self.events.push(proto::Event { kind: kind.into(), kv: Some(kv), prev_kv });
+    }
+
+    /// Reads the missing values together, because they are usually neighbours in a file.
+    async fn read_values(&mut self, call: &Call) -> Result<(), Error> {
+        let values = call.store().await?.read_values(std::mem::take(&mut self.unread)).await?;
+        for (&(index, is_previous), value) in self.unread_pairs.iter().zip(values) {
+            let proto::Event { kv, prev_kv, .. } = &mut self.events[index];
+            if let Some(pair) = if is_previous { prev_kv } else { kv } {
+                pair.value = value;
+            }
+        }
+        Ok(())
+    }
+
     /// Reserves memory for an event of `bytes`, and returns whether it fits into the message.
     ///
     /// Only the first event waits for memory, and always fits. Streams that waited while they held
@@ -229,40 +271,4 @@ fn event_bytes(event: &Event, previous: Option<&PinnedRecord>) -> usize {
         Change::Deleted | Change::Expired => 0,
     };
     pair_bytes(value_bytes) + previous.map_or(0, |record| pair_bytes(record.value_bytes()))
-}
-
-async fn convert(
-    call: &Call,
-    event: &Event,
-    previous: Option<&PinnedRecord>,
-) -> Result<proto::Event, Error> {
-    let (kind, kv) = match &event.change {
-        Change::Put(record) => (EventType::Put, read_pair(call, &event.key, record).await?),
-        Change::Deleted | Change::Expired => {
-            let tombstone = proto::KeyValue {
-                key: event.key.to_vec().into(),
-                mod_revision: event.id.revision().cast_signed(),
-                ..proto::KeyValue::default()
-            };
-            (EventType::Delete, tombstone)
-        }
-    };
-    let prev_kv = match previous {
-        Some(record) => Some(read_pair(call, &event.key, record).await?),
-        None => None,
-    };
-    Ok(proto::Event { kind: kind.into(), kv: Some(kv), prev_kv })
-}
-
-async fn read_pair(
-    call: &Call,
-    key: &Key,
-    record: &PinnedRecord,
-) -> Result<proto::KeyValue, Error> {
-    let value = match record.try_read() {
-        Some(value) => value,
-        // Boxed, so that the rare read from disk does not enlarge the future of every message.
-        None => Box::pin(call.store().await?.read_value(record)).await?,
-    };
-    Ok(key_value(key, record, value))
 }

@@ -2,11 +2,13 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hearth_etcd::Code;
+use futures_util::{TryStreamExt, stream};
 use hearth_etcd::proto::{
     CompactionRequest, Compare, CompareTarget, DeleteRangeRequest, LeaseGrantRequest, Operand,
-    PutRequest, RangeRequest, RequestOp, TxnRequest, TxnRequestOp, TxnResponseOp,
+    PutRequest, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest,
+    TxnRequestOp, TxnResponseOp,
 };
+use hearth_etcd::{Code, path};
 use hearth_testing::cluster::options::Options;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -198,4 +200,47 @@ async fn one_revision_deletes_any_number_of_keys() {
     cluster.kill(0).unwrap();
     cluster.restart(0).await.unwrap();
     assert_eq!(wait_for("a read", async || clients[0].range(range("0", "a")).await).await.count, 0);
+}
+
+#[tokio::test]
+async fn range_stream_merges_to_the_response_of_range() {
+    let (_cluster, clients) = start(1).await;
+    let client = &clients[0];
+    // More keys than one page has, and more bytes than one chunk.
+    for round in 0..70 {
+        let put = |n: usize| put(format!("k{round}/{n}").as_bytes(), &vec![round; n * 7]);
+        client.txn(txn((0..120).map(put).map(TxnRequestOp::Put))).await.unwrap();
+    }
+    client.delete_range(delete_range("k5/", "k50")).await.unwrap();
+    let read = async |request: RangeRequest| {
+        let chunks = client.streaming(path::RANGE_STREAM, stream::iter([request])).await?;
+        client.put(put(b"k9/late", b"must not appear")).await?;
+        let chunks = chunks.map_ok(|it: RangeStreamResponse| it.range_response.unwrap());
+        let chunks: Vec<RangeResponse> = chunks.try_collect().await?;
+        client.delete_range(delete_range("k9/late", "")).await.map(|_| chunks)
+    };
+    let all = || range("k", "l");
+    for request in [
+        all(),
+        range("k1/1", ""),
+        range("x", "y"),
+        RangeRequest { limit: 8200, keys_only: true, ..all() },
+        RangeRequest { limit: 8280, keys_only: true, ..all() },
+        RangeRequest { revision: 10, ..all() },
+        RangeRequest { count_only: true, ..all() },
+    ] {
+        let expected = client.range(request.clone()).await.unwrap();
+        let mut chunks = read(request.clone()).await.unwrap();
+        let kvs = chunks.iter_mut().flat_map(|chunk| std::mem::take(&mut chunk.kvs)).collect();
+        assert!(RangeResponse { kvs, ..chunks.pop().unwrap() } == expected, "{request:?}");
+        assert!(chunks.iter().all(|chunk| *chunk == RangeResponse::default()));
+    }
+    for (request, code) in [
+        (RangeRequest { sort_order: 2, ..all() }, Code::Unimplemented),
+        (RangeRequest { min_mod_revision: 2, ..all() }, Code::Unimplemented),
+        (RangeRequest { revision: 9999, ..all() }, Code::OutOfRange),
+        (range("", ""), Code::InvalidArgument),
+    ] {
+        assert_eq!(read(request).await.unwrap_err().code(), code);
+    }
 }
