@@ -263,7 +263,8 @@ keys! {
         /// migration to peer TLS
         pub security_peer_allow_plaintext: bool,
 
-        /// Minimum log level (error, warn, info, debug or trace), or per-target filter directives
+        /// Minimum log level (error, warn, info, debug or trace), or per-target filter directives.
+        /// A release build has no lines below debug
         #[arg(default_value = "info", value_name = "LEVEL", value_parser = parse_log_level)]
         pub log_level: String,
         /// Format of the log on standard output: text or json
@@ -352,12 +353,12 @@ keys! {
         /// the default of storage.memory_bytes_max
         #[arg(default_value = "64GiB", value_name = "SIZE", value_parser = parse_size)]
         pub storage_data_bytes_max: ByteSize,
-        /// Maximum memory for keys, values of up to 512 bytes, sessions and age lists. A key takes
-        /// at least 200 bytes. Writes that need more get 507. At least 1MiB [default: a third of
+        /// Maximum memory for keys, inline values, sessions and age lists. A key takes
+        /// at least 128 bytes. Writes that need more get 507. At least 1MiB [default: a third of
         /// the memory of the cgroup or machine above 128MiB, at most storage.data_bytes_max]
         #[arg(value_name = "SIZE", value_parser = parse_size)]
         pub storage_memory_bytes_max: Option<ByteSize>,
-        /// Memory for caching values over 512 bytes, which are stored on disk. At least 8MiB. The
+        /// Memory for caching the values that are stored on disk. At least 8MiB. The
         /// default is lowered to 1/16 of the memory of the cgroup or machine
         #[arg(default_value = "64MiB", value_name = "SIZE", value_parser = parse_size)]
         pub storage_cache_bytes: ByteSize,
