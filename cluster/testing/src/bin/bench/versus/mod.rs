@@ -28,7 +28,7 @@
 //!
 //! The load generator shares the CPUs with the servers, so it is kept cheap: it uses one thread,
 //! pre-encoded requests and no HTTP or gRPC library above the connection. The table shows its cost
-//! next to that of the servers. `docs/benchmarks.md` breaks down the latency of a put.
+//! next to that of the servers.
 //!
 //! Known limitations:
 //! - The client and the servers share the CPUs, so throughput differs from that on dedicated
