@@ -101,9 +101,9 @@ impl State {
         self.range(&KeyRange::prefix(prefix))
     }
 
-    /// Counts the keys that begin with `prefix`, up to `count_max`.
-    pub fn count_prefix(&self, prefix: impl AsRef<[u8]>, count_max: usize) -> usize {
-        self.keys.count_created(&KeyRange::prefix(prefix), u64::MAX).min(count_max)
+    /// Counts the keys that begin with `prefix`.
+    pub fn count_prefix(&self, prefix: impl AsRef<[u8]>) -> usize {
+        self.keys.count_created(&KeyRange::prefix(prefix), u64::MAX)
     }
 
     /// Removes `keys` without a revision or history, from a copy that is saved without them.

@@ -40,8 +40,6 @@ const BINARY_CURSOR_PREFIX: &str = "\0hearth/base64/";
 const PAGE_JSON_BYTES: usize = 112;
 const ITEM_JSON_BYTES: usize = 232;
 const PREFIX_JSON_BYTES: usize = 48;
-/// Maximum number of keys that a prefix delete counts before it is paced.
-const UNPACED_COUNT_KEYS_MAX: usize = 2048;
 /// Maximum number of keys visited to estimate the cost of `count=true`.
 const COUNT_PROBE_KEYS_MAX: usize = 8192;
 /// Number of keys that can be counted for the cost of one operation.
@@ -328,21 +326,16 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
         Problem::new(Code::PrefixTooLarge, detail)
     };
     let mut options = WriteOptions::new(&caller, &head)?;
-    let keys = caller.linearizable_view().await?.count_prefix(&prefix, UNPACED_COUNT_KEYS_MAX);
-    caller.pace(Cost(keys)).await?;
-    if keys == UNPACED_COUNT_KEYS_MAX {
-        // Rejecting the request here costs one scan on one node, and does not delay the log.
-        let store = caller.store().await?;
-        let view = caller.view_at_least(0).await?;
-        let is_retry = options
-            .idempotency_key
-            .as_ref()
-            .is_some_and(|key| view.has_cached_reply(caller.principal_name(), key));
-        if !is_retry && view.count_prefix(&prefix, PREFIX_KEYS_MAX + 1) > PREFIX_KEYS_MAX {
-            return Err(too_large(PREFIX_KEYS_MAX as u64)
-                .with_headers(data_headers(store, view.revision())));
-        }
+    let view = caller.linearizable_view().await?;
+    let keys = view.count_prefix(&prefix);
+    let is_retry = (options.idempotency_key.as_ref())
+        .is_some_and(|key| view.has_cached_reply(caller.principal_name(), key));
+    if keys > PREFIX_KEYS_MAX && !is_retry {
+        let headers = data_headers(caller.store().await?, view.revision());
+        return Err(too_large(PREFIX_KEYS_MAX as u64).with_headers(headers));
     }
+    drop(view);
+    caller.pace(Cost(keys)).await?;
     let (written, headers) =
         options.write(&caller, &Op::DeletePrefix { prefix: Key::from(&prefix) }).await?;
     match written.reply {

@@ -441,7 +441,7 @@ impl State {
     }
 
     fn delete_prefix(&mut self, changes: &mut Changes, prefix: &[u8]) -> Reply {
-        if self.count_prefix(prefix, PREFIX_KEYS_MAX + 1) > PREFIX_KEYS_MAX {
+        if self.count_prefix(prefix) > PREFIX_KEYS_MAX {
             return Reply::PrefixTooLarge { keys_max: PREFIX_KEYS_MAX as u64 };
         }
         let keys: Vec<Key> = self.scan_prefix(prefix).map(|(key, _)| key.clone()).collect();

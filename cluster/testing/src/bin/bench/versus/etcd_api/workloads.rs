@@ -36,7 +36,7 @@ pub const BUSY: Keys = Keys::new("/busy", 100, 100);
 pub const QUIET: Keys = Keys::new("/quiet", 200, 100);
 pub const TXN_PUTS: usize = 100;
 
-/// What counts as one operation.
+/// The operation that a workload repeats.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     Put(Keys),
