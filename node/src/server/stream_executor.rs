@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -20,6 +20,7 @@ use futures_util::task::AtomicWaker;
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::task::coop::unconstrained;
+use tokio::time::Instant;
 
 /// Time after which the task yields, so that thousands of ready streams do not delay heartbeats.
 const TIME_SLICE: Duration = Duration::from_millis(1);
@@ -139,11 +140,16 @@ impl StreamSet {
                 self.streams.extend(std::mem::take(&mut *new_streams.lock()));
                 // The streams keep up with a connection that has taken long to accept many.
                 let now = Instant::now();
-                SLICE_END.set(now + TIME_SLICE.max(now - started));
+                let slice_end = now + TIME_SLICE.max(now - started);
+                SLICE_END.set(slice_end);
                 // They would exhaust the task's budget for each other.
                 let mut poll_next =
                     || unconstrained(self.streams.next()).poll_unpin(&mut streams_cx);
-                while poll_next() == Poll::Ready(Some(())) {}
+                // h2 0.4 wakes a stream when it reserves capacity for a message, so the set returns
+                // after every second message. The connection would then write only those.
+                while poll_next() == Poll::Ready(Some(()))
+                    || Instant::now() < slice_end && take(STREAMS)
+                {}
             }
             if state.compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire).is_ok() {
                 return Poll::Pending;
@@ -175,5 +181,24 @@ mod tests {
         }
         executor.execute(async { sender.send(tokio::spawn(async { 7 }).await.unwrap()).unwrap() });
         assert_eq!(streams.run(receiver).await, Ok(7));
+    }
+
+    /// The clock is paused, so the time slice does not end.
+    #[tokio::test(start_paused = true)]
+    async fn streams_that_wake_themselves_share_a_turn_of_the_connection() {
+        let (mut streams, executor) = StreamSet::new(true);
+        let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+        for _ in 0..16 {
+            let mut sender = Some(sender.clone());
+            executor.execute(poll_fn(move |cx| {
+                if let Some(sender) = sender.take() {
+                    sender.send(()).unwrap();
+                    cx.waker().wake_by_ref();
+                }
+                Poll::Pending
+            }));
+        }
+        let mut messages = Vec::new();
+        assert_eq!(streams.run(Box::pin(receiver.recv_many(&mut messages, 100))).await, 16);
     }
 }
