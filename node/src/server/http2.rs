@@ -360,7 +360,7 @@ impl HttpBody for ResponseBody {
         let (activity, is_stream) = (&self.guard.activity, self.is_stream);
         let to_chunk = |bytes| match self.is_timed {
             true => ResponseChunk::new(bytes, Arc::clone(activity), is_stream),
-            false => ResponseChunk { bytes, activity: Arc::clone(activity), id: u64::MAX },
+            false => ResponseChunk { bytes, tracking: None },
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(to_chunk))))
     }
@@ -383,9 +383,8 @@ impl Drop for ResponseBody {
 /// Chunk of a response, dropped once its last byte has been sent to the client.
 struct ResponseChunk {
     bytes: Bytes,
-    activity: Arc<ActivityTracker>,
-    /// The key in [`ActivityState::chunks`], or `u64::MAX` if the chunk is not tracked.
-    id: u64,
+    /// The tracker and the key in [`ActivityState::chunks`], if the write timeout applies.
+    tracking: Option<(Arc<ActivityTracker>, u64)>,
 }
 
 impl ResponseChunk {
@@ -395,7 +394,7 @@ impl ResponseChunk {
         state.next_chunk_id += 1;
         state.chunks.insert(id, PendingChunk { last_read_at: Instant::now(), is_stream });
         drop(state);
-        Self { bytes, activity, id }
+        Self { bytes, tracking: Some((activity, id)) }
     }
 }
 
@@ -410,7 +409,9 @@ impl Buf for ResponseChunk {
 
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
-        if let Some(pending) = self.activity.state().chunks.get_mut(&self.id) {
+        if let Some((activity, id)) = &self.tracking
+            && let Some(pending) = activity.state().chunks.get_mut(id)
+        {
             pending.last_read_at = Instant::now();
         }
     }
@@ -418,8 +419,9 @@ impl Buf for ResponseChunk {
 
 impl Drop for ResponseChunk {
     fn drop(&mut self) {
-        let mut state = self.activity.state();
-        state.chunks.remove(&self.id);
+        let Some((activity, id)) = &self.tracking else { return };
+        let mut state = activity.state();
+        state.chunks.remove(id);
         state.idle_since = Instant::now();
     }
 }

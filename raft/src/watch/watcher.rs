@@ -104,7 +104,10 @@ impl Watcher {
             }
             match ready!(self.poll_batch(cx, events_max)) {
                 Ok(batch) => {
-                    self.queue.extend(batch.events);
+                    match self.queue.is_empty() {
+                        true => self.queue = batch.events.into(),
+                        false => self.queue.extend(batch.events),
+                    }
                     self.scanned = batch.scanned;
                 }
                 Err(outcome) => return Poll::Ready(outcome),
@@ -170,7 +173,7 @@ impl Watcher {
                 return Poll::Ready(Ok(batch));
             }
             Some(EventBatch { scanned, .. }) if scanned >= end => {
-                self.scanned = scanned;
+                (self.scanned, self.queue) = (scanned, VecDeque::new());
                 let (waker, slot) =
                     (cx.waker().clone(), registry.waiting.add(&self.prefix, self.id));
                 let state = WatcherState::Waiting { waker, slot };

@@ -131,8 +131,8 @@ impl Watch {
                 Poll::Ready(WatchOutcome::Events) => {}
                 Poll::Ready(outcome) => return Ok(Delivery::Ended(outcome)),
                 Poll::Pending => {
-                    // An idle watch must not keep the capacity of a burst.
-                    self.events.shrink_to(4);
+                    // An idle watch keeps no buffer. The next watch reuses it from the CPU cache.
+                    self.events = VecDeque::new();
                     return Ok(Delivery::Idle);
                 }
             }

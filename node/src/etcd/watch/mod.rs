@@ -122,6 +122,7 @@ impl WatchStream {
             if let Some(response) = self.responses.pop_front() {
                 return Ok(response);
             }
+            self.responses.shrink_to_fit();
             if let Some(id) = self.fragmented_id.take() {
                 self.send_events(id).await?;
             } else if !self.advance_progress().await? {

@@ -1,10 +1,12 @@
 //! The queue from which a stream learns which of its inputs to poll.
 
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use tokio::sync::mpsc;
+use parking_lot::Mutex;
 
 /// An input of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,22 +18,29 @@ pub(super) enum Input {
 
 /// The inputs that were woken, oldest first. Its length is bounded by the number of signals.
 pub(super) struct ReadyQueue {
-    sender: mpsc::UnboundedSender<Input>,
-    receiver: mpsc::UnboundedReceiver<Input>,
+    state: Arc<Mutex<QueueState>>,
     turns: u8,
+}
+
+/// A channel would spread this over many cache lines, all of which are cold when an event reaches
+/// thousands of streams.
+#[derive(Default)]
+struct QueueState {
+    inputs: VecDeque<Input>,
+    /// Set while the stream waits for an input.
+    waker: Option<Waker>,
 }
 
 /// The waker of one input. It queues the input once, until [`Signal::reset`] is called.
 pub(super) struct Signal {
     input: Input,
     is_queued: AtomicBool,
-    queue: mpsc::UnboundedSender<Input>,
+    queue: Arc<Mutex<QueueState>>,
 }
 
 impl ReadyQueue {
     pub(super) fn new() -> Self {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        Self { sender, receiver, turns: 0 }
+        Self { state: Arc::default(), turns: 0 }
     }
 
     /// Queues a new input, and returns its signal.
@@ -39,7 +48,7 @@ impl ReadyQueue {
         let signal = Arc::new(Signal {
             input,
             is_queued: AtomicBool::new(false),
-            queue: self.sender.clone(),
+            queue: Arc::clone(&self.state),
         });
         signal.wake_by_ref();
         signal
@@ -51,8 +60,13 @@ impl ReadyQueue {
         if self.turns == 0 {
             tokio::task::yield_now().await;
         }
-        // The channel cannot close, because `self` holds a sender.
-        self.receiver.recv().await.unwrap_or(Input::Requests)
+        poll_fn(|cx| {
+            let mut state = self.state.lock();
+            let input = state.inputs.pop_front();
+            state.waker = input.is_none().then(|| cx.waker().clone());
+            input.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
     }
 }
 
@@ -84,8 +98,12 @@ impl Wake for Signal {
 
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.is_queued.swap(true, Ordering::AcqRel) {
-            // This fails only after the stream has ended.
-            let _ = self.queue.send(self.input);
+            let mut state = self.queue.lock();
+            state.inputs.push_back(self.input);
+            if let Some(waker) = state.waker.take() {
+                drop(state);
+                waker.wake();
+            }
         }
     }
 }
