@@ -13,7 +13,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A write waits while this much output is buffered.
-const OUTPUT_BYTES_MAX: usize = 32 * 1024;
+const OUTPUT_BYTES_MAX: usize = 128 * 1024;
 
 /// The stream of an HTTP/2 connection. A flush takes effect at the next read or at shutdown.
 pub(super) struct WriteBatcher<S> {
