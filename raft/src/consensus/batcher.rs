@@ -39,6 +39,7 @@ use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, node_stopped};
 use crate::consensus::state_machine::Raft;
 use crate::consensus::write_cost::BATCH_CHANGE_BYTES_MAX;
+use crate::threads::yielding::yield_to_others;
 use crate::types::raft::{Responder, TypeConfig};
 use crate::types::write_outcome::ProposeError;
 
@@ -238,7 +239,15 @@ impl BatchTask {
             tokio::select! {
                 biased;
                 (batch, result) = next_completed(&mut self.in_flight) => {
+                    let is_shared = batch.commands > 1;
                     self.deliver(batch, result);
+                    if is_shared {
+                        // Send the responses first, and let the commands that arrive meanwhile join
+                        // the next batch.
+                        tokio::task::yield_now().await;
+                        yield_to_others();
+                        tokio::task::yield_now().await;
+                    }
                 }
                 // Commands wait in the queue only behind a batch in flight.
                 _ = ticker.tick(), if is_busy => self.enforce_deadlines(),
