@@ -7,6 +7,15 @@ use crate::server::parameters::{invalid_parameter, parse_digits};
 
 /// Parses a session ID. `field` names its source in the error.
 pub(crate) fn parse_id(field: &str, text: &str) -> Result<u64, Problem> {
+    // etcdctl pads hexadecimal IDs with zeros. Read as decimal, they identify another session.
+    if text.starts_with('0')
+        && let Ok(id @ 1..) = u64::from_str_radix(text, 16)
+    {
+        return Err(invalid_parameter(format!(
+            "{field}: {text:?} must be decimal without leading zeros. If it is a lease ID from \
+             etcdctl, use {id}"
+        )));
+    }
     let id = parse_digits(text).filter(|id| is_valid_session_id(*id));
     id.ok_or_else(|| invalid_parameter(format!("{field}: {text:?} is not a valid session ID")))
 }
@@ -54,4 +63,17 @@ pub(crate) fn lock_not_held() -> Problem {
     let detail =
         "If-Fence: the lock is not held with this fencing token. The write was not applied";
     Problem::new(Code::LockLost, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_id;
+
+    #[test]
+    fn never_reads_a_lease_id_as_decimal() {
+        assert_eq!(parse_id("id", "18").ok(), Some(18));
+        for text in ["0000000000000018", "000000000000001a", "018", "0x18", "+18", "0", ""] {
+            assert!(parse_id("id", text).is_err(), "{text}");
+        }
+    }
 }
