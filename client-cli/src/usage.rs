@@ -12,6 +12,7 @@ use super::exit_report::ExitReport;
 use super::support::context_file::default_path;
 use crate::commands::Cli;
 use crate::commands::kv::Kv;
+use crate::support::connection::variables::Variables;
 use crate::support::output::Format;
 
 /// Parses this process's command line. For help, version and usage errors, prints the message and
@@ -19,6 +20,7 @@ use crate::support::output::Format;
 pub fn parse_process_args() -> Result<Cli, ExitCode> {
     let parsed = parse(command(), env::args_os()).map(|mut cli| {
         cli.connection.contexts = default_path();
+        cli.connection.variables = Variables::of_process();
         cli
     });
     parsed.map_err(|error| {
@@ -65,7 +67,7 @@ fn conflict(argument: &str, other: &str) -> Error {
     error
 }
 
-/// Returns the parser. Empty environment variables are treated as unset.
+/// Returns the parser. Empty environment variables are parsed as unset; see [`Variables`].
 fn command() -> Command {
     Cli::command().mut_args(|arg| {
         let is_empty = arg.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());

@@ -17,8 +17,10 @@ use rustix::process::{Pid, Signal, kill_process};
 fn hearth(line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_hearth"));
     command.args(line.split(' '));
-    for name in "ENDPOINTS CONTEXT CA CERT KEY TOKEN TOKEN_FILE TIMEOUT OUTPUT FENCE".split(' ') {
-        command.env_remove(format!("HEARTH_{name}"));
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("HEARTH_") || name == "ETCDCTL_ENDPOINTS" {
+            command.env_remove(name);
+        }
     }
     // Also hide the contexts of the user who runs the tests.
     command.env("XDG_CONFIG_HOME", "/no/such/directory");
@@ -209,4 +211,35 @@ async fn watch_prints_events_immediately_and_exits_cleanly_on_ctrl_c() {
     assert_eq!(line.unwrap().unwrap(), expected);
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     finish(child);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn variables_never_select_another_cluster_silently() {
+    for (line, variables, expected_code, expected) in [
+        ("cpu", "HEARTH_CONTEX=b", 2, "HEARTH_CONTEX: rename it to HEARTH_CONTEXT"),
+        ("cpu", "HEARTH_ENDPOINT=b:1", 2, "rename it to HEARTH_ENDPOINTS"),
+        ("cpu", "hearth_context=b", 2, "rename it to HEARTH_CONTEXT"),
+        ("cpu", "HEARTH_FENSE=a/1", 2, "rename it to HEARTH_FENCE"),
+        ("cpu", "HEARTH_TOKNE=s3cret", 2, "rename it to HEARTH_TOKEN"),
+        ("cpu", "HEARTH_CONTEXT=", 2, "HEARTH_CONTEXT is empty"),
+        ("cpu", "HEARTH_ENDPOINTS=", 2, "HEARTH_ENDPOINTS is empty"),
+        ("cpu", "HEARTH_ENDPOINTS=b:1 HEARTH_CONTEXT=a", 2, "both set"),
+        ("cpu", "HEARTH_URL=b:1", 0, "HEARTH_URL is ignored"),
+        ("cpu", "ETCDCTL_ENDPOINTS=b:1", 0, "ETCDCTL_ENDPOINTS is ignored"),
+        ("context use a", "HEARTH_ENDPOINTS=b:1", 0, "overrides the current context"),
+        ("cpu", "HEARTH_ENDPOINTS= HEARTH_CONTEXT=a ETCDCTL_ENDPOINTS=b:1", 0, ""),
+        ("cpu --context a", "HEARTH_ENDPOINTS=b:1 HEARTH_CONTEXT=b", 0, ""),
+        ("cpu", "HEARTH_DATA_DIR=d HEARTH_LOCK_TOKEN=1 HEARTH_PORT=1 HEALTH_TIMEOUT=1", 0, ""),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let server = MockServer::start(vec![json("1")]).await;
+        let add = format!("context add a --endpoints {}", server.endpoint);
+        assert_eq!(run(hearth(&add).env("XDG_CONFIG_HOME", dir.path())).0, 0);
+        let pairs = variables.split(' ').map(|pair| pair.split_once('=').unwrap());
+        let (code, _, stderr) = run(hearth(line).env("XDG_CONFIG_HOME", dir.path()).envs(pairs));
+        assert_eq!(code, expected_code, "{variables}: {stderr}");
+        assert_eq!(stderr.is_empty(), expected.is_empty(), "{variables}: {stderr}");
+        assert!(stderr.contains(expected) && !stderr.contains("s3cret"), "{variables}: {stderr}");
+        assert!(code == 0 || server.requests().is_empty(), "{variables}");
+    }
 }

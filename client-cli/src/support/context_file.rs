@@ -60,8 +60,10 @@ impl Contexts {
             Ok(text) => text,
             Err(error) => match error.kind() {
                 // `PermissionDenied` occurs in containers where HOME points to another user's home
-                // directory.
-                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied => {
+                // directory. Ignoring a file that is known to exist would select another cluster.
+                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied
+                    if !file.exists() =>
+                {
                     return Ok(Self::default());
                 }
                 _ => {

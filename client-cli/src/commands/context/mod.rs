@@ -29,7 +29,10 @@ impl Context {
     pub fn run(self, connection: ConnectionArgs, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
             Self::Add(command) => command.run(connection, output),
-            Self::Use(command) => command.run(&contexts_path(&connection)?, output),
+            Self::Use(command) => {
+                connection.variables.warn_if_context_is_overridden(output);
+                command.run(&contexts_path(&connection)?, output)
+            }
             Self::List(command) => command.run(&contexts_path(&connection)?, output),
             Self::Remove(command) => command.run(&contexts_path(&connection)?, output),
         }

@@ -3,6 +3,8 @@
 //! A context selected with `--context` also overrides environment variables, because naming a
 //! cluster selects all of its settings.
 
+pub(crate) mod variables;
+
 use std::fs::File;
 use std::io::Read;
 use std::net::SocketAddr;
@@ -19,6 +21,7 @@ use hearth_client::options::{Options, Token};
 use hearth_client::tls::{Identity, Tls};
 use hyper::header::HeaderValue;
 
+use self::variables::Variables;
 use super::duration;
 use super::failure::Failure;
 use super::output::Output;
@@ -134,6 +137,12 @@ pub struct ConnectionArgs {
     /// own endpoints.
     #[arg(skip)]
     pub contexts: Option<PathBuf>,
+    /// Whether `--endpoints` or `--context` was passed.
+    #[arg(skip)]
+    pub(crate) cluster_from_flag: bool,
+    /// The environment to check before connecting.
+    #[arg(skip)]
+    pub(crate) variables: Variables,
 }
 
 impl ConnectionArgs {
@@ -142,6 +151,7 @@ impl ConnectionArgs {
     pub(crate) fn prefer_flags(&mut self, matches: &ArgMatches) {
         let is_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
         self.token_from_flag = is_flag("token");
+        self.cluster_from_flag = is_flag("endpoints") || is_flag("context");
         if is_flag("token_file") && !self.token_from_flag {
             self.token = None;
         }
@@ -165,8 +175,13 @@ impl ConnectionArgs {
 
     /// Creates a client from these options, and warns about insecure settings.
     ///
-    /// Returns [`Failure::Usage`] if the context does not exist or a file cannot be loaded.
+    /// Returns [`Failure::Usage`] if the environment is ambiguous, the context does not exist or a
+    /// file cannot be loaded.
     pub fn client(mut self, output: &mut Output<'_>) -> Result<Client, Failure> {
+        self.variables.check_names(output)?;
+        if !self.cluster_from_flag {
+            self.variables.check_selection(output)?;
+        }
         if self.token_from_flag {
             output.note(
                 "--token is visible to other users on this machine: use HEARTH_TOKEN or \
