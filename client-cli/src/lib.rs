@@ -4,6 +4,7 @@
 //! the result. [`support`] contains code shared by several subcommands.
 
 pub mod commands;
+mod etcdctl_hints;
 pub mod exit_report;
 pub mod support;
 mod sys;

@@ -12,6 +12,7 @@ use super::exit_report::ExitReport;
 use super::support::context_file::default_path;
 use crate::commands::Cli;
 use crate::commands::kv::Kv;
+use crate::etcdctl_hints::add_hint;
 use crate::support::connection::variables::Variables;
 use crate::support::output::Format;
 
@@ -39,7 +40,7 @@ where
     T: Into<OsString> + Clone,
 {
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
-    let matches = command.try_get_matches_from(&args)?;
+    let matches = command.try_get_matches_from(&args).map_err(|error| add_hint(error, &args))?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     cli.connection.prefer_flags(&matches);
     if let crate::commands::Command::Lock(lock) = &mut cli.command {

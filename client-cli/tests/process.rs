@@ -243,3 +243,18 @@ async fn variables_never_select_another_cluster_silently() {
         assert!(code == 0 || server.requests().is_empty(), "{variables}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recognises_the_etcd_port() {
+    let not_found = r#"{"code":5,"message":"This port serves the etcd v3 API under /v3/"}"#;
+    for (line, reply) in [
+        ("status", response(404, not_found)),
+        ("kv get k", response(404, not_found)),
+        ("kv put k v", response(404, not_found)),
+        ("health", response(200, "[+]serializable_read ok\nok\n")),
+    ] {
+        let (code, stdout, stderr) = run(&mut hearth_with(line, reply).await);
+        let text = format!("{stdout}{stderr}");
+        assert!(code == 1 && text.contains("serves the etcd API"), "{line}: {code}: {text}");
+    }
+}

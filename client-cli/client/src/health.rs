@@ -55,6 +55,10 @@ impl Client {
                 });
             }
         };
+        // An etcd port also serves /readyz, but with etcd's checks.
+        if checks.iter().any(|check| check.name == "serializable_read") {
+            return Err(Error::Api(Box::new(response.etcd_port_problem())));
+        }
         Ok(Health { healthy: response.status == 200, checks, cluster_id, latency })
     }
 }

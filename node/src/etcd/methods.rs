@@ -226,6 +226,7 @@ pub(super) fn unknown_method(transport: Transport, path: &str) -> Error {
         let message = format!("Hearth does not implement {path}. See `hearth --help`");
         return Error::new(Code::Unimplemented, message);
     }
+    // The client library recognises this port by the text.
     Error::new(
         Code::NotFound,
         format!("no endpoint at {path}. This port serves the etcd v3 API under /v3/"),

@@ -471,6 +471,9 @@ impl AttemptError {
                 }
                 Self::Rejected(Box::new(problem))
             }
+            None if response.is_from_etcd_port() => {
+                Self::Rejected(Box::new(response.etcd_port_problem()))
+            }
             // The response came from a proxy, which may have forwarded the request before failing.
             None if status >= 500 => {
                 Self::ResponseLost(format!("received status {status} without error details"))
@@ -576,6 +579,24 @@ impl HttpResponse {
         let is_text = self.content_type().starts_with("text/plain");
         (is_text && !text.is_empty() && text.len() <= BYTES_MAX && !text.contains(char::is_control))
             .then_some(text)
+    }
+
+    /// Returns whether this is the 404 of a node's etcd listener, or of etcd on its default port.
+    fn is_from_etcd_port(&self) -> bool {
+        const ETCD_PORT: u16 = 2379;
+        self.status == 404
+            && (self.endpoint.port() == ETCD_PORT
+                || String::from_utf8_lossy(&self.body).contains("serves the etcd v3 API"))
+    }
+
+    /// Builds the rejection for a request that was sent to an etcd port.
+    pub(crate) fn etcd_port_problem(&self) -> Problem {
+        let detail = format!(
+            "{} serves the etcd API. Use the HTTP port of a Hearth node (8080 by default), or use \
+             etcdctl",
+            self.endpoint
+        );
+        Problem { title: "Wrong port".to_owned(), detail, ..Problem::new(404, "") }
     }
 
     /// Builds an [`Error::Protocol`] for this response.
