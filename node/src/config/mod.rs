@@ -14,6 +14,7 @@ mod checks;
 pub(crate) mod descriptors;
 mod etcd_flags;
 mod file;
+mod help;
 mod memory;
 pub(crate) mod metrics;
 pub mod options;
@@ -162,6 +163,9 @@ fn parse_action(
     let mut sources = Sources::default();
     let matches = match command.clone().try_get_matches_from(&args) {
         Ok(matches) => matches,
+        Err(error) if error.kind() == ErrorKind::DisplayHelp && help::requests_summary(&args) => {
+            return Ok(Action::Print(help::SUMMARY.to_owned()));
+        }
         Err(error)
             if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) =>
         {

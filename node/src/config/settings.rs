@@ -15,6 +15,7 @@ use ipnet::IpNet;
 
 use crate::addresses::{parse_address, parse_host_name, parse_name, parse_network};
 use crate::backups::location::BackupLocation;
+use crate::config::help;
 use crate::config::values::{
     Bootstrap, InitialCluster, ToToml, Variable, parse_bool, parse_bootstrap, parse_duration,
     parse_log_level, parse_origin, parse_peer_address, parse_percent, parse_pool_size, parse_role,
@@ -60,6 +61,7 @@ macro_rules! keys {
             $(
                 $(#[$($field_attr)*])*
                 #[arg(long, env = variable_name(stringify!($key)))]
+                #[arg(help_heading = help::heading(stringify!($key)))]
                 pub $key: $type,
             )*
         }

@@ -606,6 +606,25 @@ fn help_and_version_are_not_errors() {
     }
 }
 
+#[test]
+fn short_help_fits_one_screen_and_agrees_with_grouped_help() {
+    let help = |args: &[&str]| match parse(&[], args) {
+        Ok(Action::Print(text)) => text,
+        other => panic!("{other:?}"),
+    };
+    let (short, long) = (help(&["-h"]), help(&["--help"]));
+    assert!(short.lines().count() < 24 && short.lines().all(|line| line.chars().count() <= 80));
+    for line in short.lines().filter(|line| line.starts_with("  ")) {
+        let name = line.split_whitespace().next().unwrap();
+        let default = line.find("[default").map_or("", |start| &line[start..]);
+        assert!(long.contains(&format!("  {name}")) && long.contains(default), "{line}");
+    }
+    for heading in ["Node", "Membership", "Security", "Storage", "etcd API"] {
+        assert!(long.contains(&format!("\n{heading}:\n")), "{heading}");
+    }
+    assert_ne!(help(&["dev", "-h"]), short);
+}
+
 /// Returns the word that follows `key` in `text`.
 fn value_of<'a>(text: &'a str, key: &str) -> &'a str {
     let (_, rest) = text.split_once(key).unwrap_or_else(|| panic!("no {key:?}"));
