@@ -4,6 +4,8 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::Base64;
+
 /// A newly opened session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -34,6 +36,26 @@ pub struct SessionInfo<'a> {
     pub keys: usize,
     /// The locks that the session holds or waits for.
     pub locks: Vec<Cow<'a, str>>,
+    /// Milliseconds until the session expires unless it is renewed. Present only with
+    /// `details=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_in_ms: Option<u64>,
+    /// The first 100 attached keys, in byte order. Present only with `details=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attached_keys: Option<Vec<AttachedKey<'a>>>,
+}
+
+/// A key that is attached to a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AttachedKey<'a> {
+    /// The key.
+    pub key: Cow<'a, str>,
+    /// The exact key in Base64. Present only if the key is not UTF-8, in which case `key` has
+    /// replacement characters and does not identify it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub key_base64: Option<Base64<Cow<'a, [u8]>>>,
 }
 
 /// A page of sessions, in ID order.

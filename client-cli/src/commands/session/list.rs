@@ -30,7 +30,7 @@ impl List {
 }
 
 fn row(session: SessionInfo) -> [String; 6] {
-    let SessionInfo { id, ttl_ms, name, owner, keys, locks } = session;
+    let SessionInfo { id, ttl_ms, name, owner, keys, locks, .. } = session;
     let ttl = format_ttl(Some(Duration::from_millis(ttl_ms)));
     [id.to_string(), name.into(), owner.into(), ttl, keys.to_string(), locks.join(", ")]
 }

@@ -256,7 +256,7 @@ fn page_memory_bytes(request: &RangeRequest, page: &RangePage) -> usize {
 }
 
 /// Returns an upper bound on the JSON size of a key or prefix, in an entry or as `next`.
-fn key_json_bytes(key: &Key) -> usize {
+pub(super) fn key_json_bytes(key: &Key) -> usize {
     // A replacement character adds at most two bytes per byte, and Base64 less than two. The
     // constant covers the padding, and the field name or the cursor's prefix.
     json_string_bytes(key) + key.as_binary().map_or(0, |key| 4 * key.len() + 32)

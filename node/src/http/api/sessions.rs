@@ -7,12 +7,14 @@ use axum::Json;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use hearth_api::encoding::Base64;
 use hearth_api::limits::SESSION_NAME_BYTES_MAX;
 use hearth_api::schema::TimeToLive;
-use hearth_api::sessions::{OpenedSession, SessionInfo, SessionPage};
-use hearth_raft::{Op, Rejection, Reply, SESSION_TTL_MS, State, Store};
+use hearth_api::sessions::{AttachedKey, OpenedSession, SessionInfo, SessionPage};
+use hearth_raft::{Key, KeyRange, Op, Rejection, Reply, SESSION_TTL_MS, State, Store};
 use utoipa::IntoParams;
 
+use crate::http::api::list::key_json_bytes;
 use crate::http::extract::RequestHead;
 use crate::http::extract::session::{not_found, parse_id};
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
@@ -22,6 +24,7 @@ use crate::http::response::{data_headers, json_string_bytes, take_page};
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
 use crate::request::problem::Problem;
+use crate::security::grant::Role;
 use crate::server::parameters::{Parameters, invalid_parameter, reject_query};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
@@ -30,6 +33,10 @@ const LIMIT_MAX: u64 = 1000;
 const LIMIT_DEFAULT: u64 = 100;
 /// Skipping this many sessions costs about as much as one write.
 const SESSIONS_PER_COST: u64 = 64;
+/// Maximum number of keys in the details of a session.
+const LISTED_KEYS_MAX: usize = 100;
+/// Upper bound on the JSON size of an attached key, without its name.
+const ATTACHED_KEY_JSON_BYTES: usize = 16;
 
 errors!(OpenErrors: InvalidParameter, InvalidHeader, LockLost, IdempotencyKeyReused,
     IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
@@ -64,6 +71,21 @@ pub(crate) struct ListQuery {
     limit: Option<u64>,
 }
 
+/// Query parameters for getting a session.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
+pub(crate) struct GetQuery {
+    /// Whether to return `expires_in_ms` and `attached_keys`. Requires read access to those keys.
+    #[param(default = false)]
+    details: Option<bool>,
+}
+
+/// Returns the first keys attached to a session, without its lock entries.
+fn listed_keys(view: &State, id: u64) -> impl Iterator<Item = &Key> {
+    view.attached_keys(id).filter(|key| !key.is_internal()).take(LISTED_KEYS_MAX)
+}
+
 fn session_info<'a>(view: &'a State, session: &hearth_raft::Session<'a>) -> SessionInfo<'a> {
     let locks: Vec<_> = view.locks_of_session(session.id).map(Into::into).collect();
     let keys = view.attached_key_count(session.id) - locks.len();
@@ -75,6 +97,8 @@ fn session_info<'a>(view: &'a State, session: &hearth_raft::Session<'a>) -> Sess
         owner: session.owner.into(),
         keys,
         locks,
+        expires_in_ms: None,
+        attached_keys: None,
     }
 }
 
@@ -186,21 +210,38 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
 /// Get a session
 #[utoipa::path(
     get, path = "/v1/sessions/{id}", tag = "sessions", operation_id = "session_get",
-    params(("id" = u64, Path, description = "The session ID")),
+    params(("id" = u64, Path, description = "The session ID"), GetQuery),
     responses((status = 200, description = "The session", body = SessionInfo<'static>), GetErrors),
 )]
 pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    reject_query(&uri)?;
+    let has_details = Parameters::parse(&uri, &["details"])?.flag("details")?;
     let id = path_session_id(&uri)?;
     let store = caller.store().await?;
+    // Ask the leader first, so that no view is held during the wait.
+    let time_left = if has_details { store.session_time_left(id).await? } else { None };
     let view = caller.linearizable_view().await?;
     let size_bytes = |view: &State| {
-        find_session(view, &caller, id)
-            .map_or(0, |session| session_size_bytes(&session_info(view, &session)))
+        let Ok(session) = find_session(view, &caller, id) else { return 0 };
+        let keys = listed_keys(view, id).take_while(|_| has_details);
+        session_size_bytes(&session_info(view, &session))
+            + keys.map(|key| ATTACHED_KEY_JSON_BYTES + key_json_bytes(key)).sum::<usize>()
     };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
-    let response = reservation
-        .into_response(&session_info(&view, &find_session(&view, &caller, id)?), Format::Json)?;
+    let mut info = session_info(&view, &find_session(&view, &caller, id)?);
+    if has_details {
+        let time_left = time_left.ok_or_else(|| not_found(id))?;
+        info.expires_in_ms = Some(u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX));
+        let mut keys = Vec::new();
+        for key in listed_keys(&view, id) {
+            caller.authorize_range(Role::Read, "details", &KeyRange::single(key))?;
+            keys.push(AttachedKey {
+                key: key.to_string_lossy(),
+                key_base64: key.as_binary().map(|key| Base64(key.into())),
+            });
+        }
+        info.attached_keys = Some(keys);
+    }
+    let response = reservation.into_response(&info, Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
