@@ -132,7 +132,7 @@ def keyboard(node, page):
 
 
 def narrow_window(node, page):
-    """no view overflows a narrow window"""
+    """neither a view nor the loaded API page overflows a narrow window"""
     node.put("w" * 300, "w" * 300)
     node.open_session("w" * 200)
     page.resize(360, 640)
@@ -141,13 +141,18 @@ def narrow_window(node, page):
         overflow = "({ scrollWidth, clientWidth }) => scrollWidth - clientWidth"
         ensure_equal("overflow", 0, page.run(f"() => ({overflow})(document.documentElement)"))
 
-    for view, text in ("Members", "ready"), ("Ages", "Append"), ("Locks", "www"):
+    for view, text in ("Members", "Latency"), ("Ages", "Append"), ("Locks", "www"):
         page.click(view)
         page.shows(text, "main")
         fits()
     page.go("keys", prefix="w", key="w" * 300)
     page.click("History")
     page.shows("created at revision")
+    fits()
+    page.load(f"{node.url}docs")
+    page.shows("/v1/kv", "#api")
+    ensure("Loading" not in page.text("#intro"), "the API page keeps its loading text")
+    page.run("() => document.querySelectorAll('details').forEach(it => (it.open = true))")
     fits()
 
 
