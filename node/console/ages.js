@@ -1,6 +1,8 @@
-// The Ages view: lists a name's ages and appends to them. Parameter: `name`.
+// The Ages view: lists a name's ages, appends to them, and offers the compute endpoints.
+// Parameter: `name`.
 
 import { getJson, isAddressable } from './api.js';
+import { renderCompute } from './compute.js';
 import { createTable, el, field, row, span, update } from './dom.js';
 import { formatCount, formatName, formatNumber, fromSingleLine, toSingleLine } from './format.js';
 import { link } from './page.js';
@@ -8,8 +10,20 @@ import { createWriter } from './writer.js';
 
 const SHOWN_AGES_MAX = 100;
 
+const renderIntroduction = () => [
+  el('h2', {}, 'Age lists'),
+  el(
+    'p',
+    {},
+    'Each name has a list of ages from 0 to 150. The lists are replicated to every node, and are ',
+    'separate from the keys. ',
+    [el('code', {}, 'PUT /age'), ' appends an age, and '],
+    [el('code', {}, 'GET /age/{name}'), ' lists the ages in the order of their appends.'],
+  ),
+];
+
 export function agesView(signal) {
-  const name = el('input', { name: 'name', required: true });
+  const name = el('input', { name: 'name', required: true, size: 14 });
   const age = el('input', { name: 'age', inputMode: 'numeric', size: 5 });
   const append = el('button', {}, 'Append');
   const inputs = row(field('Name', name), el('button', {}, 'List'), field('Age', age), append);
@@ -67,8 +81,9 @@ export function agesView(signal) {
     event.preventDefault();
     form.requestSubmit(append);
   };
+  const lists = el('section', {}, renderIntroduction(), form, writer.element, result);
   return {
-    element: el('div', {}, form, writer.element, result),
+    element: el('div', { className: 'halves' }, lists, renderCompute()),
     navigate(parameters) {
       linkedName = parameters.get('name') ?? '';
       name.value = toSingleLine(linkedName);

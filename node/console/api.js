@@ -17,7 +17,10 @@ export class ApiError extends Error {
   }
 }
 
-/** Returns the response's `headers` and its body as `text`, or throws an ApiError. */
+/**
+ * Returns the response's `headers` and its body as `text`, or throws an ApiError. A denied request
+ * also fires `accessdenied` on the window.
+ */
 export async function request(path, { token = getToken(), headers = {}, ...options } = {}) {
   let response, text;
   try {
@@ -34,6 +37,7 @@ export async function request(path, { token = getToken(), headers = {}, ...optio
     throw new ApiError('This node is not responding.', 0);
   }
   if (response.ok) return { headers: response.headers, text };
+  if ([401, 403].includes(response.status)) dispatchEvent(new Event('accessdenied'));
   const isProblem = response.headers.get('content-type') === 'application/problem+json';
   const problem = isProblem ? JSON.parse(text) : {};
   throw new ApiError(problem.detail ?? `HTTP status ${response.status}`, response.status, problem);
@@ -52,5 +56,5 @@ export async function getJson(path, parameters = {}) {
   return JSON.parse(text.replace(/"(session|next)":(\d+)/g, '"$1":"$2"'));
 }
 
-/** Browsers remove the path segments `.` and `..`, even if they are percent-encoded. */
-export const isAddressable = name => name !== '.' && name !== '..';
+/** Paths must be UTF-8, and browsers remove the segments `.` and `..`, even if percent-encoded. */
+export const isAddressable = name => name !== '.' && name !== '..' && name.isWellFormed();

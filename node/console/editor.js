@@ -11,10 +11,21 @@ import { formatBytes, formatContentType, formatExpiry, formatName } from './form
 import { renderHistory } from './history.js';
 import { deleteKey, putKey, readKey } from './kv.js';
 import { confirmDiscard, guard, poll, refreshNow } from './page.js';
-import { createValueField, equalBytes } from './value.js';
+import { createValueField, decodeText, equalBytes, findJsonError } from './value.js';
 import { createWriter } from './writer.js';
 
 const NEW_CONTENT_TYPE = 'text/plain; charset=utf-8';
+const JSON_TYPE = /^[^;]*[/+]json\s*(;|$)/i;
+
+/** Returns a warning if the draft is meant to be JSON but is not. etcd clients set no type. */
+function checkJson(stored, { bytes, contentType }) {
+  const isExpected =
+    JSON_TYPE.test(contentType) ||
+    /^[\s[]*\{\s*"/.test(decodeText(bytes) ?? '') ||
+    (stored && /^\s*[[{]/.test(decodeText(stored.bytes) ?? '') && !findJsonError(stored.bytes));
+  const error = isExpected && findJsonError(bytes);
+  return error && el('p', { className: 'bad' }, `Invalid JSON: ${error}`);
+}
 
 /** Creates the fields for a key's value, content type and expiry. */
 function createFields(key, stored, { onChange, onError }) {
@@ -34,17 +45,26 @@ function createFields(key, stored, { onChange, onError }) {
   const initialExpiry = expiry.value;
   expiry.oninput();
 
+  const warning = el('div', { className: 'json' });
+  const validate = () =>
+    update(warning, checkJson(stored, { bytes: value.get(), contentType: type.value }));
+  const oninput = () => {
+    validate();
+    onChange();
+  };
   const onUpload = file => {
     if (!stored && type.value === initialType) type.value = file.type;
-    onChange();
+    oninput();
   };
   const value = createValueField(key, { onUpload, onError });
   const initialBytes = stored?.bytes ?? new Uint8Array();
   value.set(initialBytes);
+  validate();
 
   const metadata = row(field('Content type', type), field('Expires', expiry), ttlField);
+  type.disabled = expiry.disabled = !isAddressable(key);
   return {
-    element: el('div', { oninput: onChange }, value.element, metadata),
+    element: el('div', { oninput }, value.element, warning, metadata),
     isEdited: () =>
       type.value !== initialType ||
       expiry.value !== initialExpiry ||
@@ -63,6 +83,7 @@ function renderChanges(stored, { bytes, contentType, expiry, ttl }) {
   const oldType = stored ? formatContentType(stored.content_type) : undefined;
   const oldExpiry = stored ? formatExpiry(stored) : undefined;
   return [
+    checkJson(stored, { bytes, contentType }),
     renderDiff(stored?.bytes, bytes),
     renderChange('Content type', oldType, formatContentType(contentType)),
     expiry === 'keep'
@@ -115,7 +136,7 @@ export function createEditor(signal, key, onClose) {
     };
     const cancel = () => {
       panel.replaceChildren();
-      controls.querySelector('textarea').focus();
+      controls.querySelector(':is(textarea, .hex):not([hidden])').focus();
     };
     const style = write.method === 'DELETE' ? 'danger' : 'primary';
     const buttons = row(button(label, submit, style), button('Cancel', cancel));
@@ -158,12 +179,15 @@ export function createEditor(signal, key, onClose) {
     });
     loaded = { stored, fields };
     const isWritable = isAddressable(key);
+    const readOnly = key.isWellFormed()
+      ? 'Browsers cannot write this key. Use another client.'
+      : 'This key is not UTF-8. Use the etcd API to change it.';
     const actions = row(
       isWritable && el('button', { className: 'primary' }, 'Save…'),
       isWritable && stored && button('Delete…', reviewDelete),
       stored && button('History', () => panel.replaceChildren(renderHistory(key, stored))),
       button('Reload', reload),
-      !isWritable && span('warn', 'Browsers cannot write this key. Use another client.'),
+      !isWritable && span('warn', readOnly),
     );
     controls.replaceChildren(fields.element, actions);
     controls.inert = false;

@@ -36,11 +36,15 @@ export const escapeInvisible = text =>
 /** Returns a key or name as it is, or quoted and escaped if it could be mistaken for another. */
 export function formatName(name) {
   const isPlain = escapeInvisible(name) === name && !/^[ "]| $|\t/.test(name);
-  return isPlain ? name : escapeInvisible(JSON.stringify(name));
+  if (isPlain && name.isWellFormed()) return name;
+  // Control characters and the bytes that `names.js` escapes are shown as `\xff`.
+  const shorten = (escape, byte) => (byte ? `\\x${byte}` : escape);
+  return escapeInvisible(JSON.stringify(name).replace(/\\(?:u(?:00|dc)(..)|.)/g, shorten));
 }
 
 /** Replaces line breaks with symbols, because an input or a prompt would remove them. */
-export const toSingleLine = name => name.replaceAll('\n', '␊').replaceAll('\r', '␍');
+export const toSingleLine = name =>
+  name.toWellFormed().replaceAll('\n', '␊').replaceAll('\r', '␍');
 
 /** Restores the line breaks in `text`, an edit of `toSingleLine(name)`, up to its first change. */
 export function fromSingleLine(text, name) {
@@ -49,12 +53,5 @@ export function fromSingleLine(text, name) {
   while (same < text.length && text[same] === shown[same]) same++;
   return name.slice(0, same) + text.slice(same);
 }
-
-/** Formats a key that is not UTF-8, given in base64. */
-export const formatBinaryName = base64 =>
-  atob(base64).replace(
-    /[^!-[\]-~]/g,
-    byte => `\\x${byte.charCodeAt(0).toString(16).padStart(2, '0')}`,
-  );
 
 export const formatContentType = type => (type ? formatName(type) : 'none');

@@ -2,12 +2,12 @@
 //
 // Parameters: `key` is the open key, `prefix` selects the list (by default the key's folder), and
 // `after` selects its page. A refresh reads one page, whatever the number of keys or writes.
+// `contains` lists search results instead. See `nameParameter` for names that are not UTF-8.
 
-import { getJson } from './api.js';
 import { button, createTable, el, pageLinks, row, span, update } from './dom.js';
 import { createEditor } from './editor.js';
+import { createFolderDeletion } from './folder.js';
 import {
-  formatBinaryName,
   formatBytes,
   formatCount,
   formatExpiry,
@@ -15,7 +15,9 @@ import {
   fromSingleLine,
   toSingleLine,
 } from './format.js';
-import { childController, confirmDiscard, link, poll } from './page.js';
+import { listKeys, searchKeys } from './kv.js';
+import { nameParameter, parseName } from './names.js';
+import { childController, confirmDiscard, findWarning, link, poll } from './page.js';
 
 const DELIMITER = '/';
 const PAGE_ROWS = 100;
@@ -24,13 +26,19 @@ const TYPING_DELAY_MS = 200;
 const folderOf = key => key.slice(0, key.lastIndexOf(DELIMITER) + 1);
 
 function parsePlace(parameters) {
-  const key = parameters.get('key') || null;
-  const prefix = parameters.get('prefix') ?? folderOf(key ?? '');
-  return { key, prefix, after: parameters.get('after') };
+  const key = parseName(parameters, 'key') || null;
+  const prefix = parseName(parameters, 'prefix') ?? folderOf(key ?? '');
+  const contains = parameters.get('contains') ?? '';
+  return { key, prefix, contains, after: parameters.get('after') };
 }
 
-const placeLink = ({ key, prefix, after }) =>
-  link('keys', { prefix: prefix === folderOf(key ?? '') ? null : prefix, after, key });
+const placeLink = ({ key, prefix, contains, after }) =>
+  link('keys', {
+    ...nameParameter('prefix', prefix === folderOf(key ?? '') ? null : prefix),
+    contains: contains || null,
+    after,
+    ...nameParameter('key', key),
+  });
 
 function renderBreadcrumbs(place) {
   const crumb = (text, prefix) =>
@@ -43,30 +51,20 @@ function renderBreadcrumbs(place) {
 
 function toRows({ prefixes, items }, place) {
   const folder = folderOf(place.prefix);
-  // A name that is not UTF-8 is listed with replacement characters, which may name another key.
-  const nameCell = (name, base64, target) =>
-    base64
-      ? span('name', formatBinaryName(base64), span('muted', ' (not UTF-8: use the etcd API)'))
-      : el(
-          'a',
-          { className: 'name', href: placeLink(target) },
-          formatName(name.slice(folder.length) || name),
-        );
-  const folderRows = prefixes.map(({ prefix, prefix_base64 }) => ({
-    id: JSON.stringify(['folder', prefix, prefix_base64]),
+  const nameCell = (name, target) => {
+    const text = formatName(name.slice(folder.length) || name);
+    return el('a', { className: 'name', href: placeLink(target) }, text);
+  };
+  const folderRows = prefixes.map(prefix => ({
+    id: `folder ${prefix}`,
     className: 'folder',
-    cells: [
-      nameCell(prefix, prefix_base64, { key: place.key, prefix }),
-      '',
-      span('muted', 'folder'),
-      '',
-    ],
+    cells: [nameCell(prefix, { key: place.key, prefix }), '', span('muted', 'folder'), ''],
   }));
   const keyRows = items.map(item => ({
-    id: JSON.stringify(['key', item.key, item.key_base64]),
-    className: item.key === place.key && !item.key_base64 ? 'selected' : '',
+    id: `key ${item.key}`,
+    className: item.key === place.key ? 'selected' : '',
     cells: [
-      nameCell(item.key, item.key_base64, { ...place, key: item.key }),
+      nameCell(item.key, { ...place, key: item.key }),
       item.revision,
       formatBytes(item.size),
       formatExpiry(item).replace('never', ''),
@@ -76,8 +74,8 @@ function toRows({ prefixes, items }, place) {
 }
 
 /** Creates the list for one prefix and page. `render` updates its links after the key changed. */
-function createList(signal, getPlace) {
-  const { prefix, after } = getPlace();
+function createList(signal, getPlace, { onSearchAgain, onDelete }) {
+  const { prefix, contains, after } = getPlace();
   const table = createTable('Keys', ['Key', 'Revision', 'Size', 'Expires'], 'No matching keys.');
   const breadcrumbs = el('nav', { className: 'breadcrumbs', ariaLabel: 'Folders' });
   const [pages, total] = [span('pages'), el('span', { className: 'muted', ariaLive: 'polite' })];
@@ -95,37 +93,81 @@ function createList(signal, getPlace) {
   async function count() {
     update(total, 'Counting…');
     try {
-      const { count, revision } = await getJson('/v1/kv', { prefix, limit: 1, count: true });
+      const { count, revision } = await listKeys(prefix, { limit: 1, count: true });
       update(total, `${formatCount(count, 'key')} at revision ${revision}`);
     } catch (error) {
       update(total, span('bad', error.message));
     }
   }
 
-  poll(signal, async () => {
-    page = await getJson('/v1/kv', { prefix, after, delimiter: DELIMITER, limit: PAGE_ROWS });
+  // A search reads many keys, so it is not refreshed either.
+  async function search() {
+    try {
+      page = await searchKeys(signal, prefix, contains, { after, limit: PAGE_ROWS });
+      const searched = formatCount(page.searched, 'key');
+      const rest = page.next !== null && ' The next page continues the search.';
+      update(total, `Found ${page.items.length} among ${searched}.`, rest);
+      render();
+    } catch (error) {
+      table.element.remove();
+      update(total, span('bad', error.message));
+    }
+  }
+
+  async function refresh() {
+    page = await listKeys(prefix, { after, delimiter: DELIMITER, limit: PAGE_ROWS });
     if (!signal.aborted) render();
-  });
-  const footer = row(button('Count keys', count), total, pages);
+  }
+
+  if (contains) search();
+  else poll(signal, refresh);
+  const prefixActions = prefix.isWellFormed() && [
+    prefix.endsWith(DELIMITER) && button('Delete folder…', () => onDelete(prefix)),
+    button('Count keys', count),
+  ];
+  // Search results offer no deletion, which would seem to apply only to the keys that were found.
+  const actions = contains ? button('Search again', onSearchAgain) : prefixActions;
+  const footer = row(actions, total, pages);
   return { element: el('div', {}, breadcrumbs, table.element, footer), render };
 }
 
 export function keysView(signal) {
   const search = el('input', { type: 'search', placeholder: 'Key prefix', ariaLabel: 'Prefix' });
+  const contains = el('input', { type: 'search', name: 'contains', placeholder: 'Name contains' });
+  contains.ariaLabel = contains.placeholder;
+  const deletionPane = el('div');
   const listPane = el('section', { ariaLabel: 'Key list', tabIndex: -1 });
   const editorPane = el('div', { className: 'editor-pane' });
   let place = {};
   let list, listController, editorController, typingTimer;
+  let deletionController = childController(signal);
 
   const go = changes => {
     location.hash = placeLink({ ...place, ...changes });
   };
 
+  function closeDeletion() {
+    if (deletionPane.contains(document.activeElement)) listPane.focus();
+    deletionController.abort();
+    deletionPane.replaceChildren();
+  }
+
+  function openDeletion(prefix) {
+    if (!confirmDiscard(deletionController.signal)) return;
+    closeDeletion();
+    deletionController = childController(signal);
+    deletionPane.append(createFolderDeletion(deletionController.signal, prefix, closeDeletion));
+    deletionPane.firstChild.focus();
+  }
+
   function openList() {
+    // A confirmation must not stay above another list, but a running deletion continues.
+    if (!findWarning(deletionController.signal)) closeDeletion();
     const hadFocus = listPane.contains(document.activeElement);
     listController?.abort();
     listController = childController(signal);
-    list = createList(listController.signal, () => place);
+    const actions = { onSearchAgain: openList, onDelete: openDeletion };
+    list = createList(listController.signal, () => place, actions);
     listPane.replaceChildren(list.element);
     if (hadFocus) listPane.focus();
   }
@@ -147,33 +189,36 @@ export function keysView(signal) {
   function show(next) {
     const previous = place;
     place = next;
-    if (place.prefix !== previous.prefix || place.after !== previous.after) openList();
+    if (['prefix', 'contains', 'after'].some(name => place[name] !== previous[name])) openList();
     if (place.key !== previous.key) openEditor();
     list.render();
   }
 
-  search.oninput = () => {
+  search.oninput = contains.oninput = () => {
     clearTimeout(typingTimer);
     typingTimer = setTimeout(() => {
       if (signal.aborted) return;
-      show({ key: place.key, prefix: fromSingleLine(search.value, place.prefix), after: null });
+      const prefix = fromSingleLine(search.value, place.prefix);
+      show({ key: place.key, prefix, contains: contains.value, after: null });
       history.replaceState(history.state, '', placeLink(place));
     }, TYPING_DELAY_MS);
   };
 
   const create = button('New key…', () => {
     const text = prompt('Name of the new key', search.value) ?? '';
-    const key = fromSingleLine(text, place.prefix).toWellFormed();
-    if (key) go({ key, prefix: folderOf(key), after: null });
+    const key = fromSingleLine(text, place.prefix);
+    if (key) go({ key, prefix: folderOf(key), contains: '', after: null });
   });
   const panes = el('div', { className: 'columns' }, listPane, editorPane);
   return {
-    element: el('div', {}, row(search, create), panes),
-    mayNavigate: parameters => parsePlace(parameters).key === place.key || confirmDiscard(),
+    element: el('div', {}, row(search, contains, create), deletionPane, panes),
+    mayNavigate: parameters =>
+      parsePlace(parameters).key === place.key || confirmDiscard(editorController?.signal),
     navigate(parameters) {
       clearTimeout(typingTimer);
       show(parsePlace(parameters));
       search.value = toSingleLine(place.prefix);
+      contains.value = place.contains;
     },
   };
 }

@@ -14,6 +14,7 @@ import { keysView } from './keys.js';
 import { locksView } from './locks.js';
 import { membersView } from './members.js';
 import { confirmDiscard, findWarning, poll, refreshNow, setOtherNodes } from './page.js';
+import { takeSample } from './samples.js';
 
 const VIEWS = { members: membersView, keys: keysView, ages: agesView, locks: locksView };
 
@@ -70,6 +71,8 @@ addEventListener('keydown', event => {
 
 const tokenForm = document.getElementById('token');
 tokenForm.elements[0].value = getToken();
+tokenForm.hidden = !getToken();
+addEventListener('accessdenied', () => (tokenForm.hidden = false));
 tokenForm.onsubmit = event => {
   event.preventDefault();
   setToken(tokenForm.elements[0].value.trim());
@@ -96,5 +99,6 @@ poll(new AbortController().signal, async () => {
   const leadership = leader === node ? 'leader' : leader ? `leader: ${leader}` : 'no leader';
   update(nodeStatus, `${node} (${leadership})`);
   document.title = `Hearth: ${node}`;
+  await takeSample(cluster);
   await current.showCluster?.(cluster);
 });

@@ -1,11 +1,13 @@
 // Converts between a value's bytes and the text in the editor, without changing unedited bytes.
 
+import { isAddressable } from './api.js';
 import { button, el, row, span, update } from './dom.js';
-import { formatBytes, formatNumber } from './format.js';
+import { formatBytes, formatCount, formatNumber } from './format.js';
 
 const VALUE_BYTES_MAX = 1.5 * 1024 * 1024;
-const PREVIEW_BYTES_MAX = 256;
+const HEX_BYTES_MAX = 64 * 1024;
 const BYTE_ORDER_MARK = '\ufeff';
+const narrowWindow = matchMedia('(max-width: 36rem)');
 
 export const equalBytes = (a, b) => a.length === b.length && a.every((byte, i) => byte === b[i]);
 
@@ -19,20 +21,43 @@ export function decodeText(bytes) {
   }
 }
 
-function hexPreview(bytes) {
-  const toHex = byte => byte.toString(16).padStart(2, '0');
-  const hex = Array.from(bytes.subarray(0, PREVIEW_BYTES_MAX), toHex).join(' ');
-  return bytes.length > PREVIEW_BYTES_MAX ? `${hex} …` : hex;
+/** Returns why the bytes are not JSON, or null if they are. */
+export function findJsonError(bytes) {
+  const text = decodeText(bytes);
+  if (text === null) return 'the value is binary';
+  try {
+    JSON.parse(text.replace(/^\ufeff/, ''));
+    return null;
+  } catch (error) {
+    return error.message;
+  }
+}
+
+/** Returns lines of an offset, bytes in hexadecimal, and the same bytes as ASCII. */
+function hexDump(bytes) {
+  const width = narrowWindow.matches ? 8 : 16;
+  const toHex = (number, digits) => number.toString(16).padStart(digits, '0');
+  const lines = [];
+  for (let offset = 0; offset < Math.min(bytes.length, HEX_BYTES_MAX); offset += width) {
+    const line = bytes.subarray(offset, offset + width);
+    const hex = Array.from(line, byte => toHex(byte, 2)).join(' ');
+    const text = String.fromCharCode(...line).replace(/[^ -~]/g, '.');
+    lines.push(`${toHex(offset, 4)}  ${hex.padEnd(3 * width)} ${text}`);
+  }
+  const more = bytes.length - HEX_BYTES_MAX;
+  if (more > 0) lines.push(`Download the value to see ${formatCount(more, 'more byte')}.`);
+  return lines.join('\n');
 }
 
 /**
- * Returns the `text` to show and a `note` about it. `encode` converts edited text back to bytes,
- * and is missing if that would be lossy: a textarea turns every CR and CRLF into LF.
+ * Returns the `text` to show, which is null for a binary value, and a `note` about it. `encode`
+ * converts edited text back to bytes, and is missing if that would be lossy: a textarea turns every
+ * CR and CRLF into LF.
  */
 function toEditable(bytes) {
   const decoded = decodeText(bytes);
   const readOnly = 'To change it, download it and upload a new file.';
-  if (decoded === null) return { text: hexPreview(bytes), note: `Binary value. ${readOnly}` };
+  if (decoded === null) return { text: null, note: `Binary value. ${readOnly}` };
   const mark = decoded.startsWith(BYTE_ORDER_MARK) ? BYTE_ORDER_MARK : '';
   const newline = decoded.includes('\r\n') ? '\r\n' : '\n';
   const text = decoded.slice(mark.length).replace(/\r\n?/g, '\n');
@@ -54,15 +79,30 @@ export const downloadButton = (key, getBytes) =>
 
 /** Creates the control for a value. `onUpload` receives each file after it has become the value. */
 export function createValueField(key, { onUpload, onError }) {
+  const isWritable = isAddressable(key);
   const textarea = el('textarea', { ariaLabel: 'Value', spellcheck: false });
   const picker = el('input', { type: 'file', hidden: true });
   const note = span('muted');
+  const hex = el('pre', { className: 'hex', tabIndex: 0 });
+  const toggle = button('', () => {
+    textarea.hidden = !textarea.hidden;
+    renderHex();
+  });
   let original, editable;
+
+  function renderHex() {
+    hex.hidden = !textarea.hidden;
+    hex.textContent = hex.hidden ? '' : hexDump(get());
+    toggle.textContent = hex.hidden ? 'Show hex' : 'Show text';
+  }
+  narrowWindow.onchange = renderHex;
 
   function set(bytes) {
     [original, editable] = [bytes, toEditable(bytes)];
-    Object.assign(textarea, { value: editable.text, readOnly: !editable.encode });
-    update(note, editable.note);
+    Object.assign(textarea, { value: editable.text, readOnly: !isWritable || !editable.encode });
+    update(note, isWritable && editable.note);
+    textarea.hidden = toggle.hidden = editable.text === null;
+    renderHex();
   }
   const isTyped = () => !textarea.readOnly && textarea.value !== editable.text;
   const get = () => (isTyped() ? editable.encode(textarea.value) : original);
@@ -85,8 +125,8 @@ export function createValueField(key, { onUpload, onError }) {
     onUpload(file);
   };
 
-  const upload = button('Upload…', () => picker.click());
+  const upload = isWritable && button('Upload…', () => picker.click());
   set(new Uint8Array());
-  const element = el('div', {}, textarea, row(upload, downloadButton(key, get), note), picker);
-  return { element, get, set };
+  const actions = row(upload, downloadButton(key, get), toggle, note);
+  return { element: el('div', {}, textarea, hex, actions, picker), get, set };
 }

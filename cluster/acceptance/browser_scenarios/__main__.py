@@ -7,10 +7,13 @@ import sys
 
 from etcd_scenarios.sandbox import Sandbox
 
-from . import browsing, editing, origins, outcomes, screenshots
+from . import browsing, editing, inspecting, origins, outcomes, screenshots
 from .chromium import Browser
 
-SCENARIOS = {"origins": origins, "editing": editing, "outcomes": outcomes, "browsing": browsing}
+SCENARIOS = {
+    "origins": origins, "editing": editing, "outcomes": outcomes, "browsing": browsing,
+    "inspecting": inspecting,
+}
 
 parser = argparse.ArgumentParser(prog=".ci/checks/browser", description=__doc__)
 parser.add_argument("names", nargs="*", metavar="SCENARIO", help=", ".join(SCENARIOS))

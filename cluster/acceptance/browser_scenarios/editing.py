@@ -1,7 +1,5 @@
 """The console's editor changes only what the user edited, and loses no edit without a prompt."""
 
-import base64
-
 from etcd_scenarios.sandbox import ensure, ensure_equal, wait_until
 
 from .node import Node
@@ -81,7 +79,7 @@ def text(sandbox, node, page):
     for index, value in enumerate([b"a\rb", b"a\r\nb\n", b"a\0b", b"caf\xe9"]):
         node.put(f"bytes/{index}", value)
         page.open_key(f"bytes/{index}")
-        page.type("textarea", "X")
+        ensure(page.run("() => document.querySelector('textarea').readOnly"), "an editable value")
         page.type("[name=type]", "a/b")
         page.save()
         ensure_equal("a read-only value", value, node.item(f"bytes/{index}")["value"])
@@ -105,10 +103,11 @@ def names(sandbox, node, page):
     page.click('" b "')
     page.until("the linked key", lambda: page.value() == "' b 'X")
 
-    node.etcd.call("POST", "/v3/kv/put", {"key": base64.b64encode(b"odd/\xff").decode()})
+    node.put_binary(b"odd/\xff", b"binary")
     page.go("keys", prefix="odd/")
-    page.shows("odd/\\xff (not UTF-8", ".keys")
-    ensure_equal("links", 1, page.run("() => document.querySelectorAll('.keys a').length"))
+    for label, value in (r'"\xff"', "binary"), ("\ufffd", ascii("odd/\ufffd")):
+        page.click(label)
+        page.until(f"the value of {label}", lambda: page.value() == value)
 
 
 def files(sandbox, node, page):

@@ -36,9 +36,10 @@ class Client:
         headers = content_type and {"content-type": content_type}
         return self.call("PUT", path, value, headers)["revision"]
 
-    def put_many(self, keys):
+    def put_many(self, keys, **fields):
+        put = {"op": "put", "text": "x", **fields}
         for start in range(0, len(keys), 1000):
-            puts = [{"op": "put", "key": key, "text": "x"} for key in keys[start : start + 1000]]
+            puts = [put | {"key": key} for key in keys[start : start + 1000]]
             results = self.call("POST", "/v1/batch", {"operations": puts})["results"]
             ensure(all(result["status"] < 300 for result in results), f"batch: {results[0]}")
 
@@ -68,3 +69,8 @@ class Node(Client):
             "--compute-local-program-pool", "0", *flags,
         )
         wait_until(f"{name} to be ready", lambda: self.request("GET", "/readyz")[0] == 200)
+
+    def put_binary(self, key, value, lease=0):
+        """Writes a key that need not be UTF-8, which only the etcd API accepts."""
+        key, value = (base64.b64encode(data).decode() for data in (key, value))
+        self.etcd.call("POST", "/v3/kv/put", {"key": key, "value": value, "lease": str(lease)})

@@ -1,17 +1,28 @@
 """Screenshots of every screen of the console, on a three-node cluster with sample data."""
 
 import base64
+import json
+import math
+import time
 
 from etcd_scenarios.cluster import Cluster
 
 from .node import Client
 from .outcomes import ATTEMPTS, drop
 
+CHART_SECONDS = 56
+SETTINGS = {"currency": "EUR", "timeout_ms": 2500, "retries": 3, "providers": ["card", "sepa"]}
+
 
 def add_sample_data(node):
     sessions = {name: node.open_session(name) for name in ("report-1", "report-2", "web-1")}
     for value in "hello\n", "good morning\n", "good morning\nand good luck\n":
         node.put("config/motto", value, "text/plain")
+    node.put("config/checkout.json", json.dumps(SETTINGS, indent=2), "application/json")
+    for name in "billing", "gateway", "mailer", "search":
+        node.put(f"config/{name}.json", json.dumps({"host": f"{name}.internal"}))
+        node.put_many([f"services/{name}/10.0.0.{host}" for host in range(11, 15)])
+    node.put("services/web/10.0.0.7", "up", session=sessions["web-1"])
     node.put("config/logo.png", b"\x89PNG\r\n\x1a\n" + bytes(range(256)) * 20, "image/png")
     node.put("config/maintenance", "on", "text/plain", ttl="45m")
     node.put("config/owner", "web-1", "text/plain", session=sessions["web-1"])
@@ -21,6 +32,15 @@ def add_sample_data(node):
         node.request("PUT", f"/v1/locks/nightly?session={sessions[name]}&wait=10ms&keep=true")
     for age in 36, 41, 29:
         node.call("PUT", "/age", {"name": "Ada", "age": age})
+
+
+def send_traffic(node, page):
+    """Fills the charts with a varying load."""
+    while (seconds := page.run("() => performance.now()") / 1000) < CHART_SECONDS:
+        node.put(f"orders/{int(seconds * 1000)}", "paid")
+        for _ in range(int(12 + 8 * math.sin(seconds / 5))):
+            node.request("GET", "/v1/kv/config/motto")
+        time.sleep(0.03)
 
 
 def save(sandbox, browser, directory):
@@ -35,24 +55,47 @@ def save(sandbox, browser, directory):
             page.resize(width, height if width > 390 else 1100)
             features = [{"name": "prefers-color-scheme", "value": scheme}]
             page.call("Emulation.setEmulatedMedia", features=features)
+            page.run("() => new Promise(requestAnimationFrame)")
             image = base64.b64decode(page.call("Page.captureScreenshot")["data"])
             (directory / f"console-{name}{suffix}.png").write_bytes(image)
 
-    capture("members", "requests/s on this node", 350)
-    page.go("ages", name="Ada")
-    capture("ages", "3 ages", 400)
+    send_traffic(node, page)
+    capture("members", "requests/s on this node", 590)
+    page.load(f"{node.url}docs")
+    page.shows("/v1/kv")
+    page.run("() => { document.querySelector('details').open = true }")
+    capture("api", "Responses")
+    page.load(f"{node.url}#ages?name=Ada")
+    page.click("Compute a sum")
+    page.click("Run the program")
+    capture("ages", "Exit status", 480)
     page.click("Locks")
-    capture("locks", "report-2", 460)
+    page.click("web-1")
+    capture("locks", "Expires in", 680)
     page.click("Keys")
     capture("folders", "greeting", 400)
+    page.go("keys", contains="search")
+    capture("search", "Found", 450)
+    page.go("keys", prefix="services/")
+    page.click("Delete folder…")
+    capture("delete-folder", "subfolders")
+    key = base64.b64encode(b"index/\x01\xfe").decode()
+    Client(cluster.endpoints[0]).call("POST", "/v3/kv/put", {"key": key, "value": key})
+    page.go("keys", key_base64=key)
+    capture("binary-key", "not UTF-8", 560)
     page.open_key("config/logo.png")
     capture("binary", "Binary value")
     page.open_key("config/motto")
     page.click("History")
     capture("history", "created at revision", 1100)
-    page.type("textarea", "good morning\nand a good day\n", replace=True)
+    page.open_key("config/checkout.json")
+    edited = json.dumps(SETTINGS | {"retries": 5}, indent=2)
+    page.type("textarea", edited.replace("5,", "5"), replace=True)
     page.click("Save…")
-    capture("keys", "+ and a good day", 770)
+    capture("invalid-json", "Invalid JSON", 900)
+    page.type("textarea", edited, replace=True)
+    page.click("Save…")
+    capture("keys", "Review the changes", 830)
     page.intercept("*/v1/kv/*", "Request")
     page.click("Write this")
     for _ in range(ATTEMPTS):

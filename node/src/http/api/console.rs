@@ -30,10 +30,13 @@ macro_rules! embed {
 const FILES: &[(&str, &str)] = embed![
     "ages.js",
     "api.js",
+    "chart.js",
+    "compute.js",
     "console.css",
     "diff.js",
     "dom.js",
     "editor.js",
+    "folder.js",
     "format.js",
     "history.js",
     "keys.js",
@@ -41,7 +44,9 @@ const FILES: &[(&str, &str)] = embed![
     "locks.js",
     "main.js",
     "members.js",
+    "names.js",
     "page.js",
+    "samples.js",
     "value.js",
     "writer.js",
 ];

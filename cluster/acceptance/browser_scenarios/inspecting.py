@@ -1,0 +1,211 @@
+"""The console's tools for real data: validation, search, folder deletion, sessions and charts."""
+
+import base64
+import json
+
+from etcd_scenarios.sandbox import ensure, ensure_equal
+
+from .browsing import PAGE_ROWS, shows_rows
+from .node import Node
+from .outcomes import drop
+
+TXN_KEYS = 128
+
+
+def check(sandbox, browser):
+    lock = f"VERY_IMPORTANT_LOCK={sandbox.write('program.lock', '')}"
+    node = Node(sandbox, "inspecting", "--compute-local-program-env", lock)
+    page = browser.open(f"{node.url}#keys")
+    for step in (
+        invalid_json, hex_view, binary_keys, search, folder_delete, folder_conflicts, sessions,
+        compute, charts,
+    ):
+        step(node, page)
+        ensure(not page.errors, f"{step.__name__}: {page.errors}")
+        sandbox.passed(step.__doc__)
+
+
+def keys(node, prefix):
+    return [item["key"] for item in node.call("GET", f"/v1/kv?prefix={prefix}&limit=1000")["items"]]
+
+
+def invalid_json(node, page):
+    """invalid JSON is shown while typing and in the review, and other text is not"""
+    for key, value, content_type, is_json in [
+        ("typed", "1", "application/ld+json; charset=utf-8", True),
+        ("array", "[1]", None, True),
+        ("broken", '{"a": ', None, True),
+        ("ini", "[section]", None, False),
+    ]:
+        node.put(key, value, content_type)
+        page.open_key(key)
+        ensure_equal(f"a warning for {key}", key == "broken", bool(page.text(".json")))
+        page.type("textarea", ",")
+        page.click("Save…")
+        for selector in ".json", ".review":
+            ensure_equal(f"{selector} of {key}", is_json, "Invalid JSON" in page.text(selector))
+        page.type("textarea", "{}", replace=True)
+        ensure_equal("the warning after a correction", "", page.text(".json"))
+        page.save()
+
+
+def hex_view(node, page):
+    """the hex view has offsets and a text column, is bounded, and keeps an edit"""
+    node.put("blob", b"\0" * 16 + b"Hi\xff" + b"\0" * 65536)
+    page.open_key("blob")
+    page.shows(f"0010  48 69 ff{' 00' * 13}  Hi{'.' * 14}\n", ".hex")
+    page.shows("19 more bytes", ".hex")
+    page.open_key("new")
+    page.type("textarea", "é")
+    page.click("Show hex")
+    page.shows("0000  c3 a9", ".hex")
+    page.click("Show text")
+    page.save()
+    ensure_equal("the value", "é".encode(), node.item("new")["value"])
+
+
+def binary_keys(node, page):
+    """keys and folders that are not UTF-8 open read-only, with links and history"""
+    names = [b"\0\xff", b"bin/\xc3", b"bin/\xc3\xa9\xff", b"bin/\xfe/", b"bin/\xfe/a", b"bin/\xff"]
+    for name in names:
+        node.put_binary(name, name.hex().encode())
+    for name in names:
+        page.go("keys", key_base64=base64.b64encode(name))
+        page.until(f"the value of {name}", lambda: page.value() == name.hex())
+    shows_rows(page, [r'"\xfe/"', r'"\xc3"', r'"é\xff"', r'"\xff"'])
+    page.click(r'"\xfe/"')
+    shows_rows(page, [r'"bin/\xfe/"', "a"])
+    node.put_binary(b"bin/\xfe/a", b"new")
+    page.click("a")
+    page.until("the value", lambda: page.value() == "new")
+    ensure(not any(map(page.offers, ["Save…", "Delete…", "Delete folder…"])), "a write is offered")
+    page.click("History")
+    page.shows(f"- {names[4].hex()}\n+ new", ".history")
+    page.go("keys", key_base64=base64.b64encode(b"bin/\xfd"))
+    page.shows("does not exist", ".summary")
+    page.go("keys", key_base64="!")
+    page.shows("bin/", ".keys")
+
+
+def search(node, page):
+    """a search finds text within names, across folders and pages"""
+    names = [f"{number:05}/Name" for number in range(10_001)]
+    node.put_many([f"users/{name}" for name in names])
+    page.go("keys", prefix="users/")
+    page.type("[name=contains]", "00/nA")
+    shows_rows(page, names[::100][:PAGE_ROWS])
+    ensure(not page.offers("Delete folder…"), "search results offer a deletion")
+    page.click("Next page")
+    shows_rows(page, names[-1:])
+
+
+def review_deletion(page, prefix, text):
+    page.go("keys", prefix=prefix)
+    page.shows(prefix, ".breadcrumbs")
+    page.click("Delete folder…")
+    page.shows(text, ".review")
+
+
+def folder_delete(node, page):
+    """a folder delete removes only the confirmed keys, even if a response is lost"""
+    review_deletion(page, "users/", "it has 10,001 keys; the console's limit is 10,000")
+    review_deletion(page, "bin/", "is not UTF-8")
+    node.put_many(["old", "older/a", *(f"old/{number:04}/a" for number in range(1100))])
+    review_deletion(page, "old/", "1,100 keys")
+    page.click("Cancel")
+    review_deletion(page, "old/", "1,100 keys")
+    node.put("old/0500/late", "x")
+    page.intercept("*/v1/txn", "Response")
+    page.click("Delete 1,100 keys")
+    drop(page)
+    page.stop_intercepting()
+    page.says("Deleted 1,100 keys.")
+    ensure_equal("the remaining keys", ["old", "old/0500/late", "older/a"], keys(node, "old"))
+
+
+def folder_conflicts(node, page):
+    """a folder delete stops at a changed key, and its confirmation ends with the folder's list"""
+    names = [f"busy/{number:03}" for number in range(300)]
+    node.put_many(names)
+    review_deletion(page, "busy/", "300 keys")
+    page.click("All keys")
+    page.until("the confirmation to close", lambda: not page.text(".review"))
+    review_deletion(page, "busy/", "300 keys")
+    node.put(names[TXN_KEYS + 1], "changed")
+    page.click("Delete 300 keys")
+    page.says("Stopped: a key has changed")
+    page.shows(f"{TXN_KEYS} of 300 keys", ".review")
+    ensure_equal("the remaining keys", names[TXN_KEYS:], keys(node, "busy/"))
+
+
+def sessions(node, page):
+    """holders differ from waiters, and a session shows its remaining time and keys"""
+    holder, waiter = node.open_session("first"), node.open_session("second")
+    node.call("PUT", f"/v1/locks/job?session={holder}")
+    node.request("PUT", f"/v1/locks/job?session={waiter}&wait=10ms&keep=true")
+    node.put_binary(b"a\xff", b"attached", lease=holder)
+    node.put_many([f"jobs/{number}" for number in range(100)], session=holder)
+    page.click("Locks")
+    page.shows("holds job", ".sessions tbody tr:first-child")
+    page.shows("waits for job", ".sessions tbody tr:last-child")
+    page.shows("1. second", ".locks td:last-child")
+    page.click("first")
+    page.wait("() => /Expires in (59|60) min/.test(document.body.innerText)")
+    page.shows("Showing 100 of 101 keys", ".session")
+    page.click(r'"a\xff"')
+    page.until("the attached key", lambda: page.value() == "attached")
+    page.go("locks", session=waiter)
+    page.shows("No keys.", ".session")
+    page.click("Close…", reply=True)
+    page.shows("expired or was closed", ".session")
+
+
+def compute(node, page):
+    """the Ages view calls the compute endpoints, and no token is requested without a need"""
+    page.click("Ages")
+    page.click("Compute a sum")
+    page.click("Run the program")
+    page.wait(r"() => /Sum [45],\d{3},\d{3} .*Exit status \d+ /s.test(document.body.innerText)")
+    ensure(not page.offers("Use token"), "the token box is shown without authentication")
+
+
+def charts(node, page):
+    """the charts show the rate, latency and lag of the last five minutes, with gaps"""
+    # The page gets a clock that the test sets, and metrics that grow by 100 requests per second.
+    script = """
+      window.seconds = 0;
+      performance.now = () => 1000 * seconds;
+      const realFetch = fetch;
+      window.fetch = async (path, options) => {
+        if (path === '/v1/cluster') return Response.json(CLUSTER);
+        if (path !== '/metrics') return realFetch(path, options);
+        const text = () => [
+          `hearth_http_requests_total{status="200"} ${100 * seconds}`,
+          `hearth_http_request_duration_seconds_bucket{le="0.002"} 0`,
+          `hearth_http_request_duration_seconds_bucket{le="0.004"} ${100 * seconds}`,
+        ].join('\\n');
+        return { ok: true, text };
+      };"""
+    cluster = node.call("GET", "/v1/cluster")
+    cluster["members"][0]["lag"] = 42
+    source = script.replace("CLUSTER", json.dumps(cluster))
+    page.call("Page.addScriptToEvaluateOnNewDocument", source=source)
+    page.load(node.url)
+    page.shows(f"{cluster['node']} 42", ".charts")
+    # Samples the given times, and returns the number of samples, the legends and the lines.
+    count, text, lines = page.run(
+        """async (cluster, times) => {
+          const { samples, takeSample } = await import('/console/samples.js');
+          const view = (await import('/console/members.js')).membersView();
+          for (seconds of times) await takeSample(cluster);
+          window.fetch = async () => ({ ok: true, text: () => '' });
+          await view.showCluster(cluster);
+          const lines = [...view.element.querySelectorAll('path.series-0')];
+          return [samples.length, view.element.textContent, lines.map(it => it.getAttribute('d'))];
+        }""",
+        cluster, [*range(10, 201, 10), *range(300, 401, 10)],
+    )
+    ensure_equal("the samples of five minutes", 22, count)
+    for shown in "all 100", "p50 3p99 3.98", "5 min ago":
+        ensure(shown in text, f"{shown!r} is not in {text!r}")
+    ensure_equal("the parts of each line", [2, 2, 2], [line.count("M") for line in lines])
