@@ -41,7 +41,7 @@ pub struct Cluster {
     /// The admin token, if the nodes require authentication.
     token: Option<&'static str>,
     /// Whether the nodes serve the etcd API.
-    etcd_api: bool,
+    pub(crate) etcd_api: bool,
     /// Whether waiting for a node fails once it has found corrupt data at startup. A crash must not
     /// cause any, and the node's own repair would hide it.
     pub(crate) forbids_corruption: bool,

@@ -1,12 +1,15 @@
 //! Clients that send requests to any ready node over keep-alive connections, as a load balancer
-//! would. Requests are never retried, so every failure is visible.
+//! would. Requests are never retried, so every failure is visible. If the cluster serves the etcd
+//! API, each client reads through one API what it wrote through the other.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use hearth_etcd::proto::{PutRequest, RangeRequest};
 use hearth_workload::load::http1::Connection;
 use hearth_workload::load::{Requester, http1};
 use tokio::task::JoinSet;
@@ -20,8 +23,20 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which a node counts as ready after a probe is sent. It is shorter than the node's
 /// shutdown delay, because this process may stall and probe too late.
 const READINESS_TTL: Duration = Duration::from_secs(1);
-/// Timeout for [`BalancedLoad::wait_for_successes`].
+/// Timeout for a gRPC call, and for [`BalancedLoad::wait_for_successes`].
 const RESPONSES_TIMEOUT: Duration = Duration::from_secs(60);
+/// At this size, the feature level and the number of keys decide whether a value stays in memory.
+const VALUE_BYTES: usize = 200;
+
+/// A put creates a key, and a get verifies the client's latest put.
+#[derive(Clone, Copy, Debug)]
+enum Operation {
+    HttpPut,
+    HttpGet,
+    EtcdPut,
+    EtcdGet,
+    Cpu,
+}
 
 /// Load-balanced clients that run until they are stopped or a request fails.
 pub struct BalancedLoad {
@@ -34,6 +49,8 @@ pub struct BalancedLoad {
 struct SharedState {
     started: Instant,
     nodes: Vec<Backend>,
+    /// The sequence that each client repeats.
+    operations: Vec<Operation>,
     successes: AtomicU64,
     closed_connections: AtomicU64,
 }
@@ -41,6 +58,7 @@ struct SharedState {
 /// The load balancer's view of a node.
 struct Backend {
     http: SocketAddr,
+    etcd: SocketAddr,
     /// Time until which the node counts as ready, in milliseconds since the load started.
     ready_until_ms: AtomicU64,
     /// Number of failed readiness probes. A connection opened before a failed probe may be dead.
@@ -58,14 +76,22 @@ impl BalancedLoad {
     /// Starts `clients` clients that send requests to the nodes of `cluster`.
     #[must_use]
     pub fn start(cluster: &Cluster, clients: usize) -> Self {
+        use Operation::{Cpu, EtcdGet, EtcdPut, HttpGet, HttpPut};
+        let operations = if cluster.etcd_api {
+            vec![HttpPut, EtcdGet, EtcdPut, HttpGet, Cpu]
+        } else {
+            vec![HttpPut, HttpGet, Cpu]
+        };
         let nodes = cluster.nodes().iter().map(|node| Backend {
             http: node.http,
+            etcd: node.etcd_address(),
             ready_until_ms: AtomicU64::default(),
             outages: AtomicU64::default(),
         });
         let shared = Arc::new(SharedState {
             started: Instant::now(),
             nodes: nodes.collect(),
+            operations,
             successes: AtomicU64::default(),
             closed_connections: AtomicU64::default(),
         });
@@ -74,7 +100,8 @@ impl BalancedLoad {
         let clients = (0..clients).map(|id| BalancedClient {
             id,
             sent: 0,
-            connections: shared.nodes.iter().map(|_| None).collect(),
+            puts: 0,
+            connections: shared.nodes.iter().map(|_| Connections::default()).collect(),
             shared: Arc::clone(&shared),
             last_result: Ok(()),
         });
@@ -108,13 +135,17 @@ impl BalancedLoad {
         .await
     }
 
-    /// Stops the clients and returns the number of successful requests.
+    /// Stops the clients and returns the keys and values that they wrote.
     ///
     /// # Errors
     /// Returns the error of the first failed request.
-    pub async fn stop(mut self) -> Result<u64> {
-        self.clients.stop().await?.into_iter().try_for_each(|client| client.last_result)?;
-        Ok(self.successes())
+    pub async fn stop(mut self) -> Result<BTreeMap<String, String>> {
+        let mut written = BTreeMap::new();
+        for client in self.clients.stop().await? {
+            written.extend((1..=client.puts).map(|put| client.key_and_value(put)));
+            client.last_result?;
+        }
+        Ok(written)
     }
 }
 
@@ -140,10 +171,20 @@ async fn probe_readiness(shared: Arc<SharedState>, i: usize) {
 struct BalancedClient {
     id: usize,
     sent: usize,
-    /// Per node: its outage count when the connection was last used, and the connection.
-    connections: Vec<Option<(u64, Connection)>>,
+    puts: usize,
+    /// Indexed by node.
+    connections: Vec<Connections>,
     shared: Arc<SharedState>,
     last_result: Result<()>,
+}
+
+/// A client's idle connections to one node.
+#[derive(Default)]
+struct Connections {
+    /// The node's outage count when they were last used.
+    outages: u64,
+    http: Option<Connection>,
+    etcd: Option<hearth_etcd::Client>,
 }
 
 impl Requester for BalancedClient {
@@ -159,9 +200,15 @@ impl Requester for BalancedClient {
 }
 
 impl BalancedClient {
+    fn key_and_value(&self, put: usize) -> (String, String) {
+        let key = format!("balanced/{}/{put}", self.id);
+        let value = format!("{key:-<VALUE_BYTES$}");
+        (key, value)
+    }
+
     async fn send(&mut self) -> Result<()> {
         let (client, number, shared) = (self.id, self.sent, &self.shared);
-        let (nodes, connections) = (&shared.nodes, &mut self.connections);
+        let nodes = &shared.nodes;
         let started = Instant::now();
         let i = loop {
             let now_ms = shared.elapsed_ms_at(Instant::now());
@@ -174,41 +221,74 @@ impl BalancedClient {
             ensure!(started.elapsed() < READY_TIMEOUT, "no node was ready for {READY_TIMEOUT:?}");
             tokio::time::sleep(PROBE_INTERVAL / 10).await;
         };
-        let path = format!("/v1/kv/balanced/{client}");
-        let request = match number % 3 {
-            0 => http1::put(&path, &number.to_string()),
-            1 => http1::get(&path),
-            _ => http1::get("/cpu"),
-        };
+        let operation = shared.operations[number % shared.operations.len()];
         let outages = nodes[i].outages.load(Ordering::Relaxed);
-        // Like a load balancer, discard the connection if the server has been down.
-        let reusable = connections[i].take().filter(|(before, _)| *before == outages);
-        let is_reused = reusable.is_some();
-        let exchange = async {
-            let mut connection = match reusable {
-                Some((_, connection)) => connection,
-                None => Connection::open(nodes[i].http).await?,
-            };
-            let response = connection.send(&request).await?;
-            let is_success = (200..300).contains(&response.status);
-            ensure!(
-                is_success,
-                "status {}: {}",
-                response.status,
-                String::from_utf8_lossy(connection.body())
-            );
-            Ok((connection, response.closes_connection))
-        };
-        let describe_request = || {
-            format!("client {client}, request {number} to node {i}, reused connection: {is_reused}")
-        };
-        let (connection, closes) = exchange.await.with_context(describe_request)?;
-        shared.successes.fetch_add(1, Ordering::Relaxed);
-        if closes {
-            shared.closed_connections.fetch_add(1, Ordering::Relaxed);
-        } else {
-            connections[i] = Some((outages, connection));
+        // Like a load balancer, discard the connections if the server has been down.
+        if self.connections[i].outages != outages {
+            self.connections[i] = Connections { outages, ..Connections::default() };
+        }
+        self.perform(operation, i).await.with_context(|| {
+            format!("client {client}, request {number} ({operation:?}) to n{}", i + 1)
+        })?;
+        self.shared.successes.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn perform(&mut self, operation: Operation, i: usize) -> Result<()> {
+        self.puts += usize::from(matches!(operation, Operation::HttpPut | Operation::EtcdPut));
+        let (key, value) = self.key_and_value(self.puts);
+        let path = format!("/v1/kv/{key}");
+        match operation {
+            Operation::HttpPut => {
+                self.send_http(i, &http1::put(&path, &value)).await?;
+            }
+            Operation::HttpGet => {
+                let found = self.send_http(i, &http1::get(&path)).await?;
+                ensure!(found == value, "expected {value}, found {found}");
+            }
+            Operation::EtcdPut => {
+                let put = PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+                let client = self.etcd_client(i).await?;
+                tokio::time::timeout(RESPONSES_TIMEOUT, client.put(put)).await??;
+            }
+            Operation::EtcdGet => {
+                let range = RangeRequest { key: key.into(), ..Default::default() };
+                let client = self.etcd_client(i).await?;
+                let found = tokio::time::timeout(RESPONSES_TIMEOUT, client.range(range)).await??;
+                let is_equal = found.kvs.first().is_some_and(|kv| kv.value == value);
+                ensure!(is_equal, "expected {value}, found {found:?}");
+            }
+            Operation::Cpu => {
+                self.send_http(i, &http1::get("/cpu")).await?;
+            }
         }
         Ok(())
+    }
+
+    async fn etcd_client(&mut self, i: usize) -> Result<hearth_etcd::Client> {
+        if let Some(client) = &self.connections[i].etcd {
+            return Ok(client.clone());
+        }
+        let address = self.shared.nodes[i].etcd.to_string();
+        let client = hearth_etcd::Client::connect(&address, None).await?;
+        self.connections[i].etcd = Some(client.clone());
+        Ok(client)
+    }
+
+    /// Returns the body of a successful response.
+    async fn send_http(&mut self, i: usize, request: &[u8]) -> Result<String> {
+        let (mut connection, kind) = match self.connections[i].http.take() {
+            Some(connection) => (connection, "reused connection"),
+            None => (Connection::open(self.shared.nodes[i].http).await?, "new connection"),
+        };
+        let response = connection.send(request).await.context(kind)?;
+        let body = String::from_utf8_lossy(connection.body()).into_owned();
+        ensure!((200..300).contains(&response.status), "status {}: {body}", response.status);
+        if response.closes_connection {
+            self.shared.closed_connections.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.connections[i].http = Some(connection);
+        }
+        Ok(body)
     }
 }

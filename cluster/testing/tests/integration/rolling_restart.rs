@@ -33,7 +33,7 @@ async fn rolling_restart_causes_no_failed_requests() {
         cluster.restart(leader).await.unwrap();
         if clients.successes() == before {
             // A client stops at its first failure, which is then the cause.
-            panic!("no request succeeded: {:?}", clients.stop().await);
+            panic!("no request succeeded: {:?}", clients.stop().await.err());
         }
     }
     let closed = clients.closed_connections();

@@ -5,14 +5,18 @@
 //! .ci/checks/upgrade
 //! ```
 //!
-//! Clients write and read through any node whose `/readyz` succeeds, as they would behind a load
-//! balancer. The nodes are restarted one at a time with the other release, and no request may fail.
-//! After the rollback, all nodes are upgraded again. If this build has a newer feature level, the
-//! cluster is raised to it, and the previous release must then refuse to start.
+//! Clients write and read through both APIs of any node whose `/readyz` succeeds, as they would
+//! behind a load balancer. The nodes are restarted one at a time with the other release, and no
+//! request may fail. After the rollback, all nodes are upgraded again, the upgrade is committed,
+//! and they are restarted once more. Every node must then have exactly the acknowledged data. If
+//! the feature level has changed, the previous release must refuse to start.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use hearth_etcd::Client;
+use hearth_etcd::proto::{PutRequest, RangeRequest, RequestOp, TxnRequest, TxnRequestOp};
 use hearth_testing::load::balanced::BalancedLoad;
 use hearth_testing::{Cluster, Options};
 use hyper::Method;
@@ -22,6 +26,12 @@ use hyper::Method;
 const SHUTDOWN_DELAY: &str = "2s";
 /// Minimum number of requests between two restarts.
 const REQUESTS_BETWEEN_RESTARTS: u64 = 200;
+/// From 40,000 keys on, feature level 8 stores values of 65 to 512 bytes differently from level 7.
+const INITIAL_KEYS: usize = 45_000;
+/// Sizes at both ends of that range, within it and above it.
+const VALUE_BYTES: [usize; 4] = [65, 200, 512, 513];
+/// Number of keys per transaction and per page.
+const BATCH_KEYS: u8 = 100;
 
 /// Perform a rolling upgrade and a rollback under load, and check that no request fails.
 #[derive(clap::Args)]
@@ -37,30 +47,76 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let previous_release = arguments.before.canonicalize().context("--before")?;
     let flags = ["--shutdown-delay", SHUTDOWN_DELAY];
-    let mut cluster = Cluster::prepare(Options::default().flags(flags))?;
+    let mut cluster =
+        Cluster::prepare(Options { etcd_api: true, ..Options::default().flags(flags) })?;
+    let result = check(&mut cluster, &previous_release, arguments.clients).await;
+    result.with_context(|| format!("data and logs: {}", cluster.preserve_data_dir().display()))
+}
+
+async fn check(cluster: &mut Cluster, previous_release: &Path, clients: usize) -> Result<()> {
     for i in 0..3 {
-        cluster.set_program(i, Some(&previous_release));
+        cluster.set_program(i, Some(previous_release));
     }
     cluster.restart_all().await?;
-    let (level_before, _) = feature_levels(&cluster).await?;
-    let load = BalancedLoad::start(&cluster, arguments.clients);
+    let (level_before, _) = feature_levels(cluster).await?;
+    let mut expected = write_keys(cluster, INITIAL_KEYS, "initial").await?;
 
-    for (release, program) in [
-        ("this release", None),
-        ("the previous release", Some(previous_release.as_path())),
-        ("this release", None),
-    ] {
-        for i in 0..3 {
-            load.wait_for_successes(REQUESTS_BETWEEN_RESTARTS).await?;
-            let status = cluster.terminate(i).await?;
-            ensure!(status.success(), "n{} exited with {status}", i + 1);
-            cluster.set_program(i, program);
-            cluster.restart(i).await?;
-            println!("n{} runs {release}; {} requests so far", i + 1, load.successes());
-            verify_replicas(&cluster).await?;
+    let load = BalancedLoad::start(cluster, clients);
+    let result = async {
+        for program in [None, Some(previous_release), None] {
+            rolling_restart(cluster, &load, program).await?;
         }
+        let level = commit(cluster, level_before).await?;
+        // The last restart then recovers values that were written at either level.
+        expected.extend(write_keys(cluster, INITIAL_KEYS / 4, "overwritten").await?);
+        rolling_restart(cluster, &load, None).await?;
+        anyhow::Ok(level)
     }
-    let (level, level_max) = feature_levels(&cluster).await?;
+    .await;
+    let requests = load.successes();
+    // Either failure can cause the other, so both are reported.
+    expected.extend(load.stop().await.with_context(|| match &result {
+        Ok(_) => "a request failed".to_owned(),
+        Err(error) => format!("{error:#}; a request failed too"),
+    })?);
+    let level = result?;
+
+    for i in 0..3 {
+        verify_data(cluster, i, &expected).await.with_context(|| format!("verify n{}", i + 1))?;
+    }
+    if level > level_before {
+        let message = expect_refused_start(cluster, previous_release).await?;
+        println!("the previous release refuses to start: {message}");
+    }
+    println!(
+        "level {level_before} to {level}: {requests} requests, none failed; {} keys verified",
+        expected.len()
+    );
+    Ok(())
+}
+
+/// Restarts each node with `program`, or with the server under test.
+async fn rolling_restart(
+    cluster: &mut Cluster,
+    load: &BalancedLoad,
+    program: Option<&Path>,
+) -> Result<()> {
+    let release = if program.is_some() { "the previous release" } else { "this release" };
+    for i in 0..3 {
+        load.wait_for_successes(REQUESTS_BETWEEN_RESTARTS).await?;
+        let status = cluster.terminate(i).await?;
+        ensure!(status.success(), "n{} exited with {status}", i + 1);
+        cluster.set_program(i, program);
+        cluster.restart(i).await?;
+        println!("n{} runs {release}; {} requests so far", i + 1, load.successes());
+        verify_replicas(cluster).await?;
+    }
+    Ok(())
+}
+
+/// Commits the upgrade, and returns the new feature level.
+async fn commit(cluster: &Cluster, level_before: u64) -> Result<u64> {
+    let (level, level_max) = feature_levels(cluster).await?;
     ensure!(
         level == level_before,
         "the feature level changed from {level_before} to {level} before the upgrade was finalized"
@@ -81,27 +137,64 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         response.text()
     );
     // Also waits until every member has applied the change.
-    verify_replicas(&cluster).await?;
+    verify_replicas(cluster).await?;
     ensure!(
-        feature_levels(&cluster).await?.0 == level_max,
+        feature_levels(cluster).await?.0 == level_max,
         "the cluster is not at level {level_max}"
     );
-    load.wait_for_successes(REQUESTS_BETWEEN_RESTARTS).await?;
-    let completed = load.stop().await?;
+    Ok(level_max)
+}
 
-    if has_new_level {
-        println!(
-            "the previous release refuses to start: {}",
-            expect_refused_start(&mut cluster, &previous_release).await?
-        );
-    } else {
-        println!(
-            "both builds are at feature level {level}, and the upgrade request was rejected as \
-             expected"
-        );
+/// Sets the first `count` keys to values that contain `label`, and returns them.
+async fn write_keys(
+    cluster: &Cluster,
+    count: usize,
+    label: &str,
+) -> Result<BTreeMap<String, String>> {
+    let client = Client::connect(&cluster.node(0).etcd_address().to_string(), None).await?;
+    let entries = Vec::from_iter((0..count).map(|number| {
+        let width = VALUE_BYTES[number % VALUE_BYTES.len()] - label.len();
+        (format!("loaded/{number}"), format!("{label}{number:->width$}"))
+    }));
+    for batch in entries.chunks(BATCH_KEYS.into()) {
+        let puts = batch.iter().cloned().map(|(key, value)| {
+            let put = PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+            RequestOp { request: Some(TxnRequestOp::Put(put)) }
+        });
+        let txn = TxnRequest { success: puts.collect(), ..Default::default() };
+        client.txn(txn).await.with_context(|| format!("write the {label} values"))?;
     }
-    println!("{completed} requests, none failed");
-    Ok(())
+    Ok(entries.into_iter().collect())
+}
+
+/// Checks that node `i` returns exactly the `expected` keys and values.
+async fn verify_data(
+    cluster: &Cluster,
+    i: usize,
+    expected: &BTreeMap<String, String>,
+) -> Result<()> {
+    let client = Client::connect(&cluster.node(i).etcd_address().to_string(), None).await?;
+    let (mut remaining, mut last_key) = (expected.iter(), "");
+    loop {
+        let range = RangeRequest {
+            key: format!("{last_key}\0").into(),
+            range_end: "\0".into(),
+            limit: BATCH_KEYS.into(),
+            ..Default::default()
+        };
+        let page = client.range(range).await?;
+        for found in &page.kvs {
+            let (key, value) = remaining.next().with_context(|| format!("unexpected {found:?}"))?;
+            let is_equal = found.key == *key && found.value == *value;
+            ensure!(is_equal, "expected {key}={value}, found {found:?}");
+            last_key = key.as_str();
+        }
+        if !page.more {
+            let missing = remaining.len();
+            ensure!(missing == 0, "{missing} keys after {last_key:?} are missing");
+            return Ok(());
+        }
+    }
 }
 
 /// Returns the cluster's feature level and the newest level that the first node supports.
