@@ -23,6 +23,12 @@ pub struct Arguments {
     /// Comma-separated stages of the scenario [default: all].
     #[arg(long, value_delimiter = ',')]
     stage: Vec<Stage>,
+    /// Number of shards among which the stages are divided.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    shards: usize,
+    /// Run only the stages of this shard, counted from 1.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    shard: usize,
     /// Run only the cases whose description contains this text.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     only: String,
@@ -46,7 +52,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         [] => Stage::value_variants(),
         stages => stages,
     };
-    let sweep = Sweep::record(stages, jobs).await?;
+    let (shard, shards) = (arguments.shard, arguments.shards);
+    let shard_max = shards.min(stages.len());
+    ensure!((1..=shard_max).contains(&shard), "--shard is {shard}; choose from 1 to {shard_max}");
+    let stages = Vec::from_iter(stages.iter().copied().skip(shard - 1).step_by(shards));
+    let sweep = Sweep::record(&stages, jobs).await?;
     let is_selected = |case: &&Case| case.to_string().contains(&arguments.only);
     let mut cases: Vec<&Case> = sweep.cases().iter().filter(is_selected).collect();
     if arguments.list {
@@ -93,5 +103,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         injected > not_reached,
         "only {injected} faults were injected, and {not_reached} calls were not reached"
     );
+    println!("{injected} faults injected, {not_reached} calls not reached, in {stages:?}");
     Ok(())
 }
