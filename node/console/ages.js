@@ -23,8 +23,8 @@ const renderIntroduction = () => [
 ];
 
 export function agesView(signal) {
-  const name = el('input', { name: 'name', required: true, size: 14 });
-  const age = el('input', { name: 'age', inputMode: 'numeric', size: 5 });
+  const name = el('input', { name: 'name', required: true, size: 12 });
+  const age = el('input', { name: 'age', inputMode: 'numeric', size: 3 });
   const append = el('button', {}, 'Append');
   const inputs = row(field('Name', name), el('button', {}, 'List'), field('Age', age), append);
   const controls = el('fieldset', {}, inputs);

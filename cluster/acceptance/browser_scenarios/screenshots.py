@@ -10,7 +10,7 @@ from etcd_scenarios.cluster import Cluster
 from .node import Client
 from .outcomes import ATTEMPTS, drop
 
-CHART_SECONDS = 56
+CHART_SECONDS = 59
 SETTINGS = {"currency": "EUR", "timeout_ms": 2500, "retries": 3, "providers": ["card", "sepa"]}
 
 
@@ -71,7 +71,7 @@ def save(sandbox, browser, directory):
     capture("ages", "Exit status", 480)
     page.click("Locks")
     page.click("web-1")
-    capture("locks", "Expires in", 680)
+    capture("locks", "Expires in", 690)
     page.click("Keys")
     capture("folders", "greeting", 400)
     page.go("keys", contains="search")
