@@ -3,7 +3,8 @@
 # https://prometheus.io/docs/alerting/latest/configuration/#receiver-integration-settings
 route:
   receiver: page
-  group_by: [alertname]
+  # The label `job` identifies the cluster.
+  group_by: [alertname, job]
   group_wait: 10s
   group_interval: 1m
   repeat_interval: 4h
@@ -16,6 +17,7 @@ inhibit_rules:
   - source_matchers: [alertname = "HearthNoQuorum"]
     target_matchers:
       - 'alertname =~ "HearthQuorumAtRisk|HearthNodeDown|HearthErrors.*|HearthSlow.*"'
+    equal: [job]
   - source_matchers: [severity = "critical"]
     target_matchers: [severity = "warning"]
-    equal: [alertname]
+    equal: [alertname, job]

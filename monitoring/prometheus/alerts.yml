@@ -1,11 +1,20 @@
 # Severity `critical`: requests are failing or data is at risk now.
 # Severity `warning`: a failure is likely, or redundancy or a non-essential function has been lost.
 # Each alert links to its runbook.
+#
+# Each cluster is one scrape job, so every aggregation and join keeps the label `job`. Metrics that
+# other programs also export are selected by the job's name, which must contain `hearth`.
 groups:
   - name: hearth-cluster
     rules:
+      # Service discovery may drop all targets of a stopped cluster, which leaves no `up` series.
+      # Only its past samples show that it existed.
       - alert: HearthNoQuorum
-        expr: job:hearth_raft_voters:failure_tolerance < 0 or absent(hearth_raft_voters_reachable)
+        expr: |
+          job:hearth_raft_voters:failure_tolerance < 0
+            or (group by (job) (present_over_time(hearth_raft_voters_reachable[1d]))
+              unless on (job) hearth_raft_voters_reachable)
+            or absent_over_time(hearth_raft_voters_reachable[1d])
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -13,7 +22,7 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthnoquorum
 
       - alert: HearthMultipleClusters
-        expr: count(count by (cluster_id) (hearth_cluster_info)) > 1
+        expr: count by (job) (count by (job, cluster_id) (hearth_cluster_info)) > 1
         labels: {severity: critical}
         annotations:
           summary: >-
@@ -21,7 +30,9 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthmultipleclusters
 
       - alert: HearthQuorumAtRisk
-        expr: job:hearth_raft_voters:failure_tolerance == 0 and on () max(hearth_raft_voters) > 1
+        expr: |
+          job:hearth_raft_voters:failure_tolerance == 0
+            and on (job) max by (job) (hearth_raft_voters) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -29,7 +40,7 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthquorumatrisk
 
       - alert: HearthNodeDown
-        expr: min by (peer) (hearth_raft_peer_reachable) == 0
+        expr: min by (job, peer) (hearth_raft_peer_reachable) == 0
         for: 30s
         labels: {severity: warning}
         annotations:
@@ -37,7 +48,7 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthnodedown
 
       - alert: HearthNotScraped
-        expr: up == 0
+        expr: up{job=~".*hearth.*"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -45,7 +56,7 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthnotscraped
 
       - alert: HearthElections
-        expr: changes(max(hearth_raft_term)[15m:15s]) >= 3
+        expr: changes(max by (job) (hearth_raft_term)[15m:15s]) >= 3
         labels: {severity: warning}
         annotations:
           summary: The leader changed {{ $value }} times in 15 minutes.
@@ -53,8 +64,8 @@ groups:
 
       - alert: HearthReplicationLag
         expr: |
-          max by (peer) (hearth_raft_replication_lag) > 10000
-            and on (peer) max by (peer) (hearth_raft_peer_reachable) == 1
+          max by (job, peer) (hearth_raft_replication_lag) > 10000
+            and on (job, peer) max by (job, peer) (hearth_raft_peer_reachable) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -64,10 +75,10 @@ groups:
       # Compares the nodes at the highest applied index. A pause in writes lets all nodes reach it.
       - alert: HearthStatesDiffer
         expr: |
-          max(hearth_store_state_hash and on (node)
-              hearth_raft_applied_index == on () group_left () max(hearth_raft_applied_index))
-            != min(hearth_store_state_hash and on (node)
-              hearth_raft_applied_index == on () group_left () max(hearth_raft_applied_index))
+          max by (job) (hearth_store_state_hash and on (job, node) hearth_raft_applied_index
+              == on (job) group_left () max by (job) (hearth_raft_applied_index))
+            != min by (job) (hearth_store_state_hash and on (job, node) hearth_raft_applied_index
+              == on (job) group_left () max by (job) (hearth_raft_applied_index))
         keep_firing_for: 1h
         labels: {severity: critical}
         annotations:
@@ -75,7 +86,7 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthstatesdiffer
       # The members compare hashes of their entire state every cluster.verify_interval.
       - alert: HearthStatesDiffer
-        expr: sum(increase(hearth_store_verifications_total{result="different"}[1h])) > 0
+        expr: sum by (job) (increase(hearth_store_verifications_total{result="different"}[1h])) > 0
         labels: {severity: critical, found_by: comparison}
         annotations:
           summary: The periodic hash check found a mismatch between members.
@@ -106,7 +117,7 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthvalueslost
 
       - alert: HearthNotVerified
-        expr: time() - (max(hearth_store_verified_timestamp_seconds) > 0) > 86400
+        expr: time() - (max by (job) (hearth_store_verified_timestamp_seconds) > 0) > 86400
         labels: {severity: warning}
         annotations:
           summary: No hash check has passed on all members for {{ $value | humanizeDuration }}.
@@ -153,8 +164,8 @@ groups:
 
       - alert: HearthOverloaded
         expr: |
-          sum by (node) (rate(hearth_http_responses_total{class="429"}[5m]))
-            / sum by (node) (rate(hearth_http_responses_total[5m])) > 0.05
+          sum by (job, node) (rate(hearth_http_responses_total{class="429"}[5m]))
+            / sum by (job, node) (rate(hearth_http_responses_total[5m])) > 0.05
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -163,8 +174,10 @@ groups:
 
       - alert: HearthAbortedResponses
         expr: |
-          sum by (proxy) (increase(haproxy_backend_response_errors_total[5m]))
-            + sum by (proxy) (increase(haproxy_backend_server_aborts_total[5m])) > 0
+          sum by (job, proxy) (
+              increase(haproxy_backend_response_errors_total{job=~".*hearth.*"}[5m]))
+            + sum by (job, proxy) (
+              increase(haproxy_backend_server_aborts_total{job=~".*hearth.*"}[5m])) > 0
         labels: {severity: warning}
         annotations:
           summary: >-
@@ -191,7 +204,7 @@ groups:
 
       - alert: HearthDiskFull
         expr: |
-          hearth_store_disk_free_bytes < on (node) hearth_limit{key="storage.disk_free_min"}
+          hearth_store_disk_free_bytes < on (job, node) hearth_limit{key="storage.disk_free_min"}
         labels: {severity: critical}
         annotations:
           summary: >-
@@ -209,7 +222,7 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthdiskfull
 
       - alert: HearthStoreFull
-        expr: hearth_store_bytes > on (node) 0.9 * hearth_limit{key="storage.data_bytes_max"}
+        expr: hearth_store_bytes > on (job, node) 0.9 * hearth_limit{key="storage.data_bytes_max"}
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -220,7 +233,8 @@ groups:
 
       - alert: HearthMemoryQuotaFull
         expr: |
-          hearth_store_memory_bytes > on (node) 0.9 * hearth_limit{key="storage.memory_bytes_max"}
+          hearth_store_memory_bytes
+            > on (job, node) 0.9 * hearth_limit{key="storage.memory_bytes_max"}
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -232,7 +246,8 @@ groups:
       - alert: HearthCheckpointOld
         expr: |
           time() - hearth_store_checkpoint_timestamp_seconds > 900
-            and on (node) hearth_raft_applied_index > on (node) hearth_raft_snapshot_index
+            and on (job, node) hearth_raft_applied_index
+              > on (job, node) hearth_raft_snapshot_index
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -251,8 +266,9 @@ groups:
 
       - alert: HearthBackupOld
         expr: |
-          min(hearth_backup_age_seconds) > 2 * max(hearth_limit{key="backup.interval"})
-            and on () max(hearth_limit{key="backup.interval"}) > 0
+          min by (job) (hearth_backup_age_seconds)
+              > 2 * max by (job) (hearth_limit{key="backup.interval"})
+            and on (job) max by (job) (hearth_limit{key="backup.interval"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -280,7 +296,7 @@ groups:
 
       # The delay excludes short-lived tokens.
       - alert: HearthTokenExpiring
-        expr: min by (name) (hearth_token_expiry_timestamp_seconds) - time() < 7 * 86400
+        expr: min by (job, name) (hearth_token_expiry_timestamp_seconds) - time() < 7 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -291,7 +307,7 @@ groups:
         # One principal may use only 75 % of the table.
         expr: |
           hearth_store_idempotency_bytes
-            > on (node) 0.65 * hearth_limit{key="idempotency.bytes_max"}
+            > on (job, node) 0.65 * hearth_limit{key="idempotency.bytes_max"}
         labels: {severity: warning}
         annotations:
           summary: >-

@@ -18,7 +18,8 @@ scrape_configs:
     dns_sd_configs:
       - {names: [nodes], type: A, port: 8080, refresh_interval: 5s}
 
-  - job_name: edge
+  # The dashboards expect the name of the nodes' job followed by `-edge`.
+  - job_name: hearth-edge
     # Omit unused server slots.
     params: {no-maint: ['']}
     static_configs:

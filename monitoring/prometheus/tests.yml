@@ -131,14 +131,14 @@ tests:
   - name: a scrape target is down
     interval: 15s
     input_series:
-      - {series: 'up{job="edge", instance="edge:8404"}', values: 0x20}
+      - {series: 'up{job="hearth-edge", instance="edge:8404"}', values: 0x20}
     alert_rule_test:
       - alertname: HearthNotScraped
         eval_time: 3m
         exp_alerts:
-          - exp_labels: {severity: warning, job: edge, instance: 'edge:8404'}
+          - exp_labels: {severity: warning, job: hearth-edge, instance: 'edge:8404'}
             exp_annotations:
-              summary: Prometheus cannot scrape edge:8404 (edge).
+              summary: Prometheus cannot scrape edge:8404 (hearth-edge).
               runbook: docs/runbooks/alerts.md#hearthnotscraped
 
   - name: repeated elections
@@ -283,8 +283,10 @@ tests:
     input_series:
       - {series: 'hearth_http_responses_total{node="n1", class="ok"}', values: 0+90x40}
       - {series: 'hearth_http_responses_total{node="n1", class="429"}', values: 0+10x40}
-      - {series: 'haproxy_backend_response_errors_total{proxy="ready"}', values: 0x20 4x20}
-      - {series: 'haproxy_backend_server_aborts_total{proxy="ready"}', values: 0x40}
+      - series: 'haproxy_backend_response_errors_total{job="hearth-edge", proxy="ready"}'
+        values: 0x20 4x20
+      - series: 'haproxy_backend_server_aborts_total{job="hearth-edge", proxy="ready"}'
+        values: 0x40
     alert_rule_test:
       - alertname: HearthOverloaded
         eval_time: 5m
@@ -297,7 +299,7 @@ tests:
       - alertname: HearthAbortedResponses
         eval_time: 8m
         exp_alerts:
-          - exp_labels: {severity: warning, proxy: ready}
+          - exp_labels: {severity: warning, job: hearth-edge, proxy: ready}
             exp_annotations:
               summary: >-
                 Nodes aborted 4 responses in 5 minutes. Writes without an idempotency key have an
@@ -460,7 +462,7 @@ tests:
               summary: The certificate in security.tls_cert on n2 expires in 2d 23h 55m 0s.
               runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
 
-  - name: two clusters, a failing backup and an expiring token
+  - name: two clusters in one job, a failing backup and an expiring token
     interval: 1m
     input_series:
       - {series: 'hearth_cluster_info{node="n1", cluster_id="a"}', values: 1x70}
