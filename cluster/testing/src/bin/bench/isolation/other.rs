@@ -88,7 +88,8 @@ impl NoisyClient {
         let Ok(body) = response.into_body().collect().await else {
             return Outcome::Disconnected;
         };
-        if status != self.scenario.status {
+        // The first put creates its key.
+        if status != self.scenario.status && (status, self.scenario.status) != (201, 200) {
             Outcome::Status(status)
         } else if status == 200
             && self.scenario.request.is_batch()
