@@ -225,6 +225,20 @@ fn create_token(node: &TestNode, body: &str) -> String {
     body["token"].as_str().unwrap().to_owned()
 }
 
+#[test]
+fn session_details_do_not_reveal_keys_outside_the_prefix() {
+    let (node, _file) = start_node(&[]);
+    let send = |name: &str, request: &str| node.request(request, &[&bearer(&token_of(name))], "");
+    let opened = raw::parse_json_body(&send("inside", "POST /v1/sessions?ttl=1h")).unwrap();
+    let id = &opened["session"];
+    for (key, status) in [("app/k", 200), ("hidden-name", 403)] {
+        assert_status(&send("admin", &format!("PUT /v1/kv/{key}?session={id}")), 201);
+        let details = send("inside", &format!("GET /v1/sessions/{id}?details=true"));
+        assert_status(&details, status);
+        assert_eq!(details.contains(key), status == 200, "{details}");
+    }
+}
+
 /// Requests that are in flight when their token is revoked are not applied. A token also cannot
 /// probe locks outside its prefix.
 #[test]
