@@ -150,10 +150,12 @@ async fn current_version_and_formats_have_fixtures() {
     let node = cluster.node(0);
     let backup = node.client.get("v1/backup").await.unwrap();
     let current = format_numbers(&backup.body, &node.data_dir);
-    let is_covered = releases().iter().any(|release| {
+    let fixtures = releases().into_iter().map(|release| {
         let data_dir = cluster.directory().join(release.file_name().unwrap());
-        unpack(release, &data_dir);
-        format_numbers(&fs::read(release.join("backup")).unwrap(), &data_dir) == current
+        unpack(&release, &data_dir);
+        format_numbers(&fs::read(release.join("backup")).unwrap(), &data_dir)
     });
+    let (backups, data_dirs): (Vec<_>, Vec<_>) = fixtures.unzip();
+    let is_covered = backups.contains(&current.0) && data_dirs.contains(&current.1);
     assert!(is_covered, "no fixture has the formats {current:?}. Run .ci/write-fixtures next");
 }
