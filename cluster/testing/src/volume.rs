@@ -156,7 +156,7 @@ impl Drop for Volume {
     }
 }
 
-fn run<const N: usize>(program: &str, arguments: [&OsStr; N]) -> Result<()> {
+pub(crate) fn run<const N: usize>(program: &str, arguments: [&OsStr; N]) -> Result<()> {
     let output =
         Command::new(program).args(arguments).output().with_context(|| program.to_owned())?;
     ensure!(

@@ -39,6 +39,7 @@ use self::image::{Image, ROOT};
 use self::requests::{Power, SharedDisk};
 use self::rules::{DirectorySemantics, Loss};
 use self::trigger::Trigger;
+use crate::volume::run;
 
 /// A disk that can simulate power loss. It is unmounted on drop.
 #[derive(Debug)]
@@ -162,18 +163,11 @@ impl Disk {
     }
 
     fn detach(&mut self) -> Result<()> {
-        let mut result = self.session.take().map_or(Ok(()), BackgroundSession::umount_and_join);
-        // A child that another test has forked holds this process's open files until it executes.
-        for _ in 0..100 {
-            if !result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy) {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(100));
-            if std::process::Command::new("umount").arg(&self.path).output()?.status.success() {
-                result = Ok(());
-            }
-        }
-        result.with_context(|| format!("unmount {}", self.path.display()))
+        let Some(session) = self.session.take() else { return Ok(()) };
+        // fuser 0.19 only detaches the mount, and reports EBUSY while an open file or another mount
+        // namespace keeps the connection alive. A forced unmount aborts the connection.
+        run("umount", ["-f".as_ref(), "-l".as_ref(), "-c".as_ref(), self.path.as_os_str()])?;
+        session.umount_and_join().with_context(|| format!("unmount {}", self.path.display()))
     }
 }
 

@@ -161,6 +161,16 @@ fn strict_semantics_require_directory_sync_for_new_file() {
 
 #[test]
 #[ignore = "needs root: mounts a FUSE file system"]
+fn file_that_stays_open_cannot_write_after_a_power_loss() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut disk = Disk::mount(&directory.path().join("disk"), DirectorySemantics::Ext4).unwrap();
+    let file = File::create_new(disk.path().join("file")).unwrap();
+    disk.restore_power(Loss::All, &mut StdRng::seed_from_u64(0)).unwrap();
+    assert!(file.write_all_at(b"late", 0).is_err());
+}
+
+#[test]
+#[ignore = "needs root: mounts a FUSE file system"]
 fn dsync_write_is_durable_and_retried_fsync_does_not_recover_data() {
     let directory = tempfile::tempdir().unwrap();
     let mut disk = Disk::mount(&directory.path().join("disk"), DirectorySemantics::Ext4).unwrap();
