@@ -9,22 +9,24 @@ use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use crate::commands::Cli;
 
 /// The words of an etcdctl command, and an example of its counterpart. The first match applies.
+/// IDs and revisions are placeholders, so that pasting an example does no harm.
 const HINTS: &[(&str, &str)] = &[
     ("get --prefix", "kv list PREFIX --values"),
     ("get --from-key", "kv list --start KEY --values"),
     ("get --keys-only", "kv list PREFIX --keys-only"),
     ("get --count-only", "kv list PREFIX --count"),
-    ("get --rev", "kv get KEY --revision 7"),
+    ("get --rev", "kv get KEY --revision REVISION"),
     ("get", "kv get KEY"),
-    ("put --lease", "kv put KEY VALUE --ttl 60s"),
+    ("put --lease", "kv put --help"),
     ("put", "kv put KEY VALUE"),
     ("del --prefix", "kv delete --prefix PREFIX"),
+    ("del --from-key", "kv delete --help"),
     ("del", "kv delete KEY"),
     ("txn", "kv txn --help"),
-    ("compaction", "kv compact 7"),
+    ("compaction", "kv compact REVISION"),
     ("watch --prefix", "watch PREFIX"),
     ("watch --prev-kv", "watch PREFIX --previous"),
-    ("watch --rev", "watch PREFIX --after REVISION"),
+    ("watch --rev", "watch PREFIX --after PREVIOUS_REVISION"),
     ("member add", "cluster add --help"),
     ("member remove", "cluster remove NAME"),
     ("member promote", "cluster promote NAME"),
@@ -39,7 +41,7 @@ const HINTS: &[(&str, &str)] = &[
     ("snapshot status", "backup inspect FILE"),
     ("snapshot", "backup save FILE"),
     ("lease grant", "kv put KEY VALUE --ttl 60s"),
-    ("lease revoke", "session close 0000000000000018"),
+    ("lease revoke", "session close LEASE_ID"),
     ("lease", "session list"),
     ("user", "token --help"),
     ("role", "token --help"),
@@ -72,6 +74,7 @@ pub(crate) fn add_hint(mut error: Error, args: &[OsString]) -> Error {
         let tip = format!("this is etcdctl's syntax; try 'hearth {example}'");
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
+        error.remove(ContextKind::Usage);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
@@ -107,6 +110,7 @@ mod tests {
         for (form, example) in HINTS {
             let error = parse_line(form).unwrap_err().to_string();
             assert!(error.contains(&format!("'hearth {example}'")), "{form}: {error}");
+            let example = example.replace("LEASE_ID", "7").replace("REVISION", "7");
             let command = if example.starts_with('-') { " status" } else { "" };
             if let Err(error) = parse_line(&format!("{example}{command}")) {
                 assert!(!error.use_stderr(), "{example}: {error}");
