@@ -74,7 +74,8 @@ export function createFolderDeletion(signal, prefix, onClose) {
     const total = formatCount(items.length, 'key');
     const names = items.slice(0, SHOWN_KEYS_MAX).map(({ key }) => formatName(key));
     const more = items.length - names.length;
-    const scope = `This folder and its subfolders have ${total}. Newer keys will be kept.`;
+    const scope = `This folder and its subfolders have ${total}. Newer keys will be kept. `
+      + 'If one of these keys changes or expires, the deletion stops partway.';
     const list = el('pre', {}, names.join('\n'), more > 0 && `\nand ${formatNumber(more)} more`);
     update(details, el('p', {}, scope), list);
     close.before(button(`Delete ${total}`, () => deleteAll(items), 'danger'));

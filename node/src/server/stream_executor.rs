@@ -146,9 +146,10 @@ impl StreamSet {
                 let mut poll_next =
                     || unconstrained(self.streams.next()).poll_unpin(&mut streams_cx);
                 // h2 0.4 wakes a stream when it reserves capacity for a message, so the set returns
-                // after every second message. The connection would then write only those.
+                // after every second message. The connection would then write only those. No stream
+                // is added meanwhile, because only the connection adds them.
                 while poll_next() == Poll::Ready(Some(()))
-                    || Instant::now() < slice_end && take(STREAMS)
+                    || (Instant::now() < slice_end && take(STREAMS))
                 {}
             }
             if state.compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire).is_ok() {
