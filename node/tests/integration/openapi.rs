@@ -82,6 +82,8 @@ fn has_non_schema_constraint(name: &str, input: &str) -> bool {
         "wait" => ["101y", "1h30m"].contains(&input),
         // The revision must exist.
         "revision" => input.parse::<u64>().is_ok_and(|revision| revision > 1),
+        // A leading zero marks a hexadecimal ID from etcdctl.
+        "session" => input == "01",
         // Requires `wait`.
         "keep" => input == "true",
         // Requires an idempotency key.
