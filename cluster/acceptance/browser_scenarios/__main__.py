@@ -29,6 +29,7 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
 with Sandbox("browser", options) as sandbox:
     browser = Browser(sandbox)
     if options.screenshots:
+        options.screenshots.mkdir(parents=True, exist_ok=True)
         screenshots.save(sandbox, browser, options.screenshots)
     else:
         for name in options.names or SCENARIOS:
