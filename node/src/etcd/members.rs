@@ -178,11 +178,11 @@ async fn current_members(call: &Call) -> Result<Vec<(u64, hearth_raft::Member, b
     Ok(call.store().await?.local_members())
 }
 
-/// Returns the text that selects member `id` in a change. There, a name takes precedence over an ID.
+/// Returns the text that selects member `id` in a change. With its sign, it cannot be mistaken for
+/// a name or for a hexadecimal ID.
 async fn find(call: &Call, id: u64) -> Result<String, Error> {
-    let (members, text) = (current_members(call).await?, id.to_string());
-    let (_, member, _) = members.iter().find(|it| it.0 == id).ok_or(EtcdError::MemberNotFound)?;
-    Ok(if members.iter().any(|it| it.1.name == text) { member.name.clone() } else { text })
+    current_members(call).await?.iter().find(|it| it.0 == id).ok_or(EtcdError::MemberNotFound)?;
+    Ok(format!("+{id}"))
 }
 
 /// Returns the `host:port` of the only URL in `urls`.

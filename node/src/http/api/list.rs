@@ -326,12 +326,13 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
         Problem::new(Code::PrefixTooLarge, detail)
     };
     let mut options = WriteOptions::new(&caller, &head)?;
+    let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let keys = view.count_prefix(&prefix);
     let is_retry = (options.idempotency_key.as_ref())
         .is_some_and(|key| view.has_cached_reply(caller.principal_name(), key));
     if keys > PREFIX_KEYS_MAX && !is_retry {
-        let headers = data_headers(caller.store().await?, view.revision());
+        let headers = data_headers(store, view.revision());
         return Err(too_large(PREFIX_KEYS_MAX as u64).with_headers(headers));
     }
     drop(view);

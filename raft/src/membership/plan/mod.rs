@@ -124,13 +124,29 @@ impl MembershipView {
 
     /// Looks up a member by name or ID. If two members share the name, returns the one that is
     /// being replaced.
+    ///
+    /// IDs are decimal, but etcdctl prints them in hexadecimal. An ID that could be either is
+    /// rejected, unless a leading `+` marks it as decimal.
     pub(super) fn find_member(&self, member: &str) -> Result<u64, ChangeError> {
         let all = &self.members.all;
         let by_name = all.iter().filter(|(_, known)| known.name == member);
-        let by_name =
-            by_name.min_by_key(|(id, known)| (known.replaces.is_some(), **id)).map(|(id, _)| *id);
-        let by_id = || member.parse().ok().filter(|id| all.contains_key(id));
-        by_name.or_else(by_id).ok_or_else(|| self.unknown_member_error(member))
+        if let Some((id, _)) = by_name.min_by_key(|(id, known)| (known.replaces.is_some(), **id)) {
+            return Ok(*id);
+        }
+        let id = member.parse().ok().filter(|id| all.contains_key(id));
+        let id = id.ok_or_else(|| self.unknown_member_error(member))?;
+        if let Ok(hexadecimal) = u64::from_str_radix(member, 16)
+            && hexadecimal != id
+            && !member.starts_with('+')
+            && (member.starts_with('0') || all.contains_key(&hexadecimal))
+        {
+            let reason = format!(
+                "{member:?} is ambiguous: it is ID {id}, or ID {hexadecimal} if it is from \
+                 etcdctl. Use the member's name"
+            );
+            return Err(ChangeError::Invalid { field: "member".to_owned(), reason });
+        }
+        Ok(id)
     }
 
     /// Builds the error for an unknown `member`.

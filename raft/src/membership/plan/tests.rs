@@ -177,6 +177,22 @@ fn add_requires_valid_unused_name_and_address() {
 
 /// Existing clusters may have been bootstrapped with numeric names.
 #[test]
+fn rejects_ids_that_may_be_hexadecimal() {
+    let mut view = make_view(18, 3, &[]);
+    view.members.all.retain(|id, _| [1, 2, 3, 10, 11, 12, 16, 18].contains(id));
+    view.members.all.get_mut(&18).unwrap().name = "12".to_owned();
+    for (text, id) in [("2", 2), ("+10", 10), ("11", 11), ("12", 18), ("+12", 12), ("16", 16)] {
+        assert_eq!(view.find_member(text), Ok(id), "{text}");
+    }
+    for text in ["10", "0000000000000011"] {
+        for change in [remove(text), add("new", "", Some(text))] {
+            let outcome = plan_outcome(&view, change);
+            assert!(outcome.contains("is ambiguous"), "{text}: {outcome}");
+        }
+    }
+}
+
+#[test]
 fn member_with_numeric_name_can_replace_itself() {
     let mut numbered = make_view(3, 3, &[]);
     for (id, member) in &mut numbered.members.all {

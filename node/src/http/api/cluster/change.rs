@@ -35,37 +35,9 @@ pub(super) async fn execute_change(
     let description = change.to_string();
     caller.revalidate_with_leader().await?;
     let store = caller.store().await?;
-    if let MemberChange::Add { replaces: Some(member), .. }
-    | MemberChange::Promote { member }
-    | MemberChange::Demote { member }
-    | MemberChange::Remove { member }
-    | MemberChange::UpdateAddress { member, .. }
-    | MemberChange::Transfer { to: Some(member) } = &change
-    {
-        reject_ambiguous_id(member, &store.member_names())?;
-    }
     let outcome =
         store.change_membership(&ChangeRequest { change, accepted: accepted_risk, mode }).await?;
     Ok(change_response(description, mode, outcome))
-}
-
-/// Rejects a member ID that may be hexadecimal, as etcdctl prints it, if it selects another member
-/// when read as decimal. Names take precedence, so that every member can be selected.
-fn reject_ambiguous_id(text: &str, members: &[(u64, String)]) -> Result<(), Problem> {
-    let (Ok(decimal), Ok(hexadecimal)) = (text.parse::<u64>(), u64::from_str_radix(text, 16))
-    else {
-        return Ok(());
-    };
-    let is_name = members.iter().any(|(_, name)| name == text);
-    let may_be_hexadecimal =
-        text.starts_with('0') || members.iter().any(|(id, _)| *id == hexadecimal);
-    if is_name || decimal == hexadecimal || !may_be_hexadecimal {
-        return Ok(());
-    }
-    Err(invalid_parameter(format!(
-        "member: {text:?} is ambiguous: it is ID {decimal}, or ID {hexadecimal} if it is from \
-         etcdctl. Use the member's name"
-    )))
 }
 
 fn parse_change_query(uri: &Uri) -> Result<(ChangeMode, Option<Risk>), Problem> {
@@ -132,18 +104,6 @@ mod tests {
             });
             let summary = summarize_membership("n1".to_owned(), members.collect());
             assert_eq!((summary.quorum, summary.failures_left), expected, "{summary:?}");
-        }
-    }
-
-    #[test]
-    fn rejects_ambiguous_member_ids() {
-        let members = [(2, "a"), (10, "b"), (11, "c"), (16, "d"), (18, "12")]
-            .map(|(id, name)| (id, name.to_owned()));
-        for text in ["a", "2", "11", "12", "16", "unknown"] {
-            assert!(reject_ambiguous_id(text, &members).is_ok(), "{text}");
-        }
-        for text in ["10", "0000000000000011"] {
-            assert!(reject_ambiguous_id(text, &members).is_err(), "{text}");
         }
     }
 }
