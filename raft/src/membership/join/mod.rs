@@ -219,6 +219,15 @@ fn plan_reservation(
             replaces.as_deref().filter(|old| *old != *name || view.find_member(old).is_ok());
         return view.with_reserved_member(name, peer, *role, replaces, new_id);
     };
+    if let Some(old) = replaces.as_deref().filter(|old| old != name)
+        && view.find_member(old).ok() != reserved.replaces
+    {
+        let planned = reserved.replaces.map_or("no member".to_owned(), |id| view.member_name(id));
+        return Err(ChangeError::Impossible(format!(
+            "{name} was added to replace {planned}, not {old}. Omit --replace, or first run \
+             `hearth cluster remove {name}`"
+        )));
+    }
     let mut next = view.members.clone();
     next.all.remove(id);
     // Keep the reservation's settings, which an operator may have chosen.

@@ -68,6 +68,25 @@ fn manual_reservation_settings_are_kept() {
     assert!(!next.all.contains_key(&200));
 }
 
+#[test]
+fn replaced_member_must_match_the_reservation() {
+    for (reserved, requested, rejection) in [
+        (Some("n3"), "n3", None),
+        (Some("n3"), "3", None),
+        // With --rejoin, a node names itself.
+        (Some("n3"), "n4", None),
+        (Some("n3"), "n2", Some("n4 was added to replace n3, not n2")),
+        (None, "n2", Some("n4 was added to replace no member, not n2")),
+    ] {
+        let members = three_voters().with_reserved_member("n4", "", Role::Voter, reserved, 200);
+        let request =
+            JoinRequest { replaces: Some(requested.to_owned()), ..join_request("n4", None) };
+        let error = plan_reservation(&view_of(members.unwrap()), &request, 201).err();
+        let message = error.map(|error| error.to_string());
+        assert_eq!(message.as_deref().and_then(|text| text.split('.').next()), rejection);
+    }
+}
+
 /// A node started as a learner must never vote, even if its reservation did not specify that role.
 #[test]
 fn learner_role_from_reservation_or_request_wins() {

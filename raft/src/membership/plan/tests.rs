@@ -175,7 +175,6 @@ fn add_requires_valid_unused_name_and_address() {
     assert_eq!(outcome, "the cluster already has the maximum of 64 members");
 }
 
-/// Existing clusters may have been bootstrapped with numeric names.
 #[test]
 fn rejects_ids_that_may_be_hexadecimal() {
     let mut view = make_view(18, 3, &[]);
@@ -192,6 +191,7 @@ fn rejects_ids_that_may_be_hexadecimal() {
     }
 }
 
+/// Existing clusters may have been bootstrapped with numeric names.
 #[test]
 fn member_with_numeric_name_can_replace_itself() {
     let mut numbered = make_view(3, 3, &[]);
