@@ -220,7 +220,7 @@ fn plan_reservation(
         return view.with_reserved_member(name, peer, *role, replaces, new_id);
     };
     if let Some(old) = replaces.as_deref().filter(|old| old != name)
-        && view.find_member(old).ok() != reserved.replaces
+        && Some(view.find_member(old)?) != reserved.replaces
     {
         let planned = reserved.replaces.map_or("no member".to_owned(), |id| view.member_name(id));
         return Err(ChangeError::Impossible(format!(

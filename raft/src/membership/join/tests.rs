@@ -77,6 +77,7 @@ fn replaced_member_must_match_the_reservation() {
         (Some("n3"), "n4", None),
         (Some("n3"), "n2", Some("n4 was added to replace n3, not n2")),
         (None, "n2", Some("n4 was added to replace no member, not n2")),
+        (None, "m2", Some("member m2 not found; the members are n1, n2, n3, n4")),
     ] {
         let members = three_voters().with_reserved_member("n4", "", Role::Voter, reserved, 200);
         let request =
