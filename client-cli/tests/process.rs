@@ -219,17 +219,19 @@ async fn variables_never_select_another_cluster_silently() {
         ("cpu", "HEARTH_CONTEX=b", 2, "HEARTH_CONTEX: rename it to HEARTH_CONTEXT"),
         ("cpu", "HEARTH_ENDPOINT=b:1", 2, "rename it to HEARTH_ENDPOINTS"),
         ("cpu", "hearth_context=b", 2, "rename it to HEARTH_CONTEXT"),
+        ("cpu", "HEART_CONTEXT=b", 2, "rename it to HEARTH_CONTEXT"),
         ("cpu", "HEARTH_FENSE=a/1", 2, "rename it to HEARTH_FENCE"),
         ("cpu", "HEARTH_TOKNE=s3cret", 2, "rename it to HEARTH_TOKEN"),
         ("cpu", "HEARTH_CONTEXT=", 2, "HEARTH_CONTEXT is empty"),
         ("cpu", "HEARTH_ENDPOINTS=", 2, "HEARTH_ENDPOINTS is empty"),
         ("cpu", "HEARTH_ENDPOINTS=b:1 HEARTH_CONTEXT=a", 2, "both set"),
+        ("cpu", "HEARTH_CLUSTER_ENDPOINTS=b:1", 0, "HEARTH_CLUSTER_ENDPOINTS is ignored"),
         ("cpu", "HEARTH_URL=b:1", 0, "HEARTH_URL is ignored"),
         ("cpu", "ETCDCTL_ENDPOINTS=b:1", 0, "ETCDCTL_ENDPOINTS is ignored"),
         ("context use a", "HEARTH_ENDPOINTS=b:1", 0, "overrides the current context"),
         ("cpu", "HEARTH_ENDPOINTS= HEARTH_CONTEXT=a ETCDCTL_ENDPOINTS=b:1", 0, ""),
         ("cpu --context a", "HEARTH_ENDPOINTS=b:1 HEARTH_CONTEXT=b", 0, ""),
-        ("cpu", "HEARTH_DATA_DIR=d HEARTH_LOCK_TOKEN=1 HEARTH_PORT=1 HEALTH_TIMEOUT=1", 0, ""),
+        ("cpu", "HEARTH_DATA_DIR=d HEARTH_LOCK_TOKEN=1 HEARTH_PORT=1 HEALTH_ENDPOINTS=1", 0, ""),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let server = MockServer::start(vec![json("1")]).await;

@@ -41,7 +41,15 @@ impl Variables {
     pub(super) fn check_names(&self, output: &mut Output<'_>) -> Result<(), Failure> {
         for name in self.0.keys().filter(|name| !is_known(name)) {
             let uppercase = name.to_uppercase();
-            let Some(suffix) = uppercase.strip_prefix("HEARTH_") else { continue };
+            let suffix = match uppercase.split_once('_') {
+                Some(("HEARTH", suffix)) => suffix,
+                Some((prefix, suffix @ ("CONTEXT" | "ENDPOINTS")))
+                    if prefix != "HEALTH" && strsim::osa_distance(prefix, "HEARTH") == 1 =>
+                {
+                    suffix
+                }
+                _ => continue,
+            };
             let is_similar = |own: &&str| strsim::osa_distance(own, suffix) <= own.len() / 4;
             if let Some(own) = OWN.split(' ').find(is_similar) {
                 return Err(Failure::Usage(format!(
@@ -92,7 +100,7 @@ fn is_known(name: &str) -> bool {
     let Some(suffix) = name.strip_prefix("HEARTH_") else { return false };
     let mut prefixes = OTHER_PREFIXES.iter().flat_map(|group| group.split(' '));
     OWN.split(' ').any(|own| own == suffix)
-        || prefixes.any(|prefix| suffix.starts_with(prefix))
+        || prefixes.any(|prefix| suffix.starts_with(prefix)) && !suffix.ends_with("_ENDPOINTS")
         || KUBERNETES_PARTS.iter().any(|part| name.contains(part))
 }
 
