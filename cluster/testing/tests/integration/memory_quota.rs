@@ -88,7 +88,8 @@ async fn tombstones_are_compacted_to_fit_in_memory() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_quota_matches_allocated_memory() {
-    let (_cluster, api) = start_single_node(&[]).await;
+    // A checkpoint's buffers are outside the quota, and a busy host keeps them for minutes.
+    let (_cluster, api) = start_single_node(&["--storage-checkpoint-interval=1h"]).await;
     let usage = async || {
         let allocated = api.metric("hearth_allocator_allocated_bytes").await;
         (api.metric(MEMORY_METRIC).await, allocated)
