@@ -89,10 +89,9 @@ async fn status_reports_consistent_membership_during_change() {
     let (node, started) = (cluster.node(leader), Instant::now());
     let mut statuses = pin!(
         stream::iter(0..)
-            .map(|n| async move {
-                tokio::time::sleep_until((started + n * Duration::from_millis(5)).into()).await;
-                status_from(node).await.unwrap()
-            })
+            // Slow down over time, because on a busy host the requests starve the change.
+            .then(|_| tokio::time::sleep(Duration::from_millis(5).max(started.elapsed() / 400)))
+            .map(|()| async move { status_from(node).await.unwrap() })
             .buffered(200)
     );
     while let Some(status) = statuses.next().await {
