@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use hearth_testing::Options;
 use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::http::Outcome;
 use hearth_testing::workload::put_until_acknowledged;
 
-use crate::fixture::{leader_and_term, other_nodes, start_cluster, wait_until};
+use crate::fixture::{leader_and_term, other_nodes, retry, start_cluster, wait_until};
 
 /// Timeouts with which Raft itself replaces a leader only after at least 30 s.
 const LONG_TIMEOUT_FLAGS: [&str; 3] = [
@@ -60,19 +61,26 @@ async fn restarted_voter_helps_replace_crashed_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_resets_do_not_depose_leader() {
     let mut cluster = start_cluster(long_timeout_options()).await;
-    let mut elections = 0;
-    for _ in 0..10 {
-        let (leader, term) = leader_and_term(&mut cluster).await.unwrap();
-        cluster.network().unwrap().reset_connections(&cluster.node(leader).name);
-        // Outlast the followers' probes and reconnection, so that each reset is a separate trial.
-        tokio::time::sleep(Duration::from_millis(600)).await;
-        put_until_acknowledged(&cluster.client(leader), "k", "v", 3 * WAIT_TIMEOUT).await.unwrap();
-        elections += u32::from(leader_and_term(&mut cluster).await.unwrap() != (leader, term));
-    }
-    let resets = cluster.network().unwrap().disruptions();
-    assert!(resets >= 20, "too few connections were reset: {resets}");
-    // A leader that stalls just as it is reset fails the probes, and is considered dead.
-    assert!(elections < 5, "{elections} of 10 resets caused an election");
+    // Retry, because a leader that stalls just as it is reset accepts no new connection and is
+    // considered dead.
+    retry(async |_| {
+        let (leader, term) = leader_and_term(&mut cluster).await?;
+        let name = cluster.node(leader).name.clone();
+        let client = cluster.client(leader);
+        let network = cluster.network().unwrap();
+        let before = network.disruptions();
+        for number in 0..50 {
+            network.reset_connections(&name);
+            let key = format!("k{number}");
+            put_until_acknowledged(&client, &key, "v", WAIT_TIMEOUT).await?;
+        }
+        let resets = network.disruptions() - before;
+        let current = leader_and_term(&mut cluster).await?;
+        ensure!(current == (leader, term), "leader and term changed to {current:?}");
+        ensure!(resets > 50, "too few connections were reset: {resets}");
+        Ok(())
+    })
+    .await;
 }
 
 /// A leader that restarts before its failure is detected must not continue in its old term. Entries
