@@ -41,8 +41,11 @@ def differential(sandbox):
     sandbox.passed(f"{len(seen['etcd'])} kinds of calls have the same outcomes as on etcd")
 
 
-def measure(generate, cluster, workload, calls):
+def measure(sandbox, generate, store, workload, calls):
     """Returns the leader's goodput, the errors before a deadline, and its peak memory in MiB."""
+    # Each level needs a new cluster. After gigabytes of earlier writes, large puts were up to a
+    # fifth slower at the same concurrency, which would count as an effect of overload.
+    cluster = Cluster(sandbox, store, flags=FLAGS[store])
     node, memory = cluster.leader(), 0
     status = pathlib.Path(f"/proc/{cluster.processes[node].pid}/status")
     with concurrent.futures.ThreadPoolExecutor() as pool:
@@ -50,9 +53,10 @@ def measure(generate, cluster, workload, calls):
         while concurrent.futures.wait([load], 0.05).not_done:
             # Mapped files are excluded, because the kernel can reclaim them.
             memory = max(memory, int(re.search(r"RssAnon:\s+(\d+)", status.read_text())[1]) >> 10)
+    cluster.destroy()
     errors = load.result()["outcomes"]
     goodput, expired = errors.pop("ok", 0) / load.result()["seconds"], errors.pop("deadline", 0)
-    print_row(workload, cluster.store, calls, round(goodput), sum(errors.values()), expired, memory)
+    print_row(workload, store, calls, round(goodput), sum(errors.values()), expired, memory)
     return goodput, errors, memory
 
 
@@ -64,11 +68,11 @@ def overload(sandbox):
     generate, failures = generator(), []
     print_row("workload", "store", "concurrent", "goodput/s", "failed", "timed out", "memory/MiB")
     for workload, capacity in CAPACITY.items():
-        levels, results = (capacity // 8, capacity, 10 * capacity), {}
-        for store, flags in FLAGS.items():
-            cluster = Cluster(sandbox, store, flags=flags)
-            results[store] = [measure(generate, cluster, workload, calls) for calls in levels]
-            cluster.destroy()
+        levels = capacity // 8, capacity, 10 * capacity
+        results = {
+            store: [measure(sandbox, generate, store, workload, calls) for calls in levels]
+            for store in FLAGS
+        }
         goodput, errors, memory = zip(*results["hearth"])
         # The lower levels show what the node needs for its data, its log and replication.
         limit = max(memory[:-1]) + 2 * BUFFER_MIB + CACHE_MIB
