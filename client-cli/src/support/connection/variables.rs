@@ -100,7 +100,7 @@ fn is_known(name: &str) -> bool {
     let Some(suffix) = name.strip_prefix("HEARTH_") else { return false };
     let mut prefixes = OTHER_PREFIXES.iter().flat_map(|group| group.split(' '));
     OWN.split(' ').any(|own| own == suffix)
-        || prefixes.any(|prefix| suffix.starts_with(prefix)) && !suffix.ends_with("_ENDPOINTS")
+        || (prefixes.any(|prefix| suffix.starts_with(prefix)) && !suffix.ends_with("_ENDPOINTS"))
         || KUBERNETES_PARTS.iter().any(|part| name.contains(part))
 }
 
