@@ -61,8 +61,7 @@ async fn restarted_voter_helps_replace_crashed_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_resets_do_not_depose_leader() {
     let mut cluster = start_cluster(long_timeout_options()).await;
-    // Retry, because a leader that stalls just as it is reset accepts no new connection and is
-    // considered dead.
+    // Retry, because resets that hit three handshakes in a row look like a crash behind a proxy.
     retry(async |_| {
         let (leader, term) = leader_and_term(&mut cluster).await?;
         let name = cluster.node(leader).name.clone();
@@ -81,6 +80,22 @@ async fn connection_resets_do_not_depose_leader() {
         Ok(())
     })
     .await;
+}
+
+/// A reset does not shorten the pause that the election timeouts allow.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn paused_leader_survives_connection_reset() {
+    let mut cluster = start_cluster(long_timeout_options()).await;
+    let (leader, term) = leader_and_term(&mut cluster).await.unwrap();
+    let client = cluster.client(other_nodes(leader)[0]);
+    put_until_acknowledged(&client, "before", "v", WAIT_TIMEOUT).await.unwrap();
+    cluster.pause(leader).unwrap();
+    cluster.network().unwrap().reset_connections(&cluster.node(leader).name);
+    // Longer than the timeout of a handshake.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.resume(leader).unwrap();
+    put_until_acknowledged(&client, "after", "v", WAIT_TIMEOUT).await.unwrap();
+    assert_eq!(leader_and_term(&mut cluster).await.unwrap(), (leader, term));
 }
 
 /// A leader that restarts before its failure is detected must not continue in its old term. Entries

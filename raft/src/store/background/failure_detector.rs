@@ -40,7 +40,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::consensus::election_gate::ElectionGate;
 use crate::consensus::state_machine::Raft;
-use crate::store::background::leader_delays::LeaderDelays;
+use crate::store::background::leader_delays::{LeaderDelays, tolerated_silence};
 use crate::store::leader_router::LeaderRouter;
 use crate::transport::frame;
 use crate::transport::frame::KEEPALIVE;
@@ -52,8 +52,6 @@ use crate::types::member::Member;
 /// The topic of the requests that voters send each other about a dead leader.
 pub(crate) const LEADER_FAILURE_TOPIC: &str = "raft/leader-died";
 
-/// Timeout for one probe of the leader.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Number of failed probes after which the leader is considered dead. A single refused connection
 /// suffices, because that is how the kernel responds once the process is gone.
 const PROBE_ATTEMPTS: usize = 3;
@@ -292,23 +290,30 @@ impl FailureDetector {
     }
 
     /// Returns a new connection to the leader if its process is still alive.
+    ///
+    /// The address of a dead container does not refuse connections, so silence counts as death too.
+    /// A slow leader looks the same, and gets the time that the election timeouts allow.
     async fn probe(
         &self,
         id: u64,
         member: &Member,
         known_process: Option<ProcessV1>,
     ) -> Option<Connection> {
-        for _ in 0..PROBE_ATTEMPTS {
-            match timeout(PROBE_TIMEOUT, self.connect(id, member)).await {
-                Ok(Ok(connection)) => {
+        let deadline = Instant::now() + tolerated_silence(self.raft.config());
+        let mut failures = 0;
+        while failures < PROBE_ATTEMPTS {
+            match timeout_at(deadline, self.connect(id, member)).await.ok()? {
+                Ok(connection) => {
                     return Some(connection).filter(|candidate| {
                         !is_different_process(known_process, process_of(candidate))
                     });
                 }
-                Ok(Err(ConnectError::Io { source, .. })) if is_refused(&source) => return None,
-                // The leader may be busy or unreachable, or a middlebox may have interfered, so one
-                // failure is inconclusive.
-                _ => {}
+                Err(ConnectError::Io { source, .. }) if is_refused(&source) => return None,
+                // The handshake's own timeout may be shorter than the deadline.
+                Err(ConnectError::Io { source, .. })
+                    if source.kind() == io::ErrorKind::TimedOut => {}
+                // A middlebox may have interfered, so one failure is inconclusive.
+                Err(_) => failures += 1,
             }
         }
         None

@@ -12,6 +12,11 @@ const SAMPLES_MAX: usize = 200;
 /// a variance would underestimate.
 const SAFETY_FACTOR: u32 = 8;
 
+/// Returns how long any leader may be silent. Raising either election timeout asks for more.
+pub(super) fn tolerated_silence(config: &openraft::Config) -> Duration {
+    Duration::from_millis(config.election_timeout_min.max(config.election_timeout_max / 2))
+}
+
 /// The times that one leader took to respond to the most recent pings.
 pub(super) struct LeaderDelays {
     samples: VecDeque<Duration>,
@@ -20,11 +25,10 @@ pub(super) struct LeaderDelays {
 
 impl LeaderDelays {
     pub(super) fn new(config: &openraft::Config) -> Self {
-        // Raising either election timeout asks for more tolerance.
-        let silence_ms = config.election_timeout_min.max(config.election_timeout_max / 2);
         // On average, the silence began half an interval before the ping.
-        let timeout_ms = silence_ms.saturating_sub(config.heartbeat_interval / 2);
-        Self { samples: VecDeque::new(), timeout_min: Duration::from_millis(timeout_ms) }
+        let elapsed = Duration::from_millis(config.heartbeat_interval / 2);
+        let timeout_min = tolerated_silence(config).saturating_sub(elapsed);
+        Self { samples: VecDeque::new(), timeout_min }
     }
 
     pub(super) fn record(&mut self, delay: Duration) {
