@@ -98,6 +98,30 @@ async fn paused_leader_survives_connection_reset() {
     assert_eq!(leader_and_term(&mut cluster).await.unwrap(), (leader, term));
 }
 
+/// A dead container closes its connections, and then its address is silent. The best candidate may
+/// detect this first, and must keep asking until the other voter agrees.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn vanished_leader_is_replaced_before_election_timeout() {
+    let mut cluster = start_cluster(long_timeout_options()).await;
+    let leader = cluster.leader().await.unwrap();
+    let mut followers = other_nodes(leader);
+    followers.sort_unstable();
+    for follower in followers {
+        put_until_acknowledged(&cluster.client(follower), "k", "v", WAIT_TIMEOUT).await.unwrap();
+    }
+    // Among voters with equal logs, the first one campaigns, so let both receive the last write.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let network = cluster.network().unwrap();
+    network.partition([cluster.node(leader).name.clone()]);
+    for follower in followers {
+        network.reset_connections(&cluster.node(follower).name);
+        tokio::time::sleep(Duration::from_millis(400)).await;
+    }
+    put_until_acknowledged(&cluster.client(followers[0]), "after", "v", WAIT_TIMEOUT)
+        .await
+        .unwrap();
+}
+
 /// A leader that restarts before its failure is detected must not continue in its old term. Entries
 /// reach the followers before they are durable on the leader, so the entries that it lost in the
 /// crash may have been acknowledged. It would then write different entries with the same term and

@@ -310,8 +310,7 @@ impl FailureDetector {
                 }
                 Err(ConnectError::Io { source, .. }) if is_refused(&source) => return None,
                 // The handshake's own timeout may be shorter than the deadline.
-                Err(ConnectError::Io { source, .. })
-                    if source.kind() == io::ErrorKind::TimedOut => {}
+                Err(error) if error.is_timeout() => {}
                 // A middlebox may have interfered, so one failure is inconclusive.
                 Err(_) => failures += 1,
             }
@@ -322,12 +321,22 @@ impl FailureDetector {
     /// Repeatedly campaigns, or defers to a better candidate. Returns if the leader turns out to be
     /// alive.
     async fn run_failover(&self, dead: DeadLeader, member: &Member) {
-        loop {
-            self.attempt_failover(dead.leader, member).await;
-            sleep(CAMPAIGN_RETRY_DELAY).await;
-            if self.probe(dead.leader.id, member, dead.process).await.is_some() {
-                return;
+        let attempts = async {
+            loop {
+                self.attempt_failover(dead.leader, member).await;
+                sleep(CAMPAIGN_RETRY_DELAY).await;
             }
+        };
+        // A probe of a silent address can outlast the failover, so it must not delay the attempts.
+        let probes = async {
+            while self.probe(dead.leader.id, member, dead.process).await.is_none() {
+                sleep(CAMPAIGN_RETRY_DELAY).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = probes => {}
+            () = attempts => {}
         }
     }
 
