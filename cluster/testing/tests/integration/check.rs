@@ -1,6 +1,8 @@
 //! End-to-end tests of `hearth check` and `hearth bench`: they accept correct behaviour, detect
 //! violations and clean up their keys.
 
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
 use hearth_client::endpoint::Endpoint;
 use hearth_testing::{Options, cli, seed};
@@ -40,14 +42,19 @@ fn fault_check_fails_if_no_fault_was_injected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn detects_stale_reads_and_cleans_up_keys() {
-    let cluster = start_cluster(Options::default()).await;
+    let mut cluster = start_cluster(Options::stable_leader().simulated_network()).await;
     let endpoints = cluster.endpoints();
+    // Unless a follower lags, all local reads may happen to be current.
+    let follower = (cluster.leader().await.unwrap() + 1) % 3;
+    let network = cluster.network().unwrap();
+    network.set_delays([(cluster.node(follower).name.clone(), Duration::from_millis(200))]);
 
     let verdict = check(&endpoints, "check --consistency local --duration 10s", 1);
 
     let first = verdict["violations"][0]["what"].as_str().unwrap();
     assert!(first.starts_with("stale: "), "{verdict:#}");
 
+    network.set_delays([]);
     for workload in ["put", "mixed --reads 50", "txn", "age", "ping --rate 100"] {
         // An election, or a disk that stalls, can take most of a second.
         retry(async |_| {
