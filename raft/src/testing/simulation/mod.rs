@@ -251,13 +251,23 @@ fn simulate_each_seed_in_a_child() {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    let seed = seed();
+    let first = seed();
     let without_times = |text: String| {
         text.lines().filter(|line| !line.contains("finished in")).collect::<Vec<_>>().join("\n")
     };
-    let traces = [seed, seed].map(|seed| without_times(simulate_in_child(seed).0));
-    let first_difference =
-        traces[0].lines().zip(traces[1].lines()).find(|(left, right)| left != right);
-    assert!(traces[0] == traces[1], "the traces first differ at {first_difference:?}");
-    assert!(traces[0].lines().count() > 100, "{}", traces[0]);
+    // Faults can delay the bootstrap until the workload has ended. Such a trace is too short to
+    // show determinism, so the next seed is compared as well.
+    for seed in (0..10).map(|number| first.wrapping_add(number)) {
+        let traces = [seed, seed].map(|seed| without_times(simulate_in_child(seed).0));
+        let first_difference =
+            traces[0].lines().zip(traces[1].lines()).find(|(left, right)| left != right);
+        assert!(
+            traces[0] == traces[1],
+            "the traces of {seed} first differ at {first_difference:?}"
+        );
+        if traces[0].lines().count() > 100 {
+            return;
+        }
+    }
+    panic!("none of the ten seeds from {first} produced a trace of more than 100 lines");
 }
