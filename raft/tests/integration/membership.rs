@@ -13,6 +13,8 @@ use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
+use tracing_subscriber::filter::dynamic_filter_fn;
+use tracing_subscriber::layer::SubscriberExt;
 
 use crate::setup::{TIMEOUT, close, listen, single_node_options, wait_until};
 
@@ -324,4 +326,40 @@ async fn manually_set_address_of_unreachable_member_is_kept() {
     for store in [n1, n2] {
         close(store).await;
     }
+}
+
+/// openraft can commit a change and respond before it publishes the new membership. A joining node
+/// was then told that the ID it had just received was removed.
+#[test]
+fn change_is_visible_when_it_completes() {
+    const THREAD_NAME: &str = "slow-raft-core";
+    static PAUSES: AtomicUsize = AtomicUsize::new(0);
+    // Pauses openraft's main loop at each log statement, as a busy scheduler might.
+    let pause = dynamic_filter_fn(|metadata, _| {
+        if metadata.target() == "openraft::core::raft_core"
+            && std::thread::current().name() == Some(THREAD_NAME)
+        {
+            PAUSES.fetch_add(1, Ordering::Relaxed);
+            tokio::task::block_in_place(|| std::thread::sleep(Duration::from_millis(1)));
+        }
+        false
+    });
+    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(pause)).unwrap();
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.worker_threads(2).thread_name(THREAD_NAME).enable_all();
+    runtime.build().unwrap().block_on(async {
+        let disk = NodeDir::new("n1");
+        let (n1, _) = disk.bootstrap().await;
+        put(&n1, "before").await;
+        for _ in 0..5 {
+            let (name, peer) = ("n2".to_owned(), String::new());
+            let add = MemberChange::Add { name, peer, role: Role::Learner, replaces: None };
+            for (change, members) in [(add, 2), (remove("n2"), 1)] {
+                apply_change(&n1, change, None).await.unwrap();
+                assert_eq!(n1.member_names().len(), members);
+            }
+        }
+        close(n1).await;
+    });
+    assert!(PAUSES.load(Ordering::Relaxed) > 0, "openraft's main loop was never paused");
 }

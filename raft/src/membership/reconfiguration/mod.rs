@@ -315,7 +315,10 @@ impl MembershipManager {
                     .change_membership_if(changes.clone(), retain, [precondition.clone()])
                     .await
                 {
-                    Ok(response) => return Ok(response.log_id.index),
+                    Ok(response) => {
+                        wait_until_published(&raft, response.log_id.index).await;
+                        return Ok(response.log_id.index);
+                    }
                     // The previous change is not committed yet, or this leader has not committed
                     // any entry.
                     Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
@@ -595,6 +598,17 @@ impl MembershipManager {
             Some(format!("rejected as a non-member by {}", rejecting_peers.join(", ")))
         }
     }
+}
+
+/// Waits until the metrics, which every view is based on, include the committed membership at
+/// `index`. openraft 0.10.0-alpha.37 publishes them once per iteration of `RaftCore::runtime_loop`,
+/// and one iteration can append a change, commit it and have its response sent.
+async fn wait_until_published(raft: &Raft, index: u64) {
+    let is_published = |metrics: &RaftMetrics<TypeConfig>| {
+        metrics.membership_config.log_id().is_some_and(|id| id.index >= index)
+    };
+    // This fails only if Raft has stopped, which does not undo the change.
+    drop(raft.wait(None).metrics(is_published, "the new membership").await);
 }
 
 /// Returns the members that responded to the leader within `silence_max`, including the leader
