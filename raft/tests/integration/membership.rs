@@ -329,7 +329,8 @@ async fn manually_set_address_of_unreachable_member_is_kept() {
 }
 
 /// openraft can commit a change and respond before it publishes the new membership. A joining node
-/// was then told that the ID it had just received was removed.
+/// was then told that the ID it had just received was removed. A follower can likewise apply a
+/// change first, which made its linearizable member list stale.
 #[test]
 fn change_is_visible_when_it_completes() {
     const THREAD_NAME: &str = "slow-raft-core";
@@ -348,17 +349,25 @@ fn change_is_visible_when_it_completes() {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(2).thread_name(THREAD_NAME).enable_all();
     runtime.build().unwrap().block_on(async {
-        let disk = NodeDir::new("n1");
-        let (n1, _) = disk.bootstrap().await;
+        let disks = ["n1", "n2"].map(NodeDir::new);
+        let (n1, address) = disks[0].bootstrap().await;
         put(&n1, "before").await;
-        for _ in 0..5 {
-            let (name, peer) = ("n2".to_owned(), String::new());
-            let add = MemberChange::Add { name, peer, role: Role::Learner, replaces: None };
-            for (change, members) in [(add, 2), (remove("n2"), 1)] {
-                apply_change(&n1, change, None).await.unwrap();
-                assert_eq!(n1.member_names().len(), members);
+        let add_and_remove = async |reader: &Store, before: usize| {
+            for _ in 0..5 {
+                let (name, peer) = ("n3".to_owned(), String::new());
+                let add = MemberChange::Add { name, peer, role: Role::Learner, replaces: None };
+                for (change, members) in [(add, before + 1), (remove("n3"), before)] {
+                    apply_change(&n1, change, None).await.unwrap();
+                    assert_eq!(n1.member_names().len(), members);
+                    reader.linearizable_view().await.unwrap();
+                    assert_eq!(reader.local_members().len(), members);
+                }
             }
-        }
+        };
+        add_and_remove(&n1, 1).await;
+        let (n2, _) = disks[1].join(&address).await;
+        add_and_remove(&n2, 2).await;
+        close(n2).await;
         close(n1).await;
     });
     assert!(PAUSES.load(Ordering::Relaxed) > 0, "openraft's main loop was never paused");

@@ -581,6 +581,9 @@ pub(crate) fn apply_entry(
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Returns the latest membership in this node's log, which may not be committed yet.
+///
+/// openraft publishes it once per iteration of its main loop, so it can trail the applied state. A
+/// leader appends at most one membership per iteration, whose quorums intersect those of this one.
 pub(crate) fn latest_membership(raft: &Raft) -> Arc<StoredMembership> {
     Arc::clone(&raft.server_metrics().borrow_watched().membership_config)
 }

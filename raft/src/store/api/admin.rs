@@ -1,7 +1,9 @@
 //! Application-level queries between members. The store only transports them, and the node layer
 //! sends and handles them.
 
+use std::cmp::max_by_key;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,9 +40,11 @@ impl Store {
     }
 
     /// Like [`Store::member_names`], with the whole member record and whether the member votes.
+    /// Includes every applied change, so it is current after [`Store::linearizable_view`].
     pub fn local_members(&self) -> Vec<(u64, Member, bool)> {
-        let metrics = self.raft.metrics().borrow_watched().clone();
-        let membership = metrics.membership_config.membership();
+        let applied = self.state.with_state(|state| Arc::clone(&state.membership));
+        let latest = max_by_key(applied, latest_membership(&self.raft), |it| *it.log_id());
+        let membership = latest.membership();
         let is_voter = |id| membership.voter_ids().any(|voter| voter == id);
         membership.nodes().map(|(id, member)| (*id, member.clone(), is_voter(*id))).collect()
     }
@@ -93,7 +97,7 @@ impl Store {
     }
 
     /// Returns the users and roles that this node has applied. Unlike a view, this costs nothing.
-    pub fn accounts(&self) -> arc_swap::Guard<std::sync::Arc<crate::command::accounts::Accounts>> {
+    pub fn accounts(&self) -> arc_swap::Guard<Arc<crate::command::accounts::Accounts>> {
         self.state.accounts()
     }
 
