@@ -29,6 +29,11 @@ impl Store {
         self.log.synced_group_count()
     }
 
+    /// Writes a checkpoint whose completion openraft does not learn of.
+    pub(crate) async fn write_unreported_checkpoint(&self) -> std::io::Result<()> {
+        self.checkpoints.write(self.state.freeze()?).await.map(drop)
+    }
+
     pub(crate) fn internals(&self) -> NodeInternals {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let purged_index = self.log.last_purged_log_id().map_or(0, |id| id.index);

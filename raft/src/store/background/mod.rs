@@ -174,9 +174,11 @@ pub(super) async fn purge_log(
     loop {
         tick.tick().await;
         log.set_disk_low(disk.is_low());
-        let checkpoint_index = checkpoints.last_position().index();
-        // Compare with the actual progress instead of the last request. openraft shortens a purge
-        // if it has not heard of the latest checkpoint yet, and the request must then be repeated.
+        let metrics = raft.metrics().borrow_watched().clone();
+        // openraft silently shortens a purge to the last checkpoint that it has learned of, which
+        // would leave `Peers::purge_index` too high.
+        let reported_index = metrics.snapshot.map_or(0, |id| id.index);
+        let checkpoint_index = checkpoints.last_position().index().min(reported_index);
         let purged_index = log.last_purged_log_id().map_or(0, |id| id.index);
         if checkpoint_index <= purged_index {
             continue;
@@ -187,7 +189,6 @@ pub(super) async fn purge_log(
             bytes_max = bytes_max.min(disk.free_bytes() / CHECKPOINT_SPACE_DIVISOR);
         }
         let snapshot_index = (capacity.snapshot_needed_after()).map(|last| last.saturating_add(1));
-        let metrics = raft.metrics().borrow_watched().clone();
         let is_reachable = |id: &u64| {
             let last_ack =
                 metrics.heartbeat.as_ref().and_then(|acks| acks.get(id).cloned().flatten());

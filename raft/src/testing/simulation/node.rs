@@ -92,7 +92,7 @@ pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
         proposals_max: 1000,
         // Checkpoint often enough that restarted nodes find the leader's log purged.
         checkpoint_commands: 100,
-        checkpoint_bytes: 1 << 20,
+        checkpoint_bytes: 8 << 20,
         checkpoint_interval: Duration::from_secs(5),
         log_keep_bytes: 8 << 10,
         log_catch_up_bytes: 1 << 20,

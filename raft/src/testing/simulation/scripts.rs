@@ -3,11 +3,13 @@
 //!
 //! - `elect`: waits for all powered nodes and for a leader, then names the nodes `leader`,
 //!   `follower` and `other`.
-//! - `put NODE KEY=VALUE… [idempotency_key=ID]`: writes the keys sequentially through the node.
+//! - `put NODE KEY=VALUE… [idempotency_key=ID] [repeat=N]`: writes the keys sequentially through
+//!   the node. Each value is repeated N times.
 //! - `put_concurrent NODE COUNT`: performs concurrent writes and reports the number of log fsyncs.
 //! - `get NODE KEY`: performs a linearizable read.
 //! - `get_local NODE KEY`: reads from the node's applied state.
 //! - `log_status NODE`: reports whether the node's log has been purged.
+//! - `checkpoint_unreported NODE`: writes a checkpoint without telling openraft.
 //! - `term`: reports whether the term of `follower` has changed since `elect`.
 //! - `hold NODE NODE`, `release NODE NODE`: holds or releases the messages between two nodes.
 //! - `power_off NODE…`, `power_on NODE…`: cuts or restores power.
@@ -147,9 +149,10 @@ impl Runner for Script {
             "put" => {
                 let node = self.node(arguments.next_pos())?;
                 let idempotency_key = arguments.take_key("idempotency_key").map(str::to_owned);
+                let repeat = arguments.take_key("repeat").map_or(Ok(1), str::parse)?;
                 while let Some((key, value)) = arguments.next_key() {
                     let (op, idempotency_key) =
-                        (Op::put(key, value.to_owned()), idempotency_key.clone());
+                        (Op::put(key, value.repeat(repeat)), idempotency_key.clone());
                     output.push(describe_write(self.run_on_node(
                         node,
                         move |store| async move {
@@ -217,6 +220,10 @@ impl Runner for Script {
                     _ => "purged".to_owned(),
                 });
             }
+            "checkpoint_unreported" => {
+                let node = self.node(arguments.next_pos())?;
+                self.run_on_node(node, async |store| store.write_unreported_checkpoint().await)??;
+            }
             "term" => {
                 let term = self.inspect(self.roles[1], Store::internals)?.term;
                 output.push(if term == self.term { "unchanged" } else { "changed" }.to_owned());
@@ -273,6 +280,7 @@ fn run_each_in_a_child() {
         "storage/log/recovery.txt",
         "state/idempotency.txt",
         "store/background/failure_detector.txt",
+        "store/background/purge_log.txt",
     ];
     let failed: Vec<String> = scripts
         .iter()

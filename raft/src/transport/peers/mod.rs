@@ -38,7 +38,8 @@ pub(crate) struct Peers {
     pub(crate) match_positions: MatchPositions,
     pub(crate) advertised_commit: AdvertisedCommitIndex,
     /// The index up to which the log is to be purged. openraft postpones that for as long as a
-    /// replication session needs the entries, so such a session must end.
+    /// replication session needs the entries, so such a session must end. It must not exceed the
+    /// index that openraft has accepted, or the same session would be retried and ended forever.
     pub(crate) purge_index: AtomicU64,
     pub(crate) metrics: PeerMetrics,
 }
