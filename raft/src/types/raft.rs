@@ -20,12 +20,10 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::Vote<Self::LeaderId>;
-    type Membership = Membership;
-    type MembershipEdit = openraft::ChangeMembers<u64, Member>;
-    type Payload = openraft::EntryPayload<CommandBatch, Membership>;
+    type Payload = openraft::EntryPayload<CommandBatch, u64, Member>;
     type Entry = openraft::Entry<
         <Self::LeaderId as openraft::vote::RaftLeaderId>::Committed,
-        openraft::EntryPayload<CommandBatch, Membership>,
+        openraft::EntryPayload<CommandBatch, u64, Member>,
     >;
     #[cfg(not(test))]
     type AsyncRuntime = openraft::TokioRuntime;

@@ -39,7 +39,6 @@ use crate::state::value_reads::ReadMode;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::hash_check::HashChecks;
-use crate::storage::log::LogStore;
 use crate::storage::quarantine::Quarantine;
 use crate::threads::background;
 use crate::threads::blocking::in_place;
@@ -435,7 +434,6 @@ impl StateHandle {
 /// Applies committed entries, builds checkpoints and installs snapshots.
 pub struct StateMachine {
     handle: StateHandle,
-    log: LogStore,
     checkpoints: Arc<Checkpoints>,
     watches: Arc<Watches>,
     /// Key changes of the batch being applied.
@@ -447,7 +445,6 @@ pub struct StateMachine {
 impl StateMachine {
     pub(crate) fn new(
         handle: StateHandle,
-        log: LogStore,
         checkpoints: Arc<Checkpoints>,
         watches: Arc<Watches>,
         metrics: StateMetrics,
@@ -457,7 +454,6 @@ impl StateMachine {
         changes.reads.mode = ReadMode::Deferred;
         Self {
             handle,
-            log,
             value_writer: BackgroundWriter::new(Arc::clone(checkpoints.value_directory())),
             checkpoints,
             watches,

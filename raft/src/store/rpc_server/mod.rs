@@ -469,24 +469,20 @@ impl RpcServer {
         Ok(match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
             RequestV1::Vote(request) => {
                 self.check_candidate(from, request.vote()).await?;
-                let request = request.into_request(self.read_index.current_vote());
-                ResponseV1::Vote(raft.vote(request).await.map_err(io::Error::other)?.into())
+                ResponseV1::Vote(raft.vote(request.into()).await.map_err(io::Error::other)?.into())
             }
             RequestV1::PreVote(request) => {
                 self.check_candidate(from, request.vote()).await?;
-                let request = request.into_request(self.read_index.current_vote());
-                ResponseV1::Vote(raft.pre_vote(request).await.map_err(io::Error::other)?.into())
+                ResponseV1::Vote(
+                    raft.pre_vote(request.into()).await.map_err(io::Error::other)?.into(),
+                )
             }
             RequestV1::Append(append) => {
                 self.check_leader(from, append.vote()).await?;
                 let request = append.into_request()?;
-                let result = raft.append_entries(request).await.map_err(io::Error::other)?;
-                // openraft acknowledges a heartbeat without waiting for the disk. The leader would
-                // count this node as available, although it cannot persist an entry or a vote.
-                if result.is_ok() && self.status.stall.stalled_for().is_some() {
-                    return Err(io::Error::other("an fsync of this node's log is stalled"));
-                }
-                ResponseV1::Append(result.into())
+                ResponseV1::Append(
+                    raft.append_entries(request).await.map_err(io::Error::other)?.into(),
+                )
             }
             RequestV1::TransferLeader { from: vote, to, last_log_id } => {
                 self.check_leader(from, vote).await?;

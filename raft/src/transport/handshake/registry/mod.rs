@@ -20,7 +20,7 @@
 //! **Addresses.** Each process advertises its addresses. They take effect immediately, before they
 //! are stored in the membership, so all members can move at once as long as one node of each pair
 //! can reach the other. The configured address and the address in the current membership are tried
-//! as well.
+//! as well, because an openraft replication stream keeps the member record that it started with.
 //!
 //! **A member cannot act on behalf of another.** It may only request votes for itself, and may only
 //! send entries and snapshots under its own leadership. See [`check_candidate`] and
