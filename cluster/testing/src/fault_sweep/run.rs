@@ -173,7 +173,8 @@ impl Run {
         self.retry(node, &format!("{method} {path}"), step).await
     }
 
-    async fn wait_ready(&mut self, node: usize) -> Result<()> {
+    /// Waits until `node` is ready.
+    pub(super) async fn wait_ready(&mut self, node: usize) -> Result<()> {
         self.send(node, Method::GET, "readyz", "").await.map(drop)
     }
 

@@ -401,6 +401,8 @@ async fn write_scheduled_backup(run: &mut Run) -> Result<()> {
     };
     run.retry(LEADER, "another backup", replaced).await?;
     run.end_fault().await?;
+    // A process that was restarted a moment ago does not handle SIGTERM yet.
+    run.wait_ready(LEADER).await?;
     run.stop(LEADER).await?;
     for flag in flags {
         run.cluster.remove_flag(LEADER, flag);
