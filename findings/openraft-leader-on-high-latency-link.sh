@@ -9,7 +9,8 @@
 #               election_timeout_max. No follower campaigns, because all still receive heartbeats.
 # Consequence:  heartbeat_interval must exceed the longest round-trip time, or the transport must
 #               return the response to an earlier heartbeat while the latest is in flight.
-# Versions:     openraft and openraft-memstore 0.10.0-alpha.37.
+# Versions:     openraft and openraft-memstore 0.10.0-alpha.37. The source of 0.10.2 accepts late
+#               responses (core/heartbeat/heartbeat_send.rs).
 #
 # Needs cargo. Writes only to a temporary directory. Exit status: 0 if the behaviour is unchanged, 1
 # if it has changed, 2 if it cannot be tested.

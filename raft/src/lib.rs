@@ -53,7 +53,7 @@
 //!    part in Raft until it has replaced that data.
 //!
 //! **Non-goals.** This crate contains no HTTP code. It does not use leader leases for reads,
-//! because openraft's leases do not survive a restart.
+//! so their correctness does not depend on clocks.
 
 mod clock;
 mod codec;

@@ -101,7 +101,7 @@ pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
 }
 
 /// Waits until the membership consists of exactly `voters` and `learners`, with no pending join,
-/// replacement or joint configuration.
+/// replacement or change of voters.
 ///
 /// # Errors
 /// The membership still differs after [`READY_TIMEOUT`]. The error lists the actual members.
@@ -124,7 +124,7 @@ pub async fn wait_for_members(cluster: &Cluster, voters: &[&str], learners: &[&s
             bail!("{} has not finished joining", pending.name);
         }
         if status.changing {
-            bail!("the membership is in a joint configuration");
+            bail!("a change of voters is in progress");
         }
         ensure!(
             actual_voters == expected_voters && non_voters == expected_learners,

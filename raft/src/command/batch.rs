@@ -23,6 +23,9 @@ pub struct CommandBatch {
 }
 
 impl CommandBatch {
+    /// Stands for a batch that has not been read from the log yet. It is never stored or applied.
+    pub(crate) const UNREAD: Self = Self { bytes: Bytes::new(), len: 0 };
+
     /// Copies `commands`, of which there must be at least one, into a batch. Sets the leader's
     /// clock (milliseconds since the Unix epoch) and data quota in each copy.
     pub(crate) fn stamped(commands: &[Command], clock_ms: u64, data_bytes_max: u64) -> Self {

@@ -313,7 +313,7 @@ impl BatchTask {
                 }
                 return;
             }
-            // In openraft 0.10 alpha 37, this means that nothing was appended. An entry that was
+            // In openraft 0.10.2, this means that nothing was appended. An entry that was
             // appended and later truncated gets `LogEntryDiscarded` instead.
             Some(Err(ClientWriteError::ForwardToLeader(forward))) => {
                 ProposeError::NotLeader(forward.leader_id)

@@ -6,8 +6,9 @@
 //!
 //! **Changes.** Any node accepts a [`Change`](crate::types::member_change::Change) and forwards it
 //! to the leader. The leader plans it, rejects it if it is invalid or unsafe, and otherwise
-//! replicates it. Only one change runs at a time. Changes to the voters use joint consensus, and a
-//! leader that finds an unfinished joint configuration completes it.
+//! replicates it. Only one change runs at a time. If a majority of the old voters may be disjoint
+//! from one of the new voters, the change uses joint consensus. A leader that finds an unfinished
+//! joint configuration completes it.
 //!
 //! **Member IDs** are derived from log indexes: the leader proposes a blank entry and uses its
 //! index. IDs are never reused, even after a member is removed.

@@ -80,7 +80,7 @@ impl LeadershipTransfer {
             let Some(member) = membership.get_node(&id) else {
                 continue;
             };
-            // openraft cannot cancel a transfer, so skip voters that would reject it. A voter that
+            // A pending transfer blocks writes, so skip voters that would reject it. A voter that
             // does not respond may just be busy.
             if !matches!(
                 self.peers.is_healthy(id, &member.peer, HEALTH_CHECK_TIMEOUT).await,

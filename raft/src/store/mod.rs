@@ -50,6 +50,7 @@ use crate::command::context::WriteContext;
 use crate::command::level::LEVEL_LATEST;
 use crate::command::op::Op;
 use crate::command::reply::{Rejection, Reply};
+use crate::consensus::election_gate::ElectionBlocker;
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::policy::assign_ids;
 use crate::membership::reconfiguration::MembershipManager;
@@ -488,7 +489,8 @@ impl Store {
         ClusterStatus {
             node,
             feature_level: cluster_feature_level(membership.nodes().map(|(_, member)| member)),
-            is_change_in_progress: membership.get_joint_config().len() > 1,
+            is_change_in_progress: membership.get_joint_config().len() > 1
+                || !metrics.committed_membership_config.voter_ids().eq(membership.voter_ids()),
             members: futures_util::future::join_all(reports).await,
         }
     }
@@ -554,7 +556,7 @@ impl Store {
         self.tasks.iter().for_each(JoinHandle::abort);
         // Stop throttling checkpoints, including the one in progress, which Raft waits for.
         self.checkpoints.unthrottle_permanently();
-        let stopped = tokio::time::timeout_at(deadline, self.raft.shutdown()).await;
+        let stopped = tokio::time::timeout_at(deadline, self.raft.try_shutdown()).await;
         if let Err(error) = stopped.map_err(timed_out("Raft to stop"))? {
             tracing::warn!(%error, "Raft did not stop cleanly");
         }
@@ -569,7 +571,7 @@ impl Store {
                 "the final checkpoint failed; the missing changes remain in the log"
             );
         }
-        // openraft's tasks briefly outlive its shutdown and must not write anything then.
+        // openraft's tasks can outlive its shutdown by seconds, and must not write anything then.
         let checkpoints = Arc::clone(&self.checkpoints);
         let closing = blocking(move || checkpoints.close());
         let closed = tokio::time::timeout_at(deadline, closing).await;
@@ -580,9 +582,10 @@ impl Store {
     }
 
     /// If this node is the leader, transfers leadership to the most up-to-date voter and waits for
-    /// completion, with a timeout.
+    /// completion, with a timeout. This prepares for shutdown: the node never campaigns again.
     pub async fn transfer_leadership(&self) {
         let (peers, leadership) = (Arc::clone(&self.router.peers), self.router.leadership.clone());
+        self.membership.election_gate().block(ElectionBlocker::Shutdown);
         LeadershipTransfer::new(self.raft.clone(), peers, leadership)
             .transfer_and_wait(&self.router)
             .await;

@@ -106,16 +106,11 @@ pub(crate) fn raft_config(
         election_timeout_min: ms(options.election_timeout_min),
         election_timeout_max: ms(options.election_timeout_max),
         enable_pre_vote: Some(true),
-        // This is on by default, but unsafe with a log that replicates before the local fsync
-        // returns. A leader that is killed and restarts immediately would resume its term without
-        // the lost tail, and write different entries under log IDs that followers have already
-        // acknowledged.
+        // By default, a restarted leader campaigns at once, without a pre-vote and before the
+        // election gate can block it.
         enable_leader_restore: Some(false),
         // The byte limit on a message is reached first. See `LogOptions::read_bytes_max`.
         max_payload_entries: 4096,
-        // Send a snapshot only if the required entries were purged, never just because a follower
-        // lags.
-        replication_lag_threshold: u64::MAX / 2,
         // `trigger_checkpoints` schedules checkpoints instead.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         // `purge_log` schedules purges instead.

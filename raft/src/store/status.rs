@@ -21,8 +21,8 @@ pub struct ClusterStatus {
     /// The feature level that every member supports. See
     /// [`Change::Upgrade`](crate::types::member_change::Change::Upgrade).
     pub feature_level: u16,
-    /// Whether a change of voters is in progress. If so, `members` includes both the incoming and
-    /// the outgoing voters. Any leader completes the change, even one that did not start it.
+    /// Whether a change of voters is in progress. If so, `members` already reflects it, and during
+    /// joint consensus includes the outgoing voters too.
     pub is_change_in_progress: bool,
     /// The cluster's members.
     pub members: Vec<MemberStatus>,

@@ -30,7 +30,7 @@ pub(crate) struct MemberV2 {
     level: u16,
 }
 
-/// Disk and wire layout of a membership: one voter set (two during joint consensus) and the member
+/// Disk and wire layout of a membership: one voter set (more during joint consensus) and the member
 /// records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MembershipV2 {
@@ -116,6 +116,9 @@ impl TryFrom<MembershipV2> for Membership {
                  wrote it. Upgrade this node"
             )));
         }
+        if stored.voters.iter().any(BTreeSet::is_empty) {
+            return Err(malformed("a voter set is empty".to_owned()));
+        }
         let members: BTreeMap<u64, Member> =
             stored.members.into_iter().map(|(id, m)| (id, m.into())).collect();
         Membership::new(stored.voters, members).map_err(|error| malformed(error.to_string()))
@@ -158,6 +161,13 @@ mod tests {
         for membership in [minimal, full].map(membership) {
             assert_eq!(decode(&encode(&membership).unwrap()).unwrap(), membership);
         }
+    }
+
+    #[test]
+    fn rejects_empty_voter_set() {
+        let mut stored = MembershipV2::from(&membership(Member::new("n1", "h:1")));
+        stored.voters.push(BTreeSet::new());
+        Membership::try_from(stored).unwrap_err();
     }
 
     #[test]

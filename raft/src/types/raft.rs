@@ -20,10 +20,12 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<CommandBatch, u64, Member>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, Member>;
+    type Payload = openraft::EntryPayload<CommandBatch, Membership>;
     type Entry = openraft::Entry<
         <Self::LeaderId as openraft::vote::RaftLeaderId>::Committed,
-        openraft::EntryPayload<CommandBatch, u64, Member>,
+        openraft::EntryPayload<CommandBatch, Membership>,
     >;
     #[cfg(not(test))]
     type AsyncRuntime = openraft::TokioRuntime;

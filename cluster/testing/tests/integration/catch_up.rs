@@ -150,7 +150,7 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
 }
 
 /// Returns the time since the leader last heard from a member.
-async fn last_contact(leader: &Client, name: &str) -> Result<Duration> {
+pub(crate) async fn last_contact(leader: &Client, name: &str) -> Result<Duration> {
     let status = leader.get_json("v1/cluster").await?;
     let mut members = status["members"].as_array().context("members")?.iter();
     let member = members.find(|member| member["name"] == name).context("not a member")?;

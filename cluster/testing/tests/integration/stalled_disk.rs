@@ -9,6 +9,7 @@ use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
 
+use crate::catch_up::last_contact;
 use crate::fixture::{
     leader_and_term, other_nodes, read_log, retry, start_cluster, stop_and_verify, wait_for_text,
     wait_unready,
@@ -37,6 +38,12 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
         let follower = (leader + 1) % 3;
         let mut frozen = freeze(&cluster, follower);
         wait_unready(&clients[follower], "fsync").await?;
+        wait::until(FREEZE_TIMEOUT / 3, "the leader to count the follower as silent", async || {
+            let silence = last_contact(&clients[leader], &cluster.node(follower).name).await?;
+            ensure!(silence > Duration::from_secs(1), "the last contact was {silence:?} ago");
+            Ok(())
+        })
+        .await?;
         writes.wait_acknowledged(&[0, 1, 2], 20).await?;
         ensure!(!frozen.has_expired().unwrap(), "the machine is too slow for this test");
         drop(frozen);

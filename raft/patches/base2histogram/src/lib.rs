@@ -1,5 +1,5 @@
 //! No-op replacement for the `base2histogram` 0.2.3 crate, a mandatory dependency of openraft
-//! 0.10.0-alpha.37.
+//! 0.10.2.
 //!
 //! openraft records batch sizes in these histograms, but exposes them only with its `runtime-stats`
 //! feature, which Hearth does not use. The first real histogram allocates 27 MiB of tables for all

@@ -14,8 +14,8 @@ use openraft::errors::{
 };
 use openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::mpsc;
@@ -88,7 +88,7 @@ pub(crate) struct Peer {
     reachability: Arc<Reachability>,
     append_mode: AppendMode,
     /// Heartbeats that are still in flight.
-    heartbeats: JoinSet<Result<AppendEntriesResponse<TypeConfig>, RpcError>>,
+    heartbeats: JoinSet<Result<AppendResult<TypeConfig>, RpcError>>,
 }
 
 /// The kind of append requests that openraft sends through a [`Peer`]. It opens a stream for both
@@ -161,43 +161,26 @@ impl Peer {
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         self.peers.record_advertised_commit(request);
-        let (term, prev_index) =
-            (request.vote.leader_id.term, request.prev_log_id.map(|id| id.index));
+        let (term, prev) = (request.vote.leader_id.term, request.prev_log_id);
         let confirmed = self.peers.match_positions.get(self.target);
-        match self.call_frame(|id| RequestV1::encode_append_frame(id, request), timeout).await? {
-            // openraft considers this impossible and would panic.
-            ResponseV1::Append(AppendResultV1::Conflict) if request.prev_log_id.is_none() => {
-                Err(network_error(
-                    "the peer reported a conflict for a request without a previous log ID",
-                ))
+        let encode = |id| RequestV1::encode_append_frame(id, request);
+        match (self.call_frame(encode, timeout).await?, prev) {
+            (ResponseV1::Append(AppendResultV1::Success), _) => {
+                self.record_match(term, prev.map(|id| id.index));
+                Ok(Ok(prev))
             }
-            ResponseV1::Append(result) => {
-                match result {
-                    AppendResultV1::HigherVote(vote) => {
-                        check_term(vote, term).map_err(network_error)?
-                    }
-                    AppendResultV1::Success => self.record_match(term, prev_index),
-                    // openraft would count nonexistent entries as replicated, or panic.
-                    AppendResultV1::PartialSuccess(last)
-                        if last.map(|id| id.index) > prev_index =>
-                    {
-                        return Err(network_error(format!(
-                            "the response does not match the request: {result:?}"
-                        )));
-                    }
-                    AppendResultV1::PartialSuccess(last) => {
-                        self.record_match(term, last.map(|id| id.index))
-                    }
-                    AppendResultV1::Conflict => {
-                        self.check_conflict(term, prev_index.unwrap_or(0), confirmed)?
-                    }
-                }
-                Ok(result.into())
+            (ResponseV1::Append(AppendResultV1::Conflict), Some(log_id)) => {
+                self.check_conflict(term, log_id.index, confirmed)?;
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
             }
-            other => {
-                Err(network_error(format!("unexpected response to an append request: {other:?}")))
+            (ResponseV1::Append(AppendResultV1::HigherVote(vote)), _) => {
+                check_term(vote, term).map_err(network_error)?;
+                Ok(Err(AppendError::HigherVote(vote.into())))
+            }
+            (other, _) => {
+                Err(network_error(format!("the response does not match the request: {other:?}")))
             }
         }
     }
@@ -285,8 +268,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 
     /// Sends a heartbeat, which has no entries.
     ///
-    /// openraft abandons each heartbeat before the next is due, and rejects writes while a quorum
-    /// has not responded. On a link with a longer round trip, that would block writes permanently.
+    /// openraft sends one heartbeat at a time, and rejects writes unless a quorum has acknowledged
+    /// one sent within the election timeout. A round trip of half that timeout would block writes.
     /// So if a heartbeat is not answered in time, the latest response to an earlier one is returned
     /// instead. openraft then overestimates how recent the last contact was, which here only
     /// affects whether a write is attempted.
@@ -294,12 +277,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let mut last_result = None;
         while let Some(result) = self.heartbeats.try_join_next() {
             last_result = Some(result);
         }
-        let peer = self.clone();
+        let (peer, prev_log_id) = (self.clone(), rpc.prev_log_id);
         self.heartbeats.spawn(async move { peer.append_empty(&rpc, HEARTBEAT_TIMEOUT).await });
         let wait_for_response = async {
             while let Some(result) = self.heartbeats.join_next().await {
@@ -313,7 +296,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         // On timeout, fall back to the previous result.
         drop(tokio::time::timeout(option.soft_ttl(), wait_for_response).await);
         match last_result {
-            Some(Ok(response)) => response,
+            // openraft asserts that the log ID belongs to this request, but does not use it.
+            Some(Ok(response)) => Ok(response?.map(|_| prev_log_id)),
             Some(Err(error)) => Err(network_error(error)),
             None => Err(network_error(format!("{}: no response yet", self.address()))),
         }
@@ -323,10 +307,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -437,8 +418,7 @@ enum ReplicationState<S> {
 }
 
 /// One response of a replication session, and the session's next state.
-type ReplicationStep<S> =
-    (Result<StreamAppendResult<TypeConfig>, RpcError>, Option<ReplicationState<S>>);
+type ReplicationStep<S> = (Result<AppendResult<TypeConfig>, RpcError>, Option<ReplicationState<S>>);
 
 impl<S> ReplicationState<S>
 where
@@ -454,20 +434,14 @@ where
         let mut session = match self {
             Self::Connected(session) => session,
             Self::Unconnected { mut input, since } => {
-                // Wait for a request before connecting, because openraft applies its backoff inside
-                // this call. Otherwise a node that is down would be dialed a thousand times per
-                // second.
                 let Some(request) = input.next().await else {
                     tokio::time::sleep_until(since + EMPTY_SESSION_DURATION_MIN).await;
                     return None;
                 };
                 if request.entries.is_empty() {
-                    let prev_log_id = request.prev_log_id;
                     // Do not use openraft's timeout, which is shorter than the heartbeat interval.
                     // On a link with a longer round trip, no session would ever start.
                     let response = peer.append_empty(&request, PROGRESS_TIMEOUT).await;
-                    let response = response
-                        .map(|response| response.into_stream_result(prev_log_id, prev_log_id));
                     let next =
                         matches!(response, Ok(Ok(_))).then_some(Self::Unconnected { input, since });
                     return Some((response, next));
@@ -610,7 +584,7 @@ impl ReplicationSession {
     async fn next_response(
         &mut self,
         peer: &Peer,
-    ) -> Result<Option<StreamAppendResult<TypeConfig>>, RpcError> {
+    ) -> Result<Option<AppendResult<TypeConfig>>, RpcError> {
         let Some(sent) = self.in_flight.recv().await else {
             return Ok(None);
         };

@@ -106,7 +106,7 @@ fn factory() -> NetworkFactory {
 async fn session(
     network: &mut Peer,
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-) -> BoxStream<'_, Result<StreamAppendResult<TypeConfig>, RpcError>> {
+) -> BoxStream<'_, Result<AppendResult<TypeConfig>, RpcError>> {
     NetStreamAppend::stream_append(network, requests, RPCOption::new(TIMEOUT)).await.unwrap()
 }
 
@@ -175,8 +175,6 @@ async fn requests_not_accepted_before_shutdown_count_as_not_sent() {
     }
 }
 
-/// openraft applies its backoff before yielding the first request, so connecting any earlier would
-/// bypass the backoff.
 #[tokio::test]
 async fn replication_session_connects_on_first_entry() {
     let follower = MockFollower::default();
@@ -236,7 +234,7 @@ async fn rejects_impossible_conflict() {
     {
         let mut responses = session(&mut network, stream::iter([heartbeat()])).await;
         let error = responses.next().await.unwrap().unwrap_err().to_string();
-        assert!(error.contains("a conflict for a request without a previous log ID"), "{error}");
+        assert!(error.contains("does not match the request"), "{error}");
         assert!(responses.next().await.is_none());
     }
 }
@@ -254,8 +252,7 @@ async fn rejects_acknowledgement_of_unsent_entries() {
             prev_log_id: Some(LogId::new_term_index(1, index)),
             ..heartbeat()
         };
-        first_response(&mut network, up_to(5)).await.unwrap().unwrap();
-        for request in [heartbeat(), up_to(4)] {
+        for request in [heartbeat(), up_to(4), up_to(5)] {
             let error = first_response(&mut network, request).await.unwrap_err().to_string();
             assert!(error.contains("does not match the request"), "{error}");
         }
@@ -266,7 +263,7 @@ async fn rejects_acknowledgement_of_unsent_entries() {
 async fn first_response(
     network: &mut Peer,
     request: AppendEntriesRequest<TypeConfig>,
-) -> Result<StreamAppendResult<TypeConfig>, RpcError> {
+) -> Result<AppendResult<TypeConfig>, RpcError> {
     first_response_within(TIMEOUT, network, request).await
 }
 
@@ -275,7 +272,7 @@ async fn first_response_within(
     timeout: Duration,
     network: &mut Peer,
     request: AppendEntriesRequest<TypeConfig>,
-) -> Result<StreamAppendResult<TypeConfig>, RpcError> {
+) -> Result<AppendResult<TypeConfig>, RpcError> {
     let requests = stream::iter([request]);
     let responses =
         NetStreamAppend::stream_append(network, requests, RPCOption::new(timeout)).await;

@@ -21,9 +21,6 @@
 //!   own term, with the same vote and in the same process ([`TermCommit`]). A restarted node still
 //!   holds its old vote, but does not lead with it and has no such confirmation.
 //!
-//! openraft's own read index would also be safe, but it counts only heartbeats that are
-//! acknowledged within the heartbeat interval, so it never succeeds over high-latency links.
-//!
 //! Leases are deliberately not used, so correctness does not depend on clocks.
 
 use std::collections::BTreeSet;
@@ -266,7 +263,7 @@ fn commit_index_in_term(metrics: &RaftMetrics<TypeConfig>, vote: VoteV1) -> Opti
 }
 
 /// Returns whether `votes` form a majority of the voters. During joint consensus, they must do so
-/// in both voter sets.
+/// in every voter set.
 pub(crate) fn is_quorum(membership: &StoredMembership, votes: &BTreeSet<u64>) -> bool {
     let configs = membership.membership().get_joint_config();
     !configs.is_empty()

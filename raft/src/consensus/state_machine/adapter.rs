@@ -5,16 +5,17 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt};
-use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::storage::{EntryResponder, RaftLogReader, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
+use crate::command::batch::CommandBatch;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::state_machine::{StateHandle, StateMachine, entry_size};
 use crate::state::contents::State;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::threads::blocking::blocking;
-use crate::types::raft::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::raft::{Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::watch::Watches;
 
 /// Number of commands after which a batch is applied and its replies are sent. This limits how long
@@ -54,7 +55,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let (mut batch, mut commands, mut bytes) = (Vec::new(), 0, 0);
-        while let Some(entry) = entries.try_next().await? {
+        let mut piece = Vec::new().into_iter();
+        while let Some(mut entry) = entries.try_next().await? {
+            if entry.0.payload == Payload::Normal(CommandBatch::UNREAD) {
+                let log_id = entry.0.log_id;
+                if piece.as_slice().last().is_none_or(|last: &Entry| last.log_id < log_id) {
+                    let end = log_id.index + 1 + entries.size_hint().0 as u64;
+                    piece = self.log.limited_get_log_entries(log_id.index, end).await?.into_iter();
+                }
+                entry.0 = piece.find(|read| read.log_id == log_id).ok_or_else(|| {
+                    io::Error::other(format!("cannot apply entry {log_id}: it is not in the log"))
+                })?;
+            }
             let size = entry_size(&entry.0);
             (commands, bytes) = (commands + size.0, bytes + size.1);
             batch.push(entry);

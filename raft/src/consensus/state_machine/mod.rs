@@ -39,6 +39,7 @@ use crate::state::value_reads::ReadMode;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::checkpoint::frozen_state::FrozenState;
 use crate::storage::hash_check::HashChecks;
+use crate::storage::log::LogStore;
 use crate::storage::quarantine::Quarantine;
 use crate::threads::background;
 use crate::threads::blocking::in_place;
@@ -434,6 +435,7 @@ impl StateHandle {
 /// Applies committed entries, builds checkpoints and installs snapshots.
 pub struct StateMachine {
     handle: StateHandle,
+    log: LogStore,
     checkpoints: Arc<Checkpoints>,
     watches: Arc<Watches>,
     /// Key changes of the batch being applied.
@@ -445,6 +447,7 @@ pub struct StateMachine {
 impl StateMachine {
     pub(crate) fn new(
         handle: StateHandle,
+        log: LogStore,
         checkpoints: Arc<Checkpoints>,
         watches: Arc<Watches>,
         metrics: StateMetrics,
@@ -454,6 +457,7 @@ impl StateMachine {
         changes.reads.mode = ReadMode::Deferred;
         Self {
             handle,
+            log,
             value_writer: BackgroundWriter::new(Arc::clone(checkpoints.value_directory())),
             checkpoints,
             watches,
@@ -586,6 +590,12 @@ pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 /// leader appends at most one membership per iteration, whose quorums intersect those of this one.
 pub(crate) fn latest_membership(raft: &Raft) -> Arc<StoredMembership> {
     Arc::clone(&raft.server_metrics().borrow_watched().membership_config)
+}
+
+/// Returns the latest membership that this node knows to be committed. A later one may still be
+/// truncated.
+pub(crate) fn committed_membership(raft: &Raft) -> Arc<StoredMembership> {
+    Arc::clone(&raft.server_metrics().borrow_watched().committed_membership_config)
 }
 
 #[cfg(test)]

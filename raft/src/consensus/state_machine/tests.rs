@@ -81,7 +81,11 @@ fn open_state_machine(dir: &Path) -> StateMachine {
     .unwrap();
     let watches = Watches::new(&view);
     let handle = StateHandle::new(view);
-    StateMachine::new(handle, Arc::new(checkpoints), watches, metrics)
+    let log_dir = dir.join("log");
+    std::fs::create_dir_all(&log_dir).unwrap();
+    LogStore::create(&log_dir).unwrap();
+    let log = LogStore::open(&log_dir, &Default::default(), &prometheus::Registry::new());
+    StateMachine::new(handle, log.unwrap(), Arc::new(checkpoints), watches, metrics)
 }
 
 /// Applies each operation as the entry at its log index, which is also the time in seconds.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::command::level::LEVEL_LATEST;
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
-use crate::consensus::state_machine::{Raft, latest_membership};
+use crate::consensus::state_machine::{Raft, committed_membership, latest_membership};
 use crate::membership::autopilot::Autopilot;
 use crate::membership::plan::{AddressConflict, ChangePlan, Members, MembershipView};
 use crate::storage::disk::data_dir::ADDED_MEMBER_ID_MIN;
@@ -179,6 +179,11 @@ impl MembershipManager {
         Ok(change_guard)
     }
 
+    /// Returns the gate that controls whether this node campaigns.
+    pub(crate) fn election_gate(&self) -> &ElectionGate {
+        &self.election_gate
+    }
+
     /// Returns the leader stickiness period: the time after the last contact with the leader during
     /// which a voter rejects other candidates.
     pub(crate) fn leader_stickiness(&self) -> Duration {
@@ -303,7 +308,7 @@ impl MembershipManager {
         next: Members,
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
-        let (changes, retain) = to_raft_changes(&view.members, next);
+        let changes = to_raft_changes(next);
         // The plan is only valid for the membership that it was based on.
         let precondition =
             Precondition::LastMembershipLogId { last_membership_log_id: view.membership_log_id };
@@ -311,9 +316,7 @@ impl MembershipManager {
         let task = tokio::spawn(async move {
             let _change_guard = change_guard;
             loop {
-                match raft
-                    .change_membership_if(changes.clone(), retain, [precondition.clone()])
-                    .await
+                match raft.change_membership_if(changes.clone(), true, [precondition.clone()]).await
                 {
                     Ok(response) => {
                         wait_until_published(&raft, response.log_id.index).await;
@@ -342,22 +345,19 @@ impl MembershipManager {
         }
     }
 
-    /// Waits up to `timeout` for another node to become leader, and returns its ID.
-    async fn wait_for_new_leader(&self, timeout: Duration) -> Option<u64> {
-        let own_id = *self.raft.node_id();
-        let has_other_leader = |metrics: &RaftMetrics<TypeConfig>| {
-            metrics.current_leader.is_some_and(|id| id != own_id)
+    /// Waits up to `timeout` for the leader of a term after `term`, and returns its ID.
+    async fn wait_for_new_leader(&self, term: u64, timeout: Duration) -> Option<u64> {
+        let has_new_leader = |metrics: &RaftMetrics<TypeConfig>| {
+            metrics.current_leader.is_some_and(|id| id != metrics.id || metrics.current_term > term)
         };
-        let changed =
-            self.raft.wait(Some(timeout)).metrics(has_other_leader, "another leader").await;
+        let changed = self.raft.wait(Some(timeout)).metrics(has_new_leader, "a new leader").await;
         changed.ok().and_then(|metrics| metrics.current_leader)
     }
 
     /// Transfers leadership to another voter, preferring `to`, and returns the new leader's ID.
     ///
-    /// openraft accepts any target, rejects writes from then on, and never abandons the target. If
-    /// the target does not take over, writes would be blocked until another node's election timeout
-    /// expires. This method therefore moves on to the next candidate quickly.
+    /// openraft accepts any target and rejects writes from then on. If no target takes over within
+    /// an election timeout, this node campaigns again.
     async fn transfer_leadership(
         &self,
         view: &MembershipView,
@@ -365,12 +365,15 @@ impl MembershipManager {
         leaving: &BTreeSet<u64>,
         deadline: Instant,
     ) -> Result<u64, ChangeError> {
+        let timed_out =
+            || ChangeError::OutcomeUnknown("no other voter took over in time".to_owned());
         let check_target = |leader: u64| match to {
             Some(to) if to != leader => Err(ChangeError::Impossible(format!(
                 "{} did not take over in time; {} is now the leader",
                 view.member_name(to),
                 view.member_name(leader)
             ))),
+            _ if leader == view.leader => Err(timed_out()),
             _ => Ok(leader),
         };
         let mut candidates: Vec<u64> = view.members.voters.difference(leaving).copied().collect();
@@ -378,7 +381,7 @@ impl MembershipManager {
         candidates.sort_by_key(|id| {
             (Some(*id) != to, view.lag_entries.get(id).copied().unwrap_or(u64::MAX))
         });
-        let mut was_attempted = false;
+        let mut attempted_term = None;
         for candidate in &candidates {
             let Some(member) = view.members.all.get(candidate) else {
                 continue;
@@ -401,22 +404,27 @@ impl MembershipManager {
             match rejection {
                 Some(rejection) if Some(*candidate) == to => return Err(rejection),
                 Some(_) => continue,
-                None => was_attempted = true,
+                None => {}
             }
+            let term = self.raft.metrics().borrow_watched().current_term;
+            attempted_term = Some(term);
             if let Err(error) = self.raft.trigger().transfer_leader(*candidate).await {
                 return Err(ChangeError::OutcomeUnknown(error.to_string()));
             }
-            if let Some(leader) = self.wait_for_new_leader(self.election_timeout_min).await {
+            if let Some(leader) = self.wait_for_new_leader(term, self.election_timeout_min).await {
                 return check_target(leader);
             }
         }
-        if !was_attempted {
+        let Some(term) = attempted_term else {
             return Err(ChangeError::Impossible("no other voter can become leader".to_owned()));
-        }
+        };
         // A candidate may still be persisting its vote.
-        match self.wait_for_new_leader(deadline.saturating_duration_since(Instant::now())).await {
+        match self
+            .wait_for_new_leader(term, deadline.saturating_duration_since(Instant::now()))
+            .await
+        {
             Some(leader) => check_target(leader),
-            None => Err(ChangeError::OutcomeUnknown("no other voter took over in time".to_owned())),
+            None => Err(timed_out()),
         }
     }
 
@@ -584,7 +592,9 @@ impl MembershipManager {
     /// Returns the reason why this node is no longer a member, or `None` if it still is as far as
     /// it knows.
     pub(crate) fn removal_reason(&self) -> Option<String> {
-        let stored = latest_membership(&self.raft);
+        // Until its removal commits, this node may be the only one that can win an election
+        // (Ongaro's dissertation, section 4.2.2).
+        let stored = committed_membership(&self.raft);
         let (id, index) = (*self.raft.node_id(), stored.log_id().map_or(0, |id| id.index));
         // While catching up, a node replays memberships from before it joined.
         let has_joined = index > id.saturating_sub(ADDED_MEMBER_ID_MIN);
@@ -601,11 +611,11 @@ impl MembershipManager {
 }
 
 /// Waits until the metrics, which every view is based on, include the committed membership at
-/// `index`. openraft 0.10.0-alpha.37 publishes them once per iteration of `RaftCore::runtime_loop`,
+/// `index`. openraft 0.10.2 publishes them once per iteration of `RaftCore::runtime_loop`,
 /// and one iteration can append a change, commit it and have its response sent.
 async fn wait_until_published(raft: &Raft, index: u64) {
     let is_published = |metrics: &RaftMetrics<TypeConfig>| {
-        metrics.membership_config.log_id().is_some_and(|id| id.index >= index)
+        metrics.committed_membership_config.log_id().is_some_and(|id| id.index >= index)
     };
     // This fails only if Raft has stopped, which does not undo the change.
     drop(raft.wait(None).metrics(is_published, "the new membership").await);
@@ -621,35 +631,19 @@ fn reachable_members(metrics: &RaftMetrics<TypeConfig>, silence_max: Duration) -
     heartbeats.map(|(id, _)| *id).chain([metrics.id]).collect()
 }
 
-/// Returns the openraft changes that lead from `old` to `next`, and whether former voters are
-/// retained as learners.
-///
-/// The records of departing voters are included in the joint configuration, so that a new leader
-/// that has to complete the change can tell which members stay.
-fn to_raft_changes(old: &Members, next: Members) -> (ChangeMembers<u64, Member>, bool) {
-    let leaving = old.voters.iter().filter(|id| !next.all.contains_key(id));
-    let leaving: Vec<(u64, Member)> = leaving
-        .filter_map(|id| Some((*id, old.all.get(id)?.clone())))
-        .map(mark_departing)
-        .collect();
-    let retain = leaving.is_empty();
-    let mut all = next.all;
-    all.extend(leaving);
-    let changes =
-        vec![ChangeMembers::ReplaceAllNodes(all), ChangeMembers::ReplaceAllVoters(next.voters)];
-    (ChangeMembers::Batch(changes), retain)
+/// Returns the openraft changes that lead to `next`.
+fn to_raft_changes(next: Members) -> ChangeMembers<u64, Member> {
+    ChangeMembers::Batch(vec![
+        ChangeMembers::ReplaceAllNodes(next.all),
+        ChangeMembers::ReplaceAllVoters(next.voters),
+    ])
 }
 
-/// Marks a departing voter with the voter role, which distinguishes it from a demoted one with the
-/// learner role.
-fn mark_departing((id, member): (u64, Member)) -> (u64, Member) {
-    (id, Member { role: Role::Voter, ..member })
-}
-
-/// Returns the membership that results from completing a joint configuration.
+/// Returns the membership that results from completing a joint configuration, in which a departing
+/// voter has its old record and a demoted one has the learner role.
 fn resolve_joint(membership: &Membership) -> Members {
     let mut members = Members::from(membership);
-    let old_voters = membership.get_joint_config().first().cloned().unwrap_or_default();
+    let old_voters: BTreeSet<u64> = membership.voter_ids().collect();
     let voters = members.voters.clone();
     members.all.retain(|id, member| {
         voters.contains(id) || !old_voters.contains(id) || member.role == Role::Learner

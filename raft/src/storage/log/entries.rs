@@ -9,7 +9,7 @@ use crate::storage::log::segment::Segment;
 use crate::storage::log::{frame, records};
 use crate::types::id_codec::LogIdV1;
 use crate::types::payload_codec::payload_size_bytes;
-use crate::types::raft::Entry;
+use crate::types::raft::{Entry, Payload};
 
 /// A position in the log files. Positions are ordered by write order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,6 +29,7 @@ struct Slot {
     offset: u32,
     /// Length of the record in bytes, excluding sector tags.
     len: u32,
+    has_commands: bool,
 }
 
 impl Slot {
@@ -89,6 +90,12 @@ impl EntryIndex {
         self.slots.back().map(|slot| LogIdV1 { term: slot.term, index: self.next_index() - 1 })
     }
 
+    /// Returns the ID of the entry at `index`, if it exists and holds commands.
+    pub(super) fn command_log_id(&self, index: u64) -> Option<LogIdV1> {
+        let slot = self.slots.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)?;
+        slot.has_commands.then_some(LogIdV1 { term: slot.term, index })
+    }
+
     /// Removes all entries. The next entry will have the index `first`.
     pub(super) fn reset(&mut self, first: u64) {
         self.truncate(self.first_index);
@@ -115,7 +122,8 @@ impl EntryIndex {
         }
         let offset = u32::try_from(position.offset).map_err(io::Error::other)?;
         let term = LogIdV1::from(entry.log_id).term;
-        self.slots.push_back(Slot { term, segment: position.segment, offset, len });
+        let has_commands = matches!(entry.payload, Payload::Normal(_));
+        self.slots.push_back(Slot { term, segment: position.segment, offset, len, has_commands });
         self.cache_bytes += payload_size_bytes(&entry.payload);
         self.cache.push_back(entry);
         self.evict_over_budget();

@@ -81,6 +81,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use prometheus::Registry;
 use rustix::fs::{FlockOperation, flock};
 
+use crate::command::batch::CommandBatch;
 use crate::storage::disk::files::invalid_data;
 use crate::storage::disk::lock::retry_while_locked;
 use crate::storage::disk::space::Ballast;
@@ -94,7 +95,7 @@ use crate::storage::log::state::{Waiter, Wal};
 use crate::storage::log::writer::Writer;
 use crate::telemetry::metrics::histogram;
 use crate::types::id_codec::{LogIdV1, VoteV1};
-use crate::types::raft::{Entry, LogId, TypeConfig, Vote};
+use crate::types::raft::{Entry, LogId, Payload, TypeConfig, Vote};
 
 /// Size limits of the log, in bytes.
 #[derive(Debug, Clone)]
@@ -355,7 +356,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start, end, self.shared.read_bytes_max)
     }
 
-    /// Reads in pieces, because the unapplied part of the log can be larger than memory.
+    /// Returns the entries to apply, with [`CommandBatch::UNREAD`] in place of their commands, which
+    /// the state machine reads in pieces. openraft 0.10.2 collects this stream before it applies
+    /// anything (`core/sm/worker/reader.rs`), and the unapplied log can be larger than memory.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -363,22 +366,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (mut from, to) = bounds(&range);
-        let mut piece = Vec::new().into_iter();
-        stream::iter(std::iter::from_fn(move || {
-            if piece.len() == 0 && from < to {
-                match self.read(from, to, self.shared.read_bytes_max) {
-                    Ok(entries) => {
-                        from = entries.last().map_or(to, |last| last.log_id.index + 1);
-                        piece = entries.into_iter();
-                    }
-                    Err(error) => {
-                        from = to;
-                        return Some(Err(error));
-                    }
-                }
-            }
-            piece.next().map(Ok)
+        let (from, to) = bounds(&range);
+        let to = to.min(self.shared.lock().entries.next_index());
+        stream::iter((from..to).filter_map(move |index| {
+            let Some(log_id) = self.shared.lock().entries.command_log_id(index) else {
+                return self.read(index, index + 1, 0).map(|mut entries| entries.pop()).transpose();
+            };
+            Some(Ok(Entry {
+                log_id: log_id.into(),
+                payload: Payload::Normal(CommandBatch::UNREAD),
+            }))
         }))
     }
 

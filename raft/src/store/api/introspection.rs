@@ -1,8 +1,9 @@
 //! Internal node state that the simulation inspects between steps. Not exposed to clients.
 
-use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
+use openraft::{ChangeMembers, ServerState};
 
+use crate::consensus::state_machine::latest_membership;
 use crate::store::Store;
 
 /// A node's current internal state. A log index is 0 if there is no such entry.
@@ -32,6 +33,14 @@ impl Store {
     /// Writes a checkpoint whose completion openraft does not learn of.
     pub(crate) async fn write_unreported_checkpoint(&self) -> std::io::Result<()> {
         self.checkpoints.write(self.state.freeze()?).await.map(drop)
+    }
+
+    /// Removes the voter `name` without planning the change, and waits until that is committed.
+    pub(crate) async fn remove_unchecked(&self, name: &str) {
+        let membership = latest_membership(&self.raft);
+        let (id, _) = membership.nodes().find(|(_, member)| member.name == name).unwrap();
+        let change = ChangeMembers::RemoveVoters([*id].into());
+        self.raft.change_membership(change, false).await.unwrap();
     }
 
     pub(crate) fn internals(&self) -> NodeInternals {

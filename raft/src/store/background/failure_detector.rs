@@ -420,7 +420,7 @@ impl FailureDetector {
             leader = %member,
             "the leader has died or gone silent; starting an election immediately"
         );
-        // Pass no log ID. openraft 0.10.0-alpha.37 would wait for that entry to be durable, and it
+        // Pass no log ID. openraft 0.10.2 would wait for that entry to be durable, and it
         // considers nothing durable between startup and the first message from a leader. The voters
         // still compare logs, as in any election.
         let request = TransferLeaderRequest::new(vote, *self.raft.node_id(), None);

@@ -34,7 +34,7 @@ use crate::command::check::InvalidCommand;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::snapshot_sender::with_keepalives;
-use crate::consensus::state_machine::{Raft, StateHandle};
+use crate::consensus::state_machine::{Raft, StateHandle, committed_membership, latest_membership};
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::storage::checkpoint::Checkpoints;
@@ -215,7 +215,8 @@ impl RpcServer {
     ) -> io::Result<Result<ConnectionPermit, HandshakeRejection>> {
         let node_info = caller.read_node_info().await?;
         let (id, local) = (caller.handshake.from, &self.identity);
-        let newer = Some(&node_info).filter(|caller| caller.membership > self.membership_index());
+        let committed_index = committed_membership(&self.raft).log_id().map_or(0, |id| id.index);
+        let newer = Some(&node_info).filter(|caller| caller.membership > committed_index);
         let newcomer = || {
             newer.map(|newer| Member::new(caller.handshake.from_name.clone(), newer.peer.clone()))
         };
@@ -237,31 +238,20 @@ impl RpcServer {
 
     /// Returns whether `id` is a member. Called for every message from a leader.
     fn is_member(&self, id: u64) -> bool {
-        let replicated = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
-        replicated.get_node(&id).is_some() || self.member(id).is_some()
+        latest_membership(&self.raft).get_node(&id).is_some() || self.member(id).is_some()
     }
 
-    /// Looks up member `id` in the replicated membership, or in the initial members if there is
-    /// none yet.
+    /// Looks up member `id` in the latest and the committed membership, or in the initial members
+    /// if there is none yet.
     fn member(&self, id: u64) -> Option<Member> {
-        let replicated = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
-        match replicated.nodes().next() {
-            Some(_) => replicated.get_node(&id).cloned(),
+        let (committed, latest) = (committed_membership(&self.raft), latest_membership(&self.raft));
+        match latest.nodes().next() {
+            Some(_) => latest.get_node(&id).or(committed.get_node(&id)).cloned(),
             None => {
                 let mut initial = self.identity.initial_members.iter();
                 initial.find(|(initial, _)| *initial == id).map(|(_, member)| member.clone())
             }
         }
-    }
-
-    /// Returns the log index of the latest membership in this node's log.
-    fn membership_index(&self) -> u64 {
-        self.raft
-            .server_metrics()
-            .borrow_watched()
-            .membership_config
-            .log_id()
-            .map_or(0, |id| id.index)
     }
 
     /// Checks that `from` may act as leader under `vote`. See [`RpcServer::check_unknown_sender`].
@@ -469,20 +459,24 @@ impl RpcServer {
         Ok(match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
             RequestV1::Vote(request) => {
                 self.check_candidate(from, request.vote()).await?;
-                ResponseV1::Vote(raft.vote(request.into()).await.map_err(io::Error::other)?.into())
+                let request = request.into_request(self.read_index.current_vote());
+                ResponseV1::Vote(raft.vote(request).await.map_err(io::Error::other)?.into())
             }
             RequestV1::PreVote(request) => {
                 self.check_candidate(from, request.vote()).await?;
-                ResponseV1::Vote(
-                    raft.pre_vote(request.into()).await.map_err(io::Error::other)?.into(),
-                )
+                let request = request.into_request(self.read_index.current_vote());
+                ResponseV1::Vote(raft.pre_vote(request).await.map_err(io::Error::other)?.into())
             }
             RequestV1::Append(append) => {
                 self.check_leader(from, append.vote()).await?;
                 let request = append.into_request()?;
-                ResponseV1::Append(
-                    raft.append_entries(request).await.map_err(io::Error::other)?.into(),
-                )
+                let result = raft.append_entries(request).await.map_err(io::Error::other)?;
+                // openraft acknowledges a heartbeat without waiting for the disk. The leader would
+                // count this node as available, although it cannot persist an entry or a vote.
+                if result.is_ok() && self.status.stall.stalled_for().is_some() {
+                    return Err(io::Error::other("an fsync of this node's log is stalled"));
+                }
+                ResponseV1::Append(result.into())
             }
             RequestV1::TransferLeader { from: vote, to, last_log_id } => {
                 self.check_leader(from, vote).await?;

@@ -428,6 +428,7 @@ async fn start_raft(
     let start = || {
         let machine = StateMachine::new(
             state.clone(),
+            log.clone(),
             Arc::clone(&checkpoints),
             Arc::clone(&watches),
             metrics.state.clone(),

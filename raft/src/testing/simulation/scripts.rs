@@ -10,6 +10,7 @@
 //! - `get_local NODE KEY`: reads from the node's applied state.
 //! - `log_status NODE`: reports whether the node's log has been purged.
 //! - `checkpoint_unreported NODE`: writes a checkpoint without telling openraft.
+//! - `remove NODE MEMBER`: makes the node append the member's removal, without any safety check.
 //! - `term`: reports whether the term of `follower` has changed since `elect`.
 //! - `hold NODE NODE`, `release NODE NODE`: holds or releases the messages between two nodes.
 //! - `power_off NODE…`, `power_on NODE…`: cuts or restores power.
@@ -41,6 +42,8 @@ use crate::types::write_outcome::CommittedWrite;
 
 /// Timeout for a command. It exceeds the request timeout.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for an entry to commit if it can. It is shorter than an election timeout.
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Time for all nodes to learn of a new leader.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
@@ -224,6 +227,14 @@ impl Runner for Script {
                 let node = self.node(arguments.next_pos())?;
                 self.run_on_node(node, async |store| store.write_unreported_checkpoint().await)??;
             }
+            "remove" => {
+                let (node, member) =
+                    (self.node(arguments.next_pos())?, self.node(arguments.next_pos())?);
+                let removed = self.run_on_node(node, async move |store| {
+                    tokio::time::timeout(COMMIT_TIMEOUT, store.remove_unchecked(member)).await
+                })?;
+                output.push(removed.map_or("uncommitted", |()| "committed").to_owned());
+            }
             "term" => {
                 let term = self.inspect(self.roles[1], Store::internals)?.term;
                 output.push(if term == self.term { "unchanged" } else { "changed" }.to_owned());
@@ -277,6 +288,8 @@ fn run_each_in_a_child() {
     let scripts = [
         "consensus/read_index.txt",
         "consensus/batcher.txt",
+        "membership/reconfiguration/removal_truncated.txt",
+        "membership/reconfiguration/removal_of_leader.txt",
         "storage/log/recovery.txt",
         "state/idempotency.txt",
         "store/background/failure_detector.txt",

@@ -11,9 +11,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::TryStreamExt;
+use openraft::storage::RaftStateMachine;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
-use openraft::{EntryPayload, StorageError};
+use openraft::{EntryPayload, RaftSnapshotBuilder, StorageError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
@@ -84,7 +85,8 @@ fn open_storage(dir: &Path) -> (LogStore, StateMachine) {
     let (checkpoints, view) = open_checkpoints(&dir.join("state"));
     let published = StateHandle::new(Arc::clone(&view));
     let watches = Watches::new(&view);
-    let machine = StateMachine::new(published, Arc::new(checkpoints), watches, metrics);
+    let machine =
+        StateMachine::new(published, log.clone(), Arc::new(checkpoints), watches, metrics);
     (log, machine)
 }
 
@@ -206,9 +208,29 @@ async fn read_is_size_limited_but_never_empty() {
             "from {start}"
         );
     }
-    let all = read_all(&mut log).await;
-    let streamed: Vec<Entry> = log.entries_stream(..).await.try_collect().await.unwrap();
-    assert_eq!(streamed, all, "a stream continues past the limit");
+}
+
+#[tokio::test]
+async fn commands_stay_in_the_log_until_they_are_applied() {
+    let dir = TempDir::new().unwrap();
+    let (mut log, mut machine) = open_storage(dir.path());
+    // Three entries fit in one read, so blank entries are inside a read and at its end.
+    let mut written = entries(0..20, 300 << 10);
+    for index in [0, 2, 5, 6, 19] {
+        written[index].payload = Payload::Blank;
+    }
+    append(&mut log, written).await;
+    let queued: Vec<Entry> = log.entries_stream(..).await.try_collect().await.unwrap();
+    let unread = Payload::Normal(CommandBatch::UNREAD);
+    assert_eq!(queued.iter().filter(|entry| entry.payload == unread).count(), 15);
+
+    machine.apply(stream::iter(queued.into_iter().map(|entry| Ok((entry, None))))).await.unwrap();
+    machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    let missing = Entry { log_id: log_id(20), payload: unread };
+    let error = machine.apply(stream::iter([Ok((missing, None))])).await.unwrap_err();
+    assert!(error.to_string().contains("it is not in the log"), "{error}");
+    drop(machine);
+    assert_eq!(open_checkpoints(&dir.path().join("state")).1.key_count(), 15);
 }
 
 /// Purging reclaims disk space and keeps the entries after the purge index.

@@ -5,22 +5,24 @@
 //! - The caller is in the latest membership in this node's log. Learners are included as soon as
 //!   the leader has proposed them, and only the leader contacts them before they have that entry
 //!   themselves.
+//! - The caller is in this node's committed membership. An uncommitted removal may be truncated,
+//!   even by the member that it removes.
 //! - Nothing has been replicated to this node yet, and the caller is one of the initial members
 //!   that the bootstrap node sent with the cluster ID. This lets the first leader reach members
 //!   that have no membership yet.
-//! - The caller has a newer membership than this node, which was offline in the meantime. Every
-//!   member that this node knew may have been replaced, and the new members must be able to reach
-//!   it.
+//! - The caller's membership is newer than the committed one of this node, which was offline in the
+//!   meantime. Every member that this node knew may have been replaced, and the new members must be
+//!   able to reach it.
 //!
 //! Any other node is rejected, and none of its votes, terms, entries or snapshots reach Raft or the
-//! disk. A removed node is rejected as soon as this node has the entry that removes it. The removed
+//! disk. A removed node is rejected once this node knows that its removal is committed. The removed
 //! node receives the reason and records which members rejected it; see
 //! [`PeerRegistry::rejecting_members`].
 //!
 //! **Addresses.** Each process advertises its addresses. They take effect immediately, before they
 //! are stored in the membership, so all members can move at once as long as one node of each pair
 //! can reach the other. The configured address and the address in the current membership are tried
-//! as well, because an openraft replication stream keeps the member record that it started with.
+//! as well.
 //!
 //! **A member cannot act on behalf of another.** It may only request votes for itself, and may only
 //! send entries and snapshots under its own leadership. See [`check_candidate`] and

@@ -92,8 +92,7 @@ async fn limits_connections_per_member() {
     assert!(admit(&registry, &peer, 5).await.is_ok());
 }
 
-/// An openraft replication stream keeps the member record that it started with, and a manually
-/// added member may have had no address then.
+/// A manually added member may have had no address when the caller read its record.
 #[tokio::test]
 async fn dials_address_from_current_membership() {
     let (peer, _task) = spawn_member(5).await;

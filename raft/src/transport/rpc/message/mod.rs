@@ -4,8 +4,8 @@ use std::io;
 
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use serde::{Deserialize, Serialize};
 
@@ -208,6 +208,7 @@ struct EntryV1<'a> {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum AppendResultV1 {
     Success,
+    /// No version sends this.
     PartialSuccess(Option<LogIdV1>),
     Conflict,
     HigherVote(VoteV1),
@@ -450,6 +451,19 @@ impl VoteRequestV1 {
     pub(crate) fn vote(&self) -> VoteV1 {
         self.vote
     }
+
+    /// Builds openraft's request for a voter that holds `current_vote`.
+    ///
+    /// The message does not name the leader that authorised a transfer, so any transfer overrides
+    /// the lease of the voter's leader. This is safe because no read relies on that lease.
+    pub(crate) fn into_request(self, current_vote: VoteV1) -> VoteRequest<TypeConfig> {
+        let leader = VoteV1 { committed: true, ..current_vote };
+        VoteRequest {
+            vote: self.vote.into(),
+            last_log_id: self.last_log_id.map(Into::into),
+            leadership_transfer_from: self.leadership_transfer.then(|| leader.into()),
+        }
+    }
 }
 
 impl From<VoteRequest<TypeConfig>> for VoteRequestV1 {
@@ -457,17 +471,7 @@ impl From<VoteRequest<TypeConfig>> for VoteRequestV1 {
         Self {
             vote: request.vote.into(),
             last_log_id: request.last_log_id.map(Into::into),
-            leadership_transfer: request.leadership_transfer,
-        }
-    }
-}
-
-impl From<VoteRequestV1> for VoteRequest<TypeConfig> {
-    fn from(request: VoteRequestV1) -> Self {
-        Self {
-            vote: request.vote.into(),
-            last_log_id: request.last_log_id.map(Into::into),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
         }
     }
 }
@@ -591,44 +595,34 @@ impl AppendV1<'_> {
     }
 }
 
-impl From<AppendEntriesResponse<TypeConfig>> for AppendResultV1 {
-    fn from(response: AppendEntriesResponse<TypeConfig>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => Self::Success,
-            AppendEntriesResponse::PartialSuccess(id) => Self::PartialSuccess(id.map(Into::into)),
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
-        }
-    }
-}
-
-impl From<AppendResultV1> for AppendEntriesResponse<TypeConfig> {
-    fn from(result: AppendResultV1) -> Self {
+impl From<AppendResult<TypeConfig>> for AppendResultV1 {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
         match result {
-            AppendResultV1::Success => Self::Success,
-            AppendResultV1::PartialSuccess(id) => Self::PartialSuccess(id.map(Into::into)),
-            AppendResultV1::Conflict => Self::Conflict,
-            AppendResultV1::HigherVote(vote) => Self::HigherVote(vote.into()),
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<StreamAppendResult<TypeConfig>> for StreamAppendV1 {
-    fn from(result: StreamAppendResult<TypeConfig>) -> Self {
+impl From<AppendResult<TypeConfig>> for StreamAppendV1 {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(id) => Self::Matched(id.map(Into::into)),
-            Err(StreamAppendError::Conflict(id)) => Self::Conflict(id.into()),
-            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
+            Err(AppendError::Conflict { log_id, .. }) => Self::Conflict(log_id.into()),
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<StreamAppendV1> for StreamAppendResult<TypeConfig> {
+impl From<StreamAppendV1> for AppendResult<TypeConfig> {
     fn from(result: StreamAppendV1) -> Self {
         match result {
             StreamAppendV1::Matched(id) => Ok(id.map(Into::into)),
-            StreamAppendV1::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
-            StreamAppendV1::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+            StreamAppendV1::Conflict(id) => {
+                Err(AppendError::Conflict { log_id: id.into(), hint: None })
+            }
+            StreamAppendV1::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }
     }
 }
