@@ -93,6 +93,10 @@ impl MembershipManager {
         // Take the view under the lock, because another node with this name may have just sent a
         // request.
         let view = self.view()?;
+        // The node acts on the response for good, but a previous leader's change may be truncated.
+        if !self.is_committed(&view) {
+            return Err(ChangeError::InProgress("committing the previous change".to_owned()));
+        }
         let cluster_level = cluster_feature_level(view.members.all.values());
         if request.level < cluster_level {
             let reason = format!(

@@ -216,6 +216,11 @@ impl MembershipManager {
         self.view_with_timeout(self.reachability_timeout)
     }
 
+    /// Returns whether `view` shows the committed membership.
+    pub(super) fn is_committed(&self, view: &MembershipView) -> bool {
+        *committed_membership(&self.raft).log_id() == view.membership_log_id
+    }
+
     /// Returns the membership view, counting only members that responded within `silence_max` as
     /// reachable.
     fn view_with_timeout(&self, silence_max: Duration) -> Result<MembershipView, ChangeError> {

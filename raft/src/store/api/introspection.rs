@@ -3,8 +3,11 @@
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
 
-use crate::consensus::state_machine::latest_membership;
+use crate::command::level::LEVEL_LATEST;
+use crate::consensus::state_machine::committed_membership;
 use crate::store::Store;
+use crate::types::join_message::{JoinRequest, JoinResponse};
+use crate::types::member::Member;
 
 /// A node's current internal state. A log index is 0 if there is no such entry.
 #[derive(Debug, Clone, Copy)]
@@ -37,10 +40,23 @@ impl Store {
 
     /// Removes the voter `name` without planning the change, and waits until that is committed.
     pub(crate) async fn remove_unchecked(&self, name: &str) {
-        let membership = latest_membership(&self.raft);
-        let (id, _) = membership.nodes().find(|(_, member)| member.name == name).unwrap();
-        let change = ChangeMembers::RemoveVoters([*id].into());
+        let change = ChangeMembers::RemoveVoters([self.committed_member(name).0].into());
         self.raft.change_membership(change, false).await.unwrap();
+    }
+
+    /// Responds as if the member `name` had claimed its ID again.
+    pub(crate) async fn repeat_claim(&self, name: &str) -> JoinResponse {
+        let (id, Member { name, peer, http, role, .. }) = self.committed_member(name);
+        let (reserved_id, level) = (Some(id), LEVEL_LATEST);
+        let request = JoinRequest { name, peer, http, role, replaces: None, reserved_id, level };
+        let deadline = tokio::time::Instant::now() + self.options.request_timeout;
+        self.membership.handle_join(self.identity.cluster_id, request, deadline).await
+    }
+
+    fn committed_member(&self, name: &str) -> (u64, Member) {
+        let membership = committed_membership(&self.raft);
+        let (id, member) = membership.nodes().find(|(_, member)| member.name == name).unwrap();
+        (*id, member.clone())
     }
 
     pub(crate) fn internals(&self) -> NodeInternals {

@@ -236,7 +236,7 @@ impl RpcServer {
         self.peers.registry.admit(id, &member, &node_info, &probe).await
     }
 
-    /// Returns whether `id` is a member. Called for every message from a leader.
+    /// Returns whether `id` is a member. Avoids a clone, because every append calls it.
     fn is_member(&self, id: u64) -> bool {
         latest_membership(&self.raft).get_node(&id).is_some() || self.member(id).is_some()
     }

@@ -11,6 +11,7 @@
 //! - `log_status NODE`: reports whether the node's log has been purged.
 //! - `checkpoint_unreported NODE`: writes a checkpoint without telling openraft.
 //! - `remove NODE MEMBER`: makes the node append the member's removal, without any safety check.
+//! - `claim NODE MEMBER`: repeats the member's claim of its ID, as `--rejoin` does.
 //! - `term`: reports whether the term of `follower` has changed since `elect`.
 //! - `hold NODE NODE`, `release NODE NODE`: holds or releases the messages between two nodes.
 //! - `power_off NODE…`, `power_on NODE…`: cuts or restores power.
@@ -234,6 +235,12 @@ impl Runner for Script {
                     tokio::time::timeout(COMMIT_TIMEOUT, store.remove_unchecked(member)).await
                 })?;
                 output.push(removed.map_or("uncommitted", |()| "committed").to_owned());
+            }
+            "claim" => {
+                let (node, member) =
+                    (self.node(arguments.next_pos())?, self.node(arguments.next_pos())?);
+                let claim = async move |store: Arc<Store>| store.repeat_claim(member).await;
+                output.push(format!("{:?}", self.run_on_node(node, claim)?));
             }
             "term" => {
                 let term = self.inspect(self.roles[1], Store::internals)?.term;

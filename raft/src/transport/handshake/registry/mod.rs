@@ -10,8 +10,8 @@
 //! - Nothing has been replicated to this node yet, and the caller is one of the initial members
 //!   that the bootstrap node sent with the cluster ID. This lets the first leader reach members
 //!   that have no membership yet.
-//! - The caller's membership is newer than the committed one of this node, which was offline in the
-//!   meantime. Every member that this node knew may have been replaced, and the new members must be
+//! - The caller's membership is newer than the committed one of this node, which may have been
+//!   offline. Every member that this node knew may have been replaced, and the new members must be
 //!   able to reach it.
 //!
 //! Any other node is rejected, and none of its votes, terms, entries or snapshots reach Raft or the
