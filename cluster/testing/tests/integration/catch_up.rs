@@ -38,7 +38,8 @@ struct PauseObservation {
 
 async fn start(catch_up_bytes: &str) -> Cluster {
     let flags = [
-        "--storage-checkpoint-commands=50",
+        // One round of writes, so that a slow machine completes three checkpoints within a pause.
+        "--storage-checkpoint-commands=8",
         "--raft-log-keep-bytes=0",
         &format!("--raft-log-catch-up-bytes={catch_up_bytes}"),
     ];
