@@ -10,7 +10,7 @@ use crate::types::join_message::{JoinRequest, JoinResponse};
 use crate::types::member::Member;
 
 /// A node's current internal state. A log index is 0 if there is no such entry.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct NodeInternals {
     pub(crate) cluster_id: u128,
     pub(crate) term: u64,

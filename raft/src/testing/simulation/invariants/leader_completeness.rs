@@ -1,7 +1,10 @@
-//! Leader completeness: a leader's log contains every entry that any node has applied, and so
-//! every acknowledged write.
+//! Leader completeness: a leader's log contains every entry that was committed in an earlier term,
+//! and so every write that was acknowledged in one (Ongaro and Ousterhout, 2014, figure 3).
+//!
+//! It may lack those of later terms: after a slow fsync or a delayed vote, a node can first appear
+//! as the leader when its successor has already committed entries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::store::api::introspection::NodeInternals;
 use crate::testing::simulation::invariants::Invariant;
@@ -9,10 +12,12 @@ use crate::testing::simulation::invariants::Invariant;
 #[derive(Default)]
 pub(super) struct LeaderCompleteness {
     terms: BTreeSet<u64>,
-    /// The highest log index that any node had applied as of the previous step.
-    committed_index: u64,
-    /// The same, including the current step.
+    /// The highest term of any node. No entry was committed in a later one.
+    latest_term: u64,
+    /// The highest log index that any node has applied.
     applied_index: u64,
+    /// `applied_index` at the end of the last step in which each term was the latest.
+    committed_by_term: BTreeMap<u64, u64>,
 }
 
 impl Invariant for LeaderCompleteness {
@@ -21,13 +26,12 @@ impl Invariant for LeaderCompleteness {
         node: &'static str,
         internals: &NodeInternals,
     ) -> Result<(), String> {
+        let (term, last) = (internals.term, internals.last_log_index);
+        self.latest_term = self.latest_term.max(term);
         self.applied_index = self.applied_index.max(internals.applied_index);
-        if internals.is_leader
-            && self.terms.insert(internals.term)
-            && internals.last_log_index < self.committed_index
-        {
-            let (term, last, committed) =
-                (internals.term, internals.last_log_index, self.committed_index);
+        let committed =
+            self.committed_by_term.range(..=term).next_back().map_or(0, |(_, index)| *index);
+        if internals.is_leader && self.terms.insert(term) && last < committed {
             return Err(format!(
                 "leader completeness: {node} leads term {term}, but its log ends at {last} and \
                  {committed} was committed"
@@ -37,7 +41,23 @@ impl Invariant for LeaderCompleteness {
     }
 
     fn after_step(&mut self) -> Result<(), String> {
-        self.committed_index = self.applied_index;
+        self.committed_by_term.insert(self.latest_term, self.applied_index);
         Ok(())
+    }
+}
+
+#[test]
+fn leader_may_lack_only_entries_committed_in_later_terms() {
+    for (term, last_log_index, is_complete) in
+        [(4, 9, false), (5, 19, false), (6, 19, false), (6, 20, true), (4, 10, true)]
+    {
+        let mut invariant = LeaderCompleteness::default();
+        for (term, applied_index) in [(3, 10), (5, 20)] {
+            let follower = NodeInternals { term, applied_index, ..Default::default() };
+            invariant.inspect_node("n1", &follower).unwrap();
+            invariant.after_step().unwrap();
+        }
+        let leader = NodeInternals { term, last_log_index, is_leader: true, ..Default::default() };
+        assert_eq!(invariant.inspect_node("n2", &leader).is_ok(), is_complete, "{leader:?}");
     }
 }
