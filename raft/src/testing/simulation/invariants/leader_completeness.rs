@@ -1,8 +1,10 @@
-//! Leader completeness: a leader's log contains every entry that was committed in an earlier term,
-//! and so every write that was acknowledged in one (Ongaro and Ousterhout, 2014, figure 3).
+//! Leader completeness: a leader's log contains every entry that was committed in its own or an
+//! earlier term (Ongaro and Ousterhout, 2014, figure 3).
 //!
 //! It may lack those of later terms: after a slow fsync or a delayed vote, a node can first appear
-//! as the leader when its successor has already committed entries.
+//! as the leader when its successor has already committed entries. The term that a node reports can
+//! lag behind its applied index, so a commit is attributed to the highest term of any node. A
+//! leader is therefore not checked against the entries applied after any node exceeded its term.
 
 use std::collections::{BTreeMap, BTreeSet};
 
