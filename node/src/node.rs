@@ -2,7 +2,6 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use hearth_monitoring::logs::recent::RecentLogs;
 use hearth_monitoring::logs::{self, LogError};
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
-use hearth_raft::{OpenError, RecoveryError, Store, StoreOptions, stored_name};
+use hearth_raft::{Store, StoreOptions, stored_name};
 use prometheus::{IntGauge, Opts, Registry};
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
@@ -335,7 +334,7 @@ async fn open_store(
     if options.rejoin {
         hearth_raft::rejoin(&store_options).await?;
     }
-    open_or_rejoin(store_options, peer_listener, registry).await
+    Ok(Store::open(store_options, peer_listener, registry).await?)
 }
 
 /// Makes the open store available to requests and to the other members, and reports readiness.
@@ -382,27 +381,6 @@ async fn drain(store: &Store, listener_tasks: Vec<JoinHandle<()>>, timeout: Dura
     if tokio::time::timeout(timeout, join_all(listener_tasks)).await.is_err() {
         tracing::warn!("requests are still in progress after shutdown_timeout; aborting them");
     }
-}
-
-/// Opens the store. If its log is corrupt, the node rejoins its cluster as a new member.
-async fn open_or_rejoin(
-    options: StoreOptions,
-    listener: TcpListener,
-    registry: &Registry,
-) -> anyhow::Result<Store> {
-    let spare_listener = listener.as_fd().try_clone_to_owned()?;
-    let damage = match Store::open(options.clone(), listener, registry).await {
-        Err(damage @ OpenError::CorruptLog(_)) => damage,
-        opened => return Ok(opened?),
-    };
-    tracing::error!("the data on disk is corrupt; trying to rejoin the cluster");
-    match hearth_raft::replace_corrupt_log(&options).await {
-        // This error describes the damage itself.
-        Err(error @ RecoveryError::ClusterUnavailable { .. }) => return Err(error.into()),
-        rejoined => rejoined.context(damage)?,
-    }
-    let listener = TcpListener::from_std(spare_listener.into())?;
-    Ok(Store::open(options, listener, registry).await?)
 }
 
 /// Reports the node's state to systemd, if it runs under systemd.

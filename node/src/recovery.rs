@@ -70,7 +70,7 @@ pub struct RecoverOptions {
     /// Keep API tokens. Tokens revoked after this node's last log entry become valid again
     #[arg(long)]
     keep_tokens: bool,
-    /// Leave out the keys whose values this node cannot read, and list them
+    /// Leave out the values and log entries that this node cannot read, and list them
     #[arg(long)]
     omit_damaged: bool,
     /// Proceed even if the system clock makes the data 28 or more days old
@@ -206,6 +206,15 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         let reason = "a transaction that can change it depends on an unreadable value";
         writeln!(io::stderr(), "Check {key:?} afterwards: {reason}.").context("standard error")?;
     }
+    if let Some(lost) = survivor.lost_entries {
+        anyhow::ensure!(
+            options.omit_damaged,
+            "cannot recover {}, because {lost}. Recover another node, or pass --omit-damaged to \
+             lose the writes in those entries",
+            data_dir.display()
+        );
+        writeln!(io::stderr(), "Writes may be lost: {lost}.").context("standard error")?;
+    }
     let is_complete = survivor.damaged_keys.is_empty() && survivor.uncertain_keys.is_empty();
     anyhow::ensure!(
         options.omit_damaged || is_complete,
@@ -215,6 +224,7 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     );
     if let SurvivingState { name, cluster_id, is_sole_voter: true, .. } = &survivor.summary
         && is_complete
+        && survivor.lost_entries.is_none()
         && !survivor.has_damaged_files
     {
         // This also happens if a script runs the command twice. Creating another cluster would lock

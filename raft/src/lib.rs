@@ -98,7 +98,7 @@ pub use mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
 pub use recovery::error::RecoveryError;
 pub use recovery::foreign::{ForeignState, restore_foreign};
 pub use recovery::new_cluster::{NewCluster, RestoreCounts, TokenPolicy};
-pub use recovery::rejoin::{rejoin, replace_corrupt_log};
+pub use recovery::rejoin::rejoin;
 pub use recovery::restore::restore;
 pub use recovery::survivor::{SurvivingNode, SurvivingState};
 pub use state::ages::AgeList;
@@ -110,6 +110,7 @@ pub use state::locks::{LockEntry, LockRequest, lock_entry_key, lock_name_of_key,
 pub use state::record::{ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record};
 pub use state::sessions::Session;
 pub use storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
+pub use storage::log::lost_entries::LostEntries;
 pub use storage::quarantine::Divergence;
 pub use store::Store;
 pub use store::errors::{CloseError, OpenError, ReadError, WatchError, WriteError};

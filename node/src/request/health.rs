@@ -95,6 +95,9 @@ fn local_checks(app: &App) -> Vec<Check> {
         let seconds = duration.as_secs_f64();
         Err(format!("the apply loop has been blocked for {seconds:.1} s"))
     });
+    let caught_up = status
+        .lost_entries
+        .map_or(caught_up, |lost| Err(format!("{lost}; waiting for a leader that has them")));
     checks.push(("caught_up", caught_up));
     let stall = status.fsync_stall.map_or(Ok(()), |duration| {
         Err(format!("an fsync of the log has been blocked for {:.1} s", duration.as_secs_f64()))

@@ -22,6 +22,8 @@ pub(crate) enum ElectionBlocker {
     Quarantine,
     /// The node has discarded its state and awaits a snapshot.
     DiscardedState,
+    /// The log [lacks entries](crate::LostEntries) that may be committed.
+    LostEntries,
     /// The node transfers leadership before it stops, and must not compete with a slow successor.
     Shutdown,
 }

@@ -20,8 +20,7 @@ use crate::membership::join::JoinClient;
 use crate::recovery::error::RecoveryError;
 use crate::storage::checkpoint::verify::stored_membership;
 use crate::storage::disk::data_dir::{
-    CORRUPT_LOG_DIR, DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR,
-    read_identity,
+    DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR, read_identity,
 };
 use crate::storage::disk::staging_dir::StagingDir;
 use crate::storage::disk::{marker, staging_dir};
@@ -30,7 +29,6 @@ use crate::store::background::{log_regression, superseded};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage;
-use crate::sys::remove_if_exists;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::types::join_message::JoinRequest;
 
@@ -145,26 +143,6 @@ pub async fn rejoin(options: &StoreOptions) -> Result<Option<PathBuf>, RecoveryE
         "rejoin: reserved a new member ID and moved the old data aside"
     );
     Ok(aside)
-}
-
-/// Runs [`rejoin`] for a node that failed to open with [`OpenError::CorruptLog`]. No operator cleans
-/// up after this, so the previous data replaces that of any earlier call, in `aside-corrupt-log`.
-///
-/// # Errors
-/// See [`rejoin`].
-pub async fn replace_corrupt_log(options: &StoreOptions) -> Result<(), RecoveryError> {
-    let Some(aside) = rejoin(options).await? else {
-        return Ok(());
-    };
-    let target = options.data_dir.join(CORRUPT_LOG_DIR);
-    remove_if_exists(&target)
-        .and_then(|()| std::fs::rename(aside, &target))
-        .map_err(RecoveryError::io_in(&options.data_dir))?;
-    tracing::warn!(
-        aside = %target.display(),
-        "rejoining because the log was corrupt. Check the disk, and delete the old data"
-    );
-    Ok(())
 }
 
 /// Checks the data of a node with a valid identity. Returns a description of the corruption, if

@@ -19,8 +19,16 @@ use crate::types::member::Member;
 
 /// Files that a node creates while it waits for a cluster, or that an interrupted restore leaves
 /// behind.
-const EMPTY_NODE_FILES: [&str; 7] =
-    [LOCK_FILE, LOG_DIR, "log-newest", STATE_DIR, "ballast", BOOTSTRAP_FILE, STAGING_DIR];
+const EMPTY_NODE_FILES: [&str; 8] = [
+    LOCK_FILE,
+    LOG_DIR,
+    "log-newest",
+    "log-metadata",
+    STATE_DIR,
+    "ballast",
+    BOOTSTRAP_FILE,
+    STAGING_DIR,
+];
 
 /// Creates a new cluster in `data_dir` from `backup`, with `member` as its only member. Blocks on
 /// I/O. Large values are streamed to disk, so only the key index has to fit in memory.
@@ -130,7 +138,8 @@ pub(super) async fn remove_empty_store(dir: &Arc<DataDir>) -> Result<(), Recover
         }
         created => created?,
     }
-    fs::remove_file(path("log-newest"))
+    fs::remove_file(path("log-metadata"))
+        .and_then(|()| fs::remove_file(path("log-newest")))
         .and_then(|()| {
             [LOG_DIR, STATE_DIR].into_iter().try_for_each(|name| fs::remove_dir_all(path(name)))
         })

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
-use openraft::storage::{RaftLogReader, RaftLogStorage};
+use openraft::storage::RaftLogStorage;
 
 use crate::command::Command;
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
@@ -24,6 +24,7 @@ use crate::state::record::{Metadata, Record};
 use crate::state::value_reads::ReadMode;
 use crate::storage::disk::data_dir::{DataDir, Identity, QUARANTINE_FILE, read_identity};
 use crate::storage::disk::staging_dir;
+use crate::storage::log::lost_entries::LostEntries;
 use crate::storage::quarantine;
 use crate::store::errors::OpenError;
 use crate::store::startup::storage;
@@ -71,6 +72,8 @@ pub struct SurvivingNode {
     pub uncertain_keys: BTreeSet<Key>,
     /// Whether a value file is missing or has a corrupt index, so that the node cannot start alone.
     pub has_damaged_files: bool,
+    /// The entries that the damaged log lacks. They may include acknowledged writes.
+    pub lost_entries: Option<LostEntries>,
     dir: Arc<DataDir>,
     identity: Identity,
     state: State,
@@ -81,8 +84,8 @@ impl SurvivingNode {
     /// not change.
     ///
     /// # Errors
-    /// Returns [`RecoveryError`] if, for example, the node is running or quarantined, or its log or
-    /// key index is corrupt.
+    /// Returns [`RecoveryError`] if, for example, the node is running or quarantined, or its key
+    /// index is corrupt.
     pub async fn inspect(data_dir: &Path) -> Result<Self, RecoveryError> {
         staging_dir::recover_interrupted_replacement(data_dir)?;
         let no_node = || RecoveryError::IdentityMissing { path: data_dir.display().to_string() };
@@ -107,7 +110,7 @@ impl SurvivingNode {
         let mut replay = Replay::default();
         while state.applied_index() + 1 < end {
             let start = state.applied_index() + 1;
-            let entries = log.limited_get_log_entries(start, end).await;
+            let entries = log.read_piece(start, end);
             for entry in entries.map_err(OpenError::Storage)? {
                 replay.apply(&mut state, entry).map_err(OpenError::Corrupt)?;
             }
@@ -129,7 +132,16 @@ impl SurvivingNode {
             keys: (state.keys.len() - state.scan_prefix(INTERNAL_KEY_PREFIX).count()) as u64,
             data_bytes: state.data_bytes,
         };
-        Ok(Self { summary, damaged_keys, uncertain_keys, has_damaged_files, dir, identity, state })
+        Ok(Self {
+            summary,
+            damaged_keys,
+            uncertain_keys,
+            has_damaged_files,
+            lost_entries: log.lost_entries(),
+            dir,
+            identity,
+            state,
+        })
     }
 
     /// Makes the node the only member of a new cluster. Its previous data is kept in

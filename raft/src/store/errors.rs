@@ -6,6 +6,7 @@ use crate::command::reply::Rejection;
 use crate::membership::bootstrap::policy::BootstrapError;
 use crate::state::event::EventId;
 use crate::storage::disk::data_dir::DataDirError;
+use crate::storage::log::lost_entries::LostEntries;
 use crate::storage::quarantine::Divergence;
 use crate::transport::handshake::message::HandshakeRejection;
 
@@ -71,13 +72,18 @@ pub enum OpenError {
          cluster recover`"
     )]
     Corrupt(std::io::Error),
-    /// The log is corrupt, so the node may have lost its vote or entries that it acknowledged. It
-    /// can return only as a new member; see [`replace_corrupt_log`](crate::replace_corrupt_log).
+    /// The log lacks entries, and there is no other member to supply them.
     #[error(
-        "{0}. The log failed verification, so the node does not start. To recover, start it once \
-         with --rejoin while the other nodes have a quorum. If there are none, restore a backup"
+        "data_dir {path}: {lost}, and no other member is known. Restore a backup, or run `hearth \
+         cluster recover --omit-damaged` to continue without those entries. If the cluster has \
+         other members, start it once with --rejoin"
     )]
-    CorruptLog(std::io::Error),
+    LostEntries {
+        /// The data directory.
+        path: String,
+        /// The missing entries.
+        lost: LostEntries,
+    },
     /// Raft rejected the configured timeouts.
     #[error("raft timeouts: {0}")]
     InvalidTimeouts(#[from] openraft::ConfigError),

@@ -443,6 +443,7 @@ impl Store {
             apply_stall: self.stall_detector.apply_stalled_for(),
             is_learner: metrics.state == ServerState::Learner && removed.is_none(),
             removal_reason: removed,
+            lost_entries: self.log.lost_entries(),
             quarantine: self.state.quarantine().cause(),
         }
     }
@@ -573,7 +574,13 @@ impl Store {
         }
         // openraft's tasks can outlive its shutdown by seconds, and must not write anything then.
         let checkpoints = Arc::clone(&self.checkpoints);
-        let closing = blocking(move || checkpoints.close());
+        let log = self.log.clone();
+        let closing = blocking(move || {
+            checkpoints.close();
+            if let Err(error) = log.mark_closed() {
+                tracing::warn!(%error, "failed to record that the log was closed");
+            }
+        });
         let closed = tokio::time::timeout_at(deadline, closing).await;
         if let Err(error) = closed.map_err(timed_out("the checkpoint storage to close"))? {
             tracing::warn!(%error, "failed to close the checkpoint storage");

@@ -9,6 +9,7 @@ use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::storage::disk::space::{BALLAST_BYTES, DiskMonitor};
 use crate::storage::log::LogStore;
 use crate::storage::log::in_flight_sync::StallDetector;
+use crate::storage::log::lost_entries::LostEntries;
 use crate::storage::quarantine::Divergence;
 use crate::transport::rpc::message::{CapacityV1, StatusV1};
 use crate::types::member::Member;
@@ -144,6 +145,8 @@ pub struct NodeStatus {
     pub removal_reason: Option<String>,
     /// The cause of the quarantine, if this node's data is known to be wrong.
     pub quarantine: Option<Divergence>,
+    /// The entries that this node's damaged log lacks, until a leader has supplied them.
+    pub lost_entries: Option<LostEntries>,
 }
 
 /// Produces the status that this node reports as a member.
@@ -170,6 +173,7 @@ impl StatusReporter {
             memory_bytes_max: self.memory_bytes_max,
             applied_index: self.state.applied_index(),
             can_lead: !self.stall.is_stalled()
+                && self.log.lost_entries().is_none()
                 && !self.state.is_discarded()
                 && self.state.quarantine().cause().is_none(),
             needs_snapshot_after: self.needs_snapshot().then(last_log_index),

@@ -133,16 +133,16 @@ async fn missing_file_is_reported_or_harmless() {
             }
         }
     }
-    for needed in ["identity.json", "log", "log-newest", "state", "state/manifest"] {
+    for needed in ["identity.json", "state", "state/manifest"] {
         assert!(required_files.iter().any(|name| name == needed), "started without {needed}");
     }
-    for part in [".wal", "state/journal-"] {
-        assert!(required_files.iter().any(|name| name.contains(part)), "started without {part}");
-    }
+    assert!(required_files.iter().any(|name| name.contains("state/journal-")));
+    // The final checkpoint covers the whole log.
+    assert!(!required_files.iter().any(|name| name.starts_with("log")), "{required_files:?}");
 
     // Remove several files at once.
     let combinations: [&[&str]; 5] = [
-        &["log", "log-newest"],
+        &["log", "log-metadata"],
         &["state", "log", "log-newest"],
         &["identity.json", "log", "log-newest"],
         &["identity.json", "state"],

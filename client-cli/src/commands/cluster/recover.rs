@@ -22,7 +22,7 @@ pub struct Recover {
     /// Keep API tokens. Tokens revoked after this data was written become valid again
     #[arg(long)]
     pub keep_tokens: bool,
-    /// Leave out the keys whose values this node cannot read, and list them
+    /// Leave out the values and log entries that this node cannot read, and list them
     #[arg(long)]
     pub omit_damaged: bool,
     /// Proceed even if the system clock makes the data 28 or more days old

@@ -18,7 +18,7 @@ impl Trigger {
     /// Counts a step on `file` by the thread named `thread`. Returns whether the power must fail.
     pub(super) fn count(&mut self, thread: &str, file: &str) -> bool {
         let is_counted = thread.starts_with(self.thread) && file.contains(self.first_file);
-        if !is_counted || file.contains(".wal") {
+        if !is_counted || file.contains(".wal") || file.contains("metadata") {
             return false;
         }
         self.first_file = "";

@@ -19,7 +19,6 @@ mod command_line;
 mod compute;
 mod coordination;
 mod corrupt_checkpoint;
-mod corruption;
 mod crash_loop;
 mod credentials;
 mod diagnostics;

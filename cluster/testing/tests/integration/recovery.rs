@@ -76,13 +76,13 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     // No other node is running, so this may be the last copy of the data.
     cluster.kill_all().unwrap();
     let (file, corrupt_bytes) = corrupt_log(&data_dir);
+    cluster.add_flag(victim, "--rejoin");
     cluster.spawn(victim).unwrap();
     let message = fatal_error(&mut cluster, victim).await;
     assert_contains(&message, ["offset", "may be the last copy"]);
     assert_eq!(std::fs::read(&file).unwrap(), corrupt_bytes, "the corrupt file was modified");
 
     // The node rejoins once a quorum is running.
-    cluster.add_flag(victim, "--rejoin");
     for other in other_nodes(victim) {
         cluster.spawn(other).unwrap();
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt};
-use openraft::storage::{EntryResponder, RaftLogReader, RaftStateMachine};
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use crate::command::batch::CommandBatch;
@@ -61,7 +61,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 let log_id = entry.0.log_id;
                 if piece.as_slice().last().is_none_or(|last: &Entry| last.log_id < log_id) {
                     let end = log_id.index + 1 + entries.size_hint().0 as u64;
-                    piece = self.log.limited_get_log_entries(log_id.index, end).await?.into_iter();
+                    piece = self.log.read_piece(log_id.index, end)?.into_iter();
                 }
                 entry.0 = piece.find(|read| read.log_id == log_id).ok_or_else(|| {
                     io::Error::other(format!("cannot apply entry {log_id}: it is not in the log"))

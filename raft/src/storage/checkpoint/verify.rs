@@ -13,6 +13,7 @@ use crate::storage::checkpoint::manifest::{self, ManifestV3};
 use crate::storage::checkpoint::{Checkpoints, base, journal};
 use crate::storage::disk::files::{verify_file, with_path};
 use crate::sys::is_media_error;
+use crate::types::id_codec::LogIdV1;
 use crate::types::raft::StoredMembership;
 use crate::value_log::directory::file_name;
 
@@ -83,8 +84,12 @@ pub(crate) fn stored_membership(dir: &Path) -> io::Result<StoredMembership> {
 /// # Errors
 /// See [`stored_membership`].
 pub(crate) fn stored_index(dir: &Path) -> io::Result<u64> {
-    let last_applied = ManifestV3::read(dir)?.meta.last_applied;
-    Ok(last_applied.map_or(0, |id| id.index))
+    Ok(stored_log_id(dir)?.map_or(0, |id| id.index))
+}
+
+/// Like [`stored_index`], but returns the ID of the entry.
+pub(crate) fn stored_log_id(dir: &Path) -> io::Result<Option<LogIdV1>> {
+    Ok(ManifestV3::read(dir)?.meta.last_applied)
 }
 
 impl Checkpoints {

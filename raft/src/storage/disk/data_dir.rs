@@ -5,6 +5,7 @@
 //! DIR/identity.json  cluster ID, node ID and name; written on invitation and on joining
 //! DIR/log/           Raft log and vote, and a copy of the identity
 //! DIR/log-newest     marker that names the newest log segment
+//! DIR/log-metadata   copy of the vote and of the log's last position
 //! DIR/state/         checkpoint: sled bases, journals of later changes and value files
 //! DIR/clock          anchor between the wall clock and the cluster clock
 //! DIR/ballast        space reserved for deletes, votes and startup on a full disk
@@ -404,8 +405,6 @@ pub(crate) const LOG_DIR: &str = "log";
 pub(crate) const STATE_DIR: &str = "state";
 /// Subdirectory that receives another member's checkpoint to replace a corrupt one.
 pub(crate) const STATE_COPY_DIR: &str = "state.part";
-/// Subdirectory that keeps the data from before the node last rejoined because of a corrupt log.
-pub(crate) const CORRUPT_LOG_DIR: &str = "aside-corrupt-log";
 /// File that anchors the cluster clock to the wall clock.
 pub(crate) const CLOCK_FILE: &str = "clock";
 /// The boot anchor of the cluster clock.

@@ -30,10 +30,11 @@ use crate::storage::disk::files::sync_directory;
 use crate::sys::remove_if_exists;
 
 /// The files that hold a node's data. The identity file is moved out first and moved in last.
-const NODE_FILES: [&str; 10] = [
+const NODE_FILES: [&str; 11] = [
     IDENTITY_FILE,
     LOG_DIR,
     "log-newest",
+    "log-metadata",
     STATE_DIR,
     STATE_COPY_DIR,
     CLOCK_FILE,

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use serde::{Deserialize, Serialize};
+
 use crate::storage::log::records::Record;
 use crate::storage::log::segment::Segment;
 use crate::storage::log::{frame, records};
@@ -12,7 +14,7 @@ use crate::types::payload_codec::payload_size_bytes;
 use crate::types::raft::{Entry, Payload};
 
 /// A position in the log files. Positions are ordered by write order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Position {
     /// Segment number.
     pub(super) segment: u32,
@@ -140,7 +142,7 @@ impl EntryIndex {
             self.evict_one(VecDeque::pop_back);
         }
         self.first_index = self.first_index.min(index);
-        debug_assert!(self.next_index() <= index, "truncation left entries behind");
+        assert!(self.next_index() <= index, "truncation left entries behind");
         self.check_invariants();
     }
 

@@ -88,6 +88,12 @@ pub(super) fn strip_tags(offset: u64, mut bytes: &[u8], out: &mut Vec<u8>) -> Re
     Ok(())
 }
 
+/// Removes the sector tags, even corrupt ones, from `bytes`, which were read at `offset`.
+pub(super) fn remove_tags_unchecked(offset: u64, bytes: &mut Vec<u8>) {
+    let mut offsets = offset..;
+    bytes.retain(|_| offsets.next().is_some_and(|at| !at.is_multiple_of(SECTOR_BYTES)));
+}
+
 /// The header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {

@@ -16,6 +16,8 @@
 //! | `state` | in-memory log state and the groups waiting to be written |
 //! | `writer` | the thread that writes the groups |
 //! | `recovery` | validation and replay of the segments at startup |
+//! | `metadata` | the copies of the vote and of the log's end that are stored outside the log |
+//! | `salvage`, `lost_entries` | the rewrite of a damaged log, and what it could not keep |
 //! | `scrub` | validation of the segments while the log is open |
 //!
 //! **Invariants.**
@@ -32,9 +34,8 @@
 //! - A full disk is not a failure. Segments are preallocated with zeros. If the disk is full,
 //!   appends block until space is available.
 //! - Startup discards only a last frame that was torn by a crash. Any other corruption is an error
-//!   that reports the file and offset (invariant 7 in `architecture.md`). Unless the marker covers
-//!   the last frame, a disk that loses that entire frame is indistinguishable from one that never
-//!   received it.
+//!   that reports the file and offset (invariant 7 in `architecture.md`). The caller may then
+//!   salvage the log. A frame that the metadata covers is never taken for a torn one.
 //! - A missing segment is detected. Frames are numbered consecutively across segments. A log
 //!   without its newest segment would merely look shorter, so the `log-newest` marker next to the
 //!   directory records a segment and its durable length. The marker is written before anything in
@@ -55,9 +56,12 @@ pub(crate) mod current_vote;
 mod entries;
 mod frame;
 pub(crate) mod in_flight_sync;
+pub(crate) mod lost_entries;
+mod metadata;
 pub(crate) mod metrics;
 mod records;
 mod recovery;
+mod salvage;
 mod scrub;
 mod segment;
 mod segment_marker;
@@ -71,9 +75,10 @@ use std::fmt::Debug;
 use std::fs::File;
 use std::io;
 use std::ops::{Bound, Deref, RangeBounds};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use openraft::OptionalSend;
@@ -82,20 +87,27 @@ use prometheus::Registry;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::command::batch::CommandBatch;
-use crate::storage::disk::files::invalid_data;
+use crate::storage::disk::files::{invalid_data, sync_directory};
 use crate::storage::disk::lock::retry_while_locked;
 use crate::storage::disk::space::Ballast;
 use crate::storage::log::current_vote::CurrentVote;
 use crate::storage::log::entries::Position;
 use crate::storage::log::in_flight_sync::InFlightSync;
+use crate::storage::log::lost_entries::LostEntries;
+use crate::storage::log::metadata::{Freshness, MetadataFiles};
+use crate::storage::log::records::HardState;
 use crate::storage::log::segment::{Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
 use crate::storage::log::shared::SharedLog;
 use crate::storage::log::state::{Waiter, Wal};
 use crate::storage::log::writer::Writer;
+use crate::sys::boot_id;
 use crate::telemetry::metrics::histogram;
 use crate::types::id_codec::{LogIdV1, VoteV1};
 use crate::types::raft::{Entry, LogId, Payload, TypeConfig, Vote};
+
+/// Delay before openraft may read a damaged entry again.
+const DAMAGED_READ_DELAY: Duration = Duration::from_millis(200);
 
 /// Size limits of the log, in bytes.
 #[derive(Debug, Clone)]
@@ -127,6 +139,7 @@ pub struct LogStore {
 /// `shared`.
 struct LogStoreInner {
     shared: Arc<SharedLog>,
+    dir: PathBuf,
     writer: Option<JoinHandle<()>>,
     /// Directory lock that keeps other processes, and earlier instances in this process, from
     /// writing the files.
@@ -216,9 +229,18 @@ impl LogStore {
         )
         .map_err(io::Error::other)?;
 
-        let current_vote = Arc::new(CurrentVote::new(recovered.hard_state.vote));
+        let mut metadata = recovered.metadata.clone();
+        let mut wal = Wal::new(recovered, options.segment_bytes)?;
+        if let Some(vote) = metadata.vote.filter(|vote| Some(*vote) > wal.hard_state.vote) {
+            wal.save_vote(vote)?;
+        }
+        metadata.vote = wal.hard_state.vote;
+        metadata.freshness = boot_id().map_or(Freshness::Periodic, Freshness::DuringBoot);
+        let current_vote = Arc::new(CurrentVote::new(wal.hard_state.vote));
         let shared = Arc::new(SharedLog {
-            wal: Mutex::new(Wal::new(recovered, options.segment_bytes)?),
+            wal: Mutex::new(wal),
+            metadata: MetadataFiles::store(dir, metadata)?,
+            damage_found: Default::default(),
             work_available: Condvar::new(),
             read_bytes_max: options.read_bytes_max,
             fsync_seconds,
@@ -228,7 +250,50 @@ impl LogStore {
         let ballast = Ballast::new(dir.parent().unwrap_or(dir));
         let writer = Writer { dir: dir.to_owned(), marker_path, segment, ballast };
         let writer = writer.spawn(Arc::clone(&shared))?;
-        Ok(Self { shared: Arc::new(LogStoreInner { shared, writer, _lock: lock }) })
+        Ok(Self {
+            shared: Arc::new(LogStoreInner { shared, dir: dir.to_owned(), writer, _lock: lock }),
+        })
+    }
+
+    /// Rewrites a damaged log so that it can be opened. `checkpoint` is the last entry of the node's
+    /// checkpoint, if known. Check [`LogStore::lost_entries`] afterwards.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if the vote is lost or a newer version wrote the log, or any file
+    /// system error.
+    pub(crate) fn salvage(dir: &Path, checkpoint: Option<LogIdV1>) -> io::Result<()> {
+        std::fs::create_dir_all(dir)?;
+        dir.parent().map_or(Ok(()), sync_directory)?;
+        let _lock = lock_dir(dir)?;
+        salvage::rewrite(dir, checkpoint)
+    }
+
+    /// Returns the entries that this node may have acknowledged and no longer has.
+    pub(crate) fn lost_entries(&self) -> Option<LostEntries> {
+        let wal = self.shared.lock();
+        Some(LostEntries { last: wal.lost?, first_index: wal.entries.next_index() })
+    }
+
+    /// Makes the metadata durable, or fails the log. Blocks on disk I/O.
+    pub(crate) fn sync_metadata(&self) {
+        if self.failure().is_none()
+            && let Err(error) = self.shared.metadata.sync()
+        {
+            self.shared.lock().fail(format!("failed to sync the log metadata: {error}"));
+        }
+    }
+
+    /// Records that the node acknowledges nothing further, so that the metadata stays exact after a
+    /// reboot. Raft must have stopped. Blocks on disk I/O.
+    pub(crate) fn mark_closed(&self) -> io::Result<()> {
+        self.shared.lock().check_not_failed()?;
+        self.shared.metadata.update(|metadata| metadata.freshness = Freshness::Closed)?;
+        self.shared.metadata.sync()
+    }
+
+    /// Returns the number of record groups synced so far.
+    pub(crate) fn synced_group_count(&self) -> u64 {
+        self.shared.fsync_seconds.get_sample_count()
     }
 
     /// Returns whether nothing has ever been written to the log.
@@ -321,6 +386,17 @@ impl LogStore {
         durable.await.map_err(|_| io::Error::other("the log writer stopped")).flatten()
     }
 
+    /// Reads a limited number of the entries with `from <= index < to`.
+    ///
+    /// # Errors
+    /// Fails if the first one is corrupt or unreadable.
+    pub(crate) fn read_piece(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+        self.read(from, to, self.shared.read_bytes_max).or_else(|_| {
+            self.shared.damage_found.notify_one();
+            self.read(from, to, 0)
+        })
+    }
+
     /// Reads the entries with `from <= index < to`, up to `bytes_max` bytes but at least one entry.
     fn read(&self, from: u64, to: u64, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let found = {
@@ -352,8 +428,18 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(from, to, u64::MAX)
     }
 
+    /// Reads entries for a follower. openraft 0.10.2 stops at a read error but repeats an empty read,
+    /// so a damaged entry is withheld until the scrub has replaced it with a checkpoint.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start, end, self.shared.read_bytes_max)
+        let committed_index = || self.shared.lock().hard_state.committed.map(|id| id.index);
+        match self.read_piece(start, end) {
+            Err(error) if Some(start) <= committed_index() => {
+                tracing::warn!(%error, "cannot read a log entry for a follower");
+                tokio::time::sleep(DAMAGED_READ_DELAY).await;
+                Ok(Vec::new())
+            }
+            read => read,
+        }
     }
 
     /// Returns the entries to apply, with [`CommandBatch::UNREAD`] in place of their commands, which
@@ -417,6 +503,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = VoteV1::from(*vote);
         self.update_and_sync(|wal| {
+            let previous = wal.hard_state.vote.filter(|previous| previous.term > 0);
+            assert!(previous <= Some(vote), "cannot replace {previous:?} with {vote:?}");
             // Publish the vote before it can take effect.
             self.shared.current_vote.set(vote);
             wal.save_vote(vote)
@@ -462,6 +550,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if nothing_to_truncate {
             return Ok(());
         }
+        let HardState { committed, purged, .. } = self.shared.lock().hard_state;
+        let committed_index = committed.max(purged).map(|id| id.index);
+        assert!(committed_index < Some(next), "cannot truncate the committed entry {next}");
         self.update_and_sync(|wal| wal.truncate(next)).await
     }
 

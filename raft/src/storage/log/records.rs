@@ -129,12 +129,20 @@ pub(super) fn put_entry(frame: &mut Frame, entry: &Entry) -> io::Result<u32> {
     put_record(frame, ENTRY, [&header, &payload])
 }
 
-/// Decodes the first record in `bytes` and returns it with its encoded length. Ignores any bytes
-/// after it.
+/// Returns the length that the corrupt record at the start of `bytes` claims, if that is possible,
+/// and whether it is an entry. A vote is shorter than any entry with a payload.
+pub(super) fn peek(bytes: &[u8]) -> Option<(usize, bool)> {
+    let [kind, len @ ..] = *bytes.first_chunk::<5>()?;
+    let body_len = u32::from_le_bytes(len) as usize;
+    let is_possible = body_len > 0 && HEADER_BYTES + body_len <= bytes.len();
+    is_possible.then_some((HEADER_BYTES + body_len, kind == ENTRY && body_len > ENTRY_HEADER_BYTES))
+}
+
+/// Returns the kind and the body of the first record in `bytes`.
 ///
 /// # Errors
 /// Returns `InvalidData` if the record is corrupt or truncated.
-pub(crate) fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
+pub(super) fn verify(bytes: &[u8]) -> io::Result<(u8, &[u8])> {
     let (header, rest) = bytes
         .split_first_chunk::<HEADER_BYTES>()
         .ok_or_else(|| invalid_data("truncated record header"))?;
@@ -147,6 +155,16 @@ pub(crate) fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
     if u32::from_le_bytes([c0, c1, c2, c3]) != checksum(&header[..5], [body, &[]]) {
         return Err(invalid_data("record checksum mismatch"));
     }
+    Ok((kind, body))
+}
+
+/// Decodes the first record in `bytes` and returns it with its encoded length. Ignores any bytes
+/// after it.
+///
+/// # Errors
+/// Returns `InvalidData` if the record is corrupt or truncated, or a newer version wrote it.
+pub(crate) fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
+    let (kind, body) = verify(bytes)?;
     let record = match kind {
         PRIOR_STATE => Record::PriorState(codec::decode("prior log state", body)?),
         ENTRY => Record::Entry(decode_entry(body)?),

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use crate::storage::disk::files::invalid_data;
 use crate::storage::log::entries::{EntryIndex, Position};
 use crate::storage::log::frame::{HEADER_BYTES, Header, SECTOR_BYTES, SECTOR_LEN, TAG};
+use crate::storage::log::metadata::{self, LogMetadataV1};
 use crate::storage::log::records::{HardState, PriorStateV1, Record};
 use crate::storage::log::segment::{PREAMBLE_BYTES, Preamble, Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
@@ -32,6 +33,8 @@ pub(super) struct RecoveredLog {
     pub(super) salt: u32,
     /// Sequence number of the last frame.
     pub(super) last_frame_number: u64,
+    /// The stored metadata, advanced to the end of the log.
+    pub(super) metadata: LogMetadataV1,
 }
 
 /// Reads the log in `dir` and discards a torn last write. The caller must sync the files
@@ -48,8 +51,8 @@ pub(super) fn recover(
         return Err(invalid_data(format!("{} is missing", marker_path.display())));
     };
     let (files, last_segment_number) = list_segments(dir, newest.segment)?;
-    // Segments before a gap were purged, but a crash undid their deletion. If they were not purged,
-    // the check for missing entries below fails.
+    // Segments before a gap were salvaged, or were purged but a crash undid their deletion.
+    // Otherwise, the check for missing entries below fails.
     let first = files
         .keys()
         .rev()
@@ -63,7 +66,6 @@ pub(super) fn recover(
     let (mut salt, mut torn, mut last_frame_offset) = (0, None, 0);
     for (number, path) in &files {
         if *number < first {
-            obsolete_files.push(path.clone());
             continue;
         }
         let mut segment = Segment::open(*number, path.clone())?;
@@ -112,6 +114,23 @@ pub(super) fn recover(
         return Err(invalid_data("the log segments contain no frames"));
     };
 
+    let mut metadata = match LogMetadataV1::read(dir)? {
+        // Release 0.3.0 leaves the first copy behind when it replaces the log directory.
+        Some(stored)
+            if stored.salt(newest.number) != salt
+                && newest.number != stored.end.segment + 1
+                && !metadata::paths(dir)[1].try_exists()? =>
+        {
+            LogMetadataV1::default()
+        }
+        None if replay.has_first_frame && files.len() > segments.len() + obsolete_files.len() => {
+            return Err(invalid_data("the log was salvaged, and its metadata is missing"));
+        }
+        stored => stored.unwrap_or_default(),
+    };
+    check_end(&newest, &metadata)?;
+    metadata.advance(&newest, salt, replay.entries.last_log_id().or(replay.hard_state.purged));
+
     if let Some((segment, from, to)) = torn {
         tracing::warn!(
             file = %segment.path.display(), offset = from, "discarding a torn write left by a crash"
@@ -131,7 +150,21 @@ pub(super) fn recover(
         newest_segment: newest,
         salt,
         last_frame_number: number,
+        metadata,
     })
+}
+
+/// Checks that the log still has everything that was durable, which a torn write never removes.
+fn check_end(newest: &Segment, metadata: &LogMetadataV1) -> io::Result<()> {
+    let Position { segment, offset } = metadata.end;
+    let reason = if (newest.number, newest.end) < (segment, offset) {
+        format!("the log ends here, but was durable up to offset {offset} of segment {segment}")
+    } else if newest.number == segment && newest.file_len < metadata.file_len {
+        format!("the file was shortened from {} to {} bytes", metadata.file_len, newest.file_len)
+    } else {
+        return Ok(());
+    };
+    Err(newest.corruption_error(newest.end, &reason))
 }
 
 /// Returns the segment files by number, and the last number, which is at least `number_min`.
@@ -208,6 +241,8 @@ struct Replay {
     entries: EntryIndex,
     /// Sequence number of the last replayed frame.
     last_frame_number: Option<u64>,
+    /// Whether the frames start with number 0, as in a new or a salvaged log.
+    has_first_frame: bool,
     /// Offset at which the replay of a segment stops.
     offset_max: u64,
 }
@@ -229,7 +264,13 @@ impl Replay {
     fn new(cache_bytes_max: u64, offset_max: u64) -> Self {
         let mut entries = EntryIndex::new(cache_bytes_max);
         entries.set_written(Position { segment: u32::MAX, offset: u64::MAX });
-        Self { hard_state: HardState::default(), entries, last_frame_number: None, offset_max }
+        Self {
+            hard_state: HardState::default(),
+            entries,
+            last_frame_number: None,
+            has_first_frame: false,
+            offset_max,
+        }
     }
 
     /// Replays `segment`. Only the newest segment may end in a torn frame.
@@ -331,6 +372,7 @@ impl Replay {
                 Err(corruption) => return Err(corruption),
             }
             self.last_frame_number = Some(frame_header.number);
+            self.has_first_frame |= frame_header.number == 0;
             if !is_empty {
                 last_frame_offset = frame_offset;
             }
@@ -401,7 +443,7 @@ impl Replay {
 }
 
 /// A record and its position in the log.
-struct LocatedRecord {
+pub(super) struct LocatedRecord {
     record: Record,
     position: Position,
     /// Record length in bytes, excluding sector tags.
@@ -409,7 +451,7 @@ struct LocatedRecord {
 }
 
 /// Decodes the records in the frame body `bytes`, which starts at `position`.
-fn decode_frame(
+pub(super) fn decode_frame(
     segment: &Segment,
     position: Position,
     bytes: &[u8],
@@ -436,9 +478,9 @@ fn decode_frame(
 
 /// The expected sequence number and salt of the next frame.
 #[derive(Clone, Copy)]
-struct ExpectedFrame {
-    number: u64,
-    salt: u32,
+pub(super) struct ExpectedFrame {
+    pub(super) number: u64,
+    pub(super) salt: u32,
 }
 
 /// Reads the segment from `offset` up to its last nonzero byte.
@@ -463,7 +505,7 @@ pub(super) fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
 /// Checks the data after the last frame when there is no header at `offset`. The data must be
 /// either all zeros or a torn frame whose first sector is missing. Returns the end offset of the
 /// torn frame, if any.
-fn check_headerless_tail(
+pub(super) fn check_headerless_tail(
     segment: &Segment,
     offset: u64,
     expected: ExpectedFrame,
@@ -501,7 +543,7 @@ fn check_headerless_tail(
 
 /// Checks an undecodable frame that has a valid header and spans `frame_start..end`. Returns the
 /// end offset of its written part if it is torn, and the error `corruption` otherwise.
-fn check_torn_frame(
+pub(super) fn check_torn_frame(
     segment: &Segment,
     frame_start: u64,
     end: u64,

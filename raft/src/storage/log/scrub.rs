@@ -2,10 +2,10 @@
 
 use std::io;
 
-use crate::storage::log::segment::Segment;
+use crate::storage::log::segment::{self, Segment};
 use crate::storage::log::segment_marker::{self, SegmentMarker};
 use crate::storage::log::{LogStore, recovery};
-use crate::sys::is_media_error;
+use crate::sys::{is_media_error, remove_if_exists};
 
 impl LogStore {
     /// Verifies the segments and their marker, and calls `pause` after each segment. Returns a
@@ -14,9 +14,10 @@ impl LogStore {
     /// # Errors
     /// Returns file system errors that do not indicate damage.
     pub(crate) fn scrub(&self, mut pause: impl FnMut()) -> io::Result<Option<String>> {
+        // Rewriting the metadata is simpler than verifying it.
+        self.sync_metadata();
         let segments = self.shared.lock().segments.clone();
-        let dir = segments.front().and_then(|segment| segment.path.parent());
-        let marker_path = dir.map(segment_marker::path).unwrap_or_default();
+        let marker_path = segment_marker::path(&self.shared.dir);
         let mut verify = || {
             if SegmentMarker::read(&marker_path)?.is_none() {
                 let reason = format!("{} is missing", marker_path.display());
@@ -49,6 +50,22 @@ impl LogStore {
         } else {
             Err(segment.corruption_error(segment.end, "unexpected data after the log"))
         }
+    }
+
+    /// Waits until a read finds a damaged entry.
+    pub(crate) async fn damage_found(&self) {
+        self.shared.damage_found.notified().await;
+    }
+
+    /// Removes the segments that precede the log, which a salvage has kept. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub(crate) fn remove_damaged_segments(&self) -> io::Result<()> {
+        assert_eq!(self.lost_entries(), None, "the segments may hold the last copy of an entry");
+        let first = self.shared.lock().segments.front().map_or(0, |segment| segment.number);
+        let files = segment::list_files(&self.shared.dir)?;
+        files.range(..first).try_for_each(|(_, path)| remove_if_exists(path))
     }
 
     /// Continues the log in a new segment and rewrites the marker. Once the log is purged up to the

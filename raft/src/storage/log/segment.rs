@@ -43,6 +43,11 @@ impl Preamble {
         bytes
     }
 
+    /// Returns whether `bytes` is an intact header that this version cannot read.
+    pub(super) fn has_other_format(bytes: &[u8; PREAMBLE_BYTES]) -> bool {
+        !bytes.starts_with(MAGIC) && bytes[16..20] == crc32fast::hash(&bytes[..16]).to_le_bytes()
+    }
+
     pub(super) fn decode(bytes: &[u8; PREAMBLE_BYTES]) -> Option<Self> {
         let number = |at: usize| {
             u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])

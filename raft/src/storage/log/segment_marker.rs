@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::storage::disk::files::corrupt_file_error;
 use crate::storage::disk::marker;
+use crate::storage::log::entries::Position;
 
 /// Magic bytes and format version. Version 1 belonged to a different log layout.
 const MAGIC: &[u8; 8] = b"HEARTHN\x02";
@@ -25,6 +26,10 @@ impl SegmentMarker {
         };
         let segment = u32::try_from(segment).map_err(|error| corrupt_file_error(path, error))?;
         Ok(Some(Self { segment, durable_end }))
+    }
+
+    pub(super) fn position(self) -> Position {
+        Position { segment: self.segment, offset: self.durable_end }
     }
 
     /// Writes the marker durably. Blocks on disk I/O.

@@ -4,9 +4,11 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use prometheus::Histogram;
+use tokio::sync::Notify;
 
 use crate::storage::log::current_vote::CurrentVote;
 use crate::storage::log::in_flight_sync::InFlightSync;
+use crate::storage::log::metadata::MetadataFiles;
 use crate::storage::log::state::Wal;
 
 pub(crate) struct SharedLog {
@@ -17,6 +19,9 @@ pub(crate) struct SharedLog {
     pub(super) fsync_seconds: Histogram,
     pub(super) in_flight_sync: Arc<InFlightSync>,
     pub(super) current_vote: Arc<CurrentVote>,
+    pub(super) metadata: MetadataFiles,
+    /// Notified when a read finds a damaged entry.
+    pub(super) damage_found: Notify,
 }
 
 impl SharedLog {

@@ -6,7 +6,6 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::storage::log::LogStore;
 use crate::storage::log::frame::SECTOR_LEN;
 use crate::storage::log::shared::SharedLog;
 use crate::storage::log::state::WriteGroup;
@@ -15,13 +14,6 @@ use crate::testing::simulation::rng;
 
 /// Interval at which the writer polls for work.
 const TICK: Duration = Duration::from_millis(1);
-
-impl LogStore {
-    /// Returns the number of record groups synced so far.
-    pub(crate) fn synced_group_count(&self) -> u64 {
-        self.shared.fsync_seconds.get_sample_count()
-    }
-}
 
 impl Writer {
     pub(super) async fn run_simulated(mut self, shared: Arc<SharedLog>) {

@@ -16,7 +16,7 @@ use crate::types::raft::{Entry, TypeConfig};
 
 /// Size at which a frame stops accepting records. Reading a frame requires as much memory as its
 /// size.
-const FRAME_BYTES_MAX: usize = 4 << 20;
+pub(super) const FRAME_BYTES_MAX: usize = 4 << 20;
 
 /// Segment size while disk space is low. A purge cannot free any part of the newest segment.
 const LOW_DISK_SEGMENT_BYTES: u64 = 2 << 20;
@@ -47,18 +47,31 @@ impl Waiter {
 /// The unit of group commit: one frame, plus the actions to take once it is durable.
 pub(super) struct WriteGroup {
     pub(super) segment: u32,
-    salt: u32,
+    pub(super) salt: u32,
     pub(super) frame: Frame,
     pub(super) waiters: Vec<Waiter>,
     /// Highest index of any entry in the group.
     pub(super) last_index: Option<u64>,
     /// Index up to which this group purges the log.
     pub(super) purge_index: Option<u64>,
+    /// The log state after this group. It is set when the group is closed.
+    pub(super) state: PriorStateV1,
+    /// Whether the group has a vote for a new term.
+    pub(super) starts_term: bool,
 }
 
 impl WriteGroup {
     fn new(segment: u32, salt: u32, frame: Frame) -> Self {
-        Self { segment, salt, frame, waiters: Vec::new(), last_index: None, purge_index: None }
+        Self {
+            segment,
+            salt,
+            frame,
+            waiters: Vec::new(),
+            last_index: None,
+            purge_index: None,
+            state: PriorStateV1::default(),
+            starts_term: false,
+        }
     }
 
     /// Returns the current end position of the group's frame.
@@ -73,6 +86,8 @@ pub(super) struct Wal {
     pub(super) entries: EntryIndex,
     /// Segments, oldest first. The last one receives writes.
     pub(super) segments: VecDeque<Segment>,
+    /// The last lost entry, until the durable log reaches it.
+    pub(super) lost: Option<LogIdV1>,
     /// Whether the committed log ID has yet to be written. It is included in the next group.
     is_committed_dirty: bool,
     /// The group that accepts new records. The backlog is bounded by the proposals that a node
@@ -106,6 +121,7 @@ impl Wal {
             newest_segment: newest,
             salt,
             last_frame_number,
+            metadata,
         } = recovered;
         let end = Position { segment: newest.number, offset: newest.end };
         let prior = prior_state(&hard_state, &entries);
@@ -114,6 +130,7 @@ impl Wal {
             hard_state,
             entries,
             segments,
+            lost: metadata.lost,
             is_committed_dirty: false,
             open_group: open,
             closed_groups: VecDeque::new(),
@@ -160,6 +177,8 @@ impl Wal {
     }
 
     pub(super) fn save_vote(&mut self, vote: VoteV1) -> io::Result<()> {
+        let term = self.hard_state.vote.map(|vote| vote.term);
+        self.open_group.starts_term |= term != Some(vote.term);
         records::put_vote(&mut self.open_group.frame, &vote)?;
         self.hard_state.vote = Some(vote);
         Ok(())
@@ -177,6 +196,8 @@ impl Wal {
     }
 
     pub(super) fn purge(&mut self, purged: LogIdV1) -> io::Result<()> {
+        let previous = self.hard_state.purged;
+        assert!(previous <= Some(purged), "cannot purge to {purged:?} after {previous:?}");
         records::put_purged(&mut self.open_group.frame, &purged)?;
         self.entries.purge(purged.index);
         self.hard_state.purged = Some(purged);
@@ -229,6 +250,7 @@ impl Wal {
     pub(super) fn close_segment(&mut self) -> io::Result<()> {
         let prior = prior_state(&self.hard_state, &self.entries);
         let next = first_group(self.open_group.segment + 1, &prior, Vec::new())?;
+        self.open_group.state = prior;
         self.closed_groups.push_back(std::mem::replace(&mut self.open_group, next));
         Ok(())
     }
@@ -253,6 +275,7 @@ impl Wal {
                 >= (self.open_group.segment, self.open_group.frame.end()),
             "log frames must not overlap"
         );
+        self.open_group.state = prior;
         self.closed_groups.push_back(std::mem::replace(&mut self.open_group, next));
         Ok(())
     }

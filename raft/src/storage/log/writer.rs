@@ -1,13 +1,14 @@
 //! The log writer thread. It writes one batch of records at a time (group commit), and syncs each
 //! before starting the next.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use crate::storage::disk::files::sync_directory;
 use crate::storage::disk::space::Ballast;
 use crate::storage::log::segment::{Segment, write_exact};
 use crate::storage::log::segment_marker::SegmentMarker;
@@ -86,7 +87,9 @@ impl Writer {
     /// Returns false on failure, after which no more groups may be written.
     pub(super) fn commit_group(&mut self, group: WriteGroup, shared: &SharedLog) -> bool {
         let sync_guard = shared.in_flight_sync.begin();
-        let result = self.write(&group, shared);
+        let result = self
+            .write(&group, shared)
+            .map_err(|error| self.segment.annotate_error(group.frame.offset, &error));
         let duration = sync_guard.elapsed();
         drop(sync_guard);
         shared.fsync_seconds.observe(duration.as_secs_f64());
@@ -107,6 +110,7 @@ impl Writer {
             let mut wal = shared.lock();
             debug_assert_eq!((end.segment, end.offset), (self.segment.number, self.segment.end));
             wal.entries.set_written(end);
+            wal.lost = wal.lost.filter(|lost| group.state.last < Some(*lost));
             self.segment.last_index = self.segment.last_index.max(group.last_index);
             match wal.segments.back_mut() {
                 Some(last) if last.number == self.segment.number => *last = self.segment.clone(),
@@ -124,6 +128,8 @@ impl Writer {
                 && oldest.number != self.segment.number
                 && oldest.last_index <= Some(purged)
             {
+                let first_index = wal.entries.first_index();
+                assert!(purged < first_index, "cannot delete the segment of entry {first_index}");
                 purged_segments.extend(wal.segments.pop_front());
             }
         }
@@ -140,35 +146,45 @@ impl Writer {
     }
 
     fn write(&mut self, group: &WriteGroup, shared: &SharedLog) -> io::Result<()> {
-        let is_new_segment = group.segment != self.segment.number;
-        if is_new_segment {
-            // Creating a segment truncates the file, and recovery requires consecutive numbers.
-            assert_eq!(group.segment, self.segment.number + 1);
-            let next = self.retry_while_disk_full(shared, |writer| {
-                Segment::create(&writer.dir, group.segment)
-            })?;
-            let previous = std::mem::replace(&mut self.segment, next);
-            // Release the unused preallocated space. This is best effort, since every frame in the
-            // segment is already durable.
-            if let Err(error) = previous.file.set_len(previous.end) {
-                tracing::debug!(
-                    file = %previous.path.display(),
-                    %error,
-                    "failed to truncate unused preallocated space"
-                );
-            }
+        if group.segment == self.segment.number {
+            return self.append_with_metadata(group, shared);
         }
-        let result = self.append(group, shared).and_then(|()| {
-            if !is_new_segment {
-                return Ok(());
-            }
-            // Sync the directory entry and the marker before reporting anything in the new segment
-            // as durable.
-            File::open(&self.dir)?.sync_all()?;
-            let marker = SegmentMarker { segment: group.segment, durable_end: group.frame.end() };
+        // Creating a segment truncates the file, and recovery requires consecutive numbers.
+        assert_eq!(group.segment, self.segment.number + 1);
+        let next = self
+            .retry_while_disk_full(shared, |writer| Segment::create(&writer.dir, group.segment))?;
+        let previous = std::mem::replace(&mut self.segment, next);
+        // The directory entry must be durable before anything refers to the new segment.
+        sync_directory(&self.dir)?;
+        self.append_with_metadata(group, shared)?;
+        let marker = SegmentMarker { segment: group.segment, durable_end: group.frame.end() };
+        shared.metadata.sync_with(|| {
             self.retry_while_disk_full(shared, |writer| marker.write(&writer.marker_path))
-        });
-        result.map_err(|error| self.segment.annotate_error(group.frame.offset, &error))
+        })?;
+        // Release the unused preallocated space. This is best effort, since every frame in the
+        // segment is already durable.
+        if let Err(error) = previous.file.set_len(previous.end) {
+            tracing::debug!(
+                file = %previous.path.display(),
+                %error,
+                "failed to truncate unused preallocated space"
+            );
+        }
+        Ok(())
+    }
+
+    /// A vote in the metadata may precede the log, but a position must follow it.
+    fn append_with_metadata(&mut self, group: &WriteGroup, shared: &SharedLog) -> io::Result<()> {
+        if group.starts_term {
+            shared.metadata.update(|metadata| metadata.vote = group.state.vote)?;
+            shared.metadata.sync_with(|| self.append(group, shared))?;
+        } else {
+            self.append(group, shared)?;
+        }
+        shared.metadata.update(|metadata| {
+            metadata.vote = group.state.vote;
+            metadata.advance(&self.segment, group.salt, group.state.last);
+        })
     }
 
     fn append(&mut self, group: &WriteGroup, shared: &SharedLog) -> io::Result<()> {

@@ -8,6 +8,7 @@ pub(crate) mod file_scrub;
 pub(crate) mod history;
 pub(crate) mod key_expiry;
 mod leader_delays;
+pub(crate) mod log_recovery;
 pub(crate) mod log_regression;
 pub(crate) mod repair;
 pub(crate) mod scrub;
@@ -204,6 +205,7 @@ pub(super) async fn purge_log(
                 .max(snapshot_index.unwrap_or(0)),
         };
         let purge_index = retention.purgeable_index(checkpoint_index);
+        assert!(purge_index <= checkpoint_index, "cannot purge entries that no checkpoint has");
         if purge_index > purged_index && raft.trigger().purge_log(purge_index).await.is_err() {
             // Raft has stopped.
             return;

@@ -65,6 +65,7 @@ use crate::transport::socket::tcp::{TcpListener, TcpStream};
 use crate::transport::socket::tls::PeerSecurity;
 use crate::types::id_codec::VoteV1;
 use crate::types::member::Member;
+use crate::types::raft::LogId;
 use crate::types::write_outcome::ProposeResult;
 use crate::watch::Watches;
 
@@ -307,6 +308,16 @@ impl RpcServer {
         self.check_unknown_sender(from, vote).await
     }
 
+    /// Checks that a candidate's log is as recent as this node's was before it lost entries.
+    fn check_has_lost_entries(&self, candidate_last: Option<LogId>) -> io::Result<()> {
+        match self.status.log.lost_entries() {
+            Some(lost) if candidate_last.map(Into::into) < Some(lost.last) => {
+                Err(io::Error::other(format!("{lost}, and the candidate may lack them too")))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Receives or sends a snapshot, depending on the first request.
     async fn serve_snapshots(self: Arc<Self>, mut caller: InboundConnection) -> io::Result<()> {
         let first = with_keepalives(&mut caller.writer, caller.reader.next_frame()).await?;
@@ -460,11 +471,13 @@ impl RpcServer {
             RequestV1::Vote(request) => {
                 self.check_candidate(from, request.vote()).await?;
                 let request = request.into_request(self.read_index.current_vote());
+                self.check_has_lost_entries(request.last_log_id)?;
                 ResponseV1::Vote(raft.vote(request).await.map_err(io::Error::other)?.into())
             }
             RequestV1::PreVote(request) => {
                 self.check_candidate(from, request.vote()).await?;
                 let request = request.into_request(self.read_index.current_vote());
+                self.check_has_lost_entries(request.last_log_id)?;
                 ResponseV1::Vote(raft.pre_vote(request).await.map_err(io::Error::other)?.into())
             }
             RequestV1::Append(append) => {
@@ -489,6 +502,11 @@ impl RpcServer {
                     return Err(io::Error::other(
                         "this node cannot become the leader: it awaits a snapshot",
                     ));
+                }
+                if let Some(lost) = self.status.log.lost_entries() {
+                    return Err(io::Error::other(format!(
+                        "this node cannot become the leader: {lost}"
+                    )));
                 }
                 raft.handle_transfer_leader(transfer_leader_request(vote, to, last_log_id))
                     .await

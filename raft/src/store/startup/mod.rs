@@ -24,7 +24,7 @@ use crate::consensus::network::NetworkFactory;
 use crate::consensus::proposer::{ProposalLimits, Proposer};
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::consensus::state_machine::{Raft, StateHandle, StateMachine};
+use crate::consensus::state_machine::{Raft, StateHandle, StateMachine, latest_membership};
 use crate::membership::bootstrap::policy::{BootstrapError, BootstrapPolicy, assign_ids};
 use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::JoinClient;
@@ -32,8 +32,8 @@ use crate::membership::reconfiguration::MembershipManager;
 use crate::state::contents::View;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::disk::data_dir::{
-    BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE, CORRUPT_LOG_DIR, DataDir, DataDirError,
-    IDENTITY_FILE, Identity, LOG_DIR, QUARANTINE_FILE,
+    BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, Identity,
+    LOG_DIR, QUARANTINE_FILE,
 };
 use crate::storage::disk::space::DiskMonitor;
 use crate::storage::disk::staging_dir;
@@ -137,16 +137,18 @@ impl Store {
         listener: TcpListener,
         registry: &Registry,
     ) -> Result<Self, OpenError> {
-        let config = Arc::new(options::raft_config(&options)?);
+        let config = options::raft_config(&options)?;
         let node = establish_identity(&options, &listener).await?;
-        // This comes before any metric is registered, so that the caller can rejoin and try again.
-        let log = match storage::load_log(node.data_dir.path(), registry).await {
-            Err(OpenError::Corrupt(error)) => return Err(OpenError::CorruptLog(error)),
-            opened => opened?,
-        };
+        let (log, is_salvaged) = storage::load_log(node.data_dir.path(), registry).await?;
+        // The election gate, which takes over this setting, exists only once Raft is running.
+        let config =
+            Arc::new(openraft::Config { enable_elect: log.lost_entries().is_none(), ..config });
         let metrics = Metrics::register(registry)?;
         let (checkpoints, view) =
             load_checkpoint(&options, &node, &log, &listener, &metrics).await?;
+        if is_salvaged {
+            checkpoints.record_repair("log");
+        }
         let replica = start_raft(config, &node, log, Arc::new(checkpoints), view, &metrics).await?;
         let replica_calls = replica.checkpoints.value_directory().replicas.connect();
         let elections = restore_quarantine(&node, &replica)?;
@@ -168,7 +170,29 @@ impl Store {
         };
         let mut store = Self::assemble(options, node, replica, Arc::new(clock), metrics, &context);
         store.spawn_tasks(&context, listener, replica_calls);
+        store.check_log_can_be_refilled().await?;
         Ok(store)
+    }
+
+    /// Fails if the log of the only member has lost entries. Those may have added members, so a
+    /// leader first gets the time to be elected and to connect.
+    async fn check_log_can_be_refilled(&self) -> Result<(), OpenError> {
+        if self.log.lost_entries().is_none()
+            || self.identity.initial_members.len() > 1
+            || latest_membership(&self.raft).nodes().count() > 1
+        {
+            return Ok(());
+        }
+        let vote = self.log.current_vote().get();
+        tokio::time::sleep(8 * self.options.election_timeout_max).await;
+        match self.log.lost_entries() {
+            Some(lost) if self.log.current_vote().get() == vote => {
+                self.raft.shutdown().await.map_err(|error| OpenError::Raft(error.to_string()))?;
+                let path = self.options.data_dir.display().to_string();
+                Err(OpenError::LostEntries { path, lost })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Creates the components that handle requests.
@@ -278,8 +302,6 @@ struct LocalNode {
     identity: Identity,
     peer_registry: Arc<PeerRegistry>,
     disk: Arc<DiskMonitor>,
-    /// Whether the node has just rejoined because its log was corrupt.
-    is_replacing_log: bool,
     data_dir: Arc<DataDir>,
 }
 
@@ -331,8 +353,6 @@ async fn establish_identity(
         Some(pending_identity) if !pending_identity.has_joined() => (None, Some(pending_identity)),
         identity => (identity, None),
     };
-    let is_replacing_log =
-        pending_identity.is_some() && data_dir.path().join(CORRUPT_LOG_DIR).exists();
     let advertised = NodeAddresses {
         peer: options.peer_advertise.clone(),
         http: options.http_advertise.clone(),
@@ -374,7 +394,7 @@ async fn establish_identity(
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         removed => removed.map_err(OpenError::Storage)?,
     }
-    Ok(LocalNode { identity, peer_registry, disk, is_replacing_log, data_dir })
+    Ok(LocalNode { identity, peer_registry, disk, data_dir })
 }
 
 /// Loads the checkpoint, and repairs it and the identity files if necessary.
@@ -394,9 +414,6 @@ async fn load_checkpoint(
     };
     let (checkpoints, view) = loader.load(&metrics.state, &metrics.repair.checkpoints).await?;
     checkpoints.set_repair_counter(&metrics.repair.checkpoints);
-    if node.is_replacing_log {
-        checkpoints.record_repair("log");
-    }
     match node.data_dir.repair_identity(&node.identity).await {
         Ok(true) => checkpoints.record_repair(IDENTITY_FILE),
         Ok(false) => {}
@@ -457,6 +474,9 @@ async fn start_raft(
 /// Creates the election gate, and quarantines the node if it was quarantined before the restart.
 fn restore_quarantine(node: &LocalNode, replica: &Replica) -> Result<Arc<ElectionGate>, OpenError> {
     let elections = Arc::new(ElectionGate::for_raft(replica.raft.clone()));
+    if !replica.raft.config().enable_elect {
+        elections.block(ElectionBlocker::LostEntries);
+    }
     let marker = node.data_dir.path().join(QUARANTINE_FILE);
     if let Some(cause) = quarantine::read_marker(&marker).map_err(marker_read_error)? {
         // This must happen before the first election, which starts a few hundred milliseconds

@@ -11,6 +11,7 @@ use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::state::contents::{State, View};
 use crate::storage::checkpoint::{Checkpoints, load, verify};
 use crate::storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_DIR};
+use crate::storage::disk::files::corrupt_file_error;
 use crate::storage::log::{LogOptions, LogStore};
 use crate::store::errors::OpenError;
 use crate::threads;
@@ -52,16 +53,43 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
 pub(crate) async fn check(data_dir: &Path) -> Result<(), OpenError> {
     let registry = Registry::new();
     let metrics = StateMetrics::register(&registry)?;
-    let log = load_log(data_dir, &registry).await?;
+    let log_dir = data_dir.join(LOG_DIR);
+    let log = run_blocking(move || {
+        let log = open_log(&log_dir, &registry)?;
+        log.lost_entries().map_or(Ok(log), |lost| Err(corrupt_file_error(&log_dir, lost)))
+    });
+    let log = log.await?;
     let opened = open_checkpoint(data_dir, &log, INSPECTION_CACHE_BYTES, &metrics).await?;
     opened.0.close();
     Ok(())
 }
 
-/// Opens the log. See [`check`].
-pub(super) async fn load_log(data_dir: &Path, registry: &Registry) -> Result<LogStore, OpenError> {
-    let (log_dir, registry) = (data_dir.join(LOG_DIR), registry.clone());
-    run_blocking(move || open_log(&log_dir, &registry)).await
+/// Opens the log, after salvaging it if it is damaged. Also returns whether it was.
+///
+/// # Errors
+/// Returns [`OpenError::Corrupt`] if the log cannot be salvaged.
+pub(super) async fn load_log(
+    data_dir: &Path,
+    registry: &Registry,
+) -> Result<(LogStore, bool), OpenError> {
+    let (log_dir, state_dir) = (data_dir.join(LOG_DIR), data_dir.join(STATE_DIR));
+    let registry = registry.clone();
+    run_blocking(move || {
+        let damage = match open_log(&log_dir, &registry) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
+            opened => return Ok((opened?, false)),
+        };
+        tracing::error!(error = %damage, "the log is corrupt; salvaging its intact entries");
+        let checkpoint = match verify::stored_log_id(&state_dir) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            stored => stored?,
+        };
+        LogStore::salvage(&log_dir, checkpoint).map_err(|error| {
+            io::Error::new(error.kind(), format!("{damage}; cannot salvage the log: {error}"))
+        })?;
+        Ok((open_log(&log_dir, &registry)?, true))
+    })
+    .await
 }
 
 /// Opens the state, and checks that `log` continues it. See [`check`].
@@ -86,7 +114,7 @@ pub(super) async fn open_checkpoint(
 /// # Errors
 /// See [`check`].
 pub(crate) async fn salvage(data_dir: &Path) -> Result<(LogStore, State, bool), OpenError> {
-    let log = load_log(data_dir, &Registry::new()).await?;
+    let (log, _) = load_log(data_dir, &Registry::new()).await?;
     let state_dir = data_dir.join(STATE_DIR);
     run_blocking(move || {
         let (state, is_damaged) = load::salvage(&state_dir, INSPECTION_CACHE_BYTES)?;

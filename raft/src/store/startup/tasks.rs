@@ -15,7 +15,8 @@ use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
 use crate::store::background::repair::Repairer;
 use crate::store::background::{
-    clock_sync, disk_stall, key_expiry, log_regression, scrub, staleness, superseded,
+    clock_sync, disk_stall, file_scrub, key_expiry, log_recovery, log_regression, scrub, staleness,
+    superseded,
 };
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::rpc_server::RpcServer;
@@ -225,6 +226,13 @@ impl Store {
         self.spawn(replicas::replace_blocked_state(
             Arc::clone(&collector),
             Arc::clone(&self.router.peers),
+        ));
+        self.spawn(log_recovery::sync_metadata(self.log.clone()));
+        self.spawn(log_recovery::await_refill(self.log.clone(), Arc::clone(&context.elections)));
+        self.spawn(file_scrub::scrub_after_failed_reads(
+            self.raft.clone(),
+            self.log.clone(),
+            Arc::clone(&self.checkpoints),
         ));
         let scrub_request = Arc::new(Notify::new());
         let repairer = Arc::new(Repairer {

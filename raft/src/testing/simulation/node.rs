@@ -37,7 +37,7 @@ pub(super) async fn run(name: &'static str, disk: PathBuf, world: Rc<World>) -> 
                     never = run_workload(name, &store, &world) => match never {},
                 }
             }
-            Err(error @ (OpenError::Corrupt(_) | OpenError::CorruptLog(_))) => {
+            Err(error @ (OpenError::Corrupt(_) | OpenError::LostEntries { .. })) => {
                 world.report_violation(format!("{name} failed to start: {error}"))
             }
             Err(error) => {

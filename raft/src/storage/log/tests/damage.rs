@@ -14,7 +14,7 @@ async fn bit_flip_is_never_mistaken_for_torn_write() {
     }
     // Longer than a sector.
     append(&mut log, [zero_filled_entry(6, 700)]).await;
-    drop(log);
+    let dir = copy_log(&dir);
     let file = oldest_wal_file(dir.path());
     let mut good = fs::read(&file).unwrap();
     let used = good.iter().rposition(|byte| *byte != 0).unwrap();

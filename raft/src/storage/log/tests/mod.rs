@@ -4,6 +4,7 @@
 mod damage;
 #[cfg(target_os = "linux")]
 mod page_cache;
+mod salvage;
 
 use std::fs;
 use std::ops::Range;
@@ -74,8 +75,8 @@ async fn read_all(log: &mut LogStore) -> Vec<Entry> {
 /// operations. The writer does this after notifying a group's waiters and before writing the next
 /// group. Two votes are needed because the first may join the same group.
 async fn wait_for_writer(log: &mut LogStore) {
-    for term in [2, 3] {
-        log.save_vote(&Vote::new(term, 2)).await.unwrap();
+    for _ in 0..2 {
+        log.save_vote(&Vote::new(2, 2)).await.unwrap();
     }
 }
 
@@ -298,6 +299,7 @@ async fn reappearing_purged_segment_is_removed_again() {
         }
         let mut log = open_log(copy.path(), &options).unwrap();
         assert_eq!(read_all(&mut log).await, entries(51..61, 1000));
+        log.remove_damaged_segments().unwrap();
         assert_eq!(
             wal_files(copy.path()).len(),
             remaining.len() + if is_kept { restored.len() } else { 0 }
@@ -401,8 +403,8 @@ fn written_len(dir: &Path) -> usize {
     recovery::len_without_trailing_zeros(&bytes)
 }
 
-/// Copies the log in `dir` while it is open, which yields the state that a killed process would
-/// leave.
+/// Copies the log in `dir`, which may be open, without its metadata. Its last write may then count
+/// as torn.
 fn copy_log(dir: &TempDir) -> TempDir {
     let copy = TempDir::new().unwrap();
     fs::create_dir(copy.path().join("log")).unwrap();
