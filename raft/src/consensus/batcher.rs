@@ -39,6 +39,7 @@ use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, node_stopped};
 use crate::consensus::state_machine::Raft;
 use crate::consensus::write_cost::BATCH_CHANGE_BYTES_MAX;
+use crate::storage::log::in_flight_sync::StallDetector;
 use crate::threads::yielding::yield_to_others;
 use crate::types::raft::{Responder, TypeConfig};
 use crate::types::write_outcome::ProposeError;
@@ -162,6 +163,7 @@ impl ProposalBatcher {
         clock: Arc<Clock>,
         metrics: Arc<ConsensusMetrics>,
         capacity: Arc<ClusterCapacity>,
+        stall: StallDetector,
         proposals_max: usize,
         request_timeout: Duration,
     ) -> Self {
@@ -172,6 +174,7 @@ impl ProposalBatcher {
             raft,
             clock,
             capacity,
+            stall,
             request_timeout,
             in_flight: Vec::new(),
             durations,
@@ -224,6 +227,7 @@ struct BatchTask {
     raft: Raft,
     clock: Arc<Clock>,
     capacity: Arc<ClusterCapacity>,
+    stall: StallDetector,
     request_timeout: Duration,
     in_flight: Vec<InFlightBatch>,
     /// Collects the latencies of a batch, so that the shared histogram is updated once.
@@ -235,7 +239,7 @@ impl BatchTask {
         let mut ticker = tokio::time::interval(CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let is_busy = !self.in_flight.is_empty();
+            let is_busy = !self.in_flight.is_empty() || self.stall.is_backlog_full();
             tokio::select! {
                 biased;
                 (batch, result) = next_completed(&mut self.in_flight) => {
@@ -249,13 +253,14 @@ impl BatchTask {
                         tokio::task::yield_now().await;
                     }
                 }
-                // Commands wait in the queue only behind a batch in flight.
+                // Commands wait in the queue only behind a batch in flight or a slow disk.
                 _ = ticker.tick(), if is_busy => self.enforce_deadlines(),
                 // A peer frame carries many commands, and connections are read one after another.
                 // Yield so that all commands that are ready join this batch.
                 () = self.shared.ready.notified() => tokio::task::yield_now().await,
+                () = self.stall.backlog_drained() => {}
             }
-            loop {
+            while !self.stall.is_backlog_full() {
                 let Some(proposals) = self.shared.queue.lock().take_batch() else {
                     break;
                 };

@@ -74,6 +74,7 @@ impl Proposer {
             Arc::clone(&clock),
             Arc::clone(&metrics),
             Arc::clone(&capacity),
+            stall.clone(),
             limits.proposals_max,
             limits.request_timeout,
         );

@@ -2,10 +2,14 @@
 //! report a stall while it is blocked on the disk.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::Instant;
+
+/// Number of full frames, of 4 MiB each, that may wait for the disk before a leader stops proposing.
+const BACKLOG_FRAMES_MAX: usize = 2;
 
 /// The start time of the in-flight write and fdatasync. At most one is in flight at a time.
 #[derive(Debug)]
@@ -14,11 +18,18 @@ pub(crate) struct InFlightSync {
     /// Start time in nanoseconds since `created`, or 0 if no sync is in flight. Read on every
     /// write.
     started_ns: AtomicU64,
+    is_backlog_full: AtomicBool,
+    backlog_drained: Notify,
 }
 
 impl Default for InFlightSync {
     fn default() -> Self {
-        Self { created: Instant::now(), started_ns: AtomicU64::new(0) }
+        Self {
+            created: Instant::now(),
+            started_ns: AtomicU64::new(0),
+            is_backlog_full: AtomicBool::new(false),
+            backlog_drained: Notify::new(),
+        }
     }
 }
 
@@ -29,6 +40,14 @@ impl InFlightSync {
         let ns = u64::try_from(started.duration_since(self.created).as_nanos()).unwrap_or(u64::MAX);
         self.started_ns.store(ns.max(1), Ordering::Relaxed);
         SyncGuard { in_flight_sync: Arc::clone(self), started }
+    }
+
+    /// Records the number of full frames that wait behind the sync.
+    pub(super) fn set_backlog(&self, frames: usize) {
+        let is_full = frames >= BACKLOG_FRAMES_MAX;
+        if self.is_backlog_full.swap(is_full, Ordering::Relaxed) && !is_full {
+            self.backlog_drained.notify_one();
+        }
     }
 
     /// Returns how long the current sync has been in flight, if there is one.
@@ -75,6 +94,17 @@ impl StallDetector {
     /// Returns how long the log has been blocked, if that exceeds the timeout.
     pub(crate) fn stalled_for(&self) -> Option<Duration> {
         self.in_flight_sync.elapsed().filter(|elapsed| *elapsed > self.timeout)
+    }
+
+    /// Returns whether the disk is slower than the writers. The followers can commit without the
+    /// leader's disk, so nothing else limits its unwritten entries.
+    pub(crate) fn is_backlog_full(&self) -> bool {
+        self.in_flight_sync.is_backlog_full.load(Ordering::Relaxed)
+    }
+
+    /// Waits until a full backlog has drained. Only one task may wait.
+    pub(crate) async fn backlog_drained(&self) {
+        self.in_flight_sync.backlog_drained.notified().await;
     }
 
     /// Records for how long committed entries have been waiting without any being applied.

@@ -45,6 +45,7 @@ impl SharedLog {
             wal.fail(&error);
             return Err(error);
         }
+        self.in_flight_sync.set_backlog(wal.closed_groups.len());
         if std::mem::replace(&mut wal.is_writer_idle, false) {
             drop(wal);
             self.work_available.notify_one();

@@ -90,12 +90,11 @@ pub(super) struct Wal {
     pub(super) lost: Option<LogIdV1>,
     /// Whether the committed log ID has yet to be written. It is included in the next group.
     is_committed_dirty: bool,
-    /// The group that accepts new records. The backlog is bounded by the proposals that a node
-    /// admits and by the unacknowledged entries that a leader sends. A leader with a stalled disk
-    /// rejects new proposals (`store::background::disk_stall`).
+    /// The group that accepts new records.
     open_group: WriteGroup,
-    /// Closed groups, which are written before `open_group`.
-    closed_groups: VecDeque<WriteGroup>,
+    /// Closed groups, which are written before `open_group`. A leader stops proposing while too many
+    /// wait, and limits the unacknowledged entries that it sends to a follower.
+    pub(super) closed_groups: VecDeque<WriteGroup>,
     /// Sequence number of the last frame handed to the writer.
     last_frame_number: u64,
     segment_bytes: u64,

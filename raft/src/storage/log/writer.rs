@@ -110,6 +110,7 @@ impl Writer {
             let mut wal = shared.lock();
             debug_assert_eq!((end.segment, end.offset), (self.segment.number, self.segment.end));
             wal.entries.set_written(end);
+            shared.in_flight_sync.set_backlog(wal.closed_groups.len());
             wal.lost = wal.lost.filter(|lost| group.state.last < Some(*lost));
             self.segment.last_index = self.segment.last_index.max(group.last_index);
             match wal.segments.back_mut() {
