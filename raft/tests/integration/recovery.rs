@@ -133,12 +133,15 @@ async fn missing_file_is_reported_or_harmless() {
             }
         }
     }
-    for needed in ["identity.json", "state", "state/manifest"] {
+    for needed in ["state", "state/manifest"] {
         assert!(required_files.iter().any(|name| name == needed), "started without {needed}");
     }
     assert!(required_files.iter().any(|name| name.contains("state/journal-")));
     // The final checkpoint covers the whole log.
-    assert!(!required_files.iter().any(|name| name.starts_with("log")), "{required_files:?}");
+    assert!(
+        !required_files.iter().any(|name| name.starts_with("log") || name == "identity.json"),
+        "{required_files:?}"
+    );
 
     // Remove several files at once.
     let combinations: [&[&str]; 5] = [

@@ -314,14 +314,6 @@ impl DataDir {
         Ok(copy.is_some())
     }
 
-    /// Durably removes the copy of an earlier identity, before the node gets a new one.
-    pub(crate) fn remove_identity_copy(&self) -> io::Result<()> {
-        match fs::remove_file(self.path.join(IDENTITY_COPY_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| sync_directory(&self.path.join(LOG_DIR))),
-        }
-    }
-
     /// Runs [`DataDir::write_identity`] on a blocking thread.
     pub(crate) async fn write_identity_async(
         self: &Arc<Self>,
@@ -562,7 +554,12 @@ fn read_identity_copy(dir: &Path) -> Option<String> {
 
 /// Reads the identity file. Its copy takes precedence, unless a newer version wrote the file.
 fn read_identity_json(dir: &Path) -> io::Result<String> {
-    let bytes = fs::read(dir.join(IDENTITY_FILE))?;
+    let bytes = match fs::read(dir.join(IDENTITY_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return read_identity_copy(dir).ok_or(error);
+        }
+        read => read?,
+    };
     let is_newer = serde_json::from_slice::<serde_json::Value>(&bytes)
         .is_ok_and(|file| file["format"].as_u64() > Some(LEVEL_LATEST.into()));
     match read_identity_copy(dir).filter(|_| !is_newer) {

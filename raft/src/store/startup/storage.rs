@@ -40,7 +40,7 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
         Ok(view.last_applied.is_none())
     });
     if is_empty.await? {
-        data_dir.remove_identity_copy().map_err(OpenError::Storage)
+        Ok(())
     } else {
         Err(DataDirError::IdentityMissing { path: data_dir.path().display().to_string() }.into())
     }
