@@ -62,6 +62,10 @@ impl Replicas {
 
     /// Like [`Replicas::fetch`], for a thread that may block.
     pub(crate) fn fetch_blocking(&self, request: ReplicaRequestV1) -> io::Result<Bytes> {
+        #[cfg(test)]
+        if turmoil::in_simulation() {
+            return Err(io::Error::other("a simulation has no thread that may block"));
+        }
         let (sender, response) = oneshot::channel();
         let calls = self.0.get().ok_or_else(not_connected)?;
         let sent = calls.blocking_send((request, sender));

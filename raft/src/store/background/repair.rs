@@ -8,11 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use crate::command::key::{Key, KeyRange};
 use crate::mvcc::changes::ChangeReader;
@@ -24,6 +25,7 @@ use crate::store::background::history::GarbageCollector;
 use crate::store::metrics::RepairMetrics;
 use crate::threads::background::{Priority, run_with_priority};
 use crate::value_log::collection::Rewrite;
+use crate::value_log::replicas::both_failed;
 use crate::value_log::segment::OpenFile;
 use crate::value_log::{Deletion, Segment, ValueRef};
 
@@ -47,11 +49,42 @@ pub(crate) struct Repairer {
     pub(crate) lost_keys: Mutex<BTreeMap<Key, u64>>,
 }
 
+/// The repair of one value file.
+struct FileRepair {
+    segment: Arc<Segment>,
+    view: State,
+    /// Whether the previous attempt failed.
+    is_retry: bool,
+    /// Whether the file does not match its hash.
+    is_damaged: bool,
+    values: Vec<LiveValue>,
+    unreadable: Vec<UnreadableValue>,
+    /// The intact values that the copy gets, by address.
+    patches: BTreeMap<u64, Bytes>,
+}
+
+/// A live value that its file did not supply.
+struct UnreadableValue {
+    value: ValueRef,
+    /// See [`Owner::record`].
+    record: Option<PinnedRecord>,
+    /// Whether the bytes are wrong or gone. After any other error, they may be intact.
+    is_corrupt: bool,
+    error: io::Error,
+}
+
+impl FileRepair {
+    /// Returns the unreadable values that have no patch.
+    fn missing(&self) -> impl Iterator<Item = &UnreadableValue> {
+        self.unreadable.iter().filter(|it| !self.patches.contains_key(&it.value.address))
+    }
+}
+
 impl Repairer {
     /// Runs until the manifest cannot be written, and then sends the reason, which stops the node.
     pub(crate) async fn run(self: Arc<Self>, failure: watch::Sender<Option<String>>) {
         let GarbageCollector { state, checkpoints, .. } = &*self.collector;
-        let (mut failed, mut lost_requested_at) = (BTreeSet::new(), tokio::time::Instant::now());
+        let (mut failed, mut lost_requested_at) = (BTreeSet::new(), Instant::now());
         let started_at = lost_requested_at;
         loop {
             let interval = LOST_RETRY_INTERVAL_MAX.min(started_at.elapsed() / 4);
@@ -71,10 +104,8 @@ impl Repairer {
             });
             let failed_before = std::mem::take(&mut failed);
             for segment in segments {
-                let (repairer, start) = (Arc::clone(&self), segment.start());
-                let is_retry = failed_before.contains(&start);
-                let work = move || repairer.repair(&segment, is_retry);
-                match run_with_priority("repair", Priority::Normal, work).await {
+                let start = segment.start();
+                match self.repair(segment, failed_before.contains(&start)).await {
                     Ok(true) => {}
                     Ok(false) => drop(failed.insert(start)),
                     Err(error) => {
@@ -84,7 +115,7 @@ impl Repairer {
                 }
             }
             if retries_lost {
-                lost_requested_at = tokio::time::Instant::now();
+                lost_requested_at = Instant::now();
             }
             self.metrics.lost_values.set(self.count_lost_values());
             if failed.is_empty() {
@@ -110,79 +141,101 @@ impl Repairer {
     }
 
     /// Verifies `segment`, and replaces it if it is damaged. Returns `false` if that has to be
-    /// repeated. Blocks on disk and network I/O.
-    fn repair(&self, segment: &Arc<Segment>, is_retry: bool) -> io::Result<bool> {
-        let Some(file) = segment.file() else {
-            return Ok(true);
-        };
-        let path = file.path().display();
-        let is_damaged = file.verify(|| ()).is_err();
+    /// repeated.
+    async fn repair(self: &Arc<Self>, segment: Arc<Segment>, is_retry: bool) -> io::Result<bool> {
+        let repairer = Arc::clone(self);
+        let inspect = move || Ok(repairer.inspect(segment, is_retry));
+        let mut repair = run_with_priority("repair", Priority::Normal, inspect).await?;
+        self.fetch_from_members(&mut repair).await;
+        let repairer = Arc::clone(self);
+        let finish = move || repairer.replace_file(&repair);
+        run_with_priority("repair", Priority::Normal, finish).await
+    }
+
+    /// Reads the file of `segment` and each of its live values. Blocks on disk I/O.
+    fn inspect(&self, segment: Arc<Segment>, is_retry: bool) -> FileRepair {
+        let is_damaged = segment.file().is_some_and(|file| file.verify(|| ()).is_err());
         if is_damaged && !is_retry {
             self.scrub_request.notify_one();
         }
         let (view, revision) = self.collector.view();
-        let values = live_values(&view, revision, segment);
-        let (mut patches, mut lost) = (BTreeMap::new(), BTreeSet::new());
-        let (mut wasted, mut fetched_count, mut has_read_error) = (Duration::ZERO, 0, false);
-        let mut open_file = OpenFile::default();
-        for (index, LiveValue { value, owner }) in values.iter().enumerate() {
-            let local = match segment.read_value_uncached(*value, &mut open_file) {
-                Ok(bytes) => {
-                    // The copy may give up a page that this value shares with unreadable bytes.
-                    patches.extend(is_retry.then_some((value.address, bytes)));
-                    self.record_intact(owner);
-                    continue;
+        let values = live_values(&view, revision, &segment);
+        let (mut patches, mut unreadable) = (BTreeMap::new(), Vec::new());
+        let open_file = &mut OpenFile::default();
+        for LiveValue { value, owner } in &values {
+            match segment.read_value_uncached(*value, open_file) {
+                // The copy may give up a page that this value shares with unreadable bytes.
+                Ok(bytes) => patches.extend(is_retry.then_some((value.address, bytes))),
+                Err(error) => unreadable.push(UnreadableValue {
+                    value: *value,
+                    record: owner.record(&view, *value).filter(|_| segment.holds(*value)),
+                    is_corrupt: error.kind() == io::ErrorKind::InvalidData,
+                    // The messages of a whole file would take much memory. The first was logged.
+                    error: error.kind().into(),
+                }),
+            }
+        }
+        FileRepair { segment, view, is_retry, is_damaged, values, unreadable, patches }
+    }
+
+    /// Adds a patch for each unreadable value that a member supplies.
+    async fn fetch_from_members(&self, repair: &mut FileRepair) {
+        let replicas = &self.collector.checkpoints.value_directory().replicas;
+        let (mut wasted, mut rest) = (Duration::ZERO, &mut repair.unreadable[..]);
+        while wasted < FAILED_FETCHES_TIMEOUT
+            && let Some(unreadable) = rest.split_off_first_mut()
+        {
+            let Some(record) = &unreadable.record else { continue };
+            let Some(request) = record.replica_request() else { continue };
+            let started = Instant::now();
+            // Failed batches must leave time for the values that members do have.
+            if wasted < FAILED_FETCHES_TIMEOUT / 10 {
+                let next = rest.iter().map_while(|it| it.record.clone());
+                let batch = Prefetch::new(std::iter::once(record.clone()).chain(next));
+                if let Some((prefetch, request)) = batch {
+                    prefetch.complete(replicas.fetch(request).await);
                 }
-                Err(error) => error,
-            };
-            let is_corrupt = local.kind() == io::ErrorKind::InvalidData;
-            let (record, started) = (owner.record(&view, *value), Instant::now());
-            let request = record.as_ref().and_then(PinnedRecord::replica_request);
-            let fetched = match request.filter(|_| wasted < FAILED_FETCHES_TIMEOUT) {
-                Some(request) if segment.holds(*value) => {
-                    let next =
-                        values[index + 1..].iter().map_while(|it| it.owner.record(&view, it.value));
-                    // Failed batches must leave time for the values that members do have.
-                    if wasted < FAILED_FETCHES_TIMEOUT / 10 {
-                        Prefetch::run(&view.history.log, record.iter().cloned().chain(next));
-                    }
-                    let cached =
-                        record.filter(|it| it.is_small_but_stored()).and_then(|it| it.try_read());
-                    cached.map_or_else(|| view.history.log.fetch_blocking(request, local), Ok)
-                }
-                _ => Err(local),
+            }
+            let fetched = match record.try_read() {
+                Some(cached) => Ok(cached),
+                None => replicas.fetch(request).await,
             };
             match fetched {
-                Ok(bytes) => {
-                    patches.insert(value.address, bytes);
-                    fetched_count += 1;
-                    self.record_intact(owner);
-                }
-                Err(error) => {
+                Ok(bytes) => drop(repair.patches.insert(unreadable.value.address, bytes)),
+                Err(remote) => {
                     wasted += started.elapsed();
-                    has_read_error |= !is_corrupt;
-                    lost.insert(value.address);
-                    if is_corrupt || is_retry {
-                        self.record_loss(owner, value.address, &error);
-                    }
+                    unreadable.error = both_failed(&unreadable.error, &remote);
                 }
             }
         }
-        if has_read_error {
+    }
+
+    /// Replaces the file with a patched copy, if that improves it. Returns `false` if the repair has
+    /// to be repeated. Blocks on disk I/O.
+    fn replace_file(&self, repair: &FileRepair) -> io::Result<bool> {
+        let FileRepair { segment, view, values, patches, .. } = repair;
+        let Some(file) = segment.file() else {
+            return Ok(true);
+        };
+        let path = file.path().display();
+        self.record_losses(repair);
+        let lost: BTreeSet<u64> = repair.missing().map(|it| it.value.address).collect();
+        let fetched_count = repair.unreadable.len() - repair.missing().count();
+        if repair.missing().any(|it| !it.is_corrupt) {
             // The bytes may be intact, so the file must stay.
             tracing::warn!(%path, "no member can read a value of a file; will retry");
             return Ok(false);
         }
-        if !is_damaged && fetched_count == 0 {
+        if !repair.is_damaged && fetched_count == 0 {
             file.clear_suspicion(lost);
             return Ok(true);
         }
         // Bytes are given up only if they stay unreadable, and are gone or known to other members.
         let has_peers = view.membership.nodes().count() > 1;
         let may_discard = |error: &io::Error| {
-            is_retry && (has_peers || error.kind() == io::ErrorKind::InvalidData)
+            repair.is_retry && (has_peers || error.kind() == io::ErrorKind::InvalidData)
         };
-        let output = match self.copy(&view, segment, &patches, may_discard) {
+        let output = match self.copy(view, segment, patches, may_discard) {
             Ok(output) => output,
             Err(error) => {
                 tracing::warn!(%path, %error, "failed to repair a value file; will retry");
@@ -233,20 +286,22 @@ impl Repairer {
         })
     }
 
-    /// Logs and counts a lost value if it is current and was not known to be lost.
-    fn record_loss(&self, owner: &Owner, address: u64, error: &io::Error) {
-        if let Owner::Key(key) = owner
-            && self.is_current(key, address)
-            && self.lost_keys.lock().insert(key.clone(), address) != Some(address)
-        {
-            let key = key.to_string_lossy();
-            tracing::error!(%key, %error, "cannot repair a value");
-        }
-    }
-
-    fn record_intact(&self, owner: &Owner) {
-        if let Owner::Key(key) = owner {
-            self.lost_keys.lock().remove(key);
+    /// Updates the lost keys, and logs those that were not known.
+    fn record_losses(&self, repair: &FileRepair) {
+        let missing: BTreeMap<_, _> = repair.missing().map(|it| (it.value, it)).collect();
+        for LiveValue { value, owner } in &repair.values {
+            let Owner::Key(key) = owner else { continue };
+            let Some(UnreadableValue { is_corrupt, error, .. }) = missing.get(value) else {
+                self.lost_keys.lock().remove(key);
+                continue;
+            };
+            if (*is_corrupt || repair.is_retry)
+                && self.is_current(key, value.address)
+                && self.lost_keys.lock().insert(key.clone(), value.address) != Some(value.address)
+            {
+                let key = key.to_string_lossy();
+                tracing::error!(%key, %error, "cannot repair a value");
+            }
         }
     }
 }
