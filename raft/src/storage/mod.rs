@@ -6,6 +6,7 @@
 //! | `log` | the Raft log and the vote |
 //! | `snapshot` | the state as a stream of items |
 //! | `checkpoint` | the state on disk |
+//! | `spare` | replaced value files, until their values are verified elsewhere |
 //! | `backup` | the state in a single file |
 //! | `hash_check`, `quarantine` | detection and isolation of a diverged state |
 
@@ -16,3 +17,4 @@ pub(crate) mod hash_check;
 pub(crate) mod log;
 pub(crate) mod quarantine;
 pub(crate) mod snapshot;
+pub(crate) mod spare;

@@ -129,10 +129,7 @@ impl ValueFile {
         file.seek(SeekFrom::Start(descriptor.index_offset)).ok()?;
         // The bytes before an unreadable sector may suffice.
         drop(file.read_to_end(&mut frame));
-        let (start, end, extents) = codec::decode_frame_unverified(&frame)?;
-        let index = SegmentIndex { start, end, extents, ..SegmentIndex::default() };
-        let is_plausible = index.is_plausible(descriptor.index_offset);
-        is_plausible.then_some((this, index))
+        Some((this, SegmentIndex::salvage(&frame, descriptor.index_offset)?))
     }
 
     pub(crate) fn path(&self) -> &Path {

@@ -7,6 +7,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::codec;
 use crate::command::key::Key;
 
 /// Maximum distance between marks, in bytes. A seek scans at most this far.
@@ -135,8 +136,15 @@ impl SegmentIndex {
         self.deletions.extend(change.deletion());
     }
 
+    /// Returns what the unverified `frame` at `offset` says about the location of values, if that
+    /// is plausible.
+    pub(super) fn salvage(frame: &[u8], offset: u64) -> Option<Self> {
+        let (start, end, extents) = codec::decode_frame_unverified(frame)?;
+        Some(Self { start, end, extents, ..Self::default() }).filter(|it| it.is_plausible(offset))
+    }
+
     /// Returns whether the extents ascend within the addresses, and end before `offset_max`.
-    pub(super) fn is_plausible(&self, offset_max: u64) -> bool {
+    fn is_plausible(&self, offset_max: u64) -> bool {
         let is_inside =
             |it: &Extent| (self.start..self.end).contains(&it.address) && it.offset <= offset_max;
         let ascends = |a: &Extent, b: &Extent| a.address < b.address && a.offset < b.offset;
@@ -162,4 +170,23 @@ impl SegmentIndex {
         let (run, offset) = self.run_at(address)?;
         run.contains(&address).then(|| offset + (address - run.start))
     }
+}
+
+/// Returns the parts of a file that may hold the `wanted` values, given its unverified index `frame`
+/// at `offset`. Their addresses may be those of another node, so this includes every extent, which
+/// is a single value after garbage collection.
+pub(crate) fn salvage_locations(
+    frame: &[u8],
+    offset: u64,
+    wanted: impl Iterator<Item = ValueRef>,
+) -> Vec<Range<usize>> {
+    let index = SegmentIndex::salvage(frame, offset).unwrap_or_default();
+    let starts = index.extents.iter().map(|extent| extent.offset);
+    let extents = starts.clone().zip(starts.skip(1).chain([offset]));
+    let addressed = wanted.filter_map(|value| {
+        let start = index.offset_of(value.address)?;
+        Some((start, start + u64::from(value.bytes)))
+    });
+    let to_range = |(start, end)| Some(usize::try_from(start).ok()?..usize::try_from(end).ok()?);
+    extents.chain(addressed).filter_map(to_range).collect()
 }

@@ -17,6 +17,7 @@ use crate::storage::checkpoint::manifest::{self, BaseV1, ManifestV3};
 use crate::storage::checkpoint::{base, discard, journal};
 use crate::storage::disk::files::with_path;
 use crate::storage::snapshot::restore::{RestoredRange, StateBuilder};
+use crate::storage::spare::SpareFiles;
 use crate::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
 
 /// Loads the state in `dir` even if value files are damaged, in order to copy its current values.
@@ -49,11 +50,16 @@ pub(crate) fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)>
 }
 
 /// Durably replaces the corrupt and missing value files of the checkpoint in `dir`, which is not
-/// open; see [`ValueLog::rebuild`]. Returns the numbers of the new files.
+/// open; see [`ValueLog::rebuild`]. The corrupt ones become `spares`. Returns the numbers of the
+/// new files.
 ///
 /// # Errors
-/// See [`salvage`]. A failed read is an error here, because the file would be deleted.
-pub(crate) fn rebuild(dir: &Path, cache_bytes: u64) -> io::Result<BTreeSet<u64>> {
+/// See [`salvage`]. A failed read is an error here, because the file would be replaced.
+pub(crate) fn rebuild(
+    dir: &Path,
+    spares: &SpareFiles,
+    cache_bytes: u64,
+) -> io::Result<BTreeSet<u64>> {
     let (mut manifest, values) = (ManifestV3::read(dir)?, ValueDirectory::new(dir, cache_bytes)?);
     // A new file must not take the name of a missing one.
     let old: BTreeSet<u64> = manifest.value_files.iter().map(|it| it.number).collect();
@@ -65,9 +71,29 @@ pub(crate) fn rebuild(dir: &Path, cache_bytes: u64) -> io::Result<BTreeSet<u64>>
     let revisions = (state.compacted_revision(), state.revision());
     let log = &state.history.log;
     manifest.value_files = log.rebuild(&values, revisions, state.stored_values())?;
+    let new = manifest.value_files.iter().map(|file| file.number).collect();
+    // This comes first, because a start deletes the files that the manifest does not list.
+    spares.adopt(dir, &new)?;
     manifest.write(dir)?;
-    let numbers = manifest.value_files.iter().map(|file| file.number);
-    Ok(numbers.filter(|number| !old.contains(number)).collect())
+    Ok(&new - &old)
+}
+
+/// If the manifest in `dir` ends before log index `index_min`, it is an old version, and the value
+/// files that it does not list are not leftovers. Moves them to `spares` before a start deletes them.
+///
+/// # Errors
+/// Returns any error from moving the files. An unreadable manifest is left for the start to report.
+pub(crate) fn keep_unlisted_if_outdated(
+    dir: &Path,
+    index_min: u64,
+    spares: &SpareFiles,
+) -> io::Result<()> {
+    match ManifestV3::read(dir) {
+        Ok(manifest) if manifest.meta.last_applied.map_or(0, |id| id.index) < index_min => {
+            spares.adopt(dir, &manifest.value_files.iter().map(|file| file.number).collect())
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 /// Loads the state that `manifest` describes. Its bases are in `dir`, its journals in

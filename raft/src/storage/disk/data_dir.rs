@@ -395,6 +395,8 @@ pub(crate) const LOCK_FILE: &str = "LOCK";
 pub(crate) const LOG_DIR: &str = "log";
 /// Subdirectory that holds the checkpoint.
 pub(crate) const STATE_DIR: &str = "state";
+/// Subdirectory that holds the [spare files](crate::storage::spare).
+pub(crate) const SPARE_DIR: &str = "spare";
 /// Subdirectory that receives another member's checkpoint to replace a corrupt one.
 pub(crate) const STATE_COPY_DIR: &str = "state.part";
 /// File that anchors the cluster clock to the wall clock.

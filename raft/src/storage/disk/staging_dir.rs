@@ -23,20 +23,21 @@ use std::time::SystemTime;
 
 use crate::storage::disk::data_dir::{
     BOOT_CLOCK_FILE, CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,
-    LOG_REGRESSION_FILE, QUARANTINE_FILE, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE,
+    LOG_REGRESSION_FILE, QUARANTINE_FILE, SPARE_DIR, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE,
     read_identity,
 };
 use crate::storage::disk::files::sync_directory;
 use crate::sys::remove_if_exists;
 
 /// The files that hold a node's data. The identity file is moved out first and moved in last.
-const NODE_FILES: [&str; 11] = [
+const NODE_FILES: [&str; 12] = [
     IDENTITY_FILE,
     LOG_DIR,
     "log-newest",
     "log-metadata",
     STATE_DIR,
     STATE_COPY_DIR,
+    SPARE_DIR,
     CLOCK_FILE,
     BOOT_CLOCK_FILE,
     QUARANTINE_FILE,

@@ -4,11 +4,14 @@
 //! A suspect file is verified first, because the read may have failed only once. If it is damaged,
 //! it is replaced by a copy in which every live value is intact or *lost*: corrupt, with no member
 //! to supply it. The bytes of a lost value are kept, and it is requested again from time to time.
+//!
+//! A value that no member supplies may still be in the [spare files](crate::storage::spare).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -21,9 +24,12 @@ use crate::state::contents::State;
 use crate::state::event::EventId;
 use crate::state::prefetch::Prefetch;
 use crate::state::record::PinnedRecord;
+use crate::storage::spare::{SpareFiles, ValueSearch};
 use crate::store::background::history::GarbageCollector;
 use crate::store::metrics::RepairMetrics;
+use crate::sys::remove_if_exists;
 use crate::threads::background::{Priority, run_with_priority};
+use crate::threads::blocking::blocking;
 use crate::value_log::collection::Rewrite;
 use crate::value_log::replicas::both_failed;
 use crate::value_log::segment::OpenFile;
@@ -47,6 +53,11 @@ pub(crate) struct Repairer {
     pub(crate) scrub_request: Arc<Notify>,
     /// The keys whose current value is lost, with its address.
     pub(crate) lost_keys: Mutex<BTreeMap<Key, u64>>,
+    pub(crate) spares: SpareFiles,
+    /// The spare files that were last searched, and the values that they do not have.
+    pub(crate) searched: Mutex<(Vec<PathBuf>, BTreeSet<ValueRef>)>,
+    /// Whether the node has applied everything that was committed before it started.
+    pub(crate) caught_up: watch::Receiver<bool>,
 }
 
 /// The repair of one value file.
@@ -118,6 +129,9 @@ impl Repairer {
                 lost_requested_at = Instant::now();
             }
             self.metrics.lost_values.set(self.count_lost_values());
+            if let Err(error) = self.release_spares().await {
+                tracing::warn!(%error, "failed to remove the spare value files; will retry");
+            }
             if failed.is_empty() {
                 tokio::time::sleep(PASS_INTERVAL).await;
                 let suspicion = checkpoints.value_directory().suspicion.notified();
@@ -148,7 +162,12 @@ impl Repairer {
         let mut repair = run_with_priority("repair", Priority::Normal, inspect).await?;
         self.fetch_from_members(&mut repair).await;
         let repairer = Arc::clone(self);
-        let finish = move || repairer.replace_file(&repair);
+        let finish = move || {
+            if let Err(error) = repairer.search_spares(&mut repair) {
+                tracing::warn!(%error, "failed to search the spare value files; will retry");
+            }
+            repairer.replace_file(&repair)
+        };
         run_with_priority("repair", Priority::Normal, finish).await
     }
 
@@ -208,6 +227,74 @@ impl Repairer {
                 }
             }
         }
+    }
+
+    /// Adds a patch for each missing value that a spare file has. Blocks on disk I/O.
+    fn search_spares(&self, repair: &mut FileRepair) -> io::Result<()> {
+        let (paths, absent) = &mut *self.searched.lock();
+        if std::mem::replace(paths, self.spares.list()?) != *paths {
+            absent.clear();
+        }
+        let missing = repair.missing().map(|it| it.value);
+        let wanted = missing.filter(|it| repair.segment.holds(*it) && !absent.contains(it));
+        let (mut search, mut result) = (ValueSearch::new(wanted), Ok(()));
+        for path in paths {
+            if !search.is_complete() {
+                // An unreadable file must not hide the others.
+                result = fs::read(path).map(|file| search.scan_file(&file)).and(result);
+            }
+        }
+        repair.patches.append(&mut search.found);
+        result.map(|()| absent.extend(search.remaining()))
+    }
+
+    /// Deletes the spare files if the state has everything that they could supply.
+    async fn release_spares(self: &Arc<Self>) -> io::Result<()> {
+        // A node that is behind may yet receive a snapshot that lacks a value. But it may need the
+        // space to catch up.
+        if !*self.caught_up.borrow() && !self.collector.disk.is_low() {
+            return Ok(());
+        }
+        let spares = self.spares.clone();
+        let paths = blocking(move || spares.list()).await??;
+        if paths.is_empty() {
+            return Ok(());
+        }
+        let repairer = Arc::clone(self);
+        let release = move || {
+            if repairer.verify_all_values() {
+                // The names will be reused.
+                *repairer.searched.lock() = Default::default();
+                paths.iter().try_for_each(|path| remove_if_exists(path))?;
+                tracing::info!("verified all values, and removed the spare value files");
+            }
+            Ok(())
+        };
+        run_with_priority("repair", Priority::Normal, release).await
+    }
+
+    /// Returns whether every live value is readable, in a state that no snapshot is replacing. Marks
+    /// the files of the others as suspect. Blocks on disk I/O.
+    fn verify_all_values(&self) -> bool {
+        let checkpoints = &self.collector.checkpoints;
+        let is_receiving = checkpoints.is_receiving();
+        let installed = checkpoints.last_position().last_applied;
+        let (view, revision) = self.collector.view();
+        let log = &view.history.log;
+        if is_receiving
+            || view.is_discarded
+            || view.last_applied < installed
+            || log.files().iter().any(|file| file.is_suspect() || !file.lost_values().is_empty())
+        {
+            return false;
+        }
+        let open_file = &mut OpenFile::default();
+        let replaced = log.replaced_values(revision).map(|(_, value)| value);
+        let unreadable = view.stored_values().chain(replaced).filter(|value| {
+            let segment = log.segment_at(value.address);
+            segment.is_none_or(|segment| segment.read_value_uncached(*value, open_file).is_err())
+        });
+        unreadable.count() == 0
     }
 
     /// Replaces the file with a patched copy, if that improves it. Returns `false` if the repair has

@@ -2,12 +2,13 @@
 //!
 //! **Safety.** The node keeps its ID, its vote and its log, and Raft does not run until the repair
 //! is complete. The copy must reach the start of the log, so that the node again has every entry
-//! that it acknowledged. The corrupt files are deleted only when the copy is durable and loads, or
-//! when they cannot be rebuilt, and a leader that has read all of its values offers a copy that would
-//! not fit beside them.
+//! that it acknowledged. The old key index is deleted when the copy is durable and loads. The old
+//! value files become [spare files](crate::storage::spare), because the copy may lack values. They
+//! are deleted here only if they cannot be rebuilt, and a leader that has read all of its values
+//! offers a copy that would not fit beside them.
 //!
-//! **No intact member.** If only value files are damaged, this node may have the last copy of a
-//! value, so it accepts only a checkpoint whose values are all intact. If the members that are up
+//! **No intact member.** If only value files are damaged, the node accepts only a checkpoint that
+//! is at least as new as its own, and whose values are all intact. If the members that are up
 //! supply none, or it does not fit, the node [rebuilds](load::rebuild) its own files and starts. The
 //! members then repair each other value by value.
 //!
@@ -32,6 +33,7 @@ use crate::state::contents::View;
 use crate::storage::checkpoint::{Checkpoints, load, verify};
 use crate::storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
 use crate::storage::log::LogStore;
+use crate::storage::spare::SpareFiles;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::snapshot_stream::{
@@ -99,18 +101,35 @@ impl CheckpointLoader<'_> {
         metrics: &StateMetrics,
         repairs: &IntCounter,
     ) -> Result<(Checkpoints, View), OpenError> {
-        let (data_dir, cache_bytes) = (&self.options.data_dir, self.options.cache_bytes);
-        let open = || storage::open_checkpoint(data_dir, self.log, cache_bytes, metrics);
-        let damage = match open().await {
-            Err(OpenError::Corrupt(damage)) => damage,
-            Err(error) => return Err(error),
-            Ok(opened) => {
-                let copy_dir = data_dir.join(STATE_COPY_DIR);
-                run_blocking(move || remove_if_exists(&copy_dir)).await?;
-                return Ok(opened);
+        let mut incomplete = BTreeSet::new();
+        // The new files may be damaged too by the time that they are opened.
+        let (checkpoints, view) = loop {
+            match self.open(metrics).await {
+                Err(OpenError::Corrupt(damage)) => incomplete.extend(self.recover(damage).await?),
+                opened => break opened?,
             }
+            repairs.inc();
         };
+        let copy_dir = self.options.data_dir.join(STATE_COPY_DIR);
+        run_blocking(move || remove_if_exists(&copy_dir)).await?;
+        let mut files = view.history.log.files();
+        files.retain(|file| incomplete.contains(&file.descriptor().number));
+        files.iter().for_each(|file| file.mark_suspect());
+        Ok((checkpoints, view))
+    }
+
+    async fn open(&self, metrics: &StateMetrics) -> Result<(Checkpoints, View), OpenError> {
+        let StoreOptions { data_dir, cache_bytes, .. } = self.options;
         let (state_dir, index_min) = (data_dir.join(STATE_DIR), self.index_min());
+        let spares = SpareFiles::new(data_dir);
+        run_blocking(move || load::keep_unlisted_if_outdated(&state_dir, index_min, &spares))
+            .await?;
+        storage::open_checkpoint(data_dir, self.log, *cache_bytes, metrics).await
+    }
+
+    /// Repairs the checkpoint, and returns the numbers of the value files that may lack values.
+    async fn recover(&self, damage: io::Error) -> Result<BTreeSet<u64>, OpenError> {
+        let (state_dir, index_min) = (self.options.data_dir.join(STATE_DIR), self.index_min());
         let needs_copy = run_blocking(move || {
             Ok(verify::is_corrupt(&state_dir)? || verify::stored_index(&state_dir)? < index_min)
         });
@@ -133,7 +152,7 @@ impl CheckpointLoader<'_> {
                 match never {}
             }
         };
-        let incomplete = match repair {
+        Ok(match repair {
             Repair::Impossible => return Err(OpenError::Corrupt(damage)),
             Repair::Replaced => {
                 tracing::warn!(
@@ -148,13 +167,7 @@ impl CheckpointLoader<'_> {
                 );
                 numbers
             }
-        };
-        repairs.inc();
-        let (checkpoints, view) = open().await?;
-        let mut files = view.history.log.files();
-        files.retain(|file| incomplete.contains(&file.descriptor().number));
-        files.iter().for_each(|file| file.mark_suspect());
-        Ok((checkpoints, view))
+        })
     }
 
     /// Returns the log index that a checkpoint must include for the log to continue it.
@@ -198,39 +211,36 @@ impl CheckpointLoader<'_> {
         let copy_dir = self.options.data_dir.join(STATE_COPY_DIR);
         let dir = copy_dir.clone();
         let copy = Arc::new(blocking(move || open_copy(&dir)).await??);
-        let is_complete = || {
+        let is_complete = |own_index: Option<u64>| {
             let index = copy.last_position().last_applied.map(|id| id.index);
-            index >= Some(self.index_min())
+            index >= Some(own_index.unwrap_or(self.index_min()))
         };
-        let (dir, index_min) = (self.options.data_dir.join(STATE_DIR), self.index_min());
-        let can_rebuild = blocking(move || {
-            verify::stored_index(&dir).is_ok_and(|it| it >= index_min)
-                && verify::has_intact_index(&dir)
-        });
-        let can_rebuild = can_rebuild.await?;
+        let mut own_index = self.rebuildable_index().await?;
         let mut last_warning = Instant::now();
-        while !is_complete() {
+        while !is_complete(own_index) {
             let mut reasons = Vec::new();
             for (id, address) in members() {
                 let fetch = async {
                     let connection = self.connect(Channel::Snapshot, id, &address).await?;
                     others.first_contact.get_or_init(Instant::now);
-                    self.fetch(id, &address, connection, &copy, can_rebuild).await
+                    self.fetch(id, &address, connection, &copy, own_index).await
                 };
                 match fetch.await {
                     Ok(()) => break,
                     Err(error) => reasons.push(format!("member {id}: {error}")),
                 }
             }
-            if !is_complete() && last_warning.elapsed() >= WAIT_LOG_INTERVAL {
+            if !is_complete(own_index) && last_warning.elapsed() >= WAIT_LOG_INTERVAL {
                 last_warning = Instant::now();
                 // A member that has just started may need a moment to write a suitable checkpoint.
                 let first_contact = others.first_contact.get();
-                if can_rebuild && first_contact.is_some_and(|at| at.elapsed() >= discovery) {
+                if own_index.is_some() && first_contact.is_some_and(|at| at.elapsed() >= discovery)
+                {
                     match self.rebuild(&copy).await {
                         Ok(numbers) => return Ok(Repair::Rebuilt(numbers)),
                         Err(error) => reasons.push(format!("failed to rebuild the files: {error}")),
                     }
+                    own_index = self.rebuildable_index().await?;
                 }
                 tracing::error!(
                     error = %damage,
@@ -248,6 +258,7 @@ impl CheckpointLoader<'_> {
         let data_dir = self.options.data_dir.clone();
         blocking(move || {
             copy.close();
+            SpareFiles::new(&data_dir).adopt(&data_dir.join(STATE_DIR), &BTreeSet::new())?;
             remove_if_exists(&data_dir.join(STATE_DIR))?;
             fs::rename(copy_dir, data_dir.join(STATE_DIR))?;
             fs::File::open(data_dir)?.sync_all()
@@ -256,11 +267,22 @@ impl CheckpointLoader<'_> {
         Ok(Repair::Replaced)
     }
 
+    /// Returns the log index of this node's checkpoint, if only its value files are damaged.
+    async fn rebuildable_index(&self) -> io::Result<Option<u64>> {
+        let (dir, index_min) = (self.options.data_dir.join(STATE_DIR), self.index_min());
+        let index = blocking(move || {
+            let index = verify::stored_index(&dir).ok();
+            index.filter(|index| *index >= index_min && verify::has_intact_index(&dir))
+        });
+        Ok(index.await?)
+    }
+
     /// Rebuilds the damaged value files, and removes `copy`. See [`load::rebuild`].
     async fn rebuild(&self, copy: &Arc<Checkpoints>) -> io::Result<BTreeSet<u64>> {
         let (data_dir, copy) = (self.options.data_dir.clone(), Arc::clone(copy));
         blocking(move || {
-            let numbers = load::rebuild(&data_dir.join(STATE_DIR), INSPECTION_CACHE_BYTES)?;
+            let (state_dir, spares) = (data_dir.join(STATE_DIR), SpareFiles::new(&data_dir));
+            let numbers = load::rebuild(&state_dir, &spares, INSPECTION_CACHE_BYTES)?;
             copy.close();
             remove_if_exists(&data_dir.join(STATE_COPY_DIR))?;
             Ok(numbers)
@@ -275,17 +297,19 @@ impl CheckpointLoader<'_> {
         connected.map_err(io::Error::other)
     }
 
-    /// Installs the checkpoint of member `id` in `copy`. If `must_be_intact` is set, rejects it unless
-    /// all of its values are readable, and keeps this node's own files.
+    /// Installs the checkpoint of member `id` in `copy`. If this node can rebuild its own at
+    /// `own_index`, rejects one that is older or lacks a value, and keeps its files.
     async fn fetch(
         &self,
         id: u64,
         address: &str,
         mut connection: Connection,
         copy: &Arc<Checkpoints>,
-        must_be_intact: bool,
+        own_index: Option<u64>,
     ) -> io::Result<()> {
-        let request = RequestV1::FetchCheckpoint { index_min: self.index_min() };
+        let must_be_intact = own_index.is_some();
+        let index_min = own_index.unwrap_or(self.index_min());
+        let request = RequestV1::FetchCheckpoint { index_min };
         if connection.version < request.min_protocol_version() {
             return Err(io::Error::other(
                 "its version cannot send a checkpoint. Upgrade it, or use --rejoin",
@@ -312,7 +336,8 @@ impl CheckpointLoader<'_> {
         if is_full && is_leader && !must_be_intact && state_dir.exists() {
             self.check_member_is_intact(id, address).await?;
             tracing::warn!("deleting the corrupt checkpoint to make space for the leader's");
-            blocking(move || remove_if_exists(&state_dir)).await??;
+            let spares = SpareFiles::new(&self.options.data_dir);
+            blocking(move || spares.clear().and_then(|()| remove_if_exists(&state_dir))).await??;
         }
         received
     }

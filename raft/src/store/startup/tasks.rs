@@ -10,6 +10,7 @@ use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::election_gate::ElectionGate;
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
+use crate::storage::spare::SpareFiles;
 use crate::store::background::capacity::CapacityMonitor;
 use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
@@ -240,6 +241,9 @@ impl Store {
             metrics: self.repair_metrics.clone(),
             scrub_request: Arc::clone(&scrub_request),
             lost_keys: Mutex::default(),
+            spares: SpareFiles::new(&self.options.data_dir),
+            searched: Mutex::default(),
+            caught_up: context.caught_up.subscribe(),
         });
         self.spawn(repairer.run(context.failure.clone()));
         self.spawn(scrub::run(

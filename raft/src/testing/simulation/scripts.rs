@@ -8,6 +8,11 @@
 //! - `put_concurrent NODE COUNT`: performs concurrent writes and reports the number of log fsyncs.
 //! - `get NODE KEY`: performs a linearizable read.
 //! - `get_local NODE KEY`: reads from the node's applied state.
+//! - `check_value NODE KEY`: reports whether the node's own copy of the value is intact.
+//! - `corrupt NODE PREFIX TEXT [keep=N]`: damages the text in the checkpoint files with that prefix,
+//!   or cuts them off N bytes after its start.
+//! - `spare_files NODE`: reports whether the node has spare value files.
+//! - `wait_open NODE`: waits until the node has opened its store.
 //! - `log_status NODE`: reports whether the node's log has been purged.
 //! - `checkpoint_unreported NODE`: writes a checkpoint without telling openraft.
 //! - `remove NODE MEMBER`: makes the node append the member's removal, without any safety check.
@@ -34,6 +39,8 @@ use turmoil::Sim;
 
 use crate::command::op::Op;
 use crate::command::reply::Reply;
+use crate::storage::disk::data_dir::STATE_DIR;
+use crate::storage::spare::SpareFiles;
 use crate::store::Store;
 use crate::store::errors::WriteError;
 use crate::testing::simulation::history::read_label;
@@ -51,7 +58,7 @@ const SETTLE_TIME: Duration = Duration::from_millis(500);
 struct Script {
     sim: Sim<'static>,
     world: Rc<World>,
-    _disks: TempDir,
+    disks: TempDir,
     /// Names of the nodes in the roles `leader`, `follower` and `other`.
     roles: [&'static str; 3],
     powered_off: BTreeSet<&'static str>,
@@ -64,7 +71,7 @@ type ScriptResult<T> = Result<T, Box<dyn Error>>;
 impl Script {
     fn new() -> Self {
         let (sim, world, disks) = new_simulation(1, World { is_scripted: true, ..World::new() });
-        Self { sim, world, _disks: disks, roles: NODES, powered_off: BTreeSet::new(), term: 0 }
+        Self { sim, world, disks, roles: NODES, powered_off: BTreeSet::new(), term: 0 }
     }
 
     fn node(&self, role: Option<&str>) -> ScriptResult<&'static str> {
@@ -217,6 +224,31 @@ impl Runner for Script {
                 output
                     .push(self.inspect(node, |store| format_value(&store.unchecked_view(), key))?);
             }
+            "check_value" => {
+                let node = self.node(arguments.next_pos())?;
+                let key = arguments.next_pos().ok_or("missing key argument")?;
+                let record = self.inspect(node, |store| store.unchecked_view().pin(key))?;
+                let read = record.ok_or("the key does not exist")?.read_uncached();
+                output.push(read.map_or("damaged", |_| "intact").to_owned());
+            }
+            "corrupt" => {
+                let dir = self.disks.path().join(self.node(arguments.next_pos())?).join(STATE_DIR);
+                let prefix = arguments.next_pos().ok_or("missing prefix argument")?;
+                let text = arguments.next_pos().ok_or("missing text argument")?;
+                let keep = arguments.take_key("keep").map(str::parse).transpose()?;
+                corrupt(&dir, prefix, text, keep)?;
+            }
+            "spare_files" => {
+                let dir = self.disks.path().join(self.node(arguments.next_pos())?);
+                let files = SpareFiles::new(&dir).list()?;
+                output.push(if files.is_empty() { "none" } else { "some" }.to_owned());
+            }
+            "wait_open" => {
+                let node = self.node(arguments.next_pos())?;
+                while self.inspect(node, |_| ()).is_err() {
+                    self.wait(Duration::from_millis(1))?;
+                }
+            }
             "log_status" => {
                 let node = self.node(arguments.next_pos())?;
                 output.push(match self.inspect(node, Store::internals)?.purged_index {
@@ -274,6 +306,26 @@ impl Runner for Script {
     }
 }
 
+fn corrupt(dir: &Path, prefix: &str, text: &str, keep: Option<usize>) -> ScriptResult<()> {
+    let mut result = Err(format!("no {prefix} file contains {text}").into());
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        if !entry.file_name().to_string_lossy().starts_with(prefix) {
+            continue;
+        }
+        let mut bytes = std::fs::read(entry.path())?;
+        if let Some(start) = bytes.windows(text.len()).position(|it| it == text.as_bytes()) {
+            match keep {
+                Some(keep) => bytes.truncate(start + keep),
+                None => bytes[start] ^= 1,
+            }
+            std::fs::write(entry.path(), bytes)?;
+            result = Ok(());
+        }
+    }
+    result
+}
+
 fn format_value(view: &crate::state::contents::View, key: &str) -> String {
     read_label(view, key).map_or("not found".into(), |(_, value)| value)
 }
@@ -301,6 +353,7 @@ fn run_each_in_a_child() {
         "state/idempotency.txt",
         "store/background/failure_detector.txt",
         "store/background/purge_log.txt",
+        "store/startup/checkpoint_repair.txt",
     ];
     let failed: Vec<String> = scripts
         .iter()
