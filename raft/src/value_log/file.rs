@@ -57,6 +57,8 @@ pub(crate) struct ValueFile {
     /// Set once the file is complete and synced.
     descriptor: OnceLock<ValueFileV1>,
     pub(super) is_obsolete: AtomicBool,
+    /// Whether the durable manifest lists the file.
+    is_listed: AtomicBool,
     /// Whether a read has failed since the file was last verified.
     is_suspect: AtomicBool,
     /// The addresses of the corrupt values that no member could supply.
@@ -71,6 +73,7 @@ impl ValueFile {
             path: directory.path(number),
             descriptor: OnceLock::new(),
             is_obsolete: AtomicBool::new(false),
+            is_listed: AtomicBool::new(false),
             is_suspect: AtomicBool::new(false),
             lost_values: Mutex::default(),
         })
@@ -148,7 +151,18 @@ impl ValueFile {
 
     /// Schedules the file for deletion when the last handle is dropped. No manifest may list it.
     pub(crate) fn mark_obsolete(&self) {
+        let is_listed = self.is_listed.load(Ordering::SeqCst);
+        assert!(!is_listed, "{} is in the manifest, and must not be deleted", self.path.display());
         self.is_obsolete.store(true, Ordering::SeqCst);
+    }
+
+    /// Records whether the durable manifest lists the file.
+    pub(crate) fn set_listed(&self, is_listed: bool) {
+        self.is_listed.store(is_listed, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_obsolete(&self) -> bool {
+        self.is_obsolete.load(Ordering::SeqCst)
     }
 
     /// Opens the file for [`ValueFile::read_at`].

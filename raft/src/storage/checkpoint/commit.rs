@@ -52,6 +52,14 @@ impl Commit<'_> {
         let (dir, old) = (&checkpoints.dir, checkpoints.live());
         assert!(manifest.journal >= old.manifest.journal, "journal numbers must not be reused");
         assert!(!position.is_discarded, "a placeholder must not become a checkpoint");
+        assert!(
+            position.last_applied >= old.position.last_applied,
+            "a checkpoint must not replace a newer one"
+        );
+        assert!(
+            !value_files.iter().any(|file| file.is_obsolete()),
+            "a manifest must not list a file that will be deleted"
+        );
         let new = LiveFiles::new(
             &checkpoints.value_directory,
             manifest,
@@ -72,7 +80,7 @@ impl Commit<'_> {
             }
             synced = new.manifest.write(dir);
         }
-        old.mark_index_files_replaced_by(&new);
+        old.mark_replaced_by(&new);
         // In this order, a snapshot always covers the log that was purged.
         checkpoints.live_files.store(Arc::new(new));
         checkpoints.last_position.store(position);

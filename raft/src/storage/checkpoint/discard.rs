@@ -86,7 +86,7 @@ impl Checkpoints {
             Vec::new(),
             None,
         );
-        old.mark_index_files_replaced_by(&new);
+        old.mark_replaced_by(&new);
         old.value_files.iter().for_each(|file| file.mark_obsolete());
         self.live_files.store(Arc::new(new));
         self.last_position.store(position);

@@ -69,8 +69,11 @@ impl LiveFiles {
         Self { manifest, position, value_files, index_files }
     }
 
-    /// Marks the bases and journals that `next` does not list as obsolete.
-    pub(super) fn mark_index_files_replaced_by(&self, next: &Self) {
+    /// Records that `next` has durably taken the place of this manifest. Marks the bases and
+    /// journals that it does not list as obsolete, and permits the same for value files.
+    pub(super) fn mark_replaced_by(&self, next: &Self) {
+        self.value_files.iter().for_each(|file| file.set_listed(false));
+        next.value_files.iter().for_each(|file| file.set_listed(true));
         for (path, file) in &self.index_files {
             if !next.index_files.contains_key(path) {
                 file.is_obsolete.store(true, Ordering::Relaxed);

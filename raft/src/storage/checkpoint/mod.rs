@@ -189,6 +189,7 @@ impl Checkpoints {
         let next_base = remove_leftovers(dir, &manifest)?;
         let position = Arc::new(CheckpointPosition::from(&state));
         let value_files = state.history.log.files();
+        value_files.iter().for_each(|file| file.set_listed(true));
         let live =
             LiveFiles::new(&value_directory, manifest, Arc::clone(&position), value_files, None);
         let checkpoints = Self {

@@ -255,6 +255,10 @@ impl CheckpointLoader<'_> {
         if let Some(last_applied) = copy.last_position().last_applied {
             self.log.continue_from(last_applied).await?;
         }
+        assert!(
+            copy.last_position().last_applied >= self.log.last_purged_log_id(),
+            "the log must continue the copy before the old checkpoint is deleted"
+        );
         let data_dir = self.options.data_dir.clone();
         blocking(move || {
             copy.close();

@@ -607,3 +607,12 @@ fn shrunken_index_is_compacted_while_disk_is_low() {
     checkpoints.compact_blocking();
     assert_eq!(checkpoints.journal_count(), 0);
 }
+
+#[test]
+#[should_panic = "must not be deleted"]
+fn listed_value_file_cannot_be_deleted() {
+    let (_dir, checkpoints) = create();
+    let mut state = state_after([put("k", &[1; 3000])]);
+    checkpoints.save(&mut state);
+    state.history.log.mark_obsolete();
+}
