@@ -6,27 +6,38 @@
 //! read every value of its new state (`store/background/repair.rs`). A crash or another repair in
 //! between only adds files.
 //!
+//! The Raft log has a copy of recent values too, and is searched first. Before a received checkpoint
+//! takes the place of log entries, the values that it lacks are saved as a spare file.
+//!
 //! The search needs no manifest and trusts nothing in a file, because a value is identified by its
 //! length and digest.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
 
 use crate::codec::{self, FRAME_HEADER_BYTES};
-use crate::state::history::{ChangeV1, OutcomeV1};
+use crate::command::key::Key;
+use crate::command::op::{Op, TxnOp};
+use crate::state::contents::State;
+use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1};
 use crate::state::record::{RecordV1, ValueV1};
 use crate::storage::disk::data_dir::SPARE_DIR;
-use crate::storage::disk::files::sync_directory;
+use crate::storage::disk::files::{RemoveOnDrop, sync_directory};
+use crate::storage::log::LogStore;
 use crate::sys::remove_if_exists;
+use crate::types::raft::Payload;
 use crate::value_log::directory::file_name;
 use crate::value_log::index::salvage_locations;
 use crate::value_log::{ValueRef, parse_file_number};
 
 /// Maximum number of bytes that are hashed per file to find values that nothing points to.
 const GUESSED_BYTES_MAX: usize = 4 << 30;
+/// Size of one read of the log.
+const LOG_READ_BYTES: u64 = 256 << 10;
 
 /// The spare files of a node. All methods block on disk I/O, and return any file system error.
 #[derive(Clone)]
@@ -49,6 +60,35 @@ impl SpareFiles {
         let mut files = value_files(state_dir)?;
         files.retain(|number, _| !live.contains(number));
         self.add(files.into_values())
+    }
+
+    /// Durably saves the values that `received` cannot read and that `log` has.
+    pub(crate) fn save_from_log(&self, log: &LogStore, received: &State) -> io::Result<()> {
+        let (temp_file, mut output) = (RemoveOnDrop::new(self.dir.with_extension("new")), None);
+        for_each_logged_value(log, |key, value| {
+            let record = received.pin(key).filter(|record| {
+                record.stored_value().is_some_and(|stored| stored.matches(value))
+                    && record.read_uncached().is_err()
+            });
+            let Some(record) = record else { return Ok(()) };
+            let change = ChangeV1 {
+                key,
+                revision: record.revision,
+                position: 1,
+                outcome: OutcomeV1::Put(RecordV1::from(&*record)),
+                previous: PreviousV1::Absent,
+            };
+            let mut bytes = Vec::new();
+            codec::append_frame(&mut bytes, 0, &change)?;
+            bytes.extend_from_slice(value);
+            match &mut output {
+                None => output.insert(fs::File::create(temp_file.path())?).write_all(&bytes),
+                Some(file) => file.write_all(&bytes),
+            }
+        })?;
+        let Some(file) = output else { return Ok(()) };
+        file.sync_all()?;
+        self.add([temp_file.path().to_owned()])
     }
 
     fn add(&self, paths: impl IntoIterator<Item = PathBuf>) -> io::Result<()> {
@@ -78,6 +118,42 @@ fn value_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
         }
     }
     Ok(files)
+}
+
+/// Calls `visit` with each key and value that a readable entry of `log` may write.
+fn for_each_logged_value(
+    log: &LogStore,
+    mut visit: impl FnMut(&Key, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut index = log.last_purged_log_id().map_or(0, |id| id.index + 1);
+    let end = log.last_log_id().map_or(0, |id| id.index + 1);
+    while index < end {
+        let read = log.read(index, end, LOG_READ_BYTES);
+        let read = read.or_else(|_| log.read(index, index + 1, LOG_READ_BYTES));
+        let entries = read.unwrap_or_else(|error| {
+            tracing::debug!(%error, index, "skipping a log entry in the search for values");
+            Vec::new()
+        });
+        index = entries.last().map_or(index, |entry| entry.log_id.index) + 1;
+        for entry in entries {
+            let Payload::Normal(batch) = entry.payload else { continue };
+            for command in batch.commands() {
+                match command.decode()?.op {
+                    Op::Put { key, value, .. } => visit(&key, &value),
+                    Op::Import { puts, .. } => {
+                        puts.iter().try_for_each(|put| visit(&put.key, &put.value))
+                    }
+                    Op::Txn(txn) => txn.all_ops().into_iter().try_for_each(|op| match op {
+                        TxnOp::Put { key, value, .. }
+                        | TxnOp::Set { key, value: Some(value), .. } => visit(key, value),
+                        _ => Ok(()),
+                    }),
+                    _ => Ok(()),
+                }?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A search for values by their length and digest.
@@ -113,6 +189,17 @@ impl ValueSearch {
         for value in self.wanted.remove(&(bytes, digest)).unwrap_or_default() {
             self.found.insert(value.address, Bytes::copy_from_slice(candidate));
         }
+    }
+
+    /// Searches the entries of `log`. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if a command cannot be decoded.
+    pub(crate) fn scan_log(&mut self, log: &LogStore) -> io::Result<()> {
+        for_each_logged_value(log, |_, value| {
+            self.offer(value);
+            Ok(())
+        })
     }
 
     /// Searches the contents of a value file, of which any part may be damaged.

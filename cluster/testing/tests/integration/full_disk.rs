@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::fixture::{
     put_eventually, read_log, value_file_bytes, wait_for_text, wait_reclaimed, wait_until,
 };
-use crate::value_files::{damage, stop_all, value_of};
+use crate::value_files::{damage, stop_all, stop_all_with_purged_logs, value_of};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const MIB: u64 = 1 << 20;
@@ -479,7 +479,7 @@ async fn damaged_node_without_room_for_a_checkpoint_keeps_its_last_copies() {
     stop_all(&mut cluster).await;
     cluster.restart_all().await.unwrap();
     put_megabytes(&client, 30..31, "a").await;
-    stop_all(&mut cluster).await;
+    stop_all_with_purged_logs(&mut cluster).await;
 
     let files = value_files(&cluster.node(0).data_dir).unwrap();
     std::fs::remove_file(files.keys().max().unwrap()).unwrap();
@@ -500,7 +500,7 @@ async fn corrupt_checkpoint_makes_room_only_for_an_intact_one() {
     let client = cluster.client(1);
     put_eventually(&client, "only", &value_of("only")).await;
     put_megabytes(&client, 0..30, "a").await;
-    stop_all(&mut cluster).await;
+    stop_all_with_purged_logs(&mut cluster).await;
 
     let manifest = cluster.node(0).data_dir.join("state/manifest");
     std::fs::write(&manifest, "corrupt").unwrap();

@@ -70,7 +70,7 @@ async fn stopped_cluster_with(nodes: usize, keys: &[&str]) -> Cluster {
         let line = format!("PUT /v1/kv/{key}");
         admin.send_ok(&line, value_of(key)).await;
     }
-    stop_all(&mut cluster).await;
+    stop_all_with_purged_logs(&mut cluster).await;
     for i in 0..nodes {
         cluster.add_flag(i, SCRUB_OFF_FLAG);
         cluster.add_flag(i, "--request-timeout=15s");
@@ -86,6 +86,18 @@ pub(crate) async fn stop_all(cluster: &mut Cluster) {
     for i in 0..cluster.nodes().len() {
         assert!(cluster.terminate(i).await.unwrap().success());
     }
+}
+
+/// Like [`stop_all`], but leaves no copy of a value in the logs.
+pub(crate) async fn stop_all_with_purged_logs(cluster: &mut Cluster) {
+    const FLAG: &str = "--raft-log-keep-bytes=0";
+    let (index, nodes) = (cluster.wait_converged().await.unwrap(), cluster.active_indexes());
+    stop_all(cluster).await;
+    nodes.iter().for_each(|i| cluster.add_flag(*i, FLAG));
+    cluster.restart_all().await.unwrap();
+    cluster.wait_purged_past(&nodes, index - 1).await.unwrap();
+    stop_all(cluster).await;
+    nodes.iter().for_each(|i| cluster.remove_flag(*i, FLAG));
 }
 
 fn hearth(cluster: &Cluster, arguments: &[&str]) -> (bool, String) {
@@ -222,7 +234,7 @@ async fn nodes_that_are_all_damaged_at_startup_repair_each_other() {
             admin.send_ok("DELETE /v1/kv/deleted", "").await;
         }
         admin.send_ok(&format!("PUT /v1/kv/{key}"), value_of(key)).await;
-        stop_all(&mut cluster).await;
+        stop_all_with_purged_logs(&mut cluster).await;
     }
     // Each node has the only copy of one value.
     for (i, node) in cluster.nodes().iter().enumerate() {

@@ -398,7 +398,7 @@ impl LogStore {
     }
 
     /// Reads the entries with `from <= index < to`, up to `bytes_max` bytes but at least one entry.
-    fn read(&self, from: u64, to: u64, bytes_max: u64) -> io::Result<Vec<Entry>> {
+    pub(crate) fn read(&self, from: u64, to: u64, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let found = {
             let wal = self.shared.lock();
             wal.entries.lookup(from, to, bytes_max, &wal.segments)

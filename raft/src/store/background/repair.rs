@@ -5,7 +5,8 @@
 //! it is replaced by a copy in which every live value is intact or *lost*: corrupt, with no member
 //! to supply it. The bytes of a lost value are kept, and it is requested again from time to time.
 //!
-//! A value that no member supplies may still be in the [spare files](crate::storage::spare).
+//! A value that no member supplies may still be in the log or in the
+//! [spare files](crate::storage::spare).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -24,6 +25,7 @@ use crate::state::contents::State;
 use crate::state::event::EventId;
 use crate::state::prefetch::Prefetch;
 use crate::state::record::PinnedRecord;
+use crate::storage::log::LogStore;
 use crate::storage::spare::{SpareFiles, ValueSearch};
 use crate::store::background::history::GarbageCollector;
 use crate::store::metrics::RepairMetrics;
@@ -53,8 +55,9 @@ pub(crate) struct Repairer {
     pub(crate) scrub_request: Arc<Notify>,
     /// The keys whose current value is lost, with its address.
     pub(crate) lost_keys: Mutex<BTreeMap<Key, u64>>,
+    pub(crate) log: LogStore,
     pub(crate) spares: SpareFiles,
-    /// The spare files that were last searched, and the values that they do not have.
+    /// The spare files that were last searched, and the values that neither they nor the log have.
     pub(crate) searched: Mutex<(Vec<PathBuf>, BTreeSet<ValueRef>)>,
     /// Whether the node has applied everything that was committed before it started.
     pub(crate) caught_up: watch::Receiver<bool>,
@@ -229,7 +232,7 @@ impl Repairer {
         }
     }
 
-    /// Adds a patch for each missing value that a spare file has. Blocks on disk I/O.
+    /// Adds a patch for each missing value that the log or a spare file has. Blocks on disk I/O.
     fn search_spares(&self, repair: &mut FileRepair) -> io::Result<()> {
         let (paths, absent) = &mut *self.searched.lock();
         if std::mem::replace(paths, self.spares.list()?) != *paths {
@@ -237,7 +240,11 @@ impl Repairer {
         }
         let missing = repair.missing().map(|it| it.value);
         let wanted = missing.filter(|it| repair.segment.holds(*it) && !absent.contains(it));
-        let (mut search, mut result) = (ValueSearch::new(wanted), Ok(()));
+        let mut search = ValueSearch::new(wanted);
+        if search.is_complete() {
+            return Ok(());
+        }
+        let mut result = search.scan_log(&self.log);
         for path in paths {
             if !search.is_complete() {
                 // An unreadable file must not hide the others.

@@ -39,6 +39,7 @@ use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::disk::data_dir::Identity;
+use crate::storage::spare::SpareFiles;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::status::StatusReporter;
@@ -146,6 +147,7 @@ pub(crate) struct RpcServer {
     pub(super) peers: Arc<Peers>,
     /// The store into which snapshots are received.
     pub(super) checkpoints: Arc<Checkpoints>,
+    pub(super) spares: SpareFiles,
     pub(super) watches: Arc<Watches>,
     pub(super) snapshot_slot: SnapshotSlot,
     pub(super) admin: Arc<AdminDispatcher>,

@@ -199,9 +199,11 @@ impl RpcServer {
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
         let checkpoints = Arc::clone(&self.checkpoints);
         let own = self.state.with_state(State::clone);
+        let (spares, log) = (self.spares.clone(), self.status.log.clone());
         let received = blocking(move || {
             let received = checkpoints.load_received(incoming)?;
-            check_no_value_is_lost(&own, received.view()).map(|()| received)
+            check_no_value_is_lost(&own, received.view())?;
+            spares.save_from_log(&log, received.view()).map(|()| received)
         });
         let received = received.await??;
         if received.view().snapshot_meta() != meta {

@@ -327,7 +327,11 @@ impl CheckpointLoader<'_> {
             ResponseV1::Failed(reason) => return Err(io::Error::other(reason)),
             other => return Err(invalid_data(format!("unexpected response: {other:?}"))),
         };
-        let received = receive(&mut connection, copy, must_be_intact).await;
+        let (spares, log) = (SpareFiles::new(&self.options.data_dir), self.log.clone());
+        let check = move |view: &View| {
+            if must_be_intact { verify_values(view) } else { spares.save_from_log(&log, view) }
+        };
+        let received = receive(&mut connection, copy, check).await;
         let response = match &received {
             Ok(()) => ResponseV1::Snapshot { vote },
             Err(error) => error_response(error),
@@ -396,11 +400,12 @@ fn open_copy(dir: &Path) -> io::Result<Checkpoints> {
     Ok(opened?.0)
 }
 
-/// Receives a [snapshot transfer](crate::consensus::snapshot_sender) and installs it in `copy`.
+/// Receives a [snapshot transfer](crate::consensus::snapshot_sender), and installs it in `copy` if
+/// `check` succeeds.
 async fn receive(
     connection: &mut Connection,
     copy: &Arc<Checkpoints>,
-    must_be_intact: bool,
+    check: impl FnOnce(&View) -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
     // The manifest repeats everything in `SnapshotBegin` that matters here.
     next_body(connection).await?;
@@ -417,9 +422,7 @@ async fn receive(
         let copy = Arc::clone(copy);
         blocking(move || {
             let received = copy.load_received(incoming)?;
-            if must_be_intact {
-                verify_values(received.view())?;
-            }
+            check(received.view())?;
             copy.install(received)
         })
         .await?

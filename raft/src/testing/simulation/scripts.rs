@@ -350,6 +350,7 @@ fn run_each_in_a_child() {
         "membership/reconfiguration/removal_truncated.txt",
         "membership/reconfiguration/removal_of_leader.txt",
         "storage/log/recovery.txt",
+        "storage/spare.txt",
         "state/idempotency.txt",
         "store/background/failure_detector.txt",
         "store/background/purge_log.txt",
