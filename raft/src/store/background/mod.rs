@@ -8,6 +8,7 @@ pub(crate) mod file_scrub;
 pub(crate) mod history;
 pub(crate) mod key_expiry;
 mod leader_delays;
+pub(crate) mod leader_placement;
 pub(crate) mod log_recovery;
 pub(crate) mod log_regression;
 pub(crate) mod repair;

@@ -522,6 +522,9 @@ impl RpcServer {
             RequestV1::CurrentVote => ResponseV1::CurrentVote(self.read_index.current_vote()),
             RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
             RequestV1::Capacity => ResponseV1::Capacity(self.status.capacity()),
+            RequestV1::Connectivity => {
+                ResponseV1::Connectivity(self.peers.connectivity.own_report.lock().clone())
+            }
             RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
             RequestV1::Change(request) => ResponseV1::Change(
                 self.membership.execute(&request, Instant::now() + CHANGE_TIMEOUT).await,

@@ -14,6 +14,7 @@ use crate::storage::spare::SpareFiles;
 use crate::store::background::capacity::CapacityMonitor;
 use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
+use crate::store::background::leader_placement::LeaderPlacement;
 use crate::store::background::repair::Repairer;
 use crate::store::background::{
     clock_sync, disk_stall, file_scrub, key_expiry, log_recovery, log_regression, scrub, staleness,
@@ -66,7 +67,7 @@ impl Store {
         self.tasks.push(tokio::spawn(task));
     }
 
-    /// Keeps a stalled, full or quarantined node from leading.
+    /// Keeps a stalled, full, badly connected or quarantined node from leading.
     fn spawn_leadership_guards(&mut self, context: &TaskContext) {
         let router = Arc::clone(&self.router);
         let new_transfer = || {
@@ -89,6 +90,12 @@ impl Store {
             stall_transfers: self.gauges.stall_transfers.clone(),
         };
         self.spawn(capacity_monitor.run());
+        let placement = LeaderPlacement {
+            reporter: Arc::clone(&self.reporter),
+            peers: Arc::clone(&router.peers),
+            elections: Arc::clone(&context.elections),
+        };
+        self.spawn(placement.run());
         self.spawn(enforce_quarantine(QuarantineContext {
             state: self.state.clone(),
             watches: Arc::clone(&self.watches),

@@ -1,13 +1,41 @@
 //! TCP types that use either the real network or, inside a simulation, the simulated one.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net as real;
-use turmoil::net as simulated;
+use turmoil::{Sim, net as simulated};
+
+/// The first port that turmoil assigns to the calling end of a connection.
+const EPHEMERAL_PORT_MIN: u16 = 49152;
+
+thread_local! {
+    /// The pairs of caller and callee whose connections are blocked.
+    static BLOCKED: RefCell<BTreeSet<(IpAddr, IpAddr)>> = RefCell::default();
+}
+
+/// Blocks or unblocks the connections that `from` opens to `to`, as a firewall does. New ones hang,
+/// and existing ones fail at the caller's next write. Those that `to` opens are unaffected.
+pub(super) fn set_blocked(sim: &Sim<'_>, from: &str, to: &str, is_blocked: bool) {
+    let pair = (sim.lookup(from), sim.lookup(to));
+    BLOCKED.with_borrow_mut(|all| if is_blocked { all.insert(pair) } else { all.remove(&pair) });
+}
+
+/// Sets the round-trip time between two nodes.
+pub(super) fn set_round_trip(sim: &Sim<'_>, a: &str, b: &str, round_trip: Duration) {
+    sim.set_link_latency(a, b, round_trip / 2);
+}
+
+fn is_blocked(local: SocketAddr, peer: SocketAddr) -> bool {
+    local.port() >= EPHEMERAL_PORT_MIN
+        && BLOCKED.with_borrow(|all| all.contains(&(local.ip(), peer.ip())))
+}
 
 pub enum TcpListener {
     Real(real::TcpListener),
@@ -65,7 +93,11 @@ impl TcpStream {
         address: A,
     ) -> io::Result<Self> {
         if turmoil::in_simulation() {
-            simulated::TcpStream::connect(address).await.map(Self::Simulated)
+            let stream = simulated::TcpStream::connect(address).await?;
+            if is_blocked(stream.local_addr()?, stream.peer_addr()?) {
+                return std::future::pending().await;
+            }
+            Ok(Self::Simulated(stream))
         } else {
             real::TcpStream::connect(address).await.map(Self::Real)
         }
@@ -132,6 +164,9 @@ macro_rules! either {
             ) -> Poll<io::Result<usize>> {
                 match self.get_mut() {
                     Self::Real(half) => Pin::new(half).poll_write(cx, bytes),
+                    Self::Simulated(half) if is_blocked(half.local_addr()?, half.peer_addr()?) => {
+                        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+                    }
                     Self::Simulated(half) => Pin::new(half).poll_write(cx, bytes),
                 }
             }

@@ -19,6 +19,8 @@
 //! - `claim NODE MEMBER`: repeats the member's claim of its ID, as `--rejoin` does.
 //! - `term`: reports whether the term of `follower` has changed since `elect`.
 //! - `hold NODE NODE`, `release NODE NODE`: holds or releases the messages between two nodes.
+//! - `block FROM TO`, `unblock FROM TO`: blocks or unblocks the connections that one node opens.
+//! - `round_trip TIME`: sets the round-trip time between all nodes.
 //! - `power_off NODE…`, `power_on NODE…`: cuts or restores power.
 //! - `wait TIME`: advances the simulated time.
 //!
@@ -44,8 +46,8 @@ use crate::storage::spare::SpareFiles;
 use crate::store::Store;
 use crate::store::errors::WriteError;
 use crate::testing::simulation::history::read_label;
-use crate::testing::simulation::new_simulation;
 use crate::testing::simulation::world::{NODES, StoreTask, World};
+use crate::testing::simulation::{net, new_simulation};
 use crate::types::write_outcome::CommittedWrite;
 
 /// Timeout for a command. It exceeds the request timeout.
@@ -285,6 +287,17 @@ impl Runner for Script {
                     _ => self.sim.release(pair.0, pair.1),
                 }
             }
+            "block" | "unblock" => {
+                let (from, to) =
+                    (self.node(arguments.next_pos())?, self.node(arguments.next_pos())?);
+                net::set_blocked(&self.sim, from, to, command.name == "block");
+            }
+            "round_trip" => {
+                let time = parse_duration(arguments.next_pos())?;
+                for (a, b) in [(0, 1), (0, 2), (1, 2)] {
+                    net::set_round_trip(&self.sim, NODES[a], NODES[b], time);
+                }
+            }
             "power_off" | "power_on" => {
                 while let Some(role) = arguments.next_pos() {
                     let node = self.node(Some(role))?;
@@ -296,9 +309,7 @@ impl Runner for Script {
                     }
                 }
             }
-            "wait" => self.wait(humantime::parse_duration(
-                arguments.next_pos().ok_or("missing duration argument")?,
-            )?)?,
+            "wait" => self.wait(parse_duration(arguments.next_pos())?)?,
             other => return Err(format!("unknown command {other}").into()),
         }
         arguments.reject_next()?;
@@ -324,6 +335,10 @@ fn corrupt(dir: &Path, prefix: &str, text: &str, keep: Option<usize>) -> ScriptR
         }
     }
     result
+}
+
+fn parse_duration(argument: Option<&str>) -> ScriptResult<Duration> {
+    Ok(humantime::parse_duration(argument.ok_or("missing duration argument")?)?)
 }
 
 fn format_value(view: &crate::state::contents::View, key: &str) -> String {
@@ -353,6 +368,7 @@ fn run_each_in_a_child() {
         "storage/spare.txt",
         "state/idempotency.txt",
         "store/background/failure_detector.txt",
+        "store/background/leader_placement.txt",
         "store/background/purge_log.txt",
         "store/startup/checkpoint_repair.txt",
     ];

@@ -25,7 +25,7 @@ use crate::transport::frame::FRAME_BYTES_MAX;
 /// must not be reused.
 pub(crate) const PROTOCOL_VERSION_MIN: u16 = 10;
 /// Peer protocol versions that this build supports.
-pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=11;
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=12;
 
 /// Time after which a connection is closed if the handshake or its response has not arrived.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);

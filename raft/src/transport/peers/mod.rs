@@ -1,6 +1,7 @@
 //! Outbound links from this node to its peers, shared by all callers.
 
 pub(crate) mod advertised_commit;
+pub(crate) mod connectivity;
 pub(crate) mod match_index;
 pub(crate) mod reachability;
 
@@ -16,12 +17,16 @@ use crate::transport::handshake::message::{Channel, HandshakeV1};
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::peers::advertised_commit::AdvertisedCommitIndex;
+use crate::transport::peers::connectivity::Connectivity;
 use crate::transport::peers::match_index::MatchPositions;
 use crate::transport::peers::reachability::Reachability;
 use crate::transport::rpc::link::{CallError, Link};
 use crate::transport::rpc::message::{RequestV1, ResponseV1, StateHashV1};
 use crate::types::member::Member;
 use crate::types::raft::TypeConfig;
+
+/// Number of round trips of a request that first has to connect with TLS.
+const ROUND_TRIPS_PER_REQUEST: u32 = 5;
 
 /// A link and its target address.
 type AddressedLink = (String, Arc<Link>);
@@ -35,6 +40,7 @@ pub(crate) struct Peers {
     links: Mutex<HashMap<(u64, Channel), AddressedLink>>,
     /// The reachability of each member, as observed by Raft RPCs.
     reachability: Mutex<HashMap<u64, Arc<Reachability>>>,
+    pub(crate) connectivity: Connectivity,
     pub(crate) match_positions: MatchPositions,
     pub(crate) advertised_commit: AdvertisedCommitIndex,
     /// The index up to which the log is to be purged. openraft postpones that for as long as a
@@ -59,6 +65,7 @@ impl Peers {
             registry,
             links: Mutex::default(),
             reachability: Mutex::default(),
+            connectivity: Connectivity::default(),
             match_positions: MatchPositions::default(),
             advertised_commit: AdvertisedCommitIndex::default(),
             purge_index: AtomicU64::new(0),
@@ -68,6 +75,11 @@ impl Peers {
 
     pub(crate) fn handshake(&self, channel: Channel, to: u64) -> HandshakeV1 {
         HandshakeV1::new(channel, self.cluster_id, self.node_id, &self.name, to)
+    }
+
+    /// Extends `base`, a timeout that suits a fast network, by the current network's delay.
+    pub(crate) fn timeout(&self, base: Duration) -> Duration {
+        base + ROUND_TRIPS_PER_REQUEST * self.connectivity.round_trip()
     }
 
     /// Records the commit index in `request`. Must be called before `request` is sent.

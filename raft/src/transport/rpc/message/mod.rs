@@ -1,5 +1,6 @@
 //! Peer protocol messages: their frozen wire layouts, and conversions to and from openraft's types.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
@@ -114,6 +115,8 @@ pub(crate) enum RequestV1<'a> {
     FetchCheckpoint {
         index_min: u64,
     },
+    /// Requests the node's connectivity report. Since protocol version 12.
+    Connectivity,
 }
 
 /// A response from a peer.
@@ -155,6 +158,27 @@ pub(crate) enum ResponseV1 {
     /// The remaining TTL in milliseconds, or `None` if the session does not exist.
     SessionTimeLeft(Option<u64>),
     Capacity(CapacityV1),
+    Connectivity(ConnectivityV1),
+}
+
+/// The connectivity report of a member. See [`crate::transport::peers::connectivity`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ConnectivityV1 {
+    /// The member and the voters that respond to it.
+    pub(crate) reached: BTreeSet<u64>,
+    /// Those of them that also reach the member.
+    pub(crate) connected: BTreeSet<u64>,
+    pub(crate) coverage: CoverageV1,
+    /// Whether the member may campaign, and would keep the leadership.
+    pub(crate) can_lead: bool,
+}
+
+/// The numbers of voters that would serve if a member were the leader, in order of importance.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct CoverageV1 {
+    /// The other voters that share a pairwise connected majority with the member.
+    pub(crate) majority_voters: u64,
+    pub(crate) voters: u64,
 }
 
 /// The capacity report of a member. See [`crate::consensus::capacity`].
@@ -531,6 +555,7 @@ impl RequestV1<'_> {
             | Self::WriteTraced { .. } => PROTOCOL_VERSION_MIN,
             Self::Capacity => 11,
             Self::FetchCheckpoint { .. } => 11,
+            Self::Connectivity => 12,
         }
     }
 

@@ -153,6 +153,7 @@ fn requests() -> Samples<RequestV1<'static>> {
         ("renew sessions", RequestV1::RenewSessions { sender_vote: VOTE, ids: vec![258] }),
         ("session time left", RequestV1::SessionTimeLeft { id: 258 }),
         ("capacity", RequestV1::Capacity),
+        ("connectivity", RequestV1::Connectivity),
         ("write, traced", RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 }),
     ];
     requests.extend(change_requests());
@@ -366,6 +367,15 @@ fn responses() -> Samples<ResponseV1> {
                 applied_index: 3,
                 can_lead: true,
                 needs_snapshot_after: Some(4),
+            }),
+        ),
+        (
+            "connectivity",
+            ResponseV1::Connectivity(ConnectivityV1 {
+                reached: [1, 258].into(),
+                connected: [1].into(),
+                coverage: CoverageV1 { majority_voters: 2, voters: 3 },
+                can_lead: true,
             }),
         ),
         ("sessions not renewed", ResponseV1::RenewSessions(None)),
