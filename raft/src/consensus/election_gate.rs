@@ -13,6 +13,8 @@ use crate::consensus::state_machine::Raft;
 /// Reason why the node must not campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ElectionBlocker {
+    /// An election is in progress. This stops only the election timeout: the node is fit to lead.
+    Backoff,
     /// The log is stalled on its disk. The node could win an election that it cannot persist, and
     /// block the cluster.
     DiskStall,
@@ -47,7 +49,16 @@ impl ElectionGate {
 
     /// Returns whether the node may campaign.
     pub(crate) fn may_campaign(&self) -> bool {
-        self.blockers.lock().is_empty()
+        self.blockers.lock().iter().all(|blocker| *blocker == ElectionBlocker::Backoff)
+    }
+
+    /// Suspends or resumes the election timeout.
+    pub(crate) fn suspend_timeout(&self, is_suspended: bool) {
+        if is_suspended {
+            self.block(ElectionBlocker::Backoff)
+        } else {
+            self.unblock(ElectionBlocker::Backoff)
+        }
     }
 
     /// Adds a blocker.

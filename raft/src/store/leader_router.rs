@@ -155,7 +155,7 @@ impl LeaderRouter {
         match link
             .call(
                 &RequestV1::ReadIndex { sender_vote: self.read_index.current_vote() },
-                READ_INDEX_TIMEOUT,
+                self.peers.timeout(READ_INDEX_TIMEOUT),
             )
             .await
         {
@@ -173,7 +173,7 @@ impl LeaderRouter {
         member: &Member,
     ) -> Result<MemberReport, String> {
         let link = self.peers.link(Channel::Control, id, &member.peer);
-        match link.call(&RequestV1::Status, REPORT_TIMEOUT).await {
+        match link.call(&RequestV1::Status, self.peers.timeout(REPORT_TIMEOUT)).await {
             Ok(ResponseV1::Status(status)) => Ok((*status).into()),
             Ok(other) => Err(format!("unexpected response: {other:?}")),
             Err(error) => Err(error.to_string()),

@@ -18,6 +18,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -47,13 +48,19 @@ const PIPELINE_DEPTH: usize = 32;
 /// for a slow fsync on the follower, and short enough to detect a connection whose host has died.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Maximum extension of [`PROGRESS_TIMEOUT`] for a follower whose previous response was slow.
+const PROGRESS_EXTENSION_MAX: Duration = Duration::from_secs(12);
+
 /// Minimum duration of a replication session without entries. While openraft sends a snapshot, it
 /// starts such a session on every commit, and nothing on the follower waits for them.
 const EMPTY_SESSION_DURATION_MIN: Duration = Duration::from_millis(10);
 
-/// Timeout for a heartbeat response. Longer than any terrestrial round trip, yet short enough to
-/// report a lost peer promptly.
+/// Timeout for a heartbeat response on a fast network. Short enough to report a lost peer promptly.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Timeout for the response to a vote request or a leadership transfer. openraft uses a late
+/// response for as long as it is relevant, so this only bounds the number of pending requests.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delay before retrying a vote request.
 const VOTE_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -72,6 +79,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
             reachability,
             append_mode: AppendMode::Entries,
             heartbeats: JoinSet::new(),
+            last_append_wait: Mutex::default(),
         }
     }
 
@@ -89,6 +97,8 @@ pub(crate) struct Peer {
     append_mode: AppendMode,
     /// Heartbeats that are still in flight.
     heartbeats: JoinSet<Result<AppendResult<TypeConfig>, RpcError>>,
+    /// The time until the previous append had a response or timed out.
+    last_append_wait: Mutex<Duration>,
 }
 
 /// The kind of append requests that openraft sends through a [`Peer`]. It opens a stream for both
@@ -120,6 +130,7 @@ impl Clone for Peer {
             reachability: Arc::clone(&self.reachability),
             append_mode: self.append_mode,
             heartbeats: JoinSet::new(),
+            last_append_wait: Mutex::default(),
         }
     }
 }
@@ -225,13 +236,13 @@ impl Peer {
         &self,
         request: &RequestV1<'_>,
         term: u64,
-        timeout: Duration,
+        retry_period: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let deadline = Instant::now() + timeout;
+        let deadline = Instant::now() + retry_period;
         // openraft requests a vote only once per term, but a link can fail. Retrying is safe
         // because vote requests are idempotent.
         let reply = loop {
-            match self.call(request, deadline.saturating_duration_since(Instant::now())).await {
+            match self.call(request, VOTE_TIMEOUT).await {
                 Err(_) if Instant::now() + VOTE_RETRY_DELAY < deadline => {
                     tokio::time::sleep(VOTE_RETRY_DELAY).await
                 }
@@ -247,6 +258,10 @@ impl Peer {
                 Err(network_error(format!("unexpected response to a vote request: {other:?}")))
             }
         }
+    }
+
+    fn progress_timeout(&self) -> Duration {
+        PROGRESS_TIMEOUT + PROGRESS_EXTENSION_MAX.min(2 * *self.last_append_wait.lock())
     }
 
     fn address(&self) -> &str {
@@ -283,7 +298,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             last_result = Some(result);
         }
         let (peer, prev_log_id) = (self.clone(), rpc.prev_log_id);
-        self.heartbeats.spawn(async move { peer.append_empty(&rpc, HEARTBEAT_TIMEOUT).await });
+        let timeout = self.peers.timeout(HEARTBEAT_TIMEOUT);
+        self.heartbeats.spawn(async move { peer.append_empty(&rpc, timeout).await });
         let wait_for_response = async {
             while let Some(result) = self.heartbeats.join_next().await {
                 let is_success = matches!(result, Ok(Ok(_)));
@@ -381,14 +397,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         let request = RequestV1::TransferLeader {
             from: (*req.from_leader()).into(),
             to: *req.to_node_id(),
             last_log_id: req.last_log_id().copied().map(Into::into),
         };
-        match self.call(&request, option.soft_ttl()).await? {
+        match self.call(&request, VOTE_TIMEOUT).await? {
             ResponseV1::TransferLeader => Ok(Ok(())),
             other => Err(network_error(format!(
                 "unexpected response to a leadership transfer: {other:?}"
@@ -441,7 +457,7 @@ where
                 if request.entries.is_empty() {
                     // Do not use openraft's timeout, which is shorter than the heartbeat interval.
                     // On a link with a longer round trip, no session would ever start.
-                    let response = peer.append_empty(&request, PROGRESS_TIMEOUT).await;
+                    let response = peer.append_empty(&request, peer.progress_timeout()).await;
                     let next =
                         matches!(response, Ok(Ok(_))).then_some(Self::Unconnected { input, since });
                     return Some((response, next));
@@ -588,14 +604,16 @@ impl ReplicationSession {
         let Some(sent) = self.in_flight.recv().await else {
             return Ok(None);
         };
-        let frame = tokio::time::timeout(PROGRESS_TIMEOUT, self.reader.next_frame())
-            .await
+        let (timeout, started) = (peer.progress_timeout(), Instant::now());
+        let frame = tokio::time::timeout(timeout, self.reader.next_frame()).await;
+        *peer.last_append_wait.lock() = started.elapsed();
+        let frame = frame
             .map_err(|_| {
                 RPCError::Timeout(Timeout {
                     action: RPCTypes::AppendEntries,
                     id: peer.peers.node_id,
                     target: peer.target,
-                    timeout: PROGRESS_TIMEOUT,
+                    timeout,
                 })
             })?
             .map_err(network_error)?

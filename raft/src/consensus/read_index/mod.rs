@@ -214,7 +214,7 @@ impl QuorumChecker {
             return (id, None);
         };
         let link = self.peers.link(Channel::Control, id, &member.peer);
-        match link.call(&RequestV1::CurrentVote, VOTES_TIMEOUT).await {
+        match link.call(&RequestV1::CurrentVote, self.peers.timeout(VOTES_TIMEOUT)).await {
             Ok(ResponseV1::CurrentVote(vote)) => (id, Some(vote)),
             other => {
                 tracing::debug!(

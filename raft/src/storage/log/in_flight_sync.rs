@@ -20,6 +20,8 @@ pub(crate) struct InFlightSync {
     started_ns: AtomicU64,
     is_backlog_full: AtomicBool,
     backlog_drained: Notify,
+    /// Duration of the previous sync.
+    previous_ms: AtomicU64,
 }
 
 impl Default for InFlightSync {
@@ -29,6 +31,7 @@ impl Default for InFlightSync {
             started_ns: AtomicU64::new(0),
             is_backlog_full: AtomicBool::new(false),
             backlog_drained: Notify::new(),
+            previous_ms: AtomicU64::new(0),
         }
     }
 }
@@ -75,6 +78,8 @@ impl SyncGuard {
 impl Drop for SyncGuard {
     fn drop(&mut self) {
         self.in_flight_sync.started_ns.store(0, Ordering::Relaxed);
+        let ms = u64::try_from(self.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.in_flight_sync.previous_ms.store(ms, Ordering::Relaxed);
     }
 }
 
@@ -91,9 +96,13 @@ impl StallDetector {
         Self { in_flight_sync, apply_blocked_ms: Arc::default(), timeout }
     }
 
-    /// Returns how long the log has been blocked, if that exceeds the timeout.
+    /// Returns how long the log has been blocked, if that exceeds the timeout. A disk that is
+    /// steadily slow gets up to three timeouts, or equally slow nodes would pass leadership around.
     pub(crate) fn stalled_for(&self) -> Option<Duration> {
-        self.in_flight_sync.elapsed().filter(|elapsed| *elapsed > self.timeout)
+        let previous =
+            Duration::from_millis(self.in_flight_sync.previous_ms.load(Ordering::Relaxed));
+        let limit = (2 * previous).clamp(self.timeout, self.timeout.saturating_mul(3));
+        self.in_flight_sync.elapsed().filter(|elapsed| *elapsed > limit)
     }
 
     /// Returns whether the disk is slower than the writers. The followers can commit without the

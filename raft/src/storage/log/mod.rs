@@ -67,7 +67,7 @@ mod segment;
 mod segment_marker;
 mod shared;
 #[cfg(test)]
-mod simulated;
+pub(crate) mod simulated;
 mod state;
 mod writer;
 

@@ -1,8 +1,11 @@
 //! The log writer for simulations. It runs as a task instead of a thread, on a simulated disk that
 //! adds latency and loses unsynced writes.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +17,20 @@ use crate::testing::simulation::rng;
 
 /// Interval at which the writer polls for work.
 const TICK: Duration = Duration::from_millis(1);
+
+thread_local! {
+    /// The additional fsync latency of each data directory.
+    static FSYNC_DELAYS: RefCell<BTreeMap<PathBuf, Duration>> = RefCell::default();
+}
+
+/// Adds `delay` to each later fsync of the log in `data_dir`. It survives restarts of the node.
+pub(crate) fn set_fsync_delay(data_dir: &Path, delay: Duration) {
+    FSYNC_DELAYS.with_borrow_mut(|delays| delays.insert(data_dir.to_owned(), delay));
+}
+
+fn fsync_delay(log_dir: &Path) -> Duration {
+    FSYNC_DELAYS.with_borrow(|delays| delays.get(log_dir.parent()?).copied()).unwrap_or_default()
+}
 
 impl Writer {
     pub(super) async fn run_simulated(mut self, shared: Arc<SharedLog>) {
@@ -32,7 +49,8 @@ impl Writer {
                 continue;
             };
             let unsynced = UnsyncedFrame::new(&self, &group);
-            tokio::time::sleep(fsync_time()).await;
+            let _sync_guard = shared.in_flight_sync.begin();
+            tokio::time::sleep(fsync_time() + fsync_delay(&self.dir)).await;
             if let Some(mut unsynced) = unsynced {
                 unsynced.is_synced = true;
             }

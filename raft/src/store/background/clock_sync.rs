@@ -130,7 +130,8 @@ async fn query_clock(router: &LeaderRouter, id: u64, member: &Member) -> Option<
     let handshake = router.peers.handshake(Channel::Control, id);
     let response =
         single_call::call(&member.peer, &handshake, &router.peers.registry, &RequestV1::Clock);
-    let response = tokio::time::timeout(CLOCK_REQUEST_TIMEOUT, response).await;
+    let response =
+        tokio::time::timeout(router.peers.timeout(CLOCK_REQUEST_TIMEOUT), response).await;
     match response {
         Ok(Ok((ResponseV1::Clock(clock), _))) => {
             Some(ClockSample { clock, received_at: BootTime::now() })

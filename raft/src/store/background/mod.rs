@@ -3,6 +3,7 @@
 pub(crate) mod capacity;
 pub(crate) mod clock_sync;
 pub(crate) mod disk_stall;
+pub(crate) mod election_backoff;
 pub(crate) mod failure_detector;
 pub(crate) mod file_scrub;
 pub(crate) mod history;

@@ -112,7 +112,7 @@ impl LeaderRouter {
         };
         let link = self.peers.link(Channel::Control, id, &member.peer);
         let request = RequestV1::RenewSessions { sender_vote: self.read_index.current_vote(), ids };
-        match link.call(&request, READ_INDEX_TIMEOUT).await {
+        match link.call(&request, self.peers.timeout(READ_INDEX_TIMEOUT)).await {
             Ok(ResponseV1::RenewSessions(missing)) => missing,
             response => {
                 tracing::debug!(leader = %member, ?response, "failed to renew sessions");
@@ -134,7 +134,7 @@ impl LeaderRouter {
         let (leader, member) = leadership.leader?;
         let link = self.peers.link(Channel::Control, leader, &member.peer);
         let request = RequestV1::SessionTimeLeft { id };
-        match link.call(&request, READ_INDEX_TIMEOUT).await {
+        match link.call(&request, self.peers.timeout(READ_INDEX_TIMEOUT)).await {
             Ok(ResponseV1::SessionTimeLeft(left_ms)) => {
                 Some(left_ms.map_or(TimeLeft::NoSession, TimeLeft::Ms))
             }

@@ -17,8 +17,8 @@ use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
 use crate::store::background::leader_placement::LeaderPlacement;
 use crate::store::background::repair::Repairer;
 use crate::store::background::{
-    clock_sync, disk_stall, file_scrub, key_expiry, log_recovery, log_regression, scrub, staleness,
-    superseded,
+    clock_sync, disk_stall, election_backoff, file_scrub, key_expiry, log_recovery, log_regression,
+    scrub, staleness, superseded,
 };
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::rpc_server::RpcServer;
@@ -52,6 +52,7 @@ impl Store {
         replica_calls: mpsc::Receiver<ReplicaCall>,
     ) {
         self.spawn_leadership_guards(context);
+        self.spawn(election_backoff::run(Arc::clone(&self.router), Arc::clone(&context.elections)));
         self.spawn(Arc::clone(&self.disk).run());
         self.spawn(Arc::clone(&self.membership).run_maintenance());
         self.spawn_rpc_server(context, listener);

@@ -21,6 +21,7 @@
 //! - `hold NODE NODE`, `release NODE NODE`: holds or releases the messages between two nodes.
 //! - `block FROM TO`, `unblock FROM TO`: blocks or unblocks the connections that one node opens.
 //! - `round_trip TIME`: sets the round-trip time between all nodes.
+//! - `fsync_delay TIME NODE…`: slows down each fsync of the nodes' logs.
 //! - `power_off NODE…`, `power_on NODE…`: cuts or restores power.
 //! - `wait TIME`: advances the simulated time.
 //!
@@ -42,6 +43,7 @@ use turmoil::Sim;
 use crate::command::op::Op;
 use crate::command::reply::Reply;
 use crate::storage::disk::data_dir::STATE_DIR;
+use crate::storage::log::simulated::set_fsync_delay;
 use crate::storage::spare::SpareFiles;
 use crate::store::Store;
 use crate::store::errors::WriteError;
@@ -298,6 +300,12 @@ impl Runner for Script {
                     net::set_round_trip(&self.sim, NODES[a], NODES[b], time);
                 }
             }
+            "fsync_delay" => {
+                let delay = parse_duration(arguments.next_pos())?;
+                while let Some(role) = arguments.next_pos() {
+                    set_fsync_delay(&self.disks.path().join(self.node(Some(role))?), delay);
+                }
+            }
             "power_off" | "power_on" => {
                 while let Some(role) = arguments.next_pos() {
                     let node = self.node(Some(role))?;
@@ -367,6 +375,8 @@ fn run_each_in_a_child() {
         "storage/log/recovery.txt",
         "storage/spare.txt",
         "state/idempotency.txt",
+        "store/background/slow_disks.txt",
+        "store/background/slow_links.txt",
         "store/background/failure_detector.txt",
         "store/background/leader_placement.txt",
         "store/background/purge_log.txt",
