@@ -3,16 +3,19 @@
 
 use std::future::Future;
 use std::io;
+use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout};
 
 use crate::codec;
 use crate::transport::frame;
-use crate::transport::frame::{FRAME_BYTES_MAX, FrameReader};
+use crate::transport::frame::{FRAME_BYTES_MAX, FrameReader, READ_TIMEOUT};
 use crate::transport::handshake::message::{
     AdmissionV1, Channel, HANDSHAKE_TIMEOUT, HandshakeRejection, HandshakeResponseV1, HandshakeV1,
     NodeInfoV1,
 };
+use crate::transport::socket::endpoint::Endpoint;
 use crate::transport::socket::stream::{PeerReader, PeerWriter};
 use crate::transport::socket::tls::{PeerIdentity, PeerSecurity, PeerStream};
 use crate::transport::socket::{options, tls};
@@ -87,20 +90,26 @@ pub(crate) fn is_same_cluster(result: &Result<Connection, ConnectError>) -> Opti
     }
 }
 
-/// Connects to `address` and sends `handshake`. On every channel except the bootstrap
+/// Returns the timeout for each step of a handshake, which grows if the previous one was slow.
+pub(crate) fn handshake_timeout(endpoint: &Endpoint) -> Duration {
+    READ_TIMEOUT.min(HANDSHAKE_TIMEOUT + 2 * *endpoint.handshake_time.lock())
+}
+
+/// Connects to `endpoint` and sends `handshake`. On every channel except the bootstrap
 /// channel, call [`request_admission`] next.
 pub(crate) async fn connect(
-    address: &str,
+    endpoint: &Endpoint,
     handshake: &HandshakeV1,
     security: Option<&PeerSecurity>,
 ) -> Result<Connection, ConnectError> {
+    let (address, started) = (endpoint.address.as_str(), Instant::now());
     let attempt = async {
         let send_timeout = match handshake.channel {
             Channel::Snapshot => options::SNAPSHOT_SEND_TIMEOUT,
             _ => options::SEND_TIMEOUT,
         };
         let PeerStream { reader: input, mut writer, peer_identity: proof } =
-            tls::connect(address, security, send_timeout).await?;
+            tls::connect(endpoint, security, send_timeout).await?;
         writer.write_all(&frame::encode("handshake", 0, handshake)?).await?;
         let mut reader = FrameReader::new(input);
         let response: HandshakeResponseV1 = read_record(&mut reader, "handshake response").await?;
@@ -117,8 +126,10 @@ pub(crate) async fn connect(
         };
         Ok((Connection { reader, writer, peer_identity: proof, version, node_info }, response))
     };
+    let attempt = with_timeout(handshake_timeout(endpoint), attempt).await;
+    *endpoint.handshake_time.lock() = started.elapsed();
     // A TLS rejection of this node may only surface when reading the response.
-    let attempt = with_handshake_timeout(attempt).await.map_err(tls::explain_tls_error);
+    let attempt = attempt.map_err(tls::explain_tls_error);
     let (mut connection, response) = attempt.map_err(ConnectError::io(address))?;
     match response {
         HandshakeResponseV1::Accepted { .. } => {
@@ -133,7 +144,7 @@ pub(crate) async fn connect(
 
 /// Sends this process's node info and waits to be admitted.
 pub(crate) async fn request_admission(
-    address: &str,
+    endpoint: &Endpoint,
     connection: &mut Connection,
     node_info: &NodeInfoV1,
 ) -> Result<(), ConnectError> {
@@ -144,8 +155,9 @@ pub(crate) async fn request_admission(
         connection.writer.write_all(&frame::encode("node info", 0, node_info)?).await?;
         read_record(&mut connection.reader, "admission").await
     };
+    let address = &endpoint.address;
     let not_admitted = |source| ConnectError::NotAdmitted { address: address.to_owned(), source };
-    match with_handshake_timeout(attempt).await.map_err(not_admitted)? {
+    match with_timeout(handshake_timeout(endpoint), attempt).await.map_err(not_admitted)? {
         AdmissionV1::Admitted => Ok(()),
         AdmissionV1::Rejected(rejection) => {
             Err(ConnectError::Rejected { address: address.to_owned(), rejection })
@@ -156,7 +168,14 @@ pub(crate) async fn request_admission(
 pub(crate) async fn with_handshake_timeout<T>(
     attempt: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await.map_err(|_| io::ErrorKind::TimedOut)?
+    with_timeout(HANDSHAKE_TIMEOUT, attempt).await
+}
+
+async fn with_timeout<T>(
+    limit: Duration,
+    attempt: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    timeout(limit, attempt).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 pub(crate) async fn read_record<T: DeserializeOwned>(

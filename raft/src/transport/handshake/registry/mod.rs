@@ -56,18 +56,21 @@ use tokio::time::Instant;
 
 use crate::command::level::LEVEL_OLDEST;
 use crate::transport::frame::{READ_TIMEOUT, invalid_data};
-use crate::transport::handshake::client::{ConnectError, Connection, connect, request_admission};
+use crate::transport::handshake::client::{
+    ConnectError, Connection, connect, handshake_timeout, request_admission,
+};
 use crate::transport::handshake::message::{
     Channel, HandshakeRejection, HandshakeV1, NodeInfoV1, ProcessV1,
 };
 use crate::transport::log_throttle::LogThrottle;
+use crate::transport::socket::endpoint::Endpoint;
 use crate::transport::socket::tls::PeerSecurity;
 use crate::types::id_codec::VoteV1;
 use crate::types::member::Member;
 use crate::types::raft::StoredMembership;
 
-/// Timeout for probing a member's address. Shorter than the time a caller waits for admission.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of remembered endpoints. Only members that keep changing their addresses reach it.
+const ENDPOINTS_MAX: usize = 1024;
 /// Maximum number of concurrent connections from one member. A member needs only a few.
 const CONNECTIONS_PER_MEMBER_MAX: usize = 64;
 /// Maximum distance by which a vote's term may exceed the local term. Each election increments the
@@ -96,6 +99,8 @@ pub(crate) struct PeerRegistry {
     listed_members: Mutex<HashMap<u64, (String, String)>>,
     /// The address of each member according to this node's configuration.
     configured_addresses: Mutex<HashMap<u64, String>>,
+    /// The addresses that this process has dialed.
+    endpoints: Mutex<HashMap<String, Arc<Endpoint>>>,
     /// Names of the members that reject this node as a non-member, by ID.
     rejected_by: Mutex<BTreeMap<u64, String>>,
     /// For each member whose process appears to have changed, the time at which probes of its
@@ -166,7 +171,8 @@ impl PeerRegistry {
         {
             return Err(ConnectError::CertificateMismatch { address: address.to_owned(), name });
         }
-        let admission = request_admission(address, &mut connection, &self.node_info()).await;
+        let admission =
+            request_admission(&self.endpoint(address), &mut connection, &self.node_info()).await;
         if handshake.channel != Channel::Bootstrap {
             self.record_admission_result(handshake.to, admission.as_ref().err());
         }
@@ -176,6 +182,22 @@ impl PeerRegistry {
             self.record_advertised_addresses(handshake.to, remote);
         }
         Ok(connection)
+    }
+
+    fn endpoint(&self, address: &str) -> Arc<Endpoint> {
+        let mut endpoints = self.endpoints.lock();
+        if endpoints.len() >= ENDPOINTS_MAX {
+            endpoints.clear();
+        }
+        Arc::clone(endpoints.entry(address.to_owned()).or_insert_with(|| Endpoint::new(address)))
+    }
+
+    async fn dial(
+        &self,
+        address: &str,
+        handshake: &HandshakeV1,
+    ) -> Result<Connection, ConnectError> {
+        connect(&self.endpoint(address), handshake, self.security()).await
     }
 
     /// Dials all known addresses concurrently, because an unreachable one may take long to fail.
@@ -190,13 +212,13 @@ impl PeerRegistry {
             _ => self.other_addresses(handshake.to, address),
         };
         if others.is_empty() {
-            return connect(address, handshake, self.security()).await;
+            return self.dial(address, handshake).await;
         }
         // The address may be empty if the member had not advertised one when the caller started.
         let known = std::iter::once(address).filter(|address| !address.is_empty());
         let all = known.chain(others.iter().map(String::as_str));
         let mut attempts: FuturesUnordered<_> =
-            all.map(|candidate| connect(candidate, handshake, self.security())).collect();
+            all.map(|candidate| self.dial(candidate, handshake)).collect();
         let mut errors = Vec::new();
         while let Some(attempt) = attempts.next().await {
             match attempt {
@@ -377,9 +399,9 @@ impl PeerRegistry {
             return Ok(Err(HandshakeRejection::EmptyNode { name: member.name.clone() }));
         }
         if self.with_process_watch(id, |known| *known.borrow() != Some(process)) {
-            let probed =
-                tokio::time::timeout(PROBE_TIMEOUT, connect(&member.peer, probe, self.security()))
-                    .await;
+            // The probe must end while the caller still waits for admission.
+            let timeout = handshake_timeout(&self.endpoint(&member.peer)) / 2;
+            let probed = tokio::time::timeout(timeout, self.dial(&member.peer, probe)).await;
             let timed_out = probed
                 .as_ref()
                 .map_or(true, |remote| matches!(remote, Err(error) if error.is_timeout()));

@@ -49,6 +49,7 @@ use rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
+use crate::transport::socket::endpoint::Endpoint;
 use crate::transport::socket::stream::{PeerReader, PeerWriter};
 use crate::transport::socket::tcp::TcpStream;
 use crate::transport::socket::{options, stream};
@@ -214,18 +215,18 @@ pub(crate) async fn accept(
     }
 }
 
-/// Resolves `address` and connects to it. The connection is closed if sent data stays unread for
+/// Connects to `endpoint`. The connection is closed if sent data stays unread for
 /// `send_timeout`.
 ///
 /// # Errors
 /// Returns connection errors, and fails if TLS authentication fails.
 pub(crate) async fn connect(
-    address: &str,
+    endpoint: &Endpoint,
     security: Option<&PeerSecurity>,
     send_timeout: Duration,
 ) -> io::Result<PeerStream> {
     let dial = async || {
-        let stream = TcpStream::connect(address).await?;
+        let stream = endpoint.dial().await?;
         options::configure_socket(&stream, send_timeout)?;
         io::Result::Ok(stream)
     };

@@ -60,7 +60,8 @@ async fn exchange(
         io::Result::Ok(secured.peer_identity)
     });
     let client = async {
-        let mut secured = connect(&address, caller.as_deref(), SEND_TIMEOUT).await?;
+        let mut secured =
+            connect(&Endpoint::new(&address), caller.as_deref(), SEND_TIMEOUT).await?;
         secured.writer.write_all(b"ping").await?;
         let mut message = [0; 4];
         secured.reader.read_exact(&mut message).await?;
@@ -120,7 +121,7 @@ async fn allows_plaintext_only_during_migration() {
         }
         0
     });
-    connect(&address, security(&[OLD], true).as_deref(), SEND_TIMEOUT)
+    connect(&Endpoint::new(&address), security(&[OLD], true).as_deref(), SEND_TIMEOUT)
         .await
         .unwrap()
         .writer
