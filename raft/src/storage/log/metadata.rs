@@ -86,7 +86,7 @@ impl LogMetadataV1 {
         Ok(newest)
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let frame = bytes.strip_prefix(MAGIC)?;
         codec::decode_frame(frame.get(..codec::frame_bytes(frame)?)?, 0)
     }

@@ -124,6 +124,15 @@ pub struct LogOptions {
 
 impl Default for LogOptions {
     fn default() -> Self {
+        // A short simulation must start new segments, and read entries from disk.
+        #[cfg(test)]
+        if turmoil::in_simulation() {
+            return Self {
+                segment_bytes: 64 << 10,
+                cache_bytes_max: 16 << 10,
+                read_bytes_max: 8 << 10,
+            };
+        }
         Self { segment_bytes: 32 << 20, cache_bytes_max: 8 << 20, read_bytes_max: 1 << 20 }
     }
 }

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::storage::log::frame::SECTOR_LEN;
+use crate::storage::log::metadata::LogMetadataV1;
+use crate::storage::log::segment;
 use crate::storage::log::shared::SharedLog;
 use crate::storage::log::state::WriteGroup;
 use crate::storage::log::writer::{Writer, WriterExitGuard};
@@ -109,4 +111,13 @@ impl Drop for UnsyncedFrame {
             (offset, rest) = (offset + sector.len() as u64, remainder);
         }
     }
+}
+
+/// Returns the offset from which the synced metadata does not cover the segment at `path`, or `None`
+/// if it covers the whole segment.
+pub(crate) fn synced_end_offset(path: &Path) -> Option<u64> {
+    let dir = path.parent()?;
+    let end = LogMetadataV1::decode(&std::fs::read(dir.join(".metadata")).ok()?)?.end;
+    // Zeroing the trailing zeros of the last covered frame leaves it intact.
+    (segment::path(dir, end.segment) == path).then_some(end.offset.saturating_sub(32))
 }

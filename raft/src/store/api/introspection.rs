@@ -4,10 +4,12 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
 
 use crate::command::level::LEVEL_LATEST;
-use crate::consensus::state_machine::committed_membership;
+use crate::consensus::state_machine::{committed_membership, latest_membership};
 use crate::store::Store;
+use crate::types::id_codec::LogIdV1;
 use crate::types::join_message::{JoinRequest, JoinResponse};
 use crate::types::member::Member;
+use crate::types::raft::StoredMembership;
 
 /// A node's current internal state. A log index is 0 if there is no such entry.
 #[derive(Debug, Clone, Copy, Default)]
@@ -51,6 +53,15 @@ impl Store {
         let request = JoinRequest { name, peer, http, role, replaces: None, reserved_id, level };
         let deadline = tokio::time::Instant::now() + self.options.request_timeout;
         self.membership.handle_join(self.identity.cluster_id, request, deadline).await
+    }
+
+    /// Returns the committed and the latest membership.
+    pub(crate) fn memberships(&self) -> (StoredMembership, StoredMembership) {
+        ((*committed_membership(&self.raft)).clone(), (*latest_membership(&self.raft)).clone())
+    }
+
+    pub(crate) fn last_log_id(&self) -> Option<LogIdV1> {
+        self.log.last_log_id()
     }
 
     fn committed_member(&self, name: &str) -> (u64, Member) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use turmoil::Sim;
 
-use crate::testing::simulation::rng::{random_below, with_probability};
+use crate::testing::simulation::rng::{random_below, random_ms, with_probability};
 use crate::testing::simulation::world::{NODES, World};
 
 /// A type of network partition between two nodes.
@@ -25,10 +25,6 @@ pub(super) struct Faults {
     next_fault_at: Duration,
     powered_off: BTreeMap<&'static str, Duration>,
     partitions: BTreeMap<(&'static str, &'static str), (PartitionKind, Duration)>,
-}
-
-fn random_ms(from: u64, to: u64) -> Duration {
-    Duration::from_millis(from + random_below(to - from))
 }
 
 impl Faults {

@@ -31,6 +31,7 @@ mod invariants;
 mod log;
 pub(crate) mod net;
 pub(crate) mod node;
+mod promises;
 pub(crate) mod rng;
 pub(crate) mod runtime;
 mod scripts;
@@ -39,7 +40,7 @@ mod world;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tempfile::TempDir;
 use turmoil::Sim;
@@ -59,17 +60,9 @@ const INSPECT_INTERVAL_MS: u128 = 5;
 /// Creates a simulation whose nodes have not run yet. Dropping the returned directory deletes their
 /// disks.
 fn new_simulation<'a>(seed: u64, world: World) -> (Sim<'a>, Rc<World>, TempDir) {
-    rng::set_seed(seed);
+    let mut sim = world::empty_simulation(seed, Duration::from_millis(1));
     let disks = TempDir::new().unwrap();
     let world = Rc::new(world);
-    let mut sim = turmoil::Builder::new()
-        .rng_seed(seed)
-        .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000))
-        .simulation_duration(2 * (FAULT_PHASE_DURATION + RECOVERY_TIMEOUT))
-        .min_message_latency(Duration::ZERO)
-        .max_message_latency(Duration::from_millis(5))
-        .tcp_capacity(4096)
-        .build();
     for name in NODES {
         let (world, disk) = (Rc::clone(&world), disks.path().join(name));
         sim.host(name, move || node::run(name, disk.clone(), Rc::clone(&world)));
@@ -179,11 +172,15 @@ const SEED_VAR: &str = "HEARTH_SIMULATION";
 /// If this variable is set, the child process prints the logs of the nodes.
 const LOG_VAR: &str = "HEARTH_SIMULATION_LOG";
 
-fn print_trace(seed: u64) {
+/// Runs the seeds of the test `name`, each in a child process that calls `run`.
+fn simulate(name: &str, run: fn(u64) -> Result<Vec<String>, String>) {
+    let Ok(seed) = std::env::var(SEED_VAR) else {
+        return simulate_each_seed_in_a_child(name);
+    };
     if std::env::var_os(LOG_VAR).is_some() {
         tracing::subscriber::set_global_default(log::LogSubscriber::default()).unwrap();
     }
-    match run(seed) {
+    match run(seed.parse().unwrap()) {
         Ok(trace) => println!("{}", trace.join("\n")),
         Err(violation) => panic!("{violation}"),
     }
@@ -191,12 +188,8 @@ fn print_trace(seed: u64) {
 
 /// Returns the trace of a simulation, and whether every invariant held. It runs in a child process,
 /// because tokio's random choices depend on how many runtimes the process has created.
-fn simulate_in_child(seed: u64) -> (String, bool) {
-    run_test_in_child(
-        "testing::simulation::no_seed_breaks_an_invariant",
-        SEED_VAR,
-        &seed.to_string(),
-    )
+fn simulate_in_child(test: &str, seed: u64) -> (String, bool) {
+    run_test_in_child(&format!("testing::simulation::{test}"), SEED_VAR, &seed.to_string())
 }
 
 /// Runs `test` in a child process with `variable` set to `value`. Returns its output and whether it
@@ -211,18 +204,22 @@ fn run_test_in_child(test: &str, variable: &str, value: &str) -> (String, bool) 
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8(text).unwrap();
     assert!(text.contains("running 1 test"), "no test is named {test}: {text}");
-    (text, output.status.success())
+    // A task that panics does not stop its node.
+    let has_passed = output.status.success() && !text.contains("panicked at");
+    (text, has_passed)
 }
 
 #[test]
 fn no_seed_breaks_an_invariant() {
-    match std::env::var(SEED_VAR) {
-        Ok(seed) => print_trace(seed.parse().unwrap()),
-        Err(_) => simulate_each_seed_in_a_child(),
-    }
+    simulate("no_seed_breaks_an_invariant", run);
 }
 
-fn simulate_each_seed_in_a_child() {
+#[test]
+fn combined_faults_break_no_promise() {
+    simulate("combined_faults_break_no_promise", promises::run);
+}
+
+fn simulate_each_seed_in_a_child(test: &str) {
     let count = std::env::var("HEARTH_SIMULATIONS").map_or(10, |count| count.parse().unwrap());
     let (first, next) = (seed(), AtomicU64::new(0));
     let (events, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
@@ -234,7 +231,7 @@ fn simulate_each_seed_in_a_child() {
                     if number >= count {
                         return;
                     }
-                    match simulate_in_child(first.wrapping_add(number)) {
+                    match simulate_in_child(test, first.wrapping_add(number)) {
                         (trace, true) => {
                             _ = events.fetch_add(trace.lines().count(), Ordering::Relaxed)
                         }
@@ -258,7 +255,8 @@ fn same_seed_produces_same_trace() {
     // Faults can delay the bootstrap until the workload has ended. Such a trace is too short to
     // show determinism, so the next seed is compared as well.
     for seed in (0..10).map(|number| first.wrapping_add(number)) {
-        let traces = [seed, seed].map(|seed| without_times(simulate_in_child(seed).0));
+        let traces = [seed, seed]
+            .map(|seed| without_times(simulate_in_child("no_seed_breaks_an_invariant", seed).0));
         let first_difference =
             traces[0].lines().zip(traces[1].lines()).find(|(left, right)| left != right);
         assert!(

@@ -17,7 +17,7 @@ use crate::testing::simulation::{clients, faulty_clients};
 use crate::transport::socket::tcp::TcpListener;
 use crate::types::member::{Member, Role};
 
-const PORT: u16 = 7000;
+pub(super) const PORT: u16 = 7000;
 /// Delay before a node retries a failed start.
 const RESTART_DELAY: Duration = Duration::from_millis(300);
 

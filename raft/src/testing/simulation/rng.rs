@@ -1,6 +1,7 @@
 //! The simulation's seeded random number generator, shared by all code on the thread.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
@@ -18,6 +19,16 @@ pub(super) fn set_seed(seed: u64) {
 /// Returns a random number in `0..bound`.
 pub(crate) fn random_below(bound: u64) -> u64 {
     RANDOM.with_borrow_mut(|random| random.as_mut().unwrap().random_range(0..bound))
+}
+
+/// Returns a random duration of `from..to` milliseconds.
+pub(super) fn random_ms(from: u64, to: u64) -> Duration {
+    Duration::from_millis(from + random_below(to - from))
+}
+
+/// Returns a random element of `choices`.
+pub(super) fn choose<T: Clone>(choices: &[T]) -> T {
+    choices[usize::try_from(random_below(choices.len() as u64)).unwrap()].clone()
 }
 
 /// Returns `true` with a probability of `percent` percent.

@@ -4,15 +4,15 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::LocalBoxFuture;
 
 use crate::state::contents::View;
 use crate::store::Store;
 use crate::testing::simulation::history::{CounterProgress, HistoryEntry, Lease};
-use crate::testing::simulation::invariants;
 use crate::testing::simulation::invariants::Invariant;
+use crate::testing::simulation::{invariants, rng};
 
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -85,6 +85,20 @@ impl World {
         }
         self.check_invariants(|invariant| invariant.after_step());
     }
+}
+
+/// Seeds all randomness, and creates a simulation without nodes.
+pub(super) fn empty_simulation<'a>(seed: u64, tick: Duration) -> turmoil::Sim<'a> {
+    rng::set_seed(seed);
+    turmoil::Builder::new()
+        .rng_seed(seed)
+        .tick_duration(tick)
+        .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000))
+        .simulation_duration(Duration::from_secs(600))
+        .min_message_latency(Duration::ZERO)
+        .max_message_latency(Duration::from_millis(5))
+        .tcp_capacity(4096)
+        .build()
 }
 
 /// Runs the tasks that a script submits to this node.
