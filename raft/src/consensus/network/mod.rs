@@ -264,6 +264,16 @@ impl Peer {
         PROGRESS_TIMEOUT + PROGRESS_EXTENSION_MAX.min(2 * *self.last_append_wait.lock())
     }
 
+    /// Returns the error that ends a session which has reached `index`, if it delays a purge.
+    fn lag_error(&self, index: u64) -> Option<RpcError> {
+        if index >= self.peers.purge_index.load(Ordering::Relaxed) {
+            return None;
+        }
+        let reason = "the peer lags by more than the retained log and needs a snapshot";
+        tracing::warn!(peer = %self.reachability.member, "{reason}");
+        Some(network_error(reason))
+    }
+
     fn address(&self) -> &str {
         &self.reachability.member.peer
     }
@@ -429,6 +439,7 @@ enum ReplicationState<S> {
     Unconnected {
         input: S,
         since: Instant,
+        has_sent: bool,
     },
     Connected(ReplicationSession),
 }
@@ -441,7 +452,7 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     fn new(input: S) -> Self {
-        Self::Unconnected { input, since: Instant::now() }
+        Self::Unconnected { input, since: Instant::now(), has_sent: false }
     }
 
     /// Returns the next response, or `None` once the input has ended and every request has a
@@ -449,17 +460,25 @@ where
     async fn next_step(self, peer: &Peer) -> Option<ReplicationStep<S>> {
         let mut session = match self {
             Self::Connected(session) => session,
-            Self::Unconnected { mut input, since } => {
+            Self::Unconnected { mut input, since, has_sent } => {
                 let Some(request) = input.next().await else {
                     tokio::time::sleep_until(since + EMPTY_SESSION_DURATION_MIN).await;
                     return None;
                 };
                 if request.entries.is_empty() {
+                    // The log withholds a damaged entry, so this session would never end.
+                    let index = request.prev_log_id.map_or(0, |id| id.index);
+                    if has_sent && let Some(error) = peer.lag_error(index) {
+                        return Some((Err(error), None));
+                    }
                     // Do not use openraft's timeout, which is shorter than the heartbeat interval.
                     // On a link with a longer round trip, no session would ever start.
                     let response = peer.append_empty(&request, peer.progress_timeout()).await;
-                    let next =
-                        matches!(response, Ok(Ok(_))).then_some(Self::Unconnected { input, since });
+                    let next = matches!(response, Ok(Ok(_))).then_some(Self::Unconnected {
+                        input,
+                        since,
+                        has_sent: true,
+                    });
                     return Some((response, next));
                 }
                 let input = stream::iter([request]).chain(input);
@@ -482,11 +501,9 @@ where
             Ok(Some(response)) => {
                 peer.reachability.record_success(Channel::Append);
                 if let Ok(Some(matched)) = &response
-                    && matched.index < peer.peers.purge_index.load(Ordering::Relaxed)
+                    && let Some(error) = peer.lag_error(matched.index)
                 {
-                    let reason = "the peer lags by more than the retained log and needs a snapshot";
-                    tracing::warn!(peer = %peer.reachability.member, "{reason}");
-                    return Some((Err(network_error(reason)), None));
+                    return Some((Err(error), None));
                 }
                 Some((Ok(response), Some(Self::Connected(session))))
             }

@@ -327,7 +327,7 @@ impl LogStore {
     }
 
     /// Returns the index up to which the log must be purged for the remaining written entries to
-    /// fit in `bytes_max`. If they already fit, that is the last purged index, or 0.
+    /// be intact and fit in `bytes_max`. If they already do, that is the last purged index, or 0.
     pub(crate) fn purge_index_for_size(&self, bytes_max: u64) -> u64 {
         let wal = self.shared.lock();
         let mut remaining = bytes_max;
@@ -339,6 +339,7 @@ impl LogStore {
         oldest_retained
             .map_or(wal.entries.first_index(), |position| wal.entries.first_index_from(position))
             .saturating_sub(1)
+            .max(wal.corrupt_index)
     }
 
     /// Records whether free disk space is low. While it is, segments are smaller.

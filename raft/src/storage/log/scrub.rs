@@ -77,6 +77,7 @@ impl LogStore {
         let mut last_index = 0;
         self.update_and_sync(|wal| {
             last_index = wal.last_log_id().map_or(0, |id| id.index);
+            wal.corrupt_index = last_index;
             wal.close_segment()
         })
         .await?;

@@ -88,6 +88,8 @@ pub(super) struct Wal {
     pub(super) segments: VecDeque<Segment>,
     /// The last lost entry, until the durable log reaches it.
     pub(super) lost: Option<LogIdV1>,
+    /// The last index in the segments that the scrub has found corrupt, or 0.
+    pub(super) corrupt_index: u64,
     /// Whether the committed log ID has yet to be written. It is included in the next group.
     is_committed_dirty: bool,
     /// The group that accepts new records.
@@ -129,6 +131,7 @@ impl Wal {
             hard_state,
             entries,
             segments,
+            corrupt_index: 0,
             lost: metadata.lost,
             is_committed_dirty: false,
             open_group: open,

@@ -11,7 +11,7 @@ use crate::storage::log::LogStore;
 use crate::threads::background;
 use crate::threads::throttle::{Throttle, ThrottleControl};
 
-/// Interval between requests for the checkpoint and the purge that discard a corrupt log segment.
+/// Interval between requests for the checkpoint that replaces a corrupt log segment.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs [`scrub`] whenever a read finds a damaged log entry.
@@ -49,15 +49,9 @@ pub(super) async fn scrub(
     let last_index = log.start_new_segment().await?;
     // The entries cannot be rewritten, but they are not needed once a checkpoint includes them.
     while log.last_purged_log_id().map_or(0, |id| id.index) < last_index {
-        let checkpoint_index = checkpoints.last_position().index();
-        if checkpoint_index < last_index {
+        if checkpoints.last_position().index() < last_index {
             raft.trigger().snapshot().await.map_err(io::Error::other)?;
         }
-        // Committing the rest may depend on a follower that first needs a snapshot.
-        raft.trigger()
-            .purge_log(checkpoint_index.min(last_index))
-            .await
-            .map_err(io::Error::other)?;
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     log.remove_purged_segments().await?;

@@ -10,7 +10,7 @@
 //! - `get_local NODE KEY`: reads from the node's applied state.
 //! - `check_value NODE KEY`: reports whether the node's own copy of the value is intact.
 //! - `corrupt NODE PREFIX TEXT [keep=N]`: damages the text in the checkpoint files with that prefix,
-//!   or cuts them off N bytes after its start.
+//!   or cuts them off N bytes after its start. The prefix `log` stands for the log segments.
 //! - `spare_files NODE`: reports whether the node has spare value files.
 //! - `wait_open NODE`: waits until the node has opened its store.
 //! - `log_status NODE`: reports whether the node's log has been purged.
@@ -42,7 +42,7 @@ use turmoil::Sim;
 
 use crate::command::op::Op;
 use crate::command::reply::Reply;
-use crate::storage::disk::data_dir::STATE_DIR;
+use crate::storage::disk::data_dir::{LOG_DIR, STATE_DIR};
 use crate::storage::log::simulated::set_fsync_delay;
 use crate::storage::spare::SpareFiles;
 use crate::store::Store;
@@ -236,11 +236,14 @@ impl Runner for Script {
                 output.push(read.map_or("damaged", |_| "intact").to_owned());
             }
             "corrupt" => {
-                let dir = self.disks.path().join(self.node(arguments.next_pos())?).join(STATE_DIR);
+                let dir = self.disks.path().join(self.node(arguments.next_pos())?);
                 let prefix = arguments.next_pos().ok_or("missing prefix argument")?;
                 let text = arguments.next_pos().ok_or("missing text argument")?;
                 let keep = arguments.take_key("keep").map(str::parse).transpose()?;
-                corrupt(&dir, prefix, text, keep)?;
+                match prefix {
+                    "log" => corrupt(&dir.join(LOG_DIR), "0", text, keep)?,
+                    _ => corrupt(&dir.join(STATE_DIR), prefix, text, keep)?,
+                }
             }
             "spare_files" => {
                 let dir = self.disks.path().join(self.node(arguments.next_pos())?);
@@ -373,6 +376,7 @@ fn run_each_in_a_child() {
         "membership/reconfiguration/removal_truncated.txt",
         "membership/reconfiguration/removal_of_leader.txt",
         "storage/log/recovery.txt",
+        "storage/log/salvage.txt",
         "storage/spare.txt",
         "state/idempotency.txt",
         "store/background/slow_disks.txt",
