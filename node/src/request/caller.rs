@@ -18,7 +18,7 @@ use crate::request::admission::{AdmissionGate, Work};
 use crate::request::app::App;
 use crate::request::budget::Permit;
 use crate::request::buffers::{ConnectionShare, Requester, Reservation};
-use crate::request::pacer::{BulkPermit, Cost};
+use crate::request::pacer::{BulkPermit, Cost, yield_to_consensus};
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
 use crate::security::grant::{Role, covers};
@@ -364,6 +364,7 @@ impl Caller {
         if cost > Cost::ORDINARY_MAX && !self.is_bulk() {
             let permit = self.store().await?.pace(self.requester(), cost).await?;
             self.bulk_permit.get_or_init(|| permit);
+            yield_to_consensus().await;
         }
         Ok(())
     }

@@ -4,12 +4,16 @@
 //! ordinary writes are being applied, a node therefore runs its bulk requests one at a time and
 //! pauses after each. Principals take turns. Without ordinary writes, bulk requests run
 //! concurrently and without pauses.
+//!
+//! Bulk requests also share the runtime's workers with Raft. They work in steps, between which they
+//! [let heartbeats pass](yield_to_consensus).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::request::budget::Budget;
@@ -88,6 +92,20 @@ impl Pacer {
         });
         BulkPermit { _running: running }
     }
+}
+
+/// Waits until the next step of a bulk request may run. The runtime polls its timers and sockets
+/// between two steps of a worker, so a heartbeat waits for one step, not for one of each request.
+pub(crate) async fn yield_to_consensus() {
+    static WORKERS: LazyLock<Semaphore> =
+        LazyLock::new(|| Semaphore::new(Handle::current().metrics().num_workers()));
+    // A response that its client does not read is not polled, so it must not hold the permit.
+    let turn = tokio::spawn(async {
+        let _permit = WORKERS.acquire().await;
+        tokio::task::yield_now().await;
+    });
+    // This fails only if the runtime is shutting down.
+    drop(turn.await);
 }
 
 /// Waits for up to `duration`, as long as ordinary writes keep arriving.

@@ -200,7 +200,7 @@ async fn past_range(
     let view = call.read_view(true, query.revision).await?;
     let page = store.query(view, query, usize::try_from(bytes_max).unwrap_or_default()).await?;
     let is_cut_off = page.has_more && page.records.len() < limit;
-    let mut pairs = UnreadPairs::new(page.records, keys_only);
+    let mut pairs = UnreadPairs::new(page.records, keys_only).await;
     cursor.past_read_bytes += pairs.encoded_bytes() as u64;
     if is_cut_off || cursor.past_read_bytes > bytes_max {
         return Err(txn_error(TxnError::ResultTooLarge { bytes_max }));

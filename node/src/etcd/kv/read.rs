@@ -17,7 +17,7 @@ use crate::etcd::convert::key_value;
 use crate::etcd::error::Error;
 use crate::request::admission::Work;
 use crate::request::caller::ResultSize;
-use crate::request::pacer::Cost;
+use crate::request::pacer::{Cost, yield_to_consensus};
 
 /// Maximum size of the keys and values in one response, as in etcd.
 const RESPONSE_BYTES_MAX: usize = 2 << 30;
@@ -27,6 +27,8 @@ const SORTED_BYTES_MAX: usize = 128 << 20;
 const BATCH_BYTES: usize = 256 * 1024;
 /// Number of keys that a `RangeStream` selects at a time.
 const PAGE_KEYS_MAX: usize = 8192;
+/// Number of keys that are measured without yielding.
+const STEP_KEYS_MAX: usize = 4096;
 /// Memory per byte of a response: the message, and its encoding as protobuf or base64.
 pub(super) const RESPONSE_MEMORY_FACTOR: usize = 3;
 
@@ -34,29 +36,48 @@ pub(super) const RESPONSE_MEMORY_FACTOR: usize = 3;
 pub(in crate::etcd) struct UnreadPairs {
     records: std::vec::IntoIter<(Key, PinnedRecord)>,
     keys_only: bool,
+    /// The sizes before any pair was read.
+    total: PairSizes,
+}
+
+#[derive(Clone, Copy, Default)]
+struct PairSizes {
+    memory_bytes: usize,
+    largest_bytes: usize,
+    encoded_bytes: usize,
 }
 
 impl UnreadPairs {
-    pub(in crate::etcd) fn new(records: Vec<(Key, PinnedRecord)>, keys_only: bool) -> Self {
-        Self { records: records.into_iter(), keys_only }
+    pub(in crate::etcd) async fn new(records: Vec<(Key, PinnedRecord)>, keys_only: bool) -> Self {
+        let field = |bytes| if bytes == 0 { 0 } else { 1 + length_delimiter_len(bytes) + bytes };
+        let mut total = PairSizes::default();
+        for step in records.chunks(STEP_KEYS_MAX) {
+            if records.len() > STEP_KEYS_MAX {
+                yield_to_consensus().await;
+            }
+            for (key, record) in step {
+                let memory_bytes = memory_bytes(key, record, keys_only);
+                total.memory_bytes += memory_bytes;
+                total.largest_bytes = total.largest_bytes.max(memory_bytes);
+                let numbers = key_value(&Key::default(), record, Bytes::new()).encoded_len();
+                let value_bytes = usize::from(!keys_only) * record.value_bytes();
+                total.encoded_bytes += field(numbers + field(key.len()) + field(value_bytes));
+            }
+        }
+        Self { records: records.into_iter(), keys_only, total }
     }
 
     /// Returns the memory of each pair once it is read.
     fn sizes(&self) -> impl Iterator<Item = usize> {
-        self.records.as_slice().iter().map(|(key, record)| {
-            size_of::<KeyValue>() + key.len() + usize::from(!self.keys_only) * record.value_bytes()
-        })
+        self.records
+            .as_slice()
+            .iter()
+            .map(|(key, record)| memory_bytes(key, record, self.keys_only))
     }
 
     /// Returns the size of the pairs as the field `kvs` in protobuf.
     pub(in crate::etcd) fn encoded_bytes(&self) -> usize {
-        let field = |bytes| if bytes == 0 { 0 } else { 1 + length_delimiter_len(bytes) + bytes };
-        let sizes = self.records.as_slice().iter().map(|(key, record)| {
-            let numbers = key_value(&Key::default(), record, Bytes::new()).encoded_len();
-            let value_bytes = usize::from(!self.keys_only) * record.value_bytes();
-            field(numbers + field(key.len()) + field(value_bytes))
-        });
-        sizes.sum()
+        self.total.encoded_bytes
     }
 
     /// Reads and removes the first pairs, until their size reaches `bytes_min`.
@@ -89,10 +110,15 @@ impl UnreadPairs {
     ) -> impl Stream<Item = Result<Vec<KeyValue>, Error>> + use<> {
         let start = (self, Arc::clone(&call.app), call.take_reservation());
         stream::try_unfold(start, |(mut pairs, app, reservation)| async move {
+            yield_to_consensus().await;
             let batch = pairs.read_batch(app.store().await?, BATCH_BYTES).await?;
             Ok((!batch.is_empty()).then_some((batch, (pairs, app, reservation))))
         })
     }
+}
+
+fn memory_bytes(key: &Key, record: &PinnedRecord, keys_only: bool) -> usize {
+    size_of::<KeyValue>() + key.len() + usize::from(!keys_only) * record.value_bytes()
 }
 
 /// Runs `query`, the translation of `request`. The pairs of a large response are left unread.
@@ -102,7 +128,7 @@ pub(super) async fn range(
     query: &RangeQuery,
 ) -> Result<(RangeResponse, Option<UnreadPairs>), Error> {
     let (head, mut pairs, is_one_batch) = select(call, request, query).await?;
-    call.pace(Cost::of_bytes(pairs.sizes().sum())).await?;
+    call.pace(Cost::of_bytes(pairs.total.memory_bytes)).await?;
     let (kvs, unread) = match is_one_batch {
         true => (pairs.read_batch(call.store().await?, usize::MAX).await?, None),
         false => (Vec::new(), Some(pairs)),
@@ -140,8 +166,8 @@ async fn select(
             return Err(Error::new(Code::ResourceExhausted, message));
         }
         let list_bytes = size_of_val(&page.records[..]);
-        let pairs = UnreadPairs::new(page.records, query.keys_only);
-        let (bytes, largest) = (pairs.sizes().sum::<usize>(), pairs.sizes().max().unwrap_or(0));
+        let pairs = UnreadPairs::new(page.records, query.keys_only).await;
+        let (bytes, largest) = (pairs.total.memory_bytes, pairs.total.largest_bytes);
         let batch_bytes = if is_sorted_here { bytes } else { bytes.min(BATCH_BYTES + largest) };
         let size = ResultSize::unpaced(list_bytes + batch_bytes * RESPONSE_MEMORY_FACTOR);
         Ok(((header, page.has_more, page.count, pairs, batch_bytes == bytes), size))
