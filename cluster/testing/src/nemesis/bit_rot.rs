@@ -67,11 +67,6 @@ impl FlippedBit {
         Ok(Some(Self { file_type, path, offset, contents }))
     }
 
-    /// Returns whether the damage may have cost the node its log or its vote.
-    pub(super) fn is_in_log(&self) -> bool {
-        matches!(self.file_type, FileType::Log | FileType::LogMarker)
-    }
-
     /// Returns whether the node has yet to replace or delete a damaged file of its checkpoint.
     pub(super) fn awaits_repair(&self) -> bool {
         is_in_checkpoint(self.file_type)

@@ -482,30 +482,25 @@ impl Nemesis {
         })
     }
 
-    /// Waits until a node has repaired `flipped` and is ready. If it has lost its log and exits,
-    /// restarts it with `--rejoin`, as an operator would.
+    /// Waits until a node has repaired `flipped` and is ready. If it was wiped and cannot rejoin
+    /// yet, restarts it, as an operator would.
     async fn recover_node(&mut self, node: usize, flipped: Option<&FlippedBit>) -> Result<()> {
         // A rejoin needs the other nodes and a working disk, so end all other faults.
         while let Some(fault) = self.active_faults.pop() {
             Box::pin(self.end_and_record(fault)).await?;
         }
         self.sync_network_faults();
-        let mut needs_rejoin =
-            self.cluster.node(node).arguments.iter().any(|flag| flag == REJOIN_FLAG);
+        let needs_rejoin = self.cluster.node(node).arguments.iter().any(|flag| flag == REJOIN_FLAG);
         let started = Instant::now();
         while started.elapsed() < READY_TIMEOUT {
             let readiness = self.cluster.node(node).client.get("readyz").await;
             if let Some(exit_status) = self.cluster.exit_status(node) {
                 let output = log_tail(&self.cluster.node(node).log);
                 ensure!(
-                    flipped.is_none_or(FlippedBit::is_in_log) && output.contains("rejoin"),
+                    needs_rejoin && output.contains("rejoin"),
                     "the node ended with {exit_status} instead of recovering: {output}"
                 );
                 self.cluster.kill(node)?;
-                if !needs_rejoin {
-                    self.cluster.add_flag(node, REJOIN_FLAG);
-                }
-                needs_rejoin = true;
                 self.cluster.spawn(node)?;
                 continue;
             }

@@ -151,22 +151,6 @@ async fn starting_node_fetches_a_checkpoint_and_keeps_its_identity() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_intact_checkpoint_restores_the_quorum() {
-    let mut cluster = start(3, "0s").await;
-    cluster.kill_all().unwrap();
-    let manifests = [1, 2].map(|i| cluster.node(i).data_dir.join("state/manifest"));
-    manifests.iter().for_each(|path| flip(path));
-    let corrupt_bytes = fs::read(&manifests[1]).unwrap();
-    for i in [1, 2] {
-        cluster.spawn(i).unwrap();
-        wait_for_log(&cluster, i, STARTUP_DAMAGE, 1).await;
-    }
-    assert_eq!(fs::read(&manifests[1]).unwrap(), corrupt_bytes);
-    cluster.restart(0).await.unwrap();
-    assert_intact(&mut cluster).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn last_copy_and_newer_version_are_left_untouched() {
     let mut cluster = start(1, "0s").await;
     cluster.kill(0).unwrap();

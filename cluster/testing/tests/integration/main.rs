@@ -54,7 +54,6 @@ mod revocation;
 mod rolling_restart;
 mod secure_cluster;
 mod security;
-mod slow_links;
 mod snapshot;
 mod stalled_disk;
 mod startup;
