@@ -6,6 +6,8 @@
 //! and numbers are never reused. openraft's own types are never serialised, because their layout is
 //! not stable.
 
+use std::io::{self, BufWriter, Write};
+
 use bincode::Options;
 use serde::{Deserialize, Serialize};
 
@@ -62,9 +64,9 @@ fn format_advice(found: u8, known: u8) -> String {
     }
 }
 
-impl From<CodecError> for std::io::Error {
+impl From<CodecError> for io::Error {
     fn from(error: CodecError) -> Self {
-        std::io::Error::new(std::io::ErrorKind::InvalidData, error)
+        io::Error::new(io::ErrorKind::InvalidData, error)
     }
 }
 
@@ -203,6 +205,51 @@ pub(crate) fn append_frame<T: Serialize>(
     header[..4].copy_from_slice(&len.to_le_bytes());
     header[4..].copy_from_slice(&frame_checksum(body, address));
     Ok(())
+}
+
+/// Like [`append_frame`] at address 0, but passes the frame to `write` in pieces.
+///
+/// # Errors
+/// Fails if the body exceeds 4 GiB, and returns the errors of `write`.
+pub(crate) fn write_frame<T: Serialize>(
+    record: &T,
+    mut write: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let (mut len, mut checksum) = (0, crc32fast::Hasher::new());
+    write_body(record, &mut |piece| {
+        len += piece.len();
+        checksum.update(piece);
+        Ok(())
+    })?;
+    let len = u32::try_from(len)
+        .map_err(|_| io::Error::other(format!("a frame of {len} bytes exceeds 4 GiB")))?;
+    write([len, checksum.finalize()].map(u32::to_le_bytes).as_flattened())?;
+    write_body(record, &mut write)
+}
+
+fn write_body<T: Serialize>(
+    record: &T,
+    write: &mut dyn FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    const PIECE_BYTES: usize = 64 << 10;
+    let mut output = BufWriter::with_capacity(PIECE_BYTES, CallbackWriter(write));
+    match options_v2().with_no_limit().serialize_into(&mut output, record).map_err(|it| *it) {
+        Ok(()) => output.flush(),
+        Err(bincode::ErrorKind::Io(error)) => Err(error),
+        Err(error) => Err(io::Error::other(error)),
+    }
+}
+
+struct CallbackWriter<F>(F);
+
+impl<F: FnMut(&[u8]) -> io::Result<()>> Write for CallbackWriter<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0(bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Returns the total size of the frame that starts with `header`, or `None` if the header is

@@ -3,7 +3,11 @@
 //! Each change is one frame ([`ChangeV1`]), followed by the value if that is not inline. A change
 //! includes the key's previous record, so history never depends on a segment that was compacted,
 //! except for stored values, which garbage collection keeps.
+//!
+//! One command may delete every key. Its changes are therefore kept in chunks, each of which is
+//! freed as it is committed, and only the last of them stay in memory as events.
 
+use std::borrow::Cow;
 use std::io;
 
 use imbl::OrdMap;
@@ -21,6 +25,9 @@ use crate::value_log::{Deletion, ValueLog, ValueRef};
 /// Capacity of the buffers in [`Changes`] that is retained after a large command.
 const RETAINED_BYTES: usize = 2 << 20;
 const RETAINED_CHANGES: usize = 8192;
+/// Size of the encoded changes at which a removal starts a new chunk. It is just below one of the
+/// allocator's size classes.
+const CHUNK_BYTES: usize = if cfg!(test) { 100 } else { 60 << 10 };
 
 /// The changes of keys after the compacted revision. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -89,18 +96,41 @@ impl History {
         if let Some(error) = changes.error.take() {
             return Err(error);
         }
-        if changes.pending.is_empty() {
+        if changes.open.pending.is_empty() {
             return Ok(());
         }
-        let revision = changes.revision;
-        let summaries = (1..).zip(&changes.pending);
+        for mut chunk in std::mem::take(&mut changes.closed) {
+            self.commit_chunk(&mut chunk, changes.revision, clock_ms, &mut changes.events);
+            changes.omit_old_events();
+        }
+        self.commit_chunk(&mut changes.open, changes.revision, clock_ms, &mut changes.events);
+        self.log.finish_revision();
+        changes.open.clear();
+        Ok(())
+    }
+
+    fn commit_chunk(
+        &mut self,
+        chunk: &mut ChangeChunk,
+        revision: u64,
+        clock_ms: u64,
+        events: &mut Vec<Event>,
+    ) {
+        let positions = chunk.changes_before + 1..;
+        let summaries = positions.clone().zip(&chunk.pending);
         let summaries = summaries.map(|(position, change)| change.summary(revision, position));
-        self.log.append(&changes.bytes, summaries.clone(), clock_ms);
-        for deletion in summaries.filter_map(|summary| summary.deletion()) {
+        // The open chunk keeps its buffer for the next command.
+        let bytes = match chunk.is_closed {
+            true => Cow::Owned(std::mem::take(&mut chunk.bytes)),
+            false => Cow::Borrowed(&chunk.bytes[..]),
+        };
+        self.log.append(bytes, summaries.clone(), clock_ms);
+        // Ascending keys leave the tree's nodes half full, so every second key is inserted later.
+        let interleaved = summaries.clone().step_by(2).chain(summaries.skip(1).step_by(2));
+        for deletion in interleaved.filter_map(|summary| summary.deletion()) {
             self.add_deletion(deletion);
         }
-        let events = (1..).zip(changes.pending.drain(..));
-        changes.events.extend(events.map(|(position, change)| {
+        events.extend(positions.zip(chunk.pending.drain(..)).map(|(position, change)| {
             let pin = |record| PinnedRecord::new(&change.key, record, &self.log);
             Event {
                 id: EventId::within_revision(revision, position),
@@ -112,10 +142,6 @@ impl History {
                 key: change.key,
             }
         }));
-        changes.bytes.clear();
-        changes.bytes.shrink_to(RETAINED_BYTES);
-        changes.pending.shrink_to(RETAINED_CHANGES);
-        Ok(())
     }
 }
 
@@ -201,6 +227,56 @@ impl PendingChange {
     }
 }
 
+/// Consecutive changes of the command being applied.
+#[derive(Debug, Default)]
+struct ChangeChunk {
+    pending: Vec<PendingChange>,
+    /// The encoded form of `pending`.
+    bytes: Vec<u8>,
+    /// The number and the size of the command's earlier changes.
+    changes_before: u32,
+    bytes_before: u64,
+    is_closed: bool,
+}
+
+impl ChangeChunk {
+    /// Returns the number of the command's changes up to the end of this chunk.
+    fn changes_through(&self) -> u32 {
+        // No command changes this many keys.
+        u32::try_from(self.changes_before as usize + self.pending.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the size of the same changes.
+    fn bytes_through(&self) -> u64 {
+        self.bytes_before + self.bytes.len() as u64
+    }
+
+    /// Returns the changes so far, without spare capacity, and continues after them.
+    fn close(&mut self) -> Self {
+        let next = (self.changes_through(), self.bytes_through());
+        let (pending, bytes) = (self.pending.split_off(0), self.bytes.split_off(0));
+        let closed = Self { pending, bytes, is_closed: true, ..*self };
+        (self.changes_before, self.bytes_before) = next;
+        closed
+    }
+
+    fn clear(&mut self) {
+        (self.changes_before, self.bytes_before) = (0, 0);
+        self.pending.clear();
+        self.pending.shrink_to(RETAINED_CHANGES);
+        self.bytes.clear();
+        self.bytes.shrink_to(RETAINED_BYTES);
+    }
+}
+
+/// Consecutive events of which only the keys were kept. Watchers read them from the value log.
+#[derive(Debug)]
+pub(crate) struct OmittedEvents {
+    /// The position before the first event.
+    pub(crate) after: EventId,
+    pub(crate) keys: Vec<Key>,
+}
+
 /// The changes made while applying commands. Those of the current command are pending, and can be
 /// rolled back until [`History::commit`].
 #[derive(Debug, Default)]
@@ -209,15 +285,17 @@ pub(crate) struct Changes {
     revision: u64,
     /// Whether the current command has changed data. Not all data has a history.
     pub(super) is_modified: bool,
-    pending: Vec<PendingChange>,
-    /// The encoded form of `pending`.
-    bytes: Vec<u8>,
+    /// The changes of the current command. `open` has the last ones.
+    closed: Vec<ChangeChunk>,
+    open: ChangeChunk,
     /// The failure to encode a change or to read a value. A rollback does not clear it.
     pub(super) error: Option<io::Error>,
     /// The stored values that transactions read.
     pub(crate) reads: ValueReads,
     /// The committed changes, for watchers. Every ID is within its revision.
     pub(crate) events: Vec<Event>,
+    /// The committed changes before `events`.
+    pub(crate) omitted_events: Vec<OmittedEvents>,
     /// Number of commands applied so far that were not part of a bulk request.
     pub(crate) ordinary_writes: u64,
 }
@@ -232,8 +310,17 @@ impl Changes {
     /// Discards the changes of the current command.
     pub(super) fn roll_back(&mut self) {
         self.is_modified = false;
-        self.pending.clear();
-        self.bytes.clear();
+        self.closed.clear();
+        self.open.clear();
+    }
+
+    /// Omits the oldest events, but keeps at least [`RETAINED_CHANGES`].
+    fn omit_old_events(&mut self) {
+        while self.events.len() >= 2 * RETAINED_CHANGES {
+            let after = self.events[0].id.before_event();
+            let keys = self.events.drain(..RETAINED_CHANGES).map(|event| event.key).collect();
+            self.omitted_events.push(OmittedEvents { after, keys });
+        }
     }
 
     /// Returns the revision of the current command.
@@ -243,8 +330,10 @@ impl Changes {
 
     /// Returns a stored value if the current command wrote it, so that it is not in `log` yet.
     pub(super) fn pending_value(&self, log: &ValueLog, value: ValueRef) -> Option<&[u8]> {
-        let start = usize::try_from(value.address.checked_sub(log.end())?).ok()?;
-        self.bytes.get(start..start + value.bytes as usize)
+        let offset = value.address.checked_sub(log.end())?;
+        let chunk = self.closed.iter().find(|it| offset < it.bytes_through()).unwrap_or(&self.open);
+        let start = usize::try_from(offset - chunk.bytes_before).ok()?;
+        chunk.bytes.get(start..start + value.bytes as usize)
     }
 
     /// Records that `key` is set to `value`, and returns its new record.
@@ -270,11 +359,11 @@ impl Changes {
         let address = self.encode(log, key, outcome, previous);
         metadata.address = address;
         if let ValueV1::Stored(reference) = &mut form {
-            reference.address = log.end() + self.bytes.len() as u64;
-            self.bytes.extend_from_slice(value);
+            reference.address = log.end() + self.open.bytes_through();
+            self.open.bytes.extend_from_slice(value);
         }
         let record = Record::new(metadata, form);
-        self.pending.push(PendingChange {
+        self.open.pending.push(PendingChange {
             key: key.clone(),
             address,
             outcome: Outcome::Put(record.clone()),
@@ -287,8 +376,11 @@ impl Changes {
     pub(super) fn remove(&mut self, log: &ValueLog, key: Key, previous: Record, removal: Removal) {
         self.is_modified = true;
         if has_history(&key) {
+            if self.open.bytes.len() >= CHUNK_BYTES {
+                self.closed.push(self.open.close());
+            }
             let address = self.encode(log, &key, OutcomeV1::Removed(removal), Some(&previous));
-            self.pending.push(PendingChange {
+            self.open.pending.push(PendingChange {
                 key,
                 address,
                 outcome: Outcome::Removed(removal),
@@ -305,12 +397,11 @@ impl Changes {
         outcome: OutcomeV1<'_>,
         previous: Option<&Record>,
     ) -> u64 {
-        let address = log.end() + self.bytes.len() as u64;
+        let address = log.end() + self.open.bytes_through();
         let change = ChangeV1 {
             key,
             revision: self.revision,
-            // No command changes this many keys.
-            position: u32::try_from(self.pending.len() + 1).unwrap_or(u32::MAX),
+            position: self.open.changes_through().saturating_add(1),
             outcome,
             previous: match previous {
                 None => PreviousV1::Absent,
@@ -321,7 +412,7 @@ impl Changes {
                 Some(record) => PreviousV1::Record(record.into()),
             },
         };
-        if let Err(error) = codec::append_frame(&mut self.bytes, address, &change) {
+        if let Err(error) = codec::append_frame(&mut self.open.bytes, address, &change) {
             self.error = Some(error.into());
         }
         address

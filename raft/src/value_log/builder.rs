@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::codec;
 use crate::value_log::file::{DATA_OFFSET, FileWriter};
 use crate::value_log::index::{Extent, Mark, SegmentIndex};
 use crate::value_log::segment::BLOCK_BYTES;
@@ -65,9 +64,7 @@ impl SegmentBuilder {
     /// Finishes and syncs the file, but not its directory entry.
     pub(super) fn finish(mut self) -> io::Result<Arc<Segment>> {
         self.writer.write(&self.block)?;
-        let mut frame = Vec::new();
-        codec::append_frame(&mut frame, 0, &self.index)?;
-        self.writer.finish(&frame)?;
+        self.writer.finish(&self.index)?;
         let file = self.writer.handle;
         file.is_obsolete.store(false, Ordering::SeqCst);
         self.index.extents.shrink_to_fit();

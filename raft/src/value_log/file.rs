@@ -309,17 +309,28 @@ impl FileWriter {
     }
 
     /// Appends the index and syncs the file, but not its directory entry.
-    pub(super) fn finish(&mut self, index_frame: &[u8]) -> io::Result<()> {
-        self.write(index_frame)?;
+    pub(super) fn finish(&mut self, index: &SegmentIndex) -> io::Result<()> {
+        let index_offset = self.write_index(index)?;
         self.sync()?;
         self.file = None;
         self.handle.descriptor.get_or_init(|| ValueFileV1 {
             number: self.handle.number,
             bytes: self.bytes,
             hash: self.hasher.digest(),
-            index_offset: self.bytes - index_frame.len() as u64,
+            index_offset,
         });
         Ok(())
+    }
+
+    /// Appends `index` in pieces, because it lists every deleted key, and returns its offset. If the
+    /// disk is full, nothing counts as written.
+    fn write_index(&mut self, index: &SegmentIndex) -> io::Result<u64> {
+        let (bytes, synced_bytes, hasher) = (self.bytes, self.synced_bytes, self.hasher.clone());
+        if let Err(error) = codec::write_frame(index, |piece| self.write(piece)) {
+            (self.bytes, self.synced_bytes, self.hasher) = (bytes, synced_bytes, hasher);
+            return Err(error);
+        }
+        Ok(bytes.max(DATA_OFFSET))
     }
 
     fn write_at_end(&mut self, bytes: &[u8]) -> io::Result<()> {

@@ -40,6 +40,7 @@ pub(crate) mod replicas;
 pub(crate) mod segment;
 pub(crate) mod writer;
 
+use std::borrow::Cow;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -208,10 +209,11 @@ impl ValueLog {
         }
     }
 
-    /// Appends the encoded changes of one revision, in memory. `clock_ms` is the cluster clock.
+    /// Appends encoded changes of one revision, in memory. `clock_ms` is the cluster clock.
+    /// Owned `bytes` are not copied.
     pub(crate) fn append<'a>(
         &mut self,
-        bytes: &[u8],
+        bytes: Cow<'_, [u8]>,
         changes: impl Iterator<Item = ChangeSummary<'a>>,
         clock_ms: u64,
     ) {
@@ -223,10 +225,14 @@ impl ValueLog {
             Arc::make_mut(&mut self.segments).push(Arc::new(Segment::new(self.end)));
             self.is_open = true;
         }
+        self.end += bytes.len() as u64;
         if let Some(last) = self.segments.last() {
             last.append(bytes, changes, clock_ms);
         }
-        self.end += bytes.len() as u64;
+    }
+
+    /// Seals the last segment if it is full. Call after the last append of each revision.
+    pub(crate) fn finish_revision(&mut self) {
         if self.end - self.open_segment_start() >= SEGMENT_BYTES {
             self.seal();
         }

@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use crate::codec;
 use crate::value_log::file::{DATA_OFFSET, FileWriter};
 use crate::value_log::index::SegmentIndex;
 use crate::value_log::segment::BLOCK_BYTES;
@@ -53,9 +52,7 @@ impl Segment {
             }
             writer.write(&block)?;
         }
-        let mut frame = Vec::new();
-        codec::append_frame(&mut frame, 0, &index)?;
-        writer.finish(&frame)?;
+        writer.finish(&index)?;
         input.directory.sync()?;
         writer.handle.is_obsolete.store(false, Ordering::SeqCst);
         index.deletions = Vec::new();

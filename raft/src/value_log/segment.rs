@@ -1,5 +1,6 @@
 //! A segment: a range of the value log that is stored in one file.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::ops::Range;
@@ -10,7 +11,6 @@ use std::{fmt, io};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use crate::codec;
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::file::{DATA_OFFSET, FileWriter, ValueFile};
 use crate::value_log::index::{ChangeSummary, Extent, Mark, SegmentIndex, ValueRef};
@@ -22,7 +22,8 @@ pub(super) const BLOCK_BYTES: usize = if cfg!(test) { 8 << 10 } else { 1 << 20 }
 /// memory to its file, and any number of readers read from either place.
 pub(crate) struct Segment {
     start: u64,
-    /// Never held during I/O. No code that can panic runs between two related updates.
+    /// Held during I/O only to write the index, when nothing else can change. No code that can panic
+    /// runs between two related updates.
     contents: RwLock<Contents>,
     /// Held while the file is written. `None` before the first write and after the last.
     writer: Mutex<Option<FileWriter>>,
@@ -31,7 +32,7 @@ pub(crate) struct Segment {
 }
 
 /// The addresses below `written` are in the file. They are followed by `blocks`, then `open_block`.
-/// No revision straddles these boundaries.
+/// No change, with its value, straddles these boundaries.
 #[derive(Default)]
 struct Contents {
     index: SegmentIndex,
@@ -190,18 +191,28 @@ impl Segment {
 
     pub(super) fn append<'a>(
         &self,
-        bytes: &[u8],
+        bytes: Cow<'_, [u8]>,
         changes: impl Iterator<Item = ChangeSummary<'a>>,
         clock_ms: u64,
     ) {
         let mut contents = self.contents.write();
         assert!(!contents.is_sealed, "a sealed segment must not change");
-        if contents.open_block.len() + bytes.len() > contents.open_block.capacity() {
-            contents.close_block();
-            contents.open_block.reserve(bytes.len().max(BLOCK_BYTES));
-        }
-        contents.open_block.extend_from_slice(bytes);
         contents.index.end += bytes.len() as u64;
+        match bytes {
+            Cow::Owned(block) => {
+                // A short block must not keep the memory of a full one.
+                contents.open_block.shrink_to_fit();
+                contents.close_block();
+                contents.blocks.push_back(block.into());
+            }
+            Cow::Borrowed(bytes) => {
+                if contents.open_block.len() + bytes.len() > contents.open_block.capacity() {
+                    contents.close_block();
+                    contents.open_block.reserve(bytes.len().max(BLOCK_BYTES));
+                }
+                contents.open_block.extend_from_slice(bytes);
+            }
+        }
         changes.for_each(|change| contents.index.add(&change, clock_ms));
     }
 
@@ -254,9 +265,7 @@ impl Segment {
             contents.written += block.len() as u64;
         }
         if is_sealed {
-            let mut frame = Vec::new();
-            codec::append_frame(&mut frame, 0, &self.contents.read().index)?;
-            writer.finish(&frame)?;
+            writer.finish(&self.contents.read().index)?;
             self.contents.write().index.deletions = Vec::new();
             *slot = None;
         }
@@ -264,7 +273,7 @@ impl Segment {
     }
 
     /// Replaces the contents of `buffer` with up to `bytes_max` unverified bytes from `address` on.
-    /// Never stops within the revision that `address` belongs to, unless at `bytes_max`.
+    /// Never stops within the change that `address` belongs to, unless at `bytes_max`.
     pub(super) fn read(
         &self,
         address: u64,

@@ -550,7 +550,8 @@ async fn values_stay_readable_while_they_are_written_in_the_background() {
 async fn writer_waits_for_the_disk_when_its_buffer_is_full() {
     for is_broken in [false, true] {
         let (mut log, disk) = (ValueLog::default(), Disk::new());
-        log.append(&vec![0; (64 << 20) + 1], std::iter::empty(), 0);
+        log.append(vec![0; (64 << 20) + 1].into(), std::iter::empty(), 0);
+        log.finish_revision();
         if is_broken {
             fs::create_dir(disk.directory.path(1)).unwrap();
         }

@@ -35,6 +35,7 @@ use crate::mvcc::changes::{EventBatch, EventCursor, is_watched};
 use crate::mvcc::prefix_index::PrefixIndex;
 use crate::state::contents::State;
 use crate::state::event::{Event, EventId};
+use crate::state::history::Changes;
 use crate::threads::blocking::BlockingPool;
 use crate::value_log::ValueLog;
 
@@ -197,9 +198,10 @@ impl Watches {
         self.registry.lock()
     }
 
-    /// Records and drains the `events` that led to `state`. Call this only once every view includes
+    /// Records and drains the events that led to `state`. Call this only once every view includes
     /// them, because a watcher must not receive a change that it cannot read.
-    pub(crate) fn record(&self, state: &State, events: &mut Vec<Event>) -> Wakeups {
+    pub(crate) fn record(&self, state: &State, changes: &mut Changes) -> Wakeups {
+        let Changes { events, omitted_events, .. } = changes;
         let registry = &mut *self.lock();
         // An import compacts its own changes, so the watchers find that they have fallen behind.
         let has_import = state.history.imported_revision > registry.revision;
@@ -207,7 +209,17 @@ impl Watches {
         registry.advance_to(state);
         if has_import || registry.watchers.is_empty() {
             events.clear();
+            omitted_events.clear();
             registry.clear_recent();
+        }
+        for omitted in omitted_events.drain(..) {
+            registry.recent.clear();
+            registry.recent_after = events[0].id.before_event();
+            for key in &omitted.keys {
+                registry.waiting.take_matching(key, |watcher| {
+                    wakeups.add(&mut registry.watchers, watcher, omitted.after);
+                });
+            }
         }
         for event in events.drain(..) {
             debug_assert!(event.id > registry.recent_after, "events must be in order");

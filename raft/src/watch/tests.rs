@@ -12,7 +12,7 @@ use crate::command::op::Op;
 use crate::state::event::Change;
 use crate::state::locks::lock_prefix;
 use crate::state::tests::disk::{Disk, has_suspect_file, overwrite};
-use crate::state::tests::{events_of, txn_of, txn_put};
+use crate::state::tests::{changes_of, events_of, plain, txn_of, txn_put};
 use crate::testing::seed::seed;
 use crate::watch::watcher::{WatchOutcome, Watcher};
 
@@ -30,9 +30,10 @@ impl Node {
     }
 
     fn apply(&mut self, op: &Op) {
-        let mut events = events_of(&mut self.state, op);
-        self.watches.record(&self.state, &mut events).wake();
-        assert!(events.is_empty());
+        let mut changes = changes_of(&mut self.state, &plain(op)).unwrap();
+        assert!(changes.events.len() < 20_000, "the events of a command must be bounded");
+        self.watches.record(&self.state, &mut changes).wake();
+        assert!(changes.events.is_empty() && changes.omitted_events.is_empty());
     }
 
     /// Returns a transaction that sets `keys` to the value of the next revision.
@@ -449,19 +450,19 @@ async fn watchers_see_no_gaps() {
             (node.state.compacted_revision(), None, None);
         match rng.random_range(0..200) {
             action @ 0..80 => {
-                let mut events = Vec::new();
+                let mut changes = Changes::default();
                 for _ in 0..rng.random_range(1..4) {
                     let count = if rng.random_ratio(1, 60) { 80 } else { rng.random_range(0..4) };
                     let all_keys = ["a", "aa", "ab", "b", "ba", "bb", "c"];
                     let keys: Vec<_> = (0..count).map(|_| *all_keys.choose(rng).unwrap()).collect();
-                    events.extend(node.write_unrecorded(&keys));
+                    changes.events.extend(node.write_unrecorded(&keys));
                     for (range, expected) in ranges.iter().zip(&mut expected) {
                         expected.extend(expected_events(range, node.state.revision(), &keys));
                     }
                 }
                 match action {
                     0..2 => node.watches.restart(&node.state).wake(),
-                    _ => node.watches.record(&node.state, &mut events).wake(),
+                    _ => node.watches.record(&node.state, &mut changes).wake(),
                 }
             }
             80..82 => node.compact(rng.random_range(compacted..=node.state.revision())),
@@ -508,4 +509,26 @@ async fn watchers_see_no_gaps() {
     }
     drop(readers);
     node.assert_no_watchers();
+}
+
+#[tokio::test]
+async fn large_delete_keeps_few_events_and_wakes_exactly_its_watchers() {
+    let mut node = Node::new();
+    for number in 0..30_000 {
+        node.apply(&Op::put(format!("k/{number:05}"), ""));
+    }
+    let mut readers = Vec::new();
+    for key in ["k/00000", "k/12345", "k/29999"] {
+        readers.push((key, node.waiting_reader(key).await));
+    }
+    let (mut all, unrelated) = (node.waiting_reader("k/").await, node.waiting_reader("k/1x").await);
+    node.apply(&Op::DeletePrefix { prefix: "k/".into() });
+    assert_eq!(unrelated.take_wakeups(), 0);
+    for (key, mut reader) in readers {
+        assert_eq!(reader.take_wakeups(), 1);
+        assert_eq!(reader.next_events().await, [format!("30001 {key}")]);
+    }
+    assert_eq!(all.read(1000).await, None);
+    assert_eq!(all.received.len(), 30_000);
+    assert_eq!(node.state.history.deletions.len(), 30_000);
 }

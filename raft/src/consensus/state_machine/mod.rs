@@ -532,7 +532,7 @@ impl StateMachine {
             self.metrics.observe(&state);
             // Record events after publishing, so that a watcher that receives an event finds the
             // change in every view.
-            let wakeups = self.watches.record(&state, &mut self.changes.events);
+            let wakeups = self.watches.record(&state, &mut self.changes);
             (state.history.log.unfinished_tail(), wakeups)
         };
         for (responder, outcomes, deferred) in replies {

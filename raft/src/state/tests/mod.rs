@@ -82,10 +82,15 @@ pub(crate) fn idempotent(op: &Op, key: &str, window_ms: u64) -> Command {
 
 /// Applies `command` at the next log index and returns its events.
 pub(crate) fn try_apply(state: &mut State, command: &Command) -> io::Result<Vec<Event>> {
+    changes_of(state, command).map(|changes| changes.events)
+}
+
+/// Applies `command` at the next log index and returns its changes.
+pub(crate) fn changes_of(state: &mut State, command: &Command) -> io::Result<Changes> {
     let log_id = LogId::new_term_index(1, state.applied_index() + 1);
     let mut changes = Changes::default();
     state.apply_command(log_id, command, &mut changes)?;
-    Ok(changes.events)
+    Ok(changes)
 }
 
 /// Applies `op` at the next log index and returns its events.
