@@ -56,6 +56,8 @@ use crate::types::write_outcome::CommittedWrite;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for an entry to commit if it can. It is shorter than an election timeout.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(200);
+/// Timeout for `elect`.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for all nodes to learn of a new leader.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
@@ -94,7 +96,11 @@ impl Script {
     }
 
     fn elect(&mut self) -> ScriptResult<()> {
+        let deadline = self.sim.elapsed() + ELECTION_TIMEOUT;
         loop {
+            if self.sim.elapsed() > deadline {
+                return Err(format!("no leader was elected within {ELECTION_TIMEOUT:?}").into());
+            }
             self.wait(Duration::from_millis(10))?;
             let stores = self.world.stores.borrow();
             let states = stores
