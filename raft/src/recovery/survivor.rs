@@ -108,8 +108,9 @@ impl SurvivingNode {
         let mut state = State::from_checkpointed(&view);
         let end = log_state.last_log_id.map_or(0, |id| id.index + 1);
         let mut replay = Replay::default();
-        while state.applied_index() + 1 < end {
-            let start = state.applied_index() + 1;
+        while let start = state.last_applied.map_or(0, |id| id.index + 1)
+            && start < end
+        {
             let entries = log.read_piece(start, end);
             for entry in entries.map_err(OpenError::Storage)? {
                 replay.apply(&mut state, entry).map_err(OpenError::Corrupt)?;

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::codec::{self, FRAME_HEADER_BYTES};
 use crate::command::key::Key;
@@ -29,7 +30,7 @@ use crate::storage::disk::data_dir::SPARE_DIR;
 use crate::storage::disk::files::{RemoveOnDrop, sync_directory};
 use crate::storage::log::LogStore;
 use crate::sys::remove_if_exists;
-use crate::types::raft::Payload;
+use crate::types::raft::{Entry, Payload};
 use crate::value_log::directory::file_name;
 use crate::value_log::index::salvage_locations;
 use crate::value_log::{ValueRef, parse_file_number};
@@ -64,6 +65,9 @@ impl SpareFiles {
 
     /// Durably saves the values that `received` cannot read and that `log` has.
     pub(crate) fn save_from_log(&self, log: &LogStore, received: &State) -> io::Result<()> {
+        // A snapshot and a repair of the log must not share the temporary file.
+        static SAVING: Mutex<()> = Mutex::new(());
+        let _guard = SAVING.lock();
         let (temp_file, mut output) = (RemoveOnDrop::new(self.dir.with_extension("new")), None);
         for_each_logged_value(log, |key, value| {
             let record = received.pin(key).filter(|record| {
@@ -125,6 +129,26 @@ fn for_each_logged_value(
     log: &LogStore,
     mut visit: impl FnMut(&Key, &[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
+    let mut visit_entry = |entry: Entry| {
+        let Payload::Normal(batch) = entry.payload else { return Ok(()) };
+        for command in batch.commands() {
+            match command.decode()?.op {
+                Op::Put { key, value, .. } => visit(&key, &value),
+                Op::Import { puts, .. } => {
+                    puts.iter().try_for_each(|put| visit(&put.key, &put.value))
+                }
+                Op::Txn(txn) => txn.all_ops().into_iter().try_for_each(|op| match op {
+                    TxnOp::Put { key, value, .. } | TxnOp::Set { key, value: Some(value), .. } => {
+                        visit(key, value)
+                    }
+                    _ => Ok(()),
+                }),
+                _ => Ok(()),
+            }?;
+        }
+        io::Result::Ok(())
+    };
+    log.for_each_damaged_segment_entry(&mut visit_entry)?;
     let mut index = log.last_purged_log_id().map_or(0, |id| id.index + 1);
     let end = log.last_log_id().map_or(0, |id| id.index + 1);
     while index < end {
@@ -135,23 +159,7 @@ fn for_each_logged_value(
             Vec::new()
         });
         index = entries.last().map_or(index, |entry| entry.log_id.index) + 1;
-        for entry in entries {
-            let Payload::Normal(batch) = entry.payload else { continue };
-            for command in batch.commands() {
-                match command.decode()?.op {
-                    Op::Put { key, value, .. } => visit(&key, &value),
-                    Op::Import { puts, .. } => {
-                        puts.iter().try_for_each(|put| visit(&put.key, &put.value))
-                    }
-                    Op::Txn(txn) => txn.all_ops().into_iter().try_for_each(|op| match op {
-                        TxnOp::Put { key, value, .. }
-                        | TxnOp::Set { key, value: Some(value), .. } => visit(key, value),
-                        _ => Ok(()),
-                    }),
-                    _ => Ok(()),
-                }?;
-            }
-        }
+        entries.into_iter().try_for_each(&mut visit_entry)?;
     }
     Ok(())
 }

@@ -74,9 +74,9 @@ pub enum OpenError {
     Corrupt(std::io::Error),
     /// The log lacks entries, and there is no other member to supply them.
     #[error(
-        "data_dir {path}: {lost}, and no other member is known. Restore a backup, or run `hearth \
-         cluster recover --omit-damaged` to continue without those entries. If the cluster has \
-         other members, start it once with --rejoin"
+        "data_dir {path}: {lost}, and no other member is known. If the cluster has other members, \
+         start them first. Otherwise, restore a backup, or run `hearth cluster recover \
+         --omit-damaged` to continue without those entries"
     )]
     LostEntries {
         /// The data directory.

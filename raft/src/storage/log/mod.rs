@@ -61,7 +61,7 @@ mod metadata;
 pub(crate) mod metrics;
 mod records;
 mod recovery;
-mod salvage;
+pub(crate) mod salvage;
 mod scrub;
 mod segment;
 mod segment_marker;
@@ -226,7 +226,7 @@ impl LogStore {
         segment::sync_all(dir)?;
         let segment = recovered.newest_segment.clone();
         // The marker may still point to the previous segment, and its offset is stale.
-        SegmentMarker { segment: segment.number, durable_end: segment.end }.write(&marker_path)?;
+        SegmentMarker::new(segment.number, segment.end).write(&marker_path)?;
 
         let buckets =
             prometheus::exponential_buckets(0.000_05, 2.0, 18).map_err(io::Error::other)?;
@@ -264,13 +264,12 @@ impl LogStore {
         })
     }
 
-    /// Rewrites a damaged log so that it can be opened. `checkpoint` is the last entry of the node's
-    /// checkpoint, if known. Check [`LogStore::lost_entries`] afterwards.
+    /// Rewrites a damaged log so that it can be opened. Check [`LogStore::lost_entries`] afterwards.
     ///
     /// # Errors
     /// Returns `InvalidData` if the vote is lost or a newer version wrote the log, or any file
     /// system error.
-    pub(crate) fn salvage(dir: &Path, checkpoint: Option<LogIdV1>) -> io::Result<()> {
+    pub(crate) fn salvage(dir: &Path, checkpoint: salvage::CheckpointEnd) -> io::Result<()> {
         std::fs::create_dir_all(dir)?;
         dir.parent().map_or(Ok(()), sync_directory)?;
         let _lock = lock_dir(dir)?;

@@ -24,14 +24,24 @@ use crate::storage::log::recovery::{self, ExpectedFrame};
 use crate::storage::log::segment::{self, PREAMBLE_BYTES, Preamble, Segment, write_exact};
 use crate::storage::log::segment_marker::{self, SegmentMarker};
 use crate::storage::log::state::FRAME_BYTES_MAX;
+use crate::sys::is_disk_full_error;
 use crate::types::id_codec::{LogIdV1, VoteV1};
+use crate::types::raft::Entry;
 
-/// Rewrites the log in `dir`. `checkpoint` is the last entry of the node's checkpoint, if known.
+/// The last entry of the node's checkpoint.
+#[derive(Clone, Copy)]
+pub(crate) enum CheckpointEnd {
+    At(Option<LogIdV1>),
+    /// The node has to fetch a checkpoint, which can include any committed entry.
+    Unreadable,
+}
+
+/// Rewrites the log in `dir`.
 ///
 /// # Errors
 /// Returns `InvalidData`, and changes nothing, if the vote is lost or a newer version wrote the
 /// log. Also returns any file system error.
-pub(super) fn rewrite(dir: &Path, checkpoint: Option<LogIdV1>) -> io::Result<()> {
+pub(super) fn rewrite(dir: &Path, checkpoint: CheckpointEnd) -> io::Result<()> {
     let stored = LogMetadataV1::read(dir)?;
     let mut metadata = stored.clone().unwrap_or_default();
     let marker_path = segment_marker::path(dir);
@@ -45,15 +55,20 @@ pub(super) fn rewrite(dir: &Path, checkpoint: Option<LogIdV1>) -> io::Result<()>
         return Err(invalid_data("no intact copy of the vote is left"));
     }
 
-    let (purged, kept) = scan.entries_around(checkpoint.max(scan.hard_state.purged));
+    let base = scan.hard_state.purged.max(match checkpoint {
+        CheckpointEnd::At(id) => id,
+        CheckpointEnd::Unreadable => scan.hard_state.committed,
+    });
+    let (purged, mut kept) = scan.entries_around(base);
     let last = kept.last().map(|entry| entry.id).or(purged);
     let mut vote = scan.hard_state.vote;
     if metadata.vote > vote {
         vote = metadata.vote;
     }
     let term = vote.map_or(0, |vote| vote.term);
-    // After a downgrade, the marker has advanced without the metadata.
-    let acknowledged = if metadata.is_exact() && metadata.end == durable_end {
+    // After a downgrade, the marker or the log has advanced without the metadata.
+    let is_current = marked_end < Some(metadata.end) && scan.end <= metadata.end;
+    let acknowledged = if metadata.is_exact() && is_current {
         metadata.last
     } else if scan.last.is_some() {
         scan.last
@@ -79,11 +94,41 @@ pub(super) fn rewrite(dir: &Path, checkpoint: Option<LogIdV1>) -> io::Result<()>
     let number = newest.max(durable_end.segment) + 2;
     let copy = RemoveOnDrop::new(dir.join("salvaged.new"));
     let prior = PriorStateV1 { vote, committed, purged, last: purged };
-    let end = scan.write_segment(copy.path(), number, &prior, &kept)?;
+    let end = match scan.write_segment(copy.path(), number, &prior, &kept) {
+        Err(error) if is_disk_full_error(&error) => {
+            kept.retain(|entry| Some(entry.id) > base);
+            let prior = PriorStateV1 { purged: base, last: base, ..prior };
+            scan.write_segment(copy.path(), number, &prior, &kept)?
+        }
+        written => written?,
+    };
     MetadataFiles::store(dir, metadata)?;
     fs::rename(copy.path(), segment::path(dir, number))?;
     sync_directory(dir)?;
-    SegmentMarker { segment: number, durable_end: end }.write(&marker_path)
+    SegmentMarker::new(number, end).write(&marker_path)
+}
+
+/// Calls `visit` with the intact entries of the segments in `dir` that precede segment `first`.
+pub(super) fn for_each_entry_before(
+    dir: &Path,
+    first: u32,
+    mut visit: impl FnMut(Entry) -> io::Result<()>,
+) -> io::Result<()> {
+    for (number, path) in segment::list_files(dir)?.range(..first) {
+        let segment = match Segment::open(*number, path.clone()) {
+            // A purge has deleted it in the meantime.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            opened => opened?,
+        };
+        let (mut scan, metadata) = (Scan::default(), LogMetadataV1::read(dir)?.unwrap_or_default());
+        scan.read_segment(&segment, metadata.salt(*number), metadata.end)?;
+        for entry in scan.entries.values() {
+            if let (Record::Entry(entry), _) = records::read(&entry.read_record(&segment)?)? {
+                visit(entry)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// An entry whose record is intact.
@@ -94,6 +139,19 @@ struct IntactEntry {
     previous: Option<LogIdV1>,
     position: Position,
     len: u32,
+}
+
+impl IntactEntry {
+    fn read_record(&self, segment: &Segment) -> io::Result<Vec<u8>> {
+        let start = self.position.offset;
+        let len = frame::end_offset(start, u64::from(self.len)) - start;
+        let mut record = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+        // A shortened file may lack trailing zeros of the record.
+        segment.file.read_at(&mut record, start)?;
+        frame::remove_tags_unchecked(start, &mut record);
+        records::verify(&record)?;
+        Ok(record)
+    }
 }
 
 /// A replay of the intact records. A *gap* is a damaged range. It may hide a truncation, so entries
@@ -144,7 +202,8 @@ impl Scan {
         recorded_salt: u32,
         durable_end: Position,
     ) -> io::Result<()> {
-        let bytes = fs::read(&*segment.path)?;
+        let mut bytes = vec![0; usize::try_from(segment.file_len).map_err(io::Error::other)?];
+        segment.file.read_exact_at(&mut bytes, 0)?;
         if bytes.first_chunk().is_some_and(Preamble::has_other_format) {
             return Err(segment.corruption_error(0, "a newer Hearth wrote it"));
         }
@@ -286,19 +345,12 @@ impl Scan {
             frame_number += 1;
             write_exact(&file, &frame.bytes, frame.offset)
         };
-        for IntactEntry { position, len, .. } in kept {
+        for entry in kept {
             if frame.bytes.len() >= FRAME_BYTES_MAX {
                 write(&mut frame)?;
                 frame = Frame::new(frame::align_up(frame.end()), &[], frame.bytes);
             }
-            let end = frame::end_offset(position.offset, u64::from(*len));
-            let mut record =
-                vec![0; usize::try_from(end - position.offset).map_err(io::Error::other)?];
-            // A shortened file may lack trailing zeros of the record.
-            self.segments[&position.segment].file.read_at(&mut record, position.offset)?;
-            frame::remove_tags_unchecked(position.offset, &mut record);
-            records::verify(&record)?;
-            frame.append(&record);
+            frame.append(&entry.read_record(&self.segments[&entry.position.segment])?);
         }
         write(&mut frame)?;
         file.sync_all()?;

@@ -4,8 +4,9 @@ use std::io;
 
 use crate::storage::log::segment::{self, Segment};
 use crate::storage::log::segment_marker::{self, SegmentMarker};
-use crate::storage::log::{LogStore, recovery};
+use crate::storage::log::{LogStore, recovery, salvage};
 use crate::sys::{is_media_error, remove_if_exists};
+use crate::types::raft::Entry;
 
 impl LogStore {
     /// Verifies the segments and their marker, and calls `pause` after each segment. Returns a
@@ -57,15 +58,37 @@ impl LogStore {
         self.shared.damage_found.notified().await;
     }
 
-    /// Removes the segments that precede the log, which a salvage has kept. Blocks on disk I/O.
+    /// Calls `visit` with the intact entries of the damaged segments, which precede the log because a
+    /// salvage has kept them. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns any file system error.
-    pub(crate) fn remove_damaged_segments(&self) -> io::Result<()> {
+    /// Returns any error of `visit` or of the file system.
+    pub(crate) fn for_each_damaged_segment_entry(
+        &self,
+        visit: impl FnMut(Entry) -> io::Result<()>,
+    ) -> io::Result<()> {
+        salvage::for_each_entry_before(&self.shared.dir, self.first_segment_number(), visit)
+    }
+
+    /// If there are damaged segments, calls `save_values` and then removes them. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns any error of `save_values` or of the file system.
+    pub(crate) fn remove_damaged_segments(
+        &self,
+        save_values: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
         assert_eq!(self.lost_entries(), None, "the segments may hold the last copy of an entry");
-        let first = self.shared.lock().segments.front().map_or(0, |segment| segment.number);
-        let files = segment::list_files(&self.shared.dir)?;
-        files.range(..first).try_for_each(|(_, path)| remove_if_exists(path))
+        let mut files = segment::list_files(&self.shared.dir)?;
+        files.split_off(&self.first_segment_number());
+        if !files.is_empty() {
+            save_values()?;
+        }
+        files.values().try_for_each(|path| remove_if_exists(path))
+    }
+
+    fn first_segment_number(&self) -> u32 {
+        self.shared.lock().segments.front().map_or(0, |segment| segment.number)
     }
 
     /// Continues the log in a new segment and rewrites the marker. Once the log is purged up to the

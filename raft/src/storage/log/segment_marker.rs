@@ -20,6 +20,12 @@ pub(super) struct SegmentMarker {
 }
 
 impl SegmentMarker {
+    /// Marks the frame that ends at `end` as durable. Release 0.3.0 stores `end` itself, so a marker
+    /// that reaches the end in the metadata shows that it has opened the log since.
+    pub(super) fn new(segment: u32, end: u64) -> Self {
+        Self { segment, durable_end: end - 1 }
+    }
+
     pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
         let Some([segment, durable_end]) = marker::read(path, MAGIC)? else {
             return Ok(None);

@@ -158,7 +158,7 @@ impl Writer {
         // The directory entry must be durable before anything refers to the new segment.
         sync_directory(&self.dir)?;
         self.append_with_metadata(group, shared)?;
-        let marker = SegmentMarker { segment: group.segment, durable_end: group.frame.end() };
+        let marker = SegmentMarker::new(group.segment, group.frame.end());
         shared.metadata.sync_with(|| {
             self.retry_while_disk_full(shared, |writer| marker.write(&writer.marker_path))
         })?;

@@ -1,13 +1,17 @@
 //! Keeps the log's metadata durable, and follows the refill of a log that has
 //! [lost entries](crate::LostEntries).
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
+use crate::consensus::state_machine::StateHandle;
 use crate::storage::log::LogStore;
+use crate::storage::spare::SpareFiles;
+use crate::store::background::log_regression::allow_downgrade;
 use crate::threads::blocking::blocking;
 
 /// Interval between syncs of the metadata, and so its maximum age after a power loss.
@@ -28,7 +32,12 @@ pub(crate) async fn sync_metadata(log: LogStore) {
 }
 
 /// Waits until the log is complete, then lets the node campaign and deletes the damaged segments.
-pub(crate) async fn await_refill(log: LogStore, elections: Arc<ElectionGate>) {
+pub(crate) async fn await_refill(
+    log: LogStore,
+    elections: Arc<ElectionGate>,
+    state: StateHandle,
+    data_dir: PathBuf,
+) {
     let mut last_message: Option<Instant> = None;
     while let Some(lost) = log.lost_entries() {
         if last_message.is_none_or(|at| at.elapsed() >= WAIT_LOG_INTERVAL) {
@@ -36,7 +45,7 @@ pub(crate) async fn await_refill(log: LogStore, elections: Arc<ElectionGate>) {
             tracing::error!(
                 "{lost}; waiting for a leader that has them. Start and connect all other members. \
                  If they still elect no leader, run `hearth cluster recover` on the node with the \
-                 longest log, or restore a backup"
+                 most recent log, or restore a backup"
             );
         }
         sleep(REFILL_CHECK_INTERVAL).await;
@@ -45,8 +54,13 @@ pub(crate) async fn await_refill(log: LogStore, elections: Arc<ElectionGate>) {
     if last_message.is_some() {
         tracing::info!("the leader has refilled the damaged log");
     }
-    let removed = blocking(move || log.remove_damaged_segments()).await;
-    if let Err(error) = removed.map_err(std::io::Error::other).flatten() {
+    let removed = blocking(move || {
+        allow_downgrade(&data_dir)?;
+        log.remove_damaged_segments(|| {
+            SpareFiles::new(&data_dir).save_from_log(&log, &state.view())
+        })
+    });
+    if let Err(error) = removed.await.map_err(std::io::Error::other).flatten() {
         tracing::warn!(%error, "failed to remove the damaged log segments");
     }
 }

@@ -25,12 +25,34 @@ const MAGIC: &[u8; 8] = b"HEARTHL\x01";
 /// # Errors
 /// Returns [`OpenError::Corrupt`] if the marker exists, or an error if it cannot be read.
 pub(crate) fn check_marker(data_dir: &Path) -> Result<(), OpenError> {
+    if is_downgrade_guard(data_dir) {
+        return Ok(());
+    }
     match marker::read::<1>(&data_dir.join(LOG_REGRESSION_FILE), MAGIC)
         .map_err(marker_read_error)?
     {
         Some([member_id]) => Err(regression_error(data_dir, member_id)),
         None => Ok(()),
     }
+}
+
+/// Keeps release 0.3.0, which would vote without the lost entries, from using a salvaged log. It
+/// refuses to start if the marker is empty. Blocks on disk I/O.
+pub(crate) fn forbid_downgrade(data_dir: &Path) -> io::Result<()> {
+    let path = data_dir.join(LOG_REGRESSION_FILE);
+    if path.try_exists()? { Ok(()) } else { marker::write_atomically(&path, &[]) }
+}
+
+/// Reverts [`forbid_downgrade`]. Blocks on disk I/O.
+pub(crate) fn allow_downgrade(data_dir: &Path) -> io::Result<()> {
+    if is_downgrade_guard(data_dir) {
+        std::fs::remove_file(data_dir.join(LOG_REGRESSION_FILE))?;
+    }
+    Ok(())
+}
+
+fn is_downgrade_guard(data_dir: &Path) -> bool {
+    data_dir.join(LOG_REGRESSION_FILE).metadata().is_ok_and(|file| file.len() == 0)
 }
 
 /// Waits until another member reports a log regression on this node, then writes the marker to
@@ -67,8 +89,10 @@ mod tests {
     #[test]
     fn marker_prevents_startup() {
         let dir = tempfile::tempdir().unwrap();
+        forbid_downgrade(dir.path()).unwrap();
         check_marker(dir.path()).unwrap();
         marker::write(&dir.path().join(LOG_REGRESSION_FILE), MAGIC, [3]).unwrap();
+        forbid_downgrade(dir.path()).and_then(|()| allow_downgrade(dir.path())).unwrap();
         let message = check_marker(dir.path()).unwrap_err().to_string();
         assert!(message.contains("member with ID 3") && message.contains("--rejoin"), "{message}");
     }

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::consensus::state_machine::Raft;
-use crate::storage::log::LogStore;
-use crate::store::background::file_scrub;
+use crate::store::background::file_scrub::FileScrubber;
 use crate::store::background::history::GarbageCollector;
 use crate::store::background::repair::live_values;
 use crate::threads::background;
@@ -23,8 +21,7 @@ pub(super) const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(600);
 /// Zero disables the scrub.
 pub(crate) async fn run(
     collector: Arc<GarbageCollector>,
-    raft: Raft,
-    log: LogStore,
+    files: FileScrubber,
     interval: Duration,
     request: Arc<Notify>,
 ) {
@@ -35,9 +32,7 @@ pub(crate) async fn run(
     loop {
         drop(tokio::time::timeout(pause, request.notified()).await);
         pause = interval;
-        if let Err(error) = file_scrub::scrub(&raft, &log, &collector.checkpoints).await {
-            tracing::warn!(%error, "failed to verify the checkpoint and the log");
-        }
+        files.scrub().await;
         // Weak handles let garbage collection delete files during a long pass.
         let segments: Vec<_> = collector.state.with_state(|state| {
             let segments = state.history.log.segments().iter();

@@ -12,7 +12,9 @@ use crate::state::contents::{State, View};
 use crate::storage::checkpoint::{Checkpoints, load, verify};
 use crate::storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_DIR};
 use crate::storage::disk::files::corrupt_file_error;
+use crate::storage::log::salvage::CheckpointEnd;
 use crate::storage::log::{LogOptions, LogStore};
+use crate::store::background::log_regression::forbid_downgrade;
 use crate::store::errors::OpenError;
 use crate::threads;
 use crate::types::raft::{LogId, StoredMembership};
@@ -73,7 +75,7 @@ pub(super) async fn load_log(
     registry: &Registry,
 ) -> Result<(LogStore, bool), OpenError> {
     let (log_dir, state_dir) = (data_dir.join(LOG_DIR), data_dir.join(STATE_DIR));
-    let registry = registry.clone();
+    let (data_dir, registry) = (data_dir.to_owned(), registry.clone());
     run_blocking(move || {
         let damage = match open_log(&log_dir, &registry) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
@@ -81,9 +83,10 @@ pub(super) async fn load_log(
         };
         tracing::error!(error = %damage, "the log is corrupt; salvaging its intact entries");
         let checkpoint = match verify::stored_log_id(&state_dir) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
-            stored => stored?,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => CheckpointEnd::Unreadable,
+            stored => CheckpointEnd::At(stored?),
         };
+        forbid_downgrade(&data_dir)?;
         LogStore::salvage(&log_dir, checkpoint).map_err(|error| {
             io::Error::new(error.kind(), format!("{damage}; cannot salvage the log: {error}"))
         })?;

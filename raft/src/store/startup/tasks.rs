@@ -238,12 +238,20 @@ impl Store {
             Arc::clone(&self.router.peers),
         ));
         self.spawn(log_recovery::sync_metadata(self.log.clone()));
-        self.spawn(log_recovery::await_refill(self.log.clone(), Arc::clone(&context.elections)));
-        self.spawn(file_scrub::scrub_after_failed_reads(
-            self.raft.clone(),
+        self.spawn(log_recovery::await_refill(
             self.log.clone(),
-            Arc::clone(&self.checkpoints),
+            Arc::clone(&context.elections),
+            self.state.clone(),
+            self.options.data_dir.clone(),
         ));
+        let files = file_scrub::FileScrubber {
+            raft: self.raft.clone(),
+            log: self.log.clone(),
+            state: self.state.clone(),
+            checkpoints: Arc::clone(&self.checkpoints),
+            spares: SpareFiles::new(&self.options.data_dir),
+        };
+        self.spawn(files.clone().scrub_after_failed_reads());
         let scrub_request = Arc::new(Notify::new());
         let repairer = Arc::new(Repairer {
             collector: Arc::clone(&collector),
@@ -256,13 +264,7 @@ impl Store {
             caught_up: context.caught_up.subscribe(),
         });
         self.spawn(repairer.run(context.failure.clone()));
-        self.spawn(scrub::run(
-            collector,
-            self.raft.clone(),
-            self.log.clone(),
-            self.options.scrub_interval,
-            scrub_request,
-        ));
+        self.spawn(scrub::run(collector, files, self.options.scrub_interval, scrub_request));
     }
 
     /// Reports when Raft has failed, and when the node has caught up.

@@ -299,7 +299,7 @@ async fn reappearing_purged_segment_is_removed_again() {
         }
         let mut log = open_log(copy.path(), &options).unwrap();
         assert_eq!(read_all(&mut log).await, entries(51..61, 1000));
-        log.remove_damaged_segments().unwrap();
+        log.remove_damaged_segments(|| Ok(())).unwrap();
         assert_eq!(
             wal_files(copy.path()).len(),
             remaining.len() + if is_kept { restored.len() } else { 0 }

@@ -1,6 +1,7 @@
 //! Tests that a salvaged log keeps its vote, and either keeps every entry or reports it as lost.
 
 use super::*;
+use crate::storage::log::salvage::CheckpointEnd;
 
 const VOTE: VoteV1 = VoteV1 { term: 2, node_id: 3, committed: true };
 const LAST: LogIdV1 = LogIdV1 { term: 2, index: 15 };
@@ -32,7 +33,7 @@ fn copy_with_metadata(dir: &TempDir) -> TempDir {
 fn open_or_salvage(dir: &TempDir, checkpoint: Option<LogIdV1>) -> io::Result<LogStore> {
     let dir = dir.path().join("log");
     let open = || LogStore::open(&dir, &LogOptions::default(), &Registry::new());
-    open().or_else(|_| LogStore::salvage(&dir, checkpoint).and_then(|()| open()))
+    open().or_else(|_| LogStore::salvage(&dir, CheckpointEnd::At(checkpoint)).and_then(|()| open()))
 }
 
 /// Flips a bit in the record that writes `key`, in the newest segment that has it.
@@ -117,7 +118,7 @@ async fn loss_and_damaged_segments_remain_until_the_log_is_refilled() {
     append(&mut log, &written[11..]).await;
     drop(log);
     let mut log = open_default(dir.path()).unwrap();
-    log.remove_damaged_segments().unwrap();
+    log.remove_damaged_segments(|| Ok(())).unwrap();
     assert_eq!((wal_files(dir.path()).len(), read_all(&mut log).await), (1, written));
 }
 
@@ -127,4 +128,18 @@ async fn ignores_metadata_of_a_log_that_an_earlier_release_replaced() {
     let new = copy_log(&create_log(&LogOptions::default()).0);
     fs::copy(old.path().join("log-metadata"), new.path().join("log-metadata")).unwrap();
     assert!(open_default(new.path()).unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn detects_loss_of_entries_that_an_earlier_release_appended() {
+    let (dir, _) = write_log().await;
+    let outdated = copy_with_metadata(&dir);
+    let mut log = open_default(dir.path()).unwrap();
+    append(&mut log, [Entry { log_id: LogId::new_term_index(2, 16), ..entry(16, 40) }]).await;
+    drop(log);
+    for name in ["log-metadata", "log/.metadata"] {
+        fs::copy(outdated.path().join(name), dir.path().join(name)).unwrap();
+    }
+    corrupt_entry(&dir, "k16");
+    assert!(open_or_salvage(&dir, None).unwrap().lost_entries().is_some());
 }

@@ -139,7 +139,7 @@ impl Run {
             let node = &nodes[name];
             return node.is_damaged
                 && !running
-                    .any(|other| other.applied_index() >= node.internals.checkpoint_index.max(1));
+                    .any(|other| other.applied_index() >= node.internals.applied_index.max(1));
         };
         store.status().lost_entries.is_some_and(|lost| {
             !running.any(|other| {
