@@ -192,7 +192,8 @@ impl Source {
 /// of a new cluster.
 ///
 /// # Errors
-/// Fails without changing anything if recovery is not possible or the operator declines.
+/// Fails if recovery is not possible or the operator declines. A damaged log is salvaged even then,
+/// as at a start.
 pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     let data_dir = &options.data_dir;
     switch_to_owner(data_dir)?;
@@ -209,9 +210,10 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     if let Some(lost) = survivor.lost_entries {
         anyhow::ensure!(
             options.omit_damaged,
-            "cannot recover {}, because {lost}. Recover another node, or pass --omit-damaged to \
-             lose the writes in those entries",
-            data_dir.display()
+            "cannot recover {}, because {lost}. Its last intact entry has term {}. Recover a node \
+             with a more recent log, or pass --omit-damaged to lose the writes in those entries",
+            data_dir.display(),
+            survivor.summary.last_log_term
         );
         writeln!(io::stderr(), "Writes may be lost: {lost}.").context("standard error")?;
     }

@@ -24,7 +24,7 @@ pub enum FileType {
     Manifest,
     /// `log/*.wal`
     Log,
-    /// `log-newest`
+    /// `log-newest`, `log-metadata` and its copy
     LogMarker,
     /// `identity.json` and its copy
     Identity,
@@ -54,7 +54,7 @@ impl FileType {
             _ if directory.starts_with("base-") => Self::Base,
             "manifest" => Self::Manifest,
             name if name.ends_with(".wal") => Self::Log,
-            "log-newest" => Self::LogMarker,
+            "log-newest" | "log-metadata" | ".metadata" => Self::LogMarker,
             "identity.json" | ".identity" => Self::Identity,
             "clock" => Self::Clock,
             _ => return None,

@@ -97,7 +97,7 @@ impl SurvivingNode {
             let path = data_dir.display().to_string();
             return Err(RecoveryError::Quarantined { path, cause });
         }
-        let (mut log, view, has_damaged_files) = storage::salvage(dir.path()).await?;
+        let (mut log, view, has_damaged_files) = storage::open_for_recovery(dir.path()).await?;
         if view.is_discarded {
             let path = data_dir.display().to_string();
             return Err(RecoveryError::Discarded { path });

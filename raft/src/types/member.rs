@@ -11,7 +11,7 @@ pub const UNNAMED_MEMBER_PREFIX: &str = "unstarted-";
 /// A cluster member, as recorded in the replicated membership.
 ///
 /// Addresses are stored as configured, including host names, and are resolved on each connection
-/// attempt.
+/// attempt. A slow or failed lookup falls back to the previous result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The configured, unique name of the node.

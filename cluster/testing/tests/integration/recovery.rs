@@ -8,7 +8,7 @@ use hearth_testing::{Cluster, Options};
 
 use crate::fixture::{
     assert_contains, corrupt_log, fatal_error, hearth_on_data_dir, leader_and_followers,
-    other_nodes, put_eventually, start_cluster, wait_for_three_voters,
+    other_nodes, put_eventually, start_cluster, wait_for_text, wait_for_three_voters,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -105,6 +105,22 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
     cluster.kill(victim).unwrap();
     cluster.restart(victim).await.unwrap();
     put_eventually(&clients[victim], "after", "value").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_an_operator_gives_up_lost_entries() {
+    let mut cluster = start_cluster(Options::default()).await;
+    write_varied_data(&cluster).await;
+    cluster.kill_all().unwrap();
+    corrupt_log(&cluster.node(0).data_dir);
+    cluster.spawn(0).unwrap();
+    wait_for_text(&cluster.node(0).log, "waiting for a leader that has them").await;
+    cluster.kill(0).unwrap();
+    cluster.wait_data_dir_unlocked(0).unwrap();
+    hearth_on_data_dir(&cluster, 0, "cluster recover --yes")
+        .expect_error(["lacks its entries", "--omit-damaged"]);
+    let recovered = hearth_on_data_dir(&cluster, 0, "cluster recover --yes --omit-damaged");
+    assert_contains(&recovered.expect_code(0), ["Writes may be lost"]);
 }
 
 async fn write_varied_data(cluster: &Cluster) -> WriteHistory {

@@ -7,6 +7,7 @@
 //! DIR/log-newest     marker that names the newest log segment
 //! DIR/log-metadata   copy of the vote and of the log's last position
 //! DIR/state/         checkpoint: sled bases, journals of later changes and value files
+//! DIR/spare/         replaced value files, until every value is verified
 //! DIR/clock          anchor between the wall clock and the cluster clock
 //! DIR/ballast        space reserved for deletes, votes and startup on a full disk
 //! ```

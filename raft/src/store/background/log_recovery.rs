@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::StateHandle;
+use crate::storage::checkpoint::Checkpoints;
 use crate::storage::log::LogStore;
 use crate::storage::spare::SpareFiles;
 use crate::store::background::log_regression::allow_downgrade;
@@ -36,6 +37,7 @@ pub(crate) async fn await_refill(
     log: LogStore,
     elections: Arc<ElectionGate>,
     state: StateHandle,
+    checkpoints: Arc<Checkpoints>,
     data_dir: PathBuf,
 ) {
     let mut last_message: Option<Instant> = None;
@@ -52,7 +54,7 @@ pub(crate) async fn await_refill(
     }
     elections.unblock(ElectionBlocker::LostEntries);
     if last_message.is_some() {
-        tracing::info!("the leader has refilled the damaged log");
+        checkpoints.record_repair("log");
     }
     let removed = blocking(move || {
         allow_downgrade(&data_dir)?;

@@ -146,12 +146,12 @@ impl Store {
         let metrics = Metrics::register(registry)?;
         let (checkpoints, view) =
             load_checkpoint(&options, &node, &log, &listener, &metrics).await?;
-        if is_salvaged {
+        if is_salvaged && log.lost_entries().is_none() {
             checkpoints.record_repair("log");
         }
         let replica = start_raft(config, &node, log, Arc::new(checkpoints), view, &metrics).await?;
         let replica_calls = replica.checkpoints.value_directory().replicas.connect();
-        let elections = restore_quarantine(&node, &replica)?;
+        let elections = create_election_gate(&node, &replica)?;
         replica.state.mark_started();
         let clock = load_clock(node.data_dir.path(), &replica.checkpoints)?;
         let context = TaskContext {
@@ -472,8 +472,12 @@ async fn start_raft(
 }
 
 /// Creates the election gate, and quarantines the node if it was quarantined before the restart.
-fn restore_quarantine(node: &LocalNode, replica: &Replica) -> Result<Arc<ElectionGate>, OpenError> {
+fn create_election_gate(
+    node: &LocalNode,
+    replica: &Replica,
+) -> Result<Arc<ElectionGate>, OpenError> {
     let elections = Arc::new(ElectionGate::for_raft(replica.raft.clone()));
+    // Raft starts without elections only if the log has lost entries.
     if !replica.raft.config().enable_elect {
         elections.block(ElectionBlocker::LostEntries);
     }

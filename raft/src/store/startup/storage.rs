@@ -116,7 +116,9 @@ pub(super) async fn open_checkpoint(
 ///
 /// # Errors
 /// See [`check`].
-pub(crate) async fn salvage(data_dir: &Path) -> Result<(LogStore, State, bool), OpenError> {
+pub(crate) async fn open_for_recovery(
+    data_dir: &Path,
+) -> Result<(LogStore, State, bool), OpenError> {
     let (log, _) = load_log(data_dir, &Registry::new()).await?;
     let state_dir = data_dir.join(STATE_DIR);
     run_blocking(move || {

@@ -242,6 +242,7 @@ impl Store {
             self.log.clone(),
             Arc::clone(&context.elections),
             self.state.clone(),
+            Arc::clone(&self.checkpoints),
             self.options.data_dir.clone(),
         ));
         let files = file_scrub::FileScrubber {
