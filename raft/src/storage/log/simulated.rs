@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::storage::log::LogStore;
 use crate::storage::log::frame::SECTOR_LEN;
 use crate::storage::log::metadata::LogMetadataV1;
 use crate::storage::log::segment;
@@ -32,6 +33,13 @@ pub(crate) fn set_fsync_delay(data_dir: &Path, delay: Duration) {
 
 fn fsync_delay(log_dir: &Path) -> Duration {
     FSYNC_DELAYS.with_borrow(|delays| delays.get(log_dir.parent()?).copied()).unwrap_or_default()
+}
+
+impl LogStore {
+    /// Returns the number of full frames that wait for the disk.
+    pub(crate) fn backlog_frames(&self) -> usize {
+        self.shared.lock().closed_groups.len()
+    }
 }
 
 impl Writer {

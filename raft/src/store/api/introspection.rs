@@ -60,6 +60,10 @@ impl Store {
         ((*committed_membership(&self.raft)).clone(), (*latest_membership(&self.raft)).clone())
     }
 
+    pub(crate) fn log_backlog_frames(&self) -> usize {
+        self.log.backlog_frames()
+    }
+
     pub(crate) fn last_log_id(&self) -> Option<LogIdV1> {
         self.log.last_log_id()
     }

@@ -6,6 +6,7 @@
 //! - `put NODE KEY=VALUE… [idempotency_key=ID] [repeat=N]`: writes the keys sequentially through
 //!   the node. Each value is repeated N times.
 //! - `put_concurrent NODE COUNT`: performs concurrent writes and reports the number of log fsyncs.
+//! - `flood NODE`: writes 18 MB, and reports the largest backlog of the node's log.
 //! - `get NODE KEY`: performs a linearizable read.
 //! - `get_local NODE KEY`: reads from the node's applied state.
 //! - `check_value NODE KEY`: reports whether the node's own copy of the value is intact.
@@ -261,6 +262,16 @@ impl Runner for Script {
                 while self.inspect(node, |_| ()).is_err() {
                     self.wait(Duration::from_millis(1))?;
                 }
+            }
+            "flood" => {
+                let node = self.node(arguments.next_pos())?;
+                let mut frames_max = 0;
+                for _ in 0..20 {
+                    let op = Op::put("flood", vec![1; 900_000]);
+                    self.run_on_node(node, async move |store| store.write(&op).await)??;
+                    frames_max = frames_max.max(self.inspect(node, Store::log_backlog_frames)?);
+                }
+                output.push(format!("unwritten frames: {frames_max}"));
             }
             "log_status" => {
                 let node = self.node(arguments.next_pos())?;
