@@ -24,6 +24,8 @@ pub(crate) enum ElectionBlocker {
     Quarantine,
     /// The node has discarded its state and awaits a snapshot.
     DiscardedState,
+    /// The node has given up leadership, and must not compete with a slow successor.
+    Resignation,
     /// The log [lacks entries](crate::LostEntries) that may be committed.
     LostEntries,
     /// The node transfers leadership before it stops, and must not compete with a slow successor.

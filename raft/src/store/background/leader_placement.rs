@@ -17,7 +17,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::consensus::election_gate::ElectionGate;
+use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::read_index::is_quorum;
 use crate::consensus::state_machine::latest_membership;
 use crate::store::status::StatusReporter;
@@ -134,7 +134,23 @@ impl LeaderPlacement {
             if let Err(error) = raft.trigger().transfer_leader(successor).await {
                 tracing::warn!(%error, "failed to transfer leadership");
             }
+            if successor != metrics.id {
+                self.await_successor(metrics.current_term, 2 * settle_time).await;
+            }
         }
+    }
+
+    /// Keeps this node from campaigning until a term after `term` has a leader, or for `time_max`.
+    /// If it has the fastest disk, it would otherwise win every election.
+    async fn await_successor(&self, term: u64, time_max: Duration) {
+        self.elections.block(ElectionBlocker::Resignation);
+        let deadline = Instant::now() + self.peers.timeout(time_max);
+        let vote = self.reporter.log.current_vote();
+        while Instant::now() < deadline && !(vote.get().term > term && vote.get().committed) {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            self.update_own_report();
+        }
+        self.elections.unblock(ElectionBlocker::Resignation);
     }
 
     /// Returns this node's new report, and the reports of the voters on which it is based.

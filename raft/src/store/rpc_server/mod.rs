@@ -510,6 +510,10 @@ impl RpcServer {
                         "this node cannot become the leader: {lost}"
                     )));
                 }
+                // openraft waits only one election timeout for that entry to be durable. This node's
+                // vote is queued behind it in any case.
+                let last_log_id =
+                    last_log_id.filter(|id| self.status.log.last_log_id() < Some(*id));
                 raft.handle_transfer_leader(transfer_leader_request(vote, to, last_log_id))
                     .await
                     .map_err(io::Error::other)?
