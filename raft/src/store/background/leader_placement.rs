@@ -26,7 +26,6 @@ use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
 use crate::transport::peers::connectivity::{Reports, better_leader, derive_report};
 use crate::transport::rpc::message::{ConnectivityV1, RequestV1, ResponseV1};
-use crate::types::member::Member;
 
 /// Interval between the reports of a member, and between checks.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,26 +61,28 @@ impl LeaderPlacement {
                 _ = tick.tick() => {}
             }
             let membership = latest_membership(&self.reporter.raft);
-            if membership.get_node(&self.peers.node_id).is_none() {
-                continue;
+            // A node that the leader does not reach may have an outdated membership, or none.
+            let mut addresses = self.peers.registry.connected_members();
+            if membership.get_node(&self.peers.node_id).is_some() {
+                addresses.extend(membership.nodes().map(|(id, member)| (*id, member.peer.clone())));
             }
-            for (&id, member) in membership.nodes() {
+            for (id, address) in addresses {
                 if id != self.peers.node_id && in_flight.insert(id) {
-                    requests.push(self.request_report(id, member.clone()));
+                    requests.push(self.request_report(id, address));
                 }
             }
         }
     }
 
-    async fn request_report(&self, id: u64, member: Member) -> u64 {
-        let link = self.peers.link(Channel::Control, id, &member.peer);
+    async fn request_report(&self, id: u64, address: String) -> u64 {
+        let link = self.peers.link(Channel::Control, id, &address);
         let sent_at = Instant::now();
         match link.call(&RequestV1::Connectivity, READ_TIMEOUT).await {
             Ok(ResponseV1::Connectivity(report)) => {
                 self.peers.connectivity.record(id, report, sent_at.elapsed());
             }
             // A member of an earlier release is missing from every report, so it favours no node.
-            response => tracing::debug!(%member, ?response, "failed to get a connectivity report"),
+            response => tracing::debug!(address, ?response, "failed to get a connectivity report"),
         }
         id
     }
@@ -156,15 +157,19 @@ impl LeaderPlacement {
     /// Returns this node's new report, and the reports of the voters on which it is based.
     fn update_own_report(&self) -> (ConnectivityV1, Reports) {
         let membership = latest_membership(&self.reporter.raft);
-        let mut reports = self.peers.connectivity.valid_reports();
+        let all = self.peers.connectivity.valid_reports();
+        let mut reports = all.clone();
         reports.retain(|id, _| membership.voter_ids().any(|voter| voter == *id));
         // An impaired leader would transfer leadership straight back.
         let capacity = self.reporter.capacity();
         let can_lead =
             self.elections.may_campaign() && capacity.can_lead && !capacity.disk().is_low();
-        let own = derive_report(self.peers.node_id, &reports, can_lead, |ids| {
+        let mut own = derive_report(self.peers.node_id, &reports, can_lead, |ids| {
             is_quorum(&membership, ids)
         });
+        // The other members may be voters by now.
+        let unfiltered = derive_report(self.peers.node_id, &all, can_lead, |_| false);
+        (own.reached, own.connected) = (unfiltered.reached, unfiltered.connected);
         self.peers.connectivity.own_report.lock().clone_from(&own);
         (own, reports)
     }

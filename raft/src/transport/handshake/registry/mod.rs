@@ -344,6 +344,12 @@ impl PeerRegistry {
         self.processes.lock().get(&id).is_some_and(|process| process.receiver_count() > 0)
     }
 
+    /// Returns the peer address of each member that has open connections to this node.
+    pub(crate) fn connected_members(&self) -> BTreeMap<u64, String> {
+        let advertised = self.advertised_addresses.lock().clone().into_iter();
+        advertised.filter(|(id, _)| self.is_connected(*id)).map(|(id, it)| (id, it.peer)).collect()
+    }
+
     /// Returns the highest feature level that member `id` supports, or `None` if it has not
     /// sent its node info.
     pub(crate) fn level_max(&self, id: u64) -> Option<u16> {

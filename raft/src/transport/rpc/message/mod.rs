@@ -164,7 +164,7 @@ pub(crate) enum ResponseV1 {
 /// The connectivity report of a member. See [`crate::transport::peers::connectivity`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ConnectivityV1 {
-    /// The member and the voters that respond to it.
+    /// The member and the others that respond to it.
     pub(crate) reached: BTreeSet<u64>,
     /// Those of them that also reach the member.
     pub(crate) connected: BTreeSet<u64>,
