@@ -1,4 +1,4 @@
-//! What this node knows about the network between the members, from the reports that they exchange.
+//! Connectivity between the members, derived from the reports that they exchange.
 //!
 //! A node *reaches* a member that responds to its requests. Two members are *connected* if each
 //! reaches the other. A follower serves only while it is connected to the leader.
