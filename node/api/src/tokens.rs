@@ -128,3 +128,19 @@ pub struct TokenList {
     /// The tokens.
     pub items: Vec<TokenInfo>,
 }
+
+/// Returns `text` without the words that look like an API token or a login token, even a mistyped
+/// one. A password has no such shape, so never print input that may be one.
+pub fn redact(text: &str) -> String {
+    /// A secret has at least 64 characters.
+    const SECRET_CHARS_MIN: usize = 40;
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"_.-".contains(c);
+    let parts = text.split_inclusive(is_separator).flat_map(|part| {
+        let word = part.trim_end_matches(is_separator);
+        let digits = word.bytes().filter(u8::is_ascii_hexdigit).count();
+        let is_secret = word.contains('_') && digits >= SECRET_CHARS_MIN
+            || word.contains("login.") && word.len() >= SECRET_CHARS_MIN;
+        [if is_secret { "REDACTED" } else { word }, &part[word.len()..]]
+    });
+    parts.collect()
+}
