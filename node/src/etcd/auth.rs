@@ -73,12 +73,13 @@ pub(super) async fn authenticate(
             true => Ok(password),
             false => Err(access.deny_credentials("the token has a different name")),
         })
-    } else if access.admits(&call.certificate)
+    } else if access.admits(call.certificate.as_ref())
         && !store.linearizable_view(UNAUTHENTICATED).await?.accounts.is_enabled
     {
         return Err(EtcdError::AuthNotEnabled.into());
     } else {
-        let login = access.log_in(&name, password.as_bytes(), &call.certificate, address, store);
+        let login =
+            access.log_in(&name, password.as_bytes(), call.certificate.as_ref(), address, store);
         login.await.map(|(_, token)| token)
     };
     let token = token.map_err(|it| Error::from_authentication(it, EtcdError::AuthFailed))?;

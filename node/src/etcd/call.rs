@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -20,8 +21,8 @@ use crate::request::body::BODY_COPIES;
 use crate::request::buffers::Reservation;
 use crate::request::caller::{Caller, Consistency};
 use crate::request::record::RequestRecord;
+use crate::security::certificates::ClientCertificate;
 use crate::security::grant::Role;
-use crate::security::https::ClientCertIdentity;
 
 /// Maximum size of a message that is not charged to the buffer budget, because it is smaller than
 /// the state of its call. Lease renewals therefore never wait for memory.
@@ -64,7 +65,7 @@ pub(super) struct Call {
     pub(super) listener: &'static ListenerState,
     pub(super) record: RequestRecord<'static>,
     /// The client certificate. Only a public method has it.
-    pub(super) certificate: ClientCertIdentity,
+    pub(super) certificate: Option<Arc<ClientCertificate>>,
     /// Whether the call must fail while this node has no leader: the metadata `hasleader`.
     pub(super) requires_leader: bool,
     /// Memory for the next response.

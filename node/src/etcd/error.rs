@@ -5,10 +5,10 @@ use hearth_etcd::DecodeError;
 use hearth_raft::{ReadError, WriteError};
 use tonic::{Code, Status};
 
-use crate::request::access::CERTIFICATE_EXPIRED;
 use crate::request::problem::{self, Outcome, Problem};
 use crate::request::record::Completion;
 use crate::request::rejections::Limit;
+use crate::security::certificates::CERTIFICATE_EXPIRED;
 
 /// Declares [`EtcdError`] from a table of variant, gRPC code and text.
 macro_rules! etcd_errors {

@@ -227,7 +227,7 @@ async fn admit(
     });
     if role.is_none() {
         call.caller.is_public = true;
-        call.certificate.clone_from(certificate);
+        call.certificate = certificate.cloned();
     } else if app.access.is_required(app.store.get()) {
         let identity = auth::identify(connection, call.record.address, &parts.headers);
         let identity = Box::pin(identity).await?;

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
+use hearth_api::tokens::Role;
 use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
@@ -11,7 +12,8 @@ use x509_parser::error::X509Error;
 use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
 use x509_parser::parse_x509_certificate;
 
-use crate::security::grant::Role;
+/// The detail of the 401 for a connection that has outlived its client certificate.
+pub(crate) const CERTIFICATE_EXPIRED: &str = "the client certificate has expired. Renew it";
 
 /// Returns the expiry time of a certificate.
 ///
@@ -145,28 +147,43 @@ fn check_validity_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()
     Ok(())
 }
 
-/// The subject of a client certificate.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ClientSubject {
+/// The certificate that a client presented in a successful handshake.
+#[derive(Debug)]
+pub(crate) struct ClientCertificate {
     /// The common names (CN). As in etcd, the last one is the principal.
     pub(crate) names: Vec<String>,
     /// The role that an organisational unit (OU) names.
-    pub(crate) role: Option<Role>,
+    pub(crate) unit_role: Option<Role>,
+    expires_at: SystemTime,
 }
 
-/// Returns the subject of a client certificate.
-///
-/// # Errors
-/// Fails if the certificate cannot be parsed.
-pub(crate) fn client_subject(certificate: &CertificateDer<'_>) -> anyhow::Result<ClientSubject> {
-    let certificate = parse(certificate)?;
-    let subject = certificate.subject();
-    let names = subject.iter_common_name().flat_map(|it| it.as_str());
-    let role = subject.iter_organizational_unit().find_map(|it| it.as_str().ok()?.parse().ok());
-    Ok(ClientSubject {
-        names: names.filter(|it| !it.is_empty()).map(str::to_owned).collect(),
-        role,
-    })
+impl ClientCertificate {
+    pub(super) fn new(der: &CertificateDer<'_>) -> anyhow::Result<Self> {
+        let certificate = parse(der)?;
+        let subject = certificate.subject();
+        let names = subject.iter_common_name().flat_map(|it| it.as_str());
+        let mut units = subject.iter_organizational_unit();
+        Ok(Self {
+            names: names.filter(|it| !it.is_empty()).map(str::to_owned).collect(),
+            unit_role: units.find_map(|it| it.as_str().ok()?.parse().ok()),
+            expires_at: expires_at(der)?,
+        })
+    }
+
+    pub(crate) fn expires_at(&self) -> SystemTime {
+        self.expires_at
+    }
+
+    /// Checks that the certificate is still valid, because a connection may outlive it.
+    ///
+    /// # Errors
+    /// Returns the reason for the client.
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        if self.expires_at <= SystemTime::now() {
+            return Err(CERTIFICATE_EXPIRED);
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -174,7 +191,6 @@ mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair};
 
     use super::*;
-    use crate::security::grant::Role;
 
     fn certificate(subject: &[(DnType, &str)]) -> CertificateDer<'static> {
         let mut params = CertificateParams::new(vec![]).unwrap();
@@ -243,10 +259,11 @@ mod tests {
         ] {
             let (certificate, names) =
                 (certificate(&subject), Vec::from_iter(name.map(str::to_owned)));
-            assert_eq!(client_subject(&certificate).unwrap(), ClientSubject { names, role });
+            let client = ClientCertificate::new(&certificate).unwrap();
+            assert_eq!((client.names, client.unit_role), (names, role));
             let expiry = humantime::format_rfc3339(expires_at(&certificate).unwrap());
             assert_eq!(expiry.to_string(), "2040-01-02T00:00:00Z");
         }
-        assert!(client_subject(&CertificateDer::from(vec![1, 2, 3])).is_err());
+        assert!(ClientCertificate::new(&CertificateDer::from(vec![1, 2, 3])).is_err());
     }
 }

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
@@ -10,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::security::certificates::{ClientSubject, client_subject, expires_at};
+use crate::security::certificates::ClientCertificate;
 
 /// First byte of a TLS connection. No HTTP request starts with it.
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
@@ -20,13 +19,6 @@ const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// TLS sessions can be resumed only under the same configuration, so a client whose CA has been
 /// removed is verified again.
 pub(crate) struct HttpsAcceptor(ArcSwap<ServerConfig>);
-
-/// Result of client certificate authentication: `None` without a certificate, otherwise its subject
-/// and expiry time, or the reason why the certificate is unusable.
-///
-/// The handshake checks the expiry time, but a connection or a resumed session may outlive the
-/// certificate.
-pub(crate) type ClientCertIdentity = Option<Result<(Arc<ClientSubject>, SystemTime), String>>;
 
 impl HttpsAcceptor {
     pub(crate) fn new(config: Arc<ServerConfig>) -> Self {
@@ -55,11 +47,10 @@ impl HttpsAcceptor {
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
-    ) -> io::Result<(TlsStream<TcpStream>, ClientCertIdentity)> {
+    ) -> io::Result<(TlsStream<TcpStream>, Option<ClientCertificate>)> {
         let stream = TlsAcceptor::from(self.0.load_full()).accept(stream).await?;
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let identify = |it| anyhow::Ok((Arc::new(client_subject(it)?), expires_at(it)?));
-        let identity = presented.map(|it| identify(it).map_err(|error| error.to_string()));
-        Ok((stream, identity))
+        let certificate = presented.map(ClientCertificate::new).transpose();
+        Ok((stream, certificate.map_err(io::Error::other)?))
     }
 }

@@ -20,7 +20,7 @@ use tower::Service;
 use crate::request::buffers::ConnectionShare;
 use crate::request::record::{Completion, RequestRecord};
 use crate::request::throttle::Throttle;
-use crate::security::https::ClientCertIdentity;
+use crate::security::certificates::ClientCertificate;
 use crate::server::Server;
 use crate::server::body::UnreadBodySlot;
 use crate::server::pause_detector::ReadDelay;
@@ -72,8 +72,8 @@ pub(crate) struct Connection {
     pub(crate) buffer_share: Arc<ConnectionShare>,
     /// Upper bound on how long the next request has waited to be read.
     pub(super) read_delay: ReadDelay,
-    /// Identity from the client's TLS certificate. Set when the handshake completes.
-    pub(super) client_identity: OnceLock<ClientCertIdentity>,
+    /// The client's TLS certificate. Set when the handshake completes.
+    pub(super) certificate: OnceLock<Arc<ClientCertificate>>,
 }
 
 impl Connection {
@@ -100,7 +100,7 @@ impl Connection {
             throttle: Throttle::new(),
             buffer_share: Arc::default(),
             read_delay,
-            client_identity: OnceLock::new(),
+            certificate: OnceLock::new(),
         })
     }
 
@@ -142,9 +142,9 @@ impl Connection {
         }
     }
 
-    /// Returns the result of verifying the client certificate.
-    pub(crate) fn certificate(&self) -> &ClientCertIdentity {
-        self.client_identity.get().unwrap_or(&None)
+    /// Returns the verified client certificate, if the client presented one.
+    pub(crate) fn certificate(&self) -> Option<&Arc<ClientCertificate>> {
+        self.certificate.get()
     }
 
     /// Returns an upper bound on how long the current request had waited to be read at `now`.

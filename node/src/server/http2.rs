@@ -174,7 +174,7 @@ where
 
 /// Waits until the client should reconnect, in order to present a renewed certificate.
 async fn certificate_expiry(connection: &Connection) {
-    let Some(Ok((_, expires_at))) = connection.certificate() else {
+    let Some(expires_at) = connection.certificate().map(|it| it.expires_at()) else {
         return std::future::pending().await;
     };
     let left = || expires_at.duration_since(SystemTime::now()).unwrap_or_default();

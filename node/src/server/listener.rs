@@ -171,11 +171,12 @@ async fn handshake_and_serve(
         // No request has been received yet.
         _ = stop.wait_for(|stop| *stop) => return Ok(()),
     };
-    let Some((stream, client_identity)) = accepted else {
+    let Some((stream, certificate)) = accepted else {
         return Ok(());
     };
-    // Cannot fail: it is set only once per connection.
-    drop(connection.client_identity.set(client_identity));
+    if let Some(certificate) = certificate {
+        connection.certificate.get_or_init(|| Arc::new(certificate));
+    }
     // Boxed because most nodes serve plaintext, and every connection's future would otherwise be
     // sized for both paths.
     Box::pin(serve_client(stream, connection, builder, stop)).await

@@ -33,9 +33,8 @@ use crate::request::buffers::Requester;
 use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
 use crate::security::Security;
-use crate::security::certificates::ClientSubject;
+use crate::security::certificates::ClientCertificate;
 use crate::security::grant::{Grant, Role, covers};
-use crate::security::https::ClientCertIdentity;
 use crate::security::passwords::{LoginToken, PasswordHasher};
 use crate::security::tokens::{CertificateEntry, Token, TokenList, TokenRecord};
 
@@ -46,9 +45,6 @@ pub(crate) const UNAUTHENTICATED: Requester<'_> =
 pub(crate) const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of series of the token expiry metric.
 const EXPIRING_TOKENS_MAX: usize = 32;
-
-/// The detail of the 401 for a connection that has outlived its client certificate.
-pub(crate) const CERTIFICATE_EXPIRED: &str = "the client certificate has expired. Renew it";
 
 /// The secret that a request presents. Does not implement `Debug`, so that it cannot be logged.
 pub(crate) enum Secret<'a> {
@@ -76,8 +72,8 @@ enum Credential {
     Configured { id: String, hash: String },
     /// A replicated token, by ID.
     Replicated(String),
-    /// A client certificate, with its expiry time.
-    Certificate(Arc<ClientSubject>, SystemTime),
+    /// A client certificate.
+    Certificate(Arc<ClientCertificate>),
     /// A password or login token.
     Password,
 }
@@ -177,7 +173,7 @@ impl AccessControl {
     pub(crate) async fn authenticate(
         &self,
         secret: PresentedSecret<'_>,
-        certificate: &ClientCertIdentity,
+        certificate: Option<&Arc<ClientCertificate>>,
         client: IpAddr,
         store: &StoreCell,
     ) -> Result<ClientIdentity, Problem> {
@@ -255,8 +251,8 @@ impl AccessControl {
             return if self.is_required(store) { Err(CredentialError::Missing) } else { Ok(()) };
         };
         let result = match &identity.credential {
-            Credential::Certificate(subject, expires_at) => {
-                self.stated_role(subject, *expires_at).and_then(|stated| match stated {
+            Credential::Certificate(subject) => {
+                self.stated_role(subject).and_then(|stated| match stated {
                     Some(role) if role >= identity.grant.role => Ok(()),
                     Some(_) => Err(Rejection::AccessChanged.into()),
                     None => self.revalidate_user(identity, store),
@@ -426,8 +422,8 @@ pub(crate) enum CredentialError {
     Token(#[from] Rejection),
     #[error("authentication was enabled. Send credentials")]
     Missing,
-    #[error("{CERTIFICATE_EXPIRED}")]
-    CertificateExpired,
+    #[error("{0}")]
+    Certificate(&'static str),
     #[error("the client certificate was revoked. Request a new one from an administrator")]
     CertificateRevoked,
 }

@@ -6,7 +6,6 @@
 use std::hash::BuildHasher;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use hearth_raft::{Accounts, Rejection};
 use tokio::time::Instant;
@@ -18,9 +17,8 @@ use crate::request::access::{
 use crate::request::admission::AdmissionGate;
 use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
-use crate::security::certificates::ClientSubject;
+use crate::security::certificates::ClientCertificate;
 use crate::security::grant::{Grant, Role};
-use crate::security::https::ClientCertIdentity;
 use crate::security::passwords::LoginToken;
 
 impl ClientIdentity {
@@ -66,21 +64,17 @@ async fn current_accounts(store: &AdmissionGate) -> Result<Arc<Accounts>, Proble
 impl AccessControl {
     /// Returns whether the configuration leaves it to the accounts to refuse this client, as that
     /// of etcd does.
-    pub(crate) fn admits(&self, certificate: &ClientCertIdentity) -> bool {
-        let is_valid =
-            matches!(certificate, Some(Ok((it, at))) if self.stated_role(it, *at).is_ok());
+    pub(crate) fn admits(&self, certificate: Option<&Arc<ClientCertificate>>) -> bool {
+        let is_valid = certificate.is_some_and(|it| self.stated_role(it).is_ok());
         !self.is_configured || self.client_cert_auth && is_valid
     }
 
     /// Returns the role that the token file, or else the certificate itself, states.
     pub(super) fn stated_role(
         &self,
-        subject: &ClientSubject,
-        expires_at: SystemTime,
+        subject: &ClientCertificate,
     ) -> Result<Option<Role>, CredentialError> {
-        if expires_at <= SystemTime::now() {
-            return Err(CredentialError::CertificateExpired);
-        }
+        subject.check().map_err(CredentialError::Certificate)?;
         let Some(name) = subject.names.last() else { return Ok(None) };
         let file = self.configured_tokens.as_ref().map(|list| list.load());
         if file
@@ -90,27 +84,26 @@ impl AccessControl {
             return Err(CredentialError::CertificateRevoked);
         }
         // In a certificate that was issued for etcd, the OU has no meaning.
-        let own = subject.role.filter(|_| !self.client_cert_auth);
+        let own = subject.unit_role.filter(|_| !self.client_cert_auth);
         Ok(file.and_then(|file| file.certificate_role(name)).or(own))
     }
 
     pub(super) async fn authenticate_certificate(
         &self,
-        certificate: &ClientCertIdentity,
+        certificate: Option<&Arc<ClientCertificate>>,
         store: &StoreCell,
     ) -> Result<ClientIdentity, Problem> {
         let invalid = |reason: &str| {
             self.deny(AuthFailure::Invalid, format!("invalid client certificate: {reason}"))
         };
-        let Some(certificate) = certificate else {
+        let Some(subject) = certificate else {
             let detail =
                 "no credentials were provided. Send a token as Authorization: Bearer hearth_…";
             return Err(self.deny(AuthFailure::Missing, detail));
         };
-        let (subject, expires_at) = certificate.as_ref().map_err(|reason| invalid(reason))?;
-        let credential = || Credential::Certificate(Arc::clone(subject), *expires_at);
+        let credential = || Credential::Certificate(Arc::clone(subject));
         let name = subject.names.last().map_or("(no common name)", String::as_str);
-        let stated = self.stated_role(subject, *expires_at);
+        let stated = self.stated_role(subject);
         if let Some(role) = stated.map_err(|it| self.deny(AuthFailure::Invalid, it.to_string()))? {
             return Ok(ClientIdentity::new(grant(name, role), credential()));
         }
@@ -151,7 +144,7 @@ impl AccessControl {
         &self,
         user: &str,
         password: &[u8],
-        certificate: &ClientCertIdentity,
+        certificate: Option<&Arc<ClientCertificate>>,
         client: IpAddr,
         store: &AdmissionGate,
     ) -> Result<(ClientIdentity, String), Problem> {
@@ -188,7 +181,7 @@ impl AccessControl {
     pub(super) async fn resume_login(
         &self,
         token: &LoginToken,
-        certificate: &ClientCertIdentity,
+        certificate: Option<&Arc<ClientCertificate>>,
         cell: &StoreCell,
     ) -> Result<ClientIdentity, Problem> {
         self.require_certificate(certificate)?;
@@ -216,7 +209,10 @@ impl AccessControl {
     }
 
     /// With `security.client_cert_auth`, as in etcd, a password alone is not enough.
-    fn require_certificate(&self, certificate: &ClientCertIdentity) -> Result<(), Problem> {
+    fn require_certificate(
+        &self,
+        certificate: Option<&Arc<ClientCertificate>>,
+    ) -> Result<(), Problem> {
         if self.client_cert_auth && !self.admits(certificate) {
             let detail =
                 "a password requires a valid client certificate (security.client_cert_auth)";
