@@ -9,6 +9,8 @@
 pub mod age;
 pub mod batch;
 pub mod cluster;
+#[cfg(feature = "crypto")]
+pub mod crypto;
 pub mod diagnosis;
 pub mod encoding;
 pub mod error;

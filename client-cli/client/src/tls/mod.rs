@@ -56,12 +56,7 @@ impl Tls {
     }
 
     fn connector_with(&self, trust: Option<Trust>) -> Result<TlsConnector, Error> {
-        #[allow(
-            deprecated,
-            reason = "deprecated only for lacking post-quantum key exchange; the workspace has no \
-                other provider"
-        )]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::clone(&hearth_api::crypto::PROVIDER);
         let setup_error =
             |error: rustls::Error| Error::Usage(format!("cannot set up TLS: {error}"));
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))

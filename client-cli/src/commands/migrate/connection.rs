@@ -129,10 +129,6 @@ impl Connection {
         let side = connection.settings.side;
         let reasons = reasons.join(", ");
         let options = match side {
-            "source" if reasons.contains("HandshakeFailure") => {
-                "whether etcd has a P-521 key, as with --auto-tls, which Hearth does not support. If \
-                 so, give etcd another certificate, or restore a snapshot instead"
-            }
             "source" if reasons.contains("invalid peer certificate") => {
                 "--from-cacert, or pass --from-insecure-skip-tls-verify"
             }
