@@ -245,11 +245,13 @@ def certificate_renewal(sandbox):
 
     security("init", f"n0={sandbox.host}")
     issue("writer", 3600)
+    # Binds the role before the node starts.
+    issue("app", 3600)
     sandbox.start(
         "hearth", beside_hearthd("hearthd"), "--data-dir=data", f"--etcd-listen={endpoint}",
         f"--http-listen={sandbox.address()}", f"--peer-listen={sandbox.address()}",
         f"--security-tls-cert={files}/n0/server.crt", f"--security-tls-key={files}/n0/server.key",
-        f"--security-client-ca={files}/ca.crt",
+        f"--security-client-ca={files}/ca.crt", f"--security-tokens={files}/tokens.toml",
     )
     wait_until("a write", lambda: run(*etcdctl("writer", "put", "config", "before-expiry")))
 

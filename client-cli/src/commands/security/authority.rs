@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use hearth_client::tokens::Role;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
@@ -48,8 +47,8 @@ pub(super) enum Subject<'a> {
     Server { node: &'a str, hosts: &'a [String] },
     /// A node communicating with its peers, as both TLS client and server.
     Peer { node: &'a str },
-    /// A client and its role.
-    Client { name: &'a str, role: Role },
+    /// A client. Its role is in the token file.
+    Client { name: &'a str },
 }
 
 impl Validity {
@@ -127,9 +126,6 @@ impl CertificateAuthority {
         let validity = Validity { not_after: validity.not_after.min(self.not_after), ..validity };
         let mut params = base_params(subject.alt_names(), validity)?;
         params.distinguished_name.push(DnType::CommonName, subject.name());
-        if let Subject::Client { role, .. } = subject {
-            params.distinguished_name.push(DnType::OrganizationalUnitName, role.to_string());
-        }
         // By default, basic constraints are omitted. State explicitly that this is not a CA.
         params.is_ca = IsCa::ExplicitNoCa;
         // By default, key usage is unrestricted. This key only signs handshakes.
@@ -157,7 +153,7 @@ impl Subject<'_> {
     fn name(&self) -> &str {
         match self {
             Self::Server { node, .. } | Self::Peer { node } => node,
-            Self::Client { name, .. } => name,
+            Self::Client { name } => name,
         }
     }
 

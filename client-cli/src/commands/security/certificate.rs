@@ -16,9 +16,9 @@ use crate::support::failure::Failure;
 /// The fields of a certificate that are of interest to users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Certificate {
-    /// The subject's common name.
+    /// The subject's last common name, which is a client's principal.
     pub(super) common_name: String,
-    /// `ca`, `server` or `peer`, or the role of a client.
+    /// `ca`, `server`, `peer` or `client`.
     pub(super) role: String,
     /// The DNS names and IP addresses that the certificate is valid for.
     pub(super) alt_names: Vec<String>,
@@ -43,7 +43,7 @@ impl Certificate {
             let not_after =
                 u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or_default();
             Ok(Self {
-                common_name: first_value(parsed.subject().iter_common_name()),
+                common_name: last_value(parsed.subject().iter_common_name()),
                 role: role(&parsed),
                 alt_names: alt_names(&parsed),
                 not_after: UNIX_EPOCH + Duration::from_secs(not_after),
@@ -60,8 +60,8 @@ pub(super) fn format_expiry(time: SystemTime) -> String {
     format_timestamp(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }
 
-fn first_value<'a>(mut attributes: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>) -> String {
-    let text = attributes.next().and_then(|first| first.as_str().ok());
+fn last_value<'a>(attributes: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>) -> String {
+    let text = attributes.last().and_then(|last| last.as_str().ok());
     text.unwrap_or("-").to_owned()
 }
 
@@ -72,7 +72,7 @@ fn role(certificate: &X509Certificate<'_>) -> String {
         _ if certificate.is_ca() => "ca".to_owned(),
         Some((true, true)) => "peer".to_owned(),
         Some((true, false)) => "server".to_owned(),
-        _ => first_value(certificate.subject().iter_organizational_unit()),
+        _ => "client".to_owned(),
     }
 }
 

@@ -125,10 +125,7 @@ impl Init {
         let authorities = Authorities { http, peer };
         ca.write(dir, "ca")?;
         peer_ca.write(dir, "peer-ca")?;
-        authorities
-            .http
-            .issue(Subject::Client { name: ADMIN, role: Role::Admin }, validity)?
-            .write(dir, ADMIN)?;
+        authorities.http.issue(Subject::Client { name: ADMIN }, validity)?.write(dir, ADMIN)?;
 
         let (token, token_file) = generate_token_file(ADMIN, Role::Admin)?;
         private_files::write(&dir.join("tokens.toml"), &token_file)?;

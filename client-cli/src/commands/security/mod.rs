@@ -10,6 +10,7 @@ use crate::support::failure::Failure;
 use crate::support::output::Output;
 
 mod authority;
+mod bindings;
 mod certificate;
 pub mod client;
 pub mod init;

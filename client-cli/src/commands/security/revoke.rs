@@ -1,13 +1,12 @@
 //! `hearth security revoke`
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::Serialize;
-use toml::{Table, Value};
 
 use super::DIR;
+use super::bindings::TokenFile;
 use super::node::find_copies;
-use super::secret::TOKEN_FILE_COMMENT;
 use crate::support::arguments::name;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -42,11 +41,11 @@ impl Revoke {
         let (dir, name) = (private_files::absolute_path(&self.dir)?, self.name.as_str());
         let files = find_copies("tokens.toml", &dir)?;
         let mut tables =
-            files.iter().map(|file| read_token_file(file)).collect::<Result<Vec<_>, _>>()?;
+            files.iter().map(|file| TokenFile::read(file)).collect::<Result<Vec<_>, _>>()?;
         let has_certificate = dir.join(format!("{name}.crt")).exists();
         let changed = tables
             .iter_mut()
-            .map(|table| revoke(table, name, has_certificate))
+            .map(|table| table.revoke(name, has_certificate))
             .filter(|changed| *changed)
             .count();
         if changed == 0 {
@@ -57,7 +56,7 @@ impl Revoke {
             )));
         }
         for (file, table) in files.iter().zip(tables) {
-            private_files::write(file, &format!("{TOKEN_FILE_COMMENT}{table}"))?;
+            table.write(file)?;
         }
         if output.format == Format::Json {
             return output.json(&RevokeOutput { name, files });
@@ -67,51 +66,4 @@ impl Revoke {
         ))?;
         files.iter().try_for_each(|file| output.line(&format!("  {}", file.display())))
     }
-}
-
-fn read_token_file(file: &Path) -> Result<Table, Failure> {
-    let table = toml::from_str(&private_files::read_text(file)?);
-    table.map_err(|error| Failure::file("read", file, error.message()))
-}
-
-/// Removes the tokens called `name`, and revokes the certificate if there is one. Returns whether
-/// either exists.
-fn revoke(table: &mut Table, name: &str, has_certificate: bool) -> bool {
-    let mut take = |key: &str| {
-        let entries =
-            table.remove(key).and_then(|entries| entries.as_array().cloned()).unwrap_or_default();
-        entries
-            .into_iter()
-            .partition::<Vec<_>, _>(|entry| entry.get("name").and_then(Value::as_str) == Some(name))
-    };
-    let ((removed_tokens, tokens), (listed, mut certificates)) =
-        (take("token"), take("certificate"));
-    let is_certificate = has_certificate || !listed.is_empty();
-    if is_certificate {
-        certificates.push(
-            Table::from_iter([
-                ("name".to_owned(), name.into()),
-                ("revoked".to_owned(), true.into()),
-            ])
-            .into(),
-        );
-    }
-    table.extend([
-        ("token".to_owned(), tokens.into()),
-        ("certificate".to_owned(), certificates.into()),
-    ]);
-    is_certificate || !removed_tokens.is_empty()
-}
-
-/// Returns whether the token file in `dir` revokes the client certificates called `name`.
-pub(super) fn is_revoked(dir: &Path, name: &str) -> Result<bool, Failure> {
-    let file = dir.join("tokens.toml");
-    if matches!(file.try_exists(), Ok(false)) {
-        return Ok(false);
-    }
-    let table = read_token_file(&file)?;
-    let mut entries = table.get("certificate").and_then(Value::as_array).into_iter().flatten();
-    Ok(entries.any(|entry| {
-        entry.get("name") == Some(&name.into()) && entry.get("revoked") == Some(&true.into())
-    }))
 }

@@ -8,8 +8,8 @@ use std::time::SystemTime;
 use serde::Serialize;
 
 use super::DIR;
+use super::bindings::TokenFile;
 use super::certificate::{Certificate, format_expiry};
-use super::revoke::is_revoked;
 use crate::support::duration::DAY;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -24,7 +24,8 @@ const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "ROLE  ca: a certificate authority; server: a node's HTTPS certificate; peer: a \
-        node's peer certificate; otherwise a client's role\n\n\
+        node's peer certificate; otherwise a client's role in the tokens.toml beside it, or \
+        client if it has none there\n\n\
         Certificates that expire within 30 days are marked, and their renewal commands are \
         printed. Exits with code 1 if any has expired.\n\
         With -o json: \
@@ -129,14 +130,17 @@ fn collect_certificates(
 ) -> Result<(), Failure> {
     let read_error = |error| Failure::file("read", &file, error);
     let text = fs::read(&file).map_err(read_error)?;
-    for certificate in Certificate::parse_all(&text, &file)? {
+    for mut certificate in Certificate::parse_all(&text, &file)? {
         let remaining = certificate.not_after.duration_since(now).ok();
         let days_left = remaining.map(|remaining| remaining.as_secs() / DAY.as_secs());
-        let is_client = ["read", "write", "admin"].contains(&certificate.role.as_str());
-        let is_revoked = match file.parent() {
-            Some(dir) if is_client => is_revoked(dir, &certificate.common_name)?,
-            _ => false,
-        };
+        let mut is_revoked = false;
+        if certificate.role == "client" {
+            let tokens = TokenFile::read(&file.with_file_name("tokens.toml"))?;
+            is_revoked = tokens.is_revoked(&certificate.common_name);
+            if let Some(role) = tokens.role(&certificate.common_name) {
+                certificate.role = role.to_string();
+            }
+        }
         statuses.push(CertificateStatus { file: file.clone(), certificate, days_left, is_revoked });
     }
     Ok(())

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hearth_client::mock_server::{MockServer, json};
-use hearth_client::tokens::Role;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
@@ -150,11 +149,11 @@ async fn certificates_are_valid_only_for_their_purpose() {
         ("peer-ca.crt", "ca", 3650),
         ("n1/server.crt", "server", 365),
         ("n1/peer.crt", "peer", 365),
-        ("admin.crt", "admin", 365),
+        ("admin.crt", "client", 365),
     ] {
         let certificate = &Certificate::parse_all(read(&dir, file).as_bytes(), &dir).unwrap()[0];
         assert_eq!(certificate.role, role);
-        assert_eq!(certificate.common_name == "admin", role == "admin");
+        assert_eq!(certificate.common_name == "admin", role == "client");
         let remaining = certificate.not_after.duration_since(SystemTime::now());
         let remaining = remaining.unwrap().as_secs();
         assert!((days * 86_400 - 600..=days * 86_400).contains(&remaining), "{file}: {remaining}");
@@ -288,6 +287,21 @@ async fn issue_adds_new_node_and_renews_existing_node() {
 }
 
 #[tokio::test]
+async fn client_replaces_its_binding_on_all_nodes_but_never_a_revocation() {
+    let (_root, dir) = init_temp_dir("init n1=10.0.0.1 n2=10.0.0.2").await;
+    run_security("client app --role read", &dir).await.unwrap();
+    run_security("client app --role write", &dir).await.unwrap();
+    let expected: toml::Table = "name = 'app'\nrole = 'write'\nrevoked = false".parse().unwrap();
+    for node in [".", "n1", "n2"] {
+        let file = read_toml(&dir.join(node), "tokens.toml");
+        assert_eq!(file["certificate"].as_array().unwrap()[1..], [expected.clone().into()]);
+        assert_eq!(file["token"][0]["name"].as_str(), Some("admin"));
+    }
+    fs::write(dir.join("n2/tokens.toml"), "[[certificate]]\nname = 'app'\nrevoked = true").unwrap();
+    assert!(run_security("client app --role read", &dir).await.unwrap_err().contains("revoked"));
+}
+
+#[tokio::test]
 async fn revocation_applies_to_all_nodes() {
     let (_root, dir) = init_temp_dir("init n1=10.0.0.1 n2=10.0.0.2").await;
     assert!(run_security("revoke nobody", &dir).await.is_err());
@@ -324,7 +338,8 @@ async fn show_marks_expiring_certificates_and_fails_on_expired() {
     let day = Duration::from_secs(86_400);
     let validity =
         Validity { not_before: SystemTime::now() - 3 * day, not_after: SystemTime::now() - day };
-    let subject = Subject::Client { name: "late", role: Role::Write };
+    run_security("client late --role write", &dir).await.unwrap();
+    let subject = Subject::Client { name: "late" };
     CertificateAuthority::load(&dir, "ca")
         .unwrap()
         .issue(subject, validity)

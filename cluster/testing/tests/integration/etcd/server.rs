@@ -262,9 +262,12 @@ async fn accepts_client_certificates_over_tls() {
     let mut cluster = Cluster::prepare(options).unwrap();
     let (dir, address) = (cluster.directory().join("security"), cluster.node(0).etcd_address());
     credentials::generate(&[format!("n1={}", address.ip())], &dir).await.unwrap();
-    for (key, file) in
-        [("tls-cert", "server.crt"), ("tls-key", "server.key"), ("client-ca", "ca.crt")]
-    {
+    for (key, file) in [
+        ("tls-cert", "server.crt"),
+        ("tls-key", "server.key"),
+        ("client-ca", "ca.crt"),
+        ("tokens", "tokens.toml"),
+    ] {
         let file = dir.join("n1").join(file);
         cluster.add_flag(0, format!("--security-{key}={}", file.display()));
     }
