@@ -2,9 +2,10 @@
 # `./up` also enables the profiles for alerts, dashboards and logs. See README.md.
 #
 # Authentication is disabled, so only the load balancer (the service `edge`) and the monitoring UIs
-# are published, and only on loopback. To change the addresses, set HEARTH_EDGE_ADDRESS,
+# are published, and only on loopback. To change the ports, set HEARTH_EDGE_ADDRESS,
 # HEARTH_EDGE_ETCD_ADDRESS, HEARTH_PROMETHEUS_ADDRESS, HEARTH_GRAFANA_ADDRESS or
-# HEARTH_ALERTMANAGER_ADDRESS (host:port).
+# HEARTH_ALERTMANAGER_ADDRESS (127.0.0.1:port). Never use another host: anyone who can reach the
+# load balancer has full access.
 #
 # The load balancer and Prometheus discover the nodes through the shared DNS name `nodes`. Each
 # bootstrap node is a separate service with a stable name and volume. Additional nodes join

@@ -1,5 +1,6 @@
 # Traefik's dynamic configuration for three nodes. Replace the addresses.
 # docs/how-to/run-behind-a-proxy.md explains each setting.
+# The proxy checks no credentials, so the nodes must require them, even if they listen on loopback.
 http:
   routers:
     hearth:

@@ -468,7 +468,9 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
     // PID 1 indicates that the node runs in a container.
     if std::process::id() == 1 && AddressScope::of(&s.http_listen) == AddressScope::Loopback {
         let reason = format!(
-            "{} is not reachable from outside this container. To publish the port, add \
+            "{} is not reachable from outside this container. Run hearth security init for a \
+             configuration that is. For a trial without credentials, publish the port only on \
+             loopback (--publish 127.0.0.1:8080:8080) and add \
              --http-listen 0.0.0.0:8080 --insecure --no-auth",
             s.http_listen
         );

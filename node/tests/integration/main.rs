@@ -16,6 +16,7 @@ mod logs;
 mod metrics;
 mod openapi;
 mod protocol;
+mod shipped_examples;
 mod shipped_program;
 mod slow_clients;
 mod standards;
