@@ -55,8 +55,12 @@ const EXIT_INTERRUPTED: libc::c_int = 128 + libc::SIGINT;
 /// that are in use are accepted, because the node itself may be running.
 ///
 /// # Errors
-/// Returns the same errors as [`run`].
-pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
+/// Returns the same errors as [`run`], and those of unusable certificates. Otherwise, returns the
+/// warnings about certificates.
+pub fn check(
+    options: &NodeOptions,
+    client_certs: &[std::path::PathBuf],
+) -> anyhow::Result<Vec<String>> {
     descriptors::check_limit(options)?;
     let admin = options.admin_listen.iter().map(|address| ("http.admin_listen", address));
     let etcd = options.etcd.iter().map(|etcd| ("etcd.listen", &etcd.listen));
@@ -75,8 +79,9 @@ pub fn check(options: &NodeOptions) -> anyhow::Result<()> {
             .map_err(|source| LogError::Dir { path: path.clone(), source })?;
     }
     backup_directory(options)?;
-    Security::load(&options.security)?;
-    Ok(Store::validate_options(&options.store)?)
+    let warnings = Security::load(&options.security)?.check(client_certs)?;
+    Store::validate_options(&options.store)?;
+    Ok(warnings)
 }
 
 /// Runs a node until it receives a shutdown signal or fails.

@@ -7,8 +7,8 @@ import os
 import signal
 import sys
 
-from . import (etcdctl, integration, kubernetes, libraries, load, patroni, servers, services,
-               snapshot, suites, switch, vault)
+from . import (certificates, etcdctl, integration, kubernetes, libraries, load, patroni, servers,
+               services, snapshot, suites, switch, vault)
 from .sandbox import Sandbox
 
 # The longest come first, so that the concurrent scenarios finish at about the same time.
@@ -18,6 +18,7 @@ DEFAULT = {
     "kubernetes-uncached": kubernetes.uncached,
     "switch": switch.round_trip,
     "differential": suites.differential,
+    "certificates": certificates.compare,
     "vault": vault.failover,
     "services": services.compare,
     "certificate-renewal": services.certificate_renewal,
@@ -39,7 +40,7 @@ SOAK = {
     "etcd-client-suite": suites.etcd_client,
 }
 NEED_HEARTH = {"differential", "differential-stress", "overload", "services", "certificate-renewal",
-               "switch", "snapshot-speed"}
+               "certificates", "switch", "snapshot-speed"}
 SCENARIOS = DEFAULT | SOAK
 
 

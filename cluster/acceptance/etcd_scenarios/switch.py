@@ -80,7 +80,8 @@ API_SERVER_FLAGS = f"""--etcd-cafile={PKI}/etcd/ca.crt
 
 def round_trip(sandbox):
     blocks = re.findall(r"^```sh\n(.*?)^```", GUIDE.read_text(), re.M | re.S)
-    variables, configure, start, migrate, stop_writers, repoint, jobs, offline, go_back = blocks
+    (variables, configure, check, start, migrate, stop_writers, repoint, jobs, offline,
+     go_back) = blocks
     hosts = Hosts(sandbox, variables)
     hosts.follow(PROVISION)
     workload = Workload(hosts)
@@ -88,7 +89,7 @@ def round_trip(sandbox):
     hosts.follow(jobs.replace(":2479", ":2379").replace(":2481", ":2381"))
     sandbox.passed("etcd serves the API server, three users and the jobs")
 
-    hosts.follow(configure + start)
+    hosts.follow(configure + check + start)
     migration = sandbox.start("migrate", *hosts.shell(1, "exec " + migrate.split("\n", 1)[1]))
     wait_until("the copy", lambda: migration.poll() or "following" in sandbox.log("migrate"))
     with workload.preserved(), data_preserved(hosts, stop_writers, ETCD_PORT, HEARTH_PORT):

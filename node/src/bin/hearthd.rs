@@ -29,10 +29,13 @@ fn main() -> ExitCode {
         Action::Man { directory } => config::write_man_pages(&directory)
             .map(|()| ExitCode::SUCCESS)
             .with_context(|| format!("cannot write to {}", directory.display())),
-        Action::CheckConfig(options) => node::check(&options).and_then(|()| {
-            options.warnings().for_each(|warning| print_error(&format!("warning: {warning}")));
-            print("the configuration is valid\n")
-        }),
+        Action::CheckConfig(options, clients) => {
+            node::check(&options, &clients).and_then(|found| {
+                found.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
+                options.warnings().for_each(|warning| print_error(&format!("warning: {warning}")));
+                print("the configuration is valid\n")
+            })
+        }
         Action::VeryImportantValue { lock } => {
             Ok(ExitCode::from(very_important_value::run(lock.into_iter())))
         }

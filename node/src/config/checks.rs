@@ -277,6 +277,7 @@ fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
         (tls_cert, tls_key),
         (tls_key, tls_cert),
         (client_ca, tls_cert),
+        (("security.client_crl", &s.security_client_crl), client_ca),
         (peer_cert, peer_key),
         (peer_cert, peer_ca),
         (peer_key, peer_cert),

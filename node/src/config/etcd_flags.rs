@@ -1,7 +1,7 @@
 //! Recognizes etcd's flags and variables, in order to name Hearth's.
 
 /// Flags of etcd, without `experimental-`, and the closest flag of Hearth.
-const EQUIVALENTS: [(&str, &str); 34] = [
+const EQUIVALENTS: [(&str, &str); 35] = [
     ("name", "name"),
     ("data-dir", "data-dir"),
     ("config-file", "config"),
@@ -16,6 +16,7 @@ const EQUIVALENTS: [(&str, &str); 34] = [
     ("key-file", "security-tls-key"),
     ("trusted-ca-file", "security-client-ca"),
     ("client-cert-auth", "security-client-cert-auth"),
+    ("client-crl-file", "security-client-crl"),
     ("peer-cert-file", "security-peer-cert"),
     ("peer-key-file", "security-peer-key"),
     ("peer-trusted-ca-file", "security-peer-ca"),
@@ -57,7 +58,9 @@ pub(super) fn advice(name: &str) -> Option<String> {
         }
         Some((_, ours)) if variable.is_none() => format!("Use --{ours}"),
         Some((_, ours)) => format!("Use HEARTH_{}", ours.to_uppercase().replace('-', "_")),
-        None if stable == "client-crl-file" => "Revoke by name in --security-tokens".to_owned(),
+        None if stable == "peer-crl-file" => {
+            "Peers have no revocation list, so replace their CA or secret instead".to_owned()
+        }
         None if stable == "force-new-cluster" => "Use `hearthd recover`".to_owned(),
         None if stable != flag || WITHOUT_EQUIVALENT.split(' ').any(|it| flag.starts_with(it)) => {
             "Hearth has no equivalent, so remove it".to_owned()
@@ -82,6 +85,7 @@ mod tests {
             );
         }
         for (name, expected) in [
+            ("--peer-crl-file", "no revocation list"),
             ("--cert-file", "Use --security-tls-cert;"),
             ("ETCD_LISTEN_CLIENT_URLS", "Use HEARTH_ETCD_LISTEN;"),
             ("--experimental-initial-corrupt-check", "no equivalent"),

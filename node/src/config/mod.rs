@@ -67,6 +67,10 @@ struct Cli {
     #[arg(long)]
     check_config: bool,
 
+    /// With --check-config, also check that the node accepts these PEM client certificates
+    #[arg(long, value_name = "FILE", num_args = 1.., requires = "check_config")]
+    check_client_cert: Vec<PathBuf>,
+
     /// Print the effective configuration as TOML and exit
     #[arg(long)]
     print_config: bool,
@@ -82,9 +86,9 @@ pub enum Action {
     /// Run a node.
     #[command(skip)]
     Node(Box<NodeOptions>),
-    /// Validate a node's configuration.
+    /// Validate a node's configuration, and the client certificates in these files.
     #[command(skip)]
-    CheckConfig(Box<NodeOptions>),
+    CheckConfig(Box<NodeOptions>, Vec<PathBuf>),
     /// Print the help, the version or the configuration.
     #[command(skip)]
     Print(String),
@@ -129,7 +133,7 @@ const CONFIG_VARIABLE: &str = "HEARTH_CONFIG";
 /// Returns a [`ConfigError`] that names the source of the invalid value.
 pub fn load(args: impl IntoIterator<Item = OsString>) -> Result<Action, ConfigError> {
     let mut action = parse_action(args.into_iter().collect(), |name| std::env::var_os(name))?;
-    if let Action::Node(options) | Action::CheckConfig(options) = &mut action {
+    if let Action::Node(options) | Action::CheckConfig(options, _) = &mut action {
         let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
         options.warnings.extend(variables::unknown_warnings(names));
     }
@@ -226,7 +230,7 @@ fn parse_action(
     Ok(if cli.print_config {
         Action::Print(print::to_toml(&settings, Secrets::Include))
     } else if cli.check_config {
-        Action::CheckConfig(Box::new(options))
+        Action::CheckConfig(Box::new(options), cli.check_client_cert)
     } else {
         Action::Node(Box::new(options))
     })

@@ -239,7 +239,7 @@ fn admission_limits(s: &Settings) -> Result<AdmissionLimits, InvalidSetting> {
     })
 }
 
-/// Returns host names, of which the HTTPS certificate must cover at least one. Empty if the node
+/// Returns host names, of which the HTTPS certificate should cover at least one. Empty if the node
 /// does not know its address.
 fn certificate_hosts(s: &Settings, http_address: &str) -> Vec<String> {
     let host = http_address
@@ -268,6 +268,7 @@ fn security_files(s: &Settings, http_address: &str) -> SecurityFiles {
             cert,
             key,
             client_ca: s.security_client_ca.clone(),
+            client_crl: s.security_client_crl.clone(),
             hosts,
         }),
         tokens: s.security_tokens.clone(),

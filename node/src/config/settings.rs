@@ -235,12 +235,16 @@ keys! {
         #[arg(value_name = "FILE")]
         pub security_tls_key: Option<PathBuf>,
         /// PEM CA certificates for client authentication. A client certificate's CN is the
-        /// principal and its OU is the role (read, write or admin) [default: tokens only]
+        /// principal, which needs a role in the tokens file or a user [default: tokens only]
         #[arg(value_name = "FILE")]
         pub security_client_ca: Option<PathBuf>,
+        /// Revocation lists for client certificates, in PEM or DER. They also apply to open
+        /// connections [default: none]
+        #[arg(value_name = "FILE")]
+        pub security_client_crl: Option<PathBuf>,
         /// Treat client certificates as etcd's --client-cert-auth does: each has full access until
-        /// `etcdctl auth enable`, and is then the user that its CN names. Its OU is ignored, but a
-        /// role in the tokens file applies. Passwords also need a certificate
+        /// `etcdctl auth enable`, and is then the user that its CN names. A role in the tokens
+        /// file takes precedence. Passwords also need a certificate
         pub security_client_cert_auth: bool,
         /// File of static tokens, as written by `hearth security init`. Setting this or client_ca
         /// enables client authentication [default: no authentication]

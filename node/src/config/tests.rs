@@ -519,6 +519,7 @@ fn printed_config_round_trips() {
         "--security-tls-cert=/c",
         "--security-tls-key=/k",
         "--security-client-ca=/ca",
+        "--security-client-crl=/crl",
         "--security-tokens=/t",
         "--security-peer-cert=/pc",
         "--security-peer-key=/pk",

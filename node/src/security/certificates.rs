@@ -1,19 +1,30 @@
-//! X.509 certificate validation, expiry and client identity.
+//! The validity of X.509 certificates, and the identity in a client's.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
+use arc_swap::ArcSwap;
+use hearth_api::crypto::PROVIDER;
 use hearth_api::tokens::Role;
-use rustls::client::verify_server_name;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::server::ParsedCertificate;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeId, KeyPurposeIdIter};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::error::X509Error;
-use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
 use x509_parser::parse_x509_certificate;
+use x509_parser::x509::X509Version;
 
+use crate::security::names::common_names;
+use crate::security::revocation::{CertificateId, Revocations};
+
+const CERTIFICATE_REVOKED: &str =
+    "the client certificate was revoked by its CA. Request a new one from an administrator";
 /// The detail of the 401 for a connection that has outlived its client certificate.
 pub(crate) const CERTIFICATE_EXPIRED: &str = "the client certificate has expired. Renew it";
+
+/// The DER encodings of the object identifiers of extended key usages.
+pub(super) const SERVER_AUTH: KeyPurposeId<'_> = KeyPurposeId::new(&[43, 6, 1, 5, 5, 7, 3, 1]);
+pub(super) const CLIENT_AUTH: KeyPurposeId<'_> = KeyPurposeId::new(&[43, 6, 1, 5, 5, 7, 3, 2]);
+const ANY_USAGE: KeyPurposeId<'_> = KeyPurposeId::new(&[85, 29, 37, 0]);
 
 /// Returns the expiry time of a certificate.
 ///
@@ -26,112 +37,52 @@ pub(crate) fn expires_at(certificate: &CertificateDer<'_>) -> anyhow::Result<Sys
         .context("the expiry time is out of range")
 }
 
-/// The purpose of a node certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CertificatePurpose {
-    /// Accepting HTTPS connections.
-    Server,
-    /// Accepting and opening peer connections.
-    Peer,
-}
-
-/// Checks the validity period, issuers and key usage of the first certificate in `chain`. That
-/// certificate must also be valid for one of `names`, if there are any.
-pub(super) fn validate_chain(
-    chain: &[CertificateDer<'_>],
-    purpose: CertificatePurpose,
-    names: &[String],
-) -> anyhow::Result<()> {
-    let parsed = chain.iter().map(parse).collect::<anyhow::Result<Vec<_>>>()?;
-    let (Some(leaf_der), Some(leaf)) = (chain.first(), parsed.first()) else {
-        bail!("the file has no certificate")
-    };
-    check_validity_period(leaf)?;
-    ensure!(
-        !leaf.is_ca(),
-        "{} is a CA certificate. List the node's own certificate, with CA:FALSE, first",
-        leaf.subject()
-    );
-    check_issuers(leaf, &parsed)?;
-    let allows_purpose = leaf.extended_key_usage()?.is_none_or(|usage| {
-        usage.value.server_auth
-            && (usage.value.client_auth || purpose == CertificatePurpose::Server)
+/// Has webpki find and verify a path from `leaf` to a valid CA in `trusted`.
+pub(super) fn verify_path(
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    trusted: &[CertificateDer<'_>],
+    usage: KeyPurposeId<'static>,
+) -> Result<(), webpki::Error> {
+    // webpki lets every trust anchor issue certificates. Version 1 has no CA flag.
+    let authorities = trusted.iter().filter(|der| {
+        parse(der).is_ok_and(|it| {
+            (it.is_ca() || it.version() == X509Version::V1) && it.validity().is_valid()
+        })
     });
-    let allows_signing = leaf.key_usage()?.is_none_or(|usage| usage.value.digital_signature());
-    let required = if purpose == CertificatePurpose::Server {
-        "serverAuth"
-    } else {
-        "serverAuth and clientAuth"
-    };
-    ensure!(
-        allows_purpose && allows_signing,
-        "the key usage of {} does not allow {required} with digitalSignature. Issue a certificate \
-         that does",
-        leaf.subject()
-    );
-    let leaf_der = ParsedCertificate::try_from(leaf_der)?;
-    let covers = |name: &String| {
-        ServerName::try_from(name.as_str())
-            .is_ok_and(|name| verify_server_name(&leaf_der, &name).is_ok())
-    };
-    ensure!(
-        names.is_empty() || names.iter().any(covers),
-        "{} is not valid for {}. Issue a certificate with one of these subject alternative names",
-        leaf.subject(),
-        names.join(" or ")
-    );
-    Ok(())
+    let anchors: Vec<_> =
+        authorities.map(webpki::anchor_from_trusted_cert).collect::<Result<_, _>>()?;
+    let (algorithms, now) = (PROVIDER.signature_verification_algorithms.all, UnixTime::now());
+    EndEntityCert::try_from(leaf)?
+        .verify_for_usage(algorithms, &anchors, intermediates, now, UsageOrAny(usage), None, None)
+        .map(drop)
 }
 
-/// Follows the issuers of `leaf` through `bundle`, which may have any order and omit the root.
-fn check_issuers<'a>(
-    leaf: &'a X509Certificate<'a>,
-    bundle: &'a [X509Certificate<'a>],
-) -> anyhow::Result<()> {
-    let mut certificate = leaf;
-    for depth in 0..bundle.len() {
-        let mut others =
-            bundle.iter().filter(|other| other.subject() != certificate.subject()).peekable();
-        let has_others = others.peek().is_some();
-        let mut candidates =
-            others.filter(|other| other.subject() == certificate.issuer()).peekable();
-        // Only the leaf must have its issuer in the file, and only if there is a chain at all.
-        if candidates.peek().is_none() && (depth > 0 || !has_others) {
-            break;
+/// Requires this extended key usage or `anyExtendedKeyUsage`, if a certificate lists any.
+struct UsageOrAny(KeyPurposeId<'static>);
+
+impl ExtendedKeyUsageValidator for UsageOrAny {
+    fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        let usages: Vec<_> = usages.collect::<Result<_, _>>()?;
+        if usages.is_empty() || usages.iter().any(|it| *it == self.0 || *it == ANY_USAGE) {
+            return Ok(());
         }
-        let is_issuer = |issuer: &&X509Certificate<'_>| {
-            issuer.is_ca() && issuer.validity().is_valid() && is_signed_by(certificate, issuer)
-        };
-        certificate = candidates.find(is_issuer).with_context(|| {
-            format!(
-                "the file has no valid CA certificate that issued {}. Append the certificate of {}",
-                certificate.subject(),
-                certificate.issuer()
-            )
-        })?;
+        #[allow(deprecated, reason = "its replacement only adds details that are not shown")]
+        Err(webpki::Error::RequiredEkuNotFound)
     }
-    Ok(())
-}
-
-/// Returns whether `issuer` signed `certificate`. Also returns `true` for signatures that clients
-/// may support but x509-parser cannot verify, including all RSA-PSS signatures.
-fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
-    let verified = certificate.verify_signature(Some(issuer.public_key()));
-    matches!(verified, Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm))
-        || certificate.signature_algorithm.algorithm == OID_PKCS1_RSASSAPSS
 }
 
 /// Checks that a CA file holds a CA certificate that is valid now. It may hold expired ones during
 /// a rotation.
 pub(super) fn validate_roots(roots: &[CertificateDer<'_>]) -> anyhow::Result<()> {
     let parsed = roots.iter().map(parse).collect::<anyhow::Result<Vec<_>>>()?;
-    // A self-signed certificate is a trust anchor even without the CA flag.
+    // A self-signed certificate without the CA flag still admits its own holder.
     let authorities = parsed.iter().filter(|root| root.is_ca() || root.subject() == root.issuer());
     let checked = authorities.map(check_validity_period).reduce(Result::or);
     checked.context("the file has no CA certificate. Use the certificate of the issuer")?
 }
 
-fn parse<'a>(der: &'a CertificateDer<'_>) -> anyhow::Result<X509Certificate<'a>> {
+pub(super) fn parse<'a>(der: &'a CertificateDer<'_>) -> anyhow::Result<X509Certificate<'a>> {
     Ok(parse_x509_certificate(der).context("not a certificate")?.1)
 }
 
@@ -155,18 +106,27 @@ pub(crate) struct ClientCertificate {
     /// The role that an organisational unit (OU) names.
     pub(crate) unit_role: Option<Role>,
     expires_at: SystemTime,
+    /// This certificate and its intermediates.
+    chain: Vec<CertificateId>,
+    revocations: Arc<ArcSwap<Revocations>>,
 }
 
 impl ClientCertificate {
-    pub(super) fn new(der: &CertificateDer<'_>) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        chain: &[CertificateDer<'_>],
+        revocations: &Arc<ArcSwap<Revocations>>,
+    ) -> anyhow::Result<Self> {
+        let der = chain.first().context("there is no certificate")?;
         let certificate = parse(der)?;
         let subject = certificate.subject();
-        let names = subject.iter_common_name().flat_map(|it| it.as_str());
+        let ids = chain.iter().map(|it| CertificateId::of(&parse(it)?));
         let mut units = subject.iter_organizational_unit();
         Ok(Self {
-            names: names.filter(|it| !it.is_empty()).map(str::to_owned).collect(),
+            names: common_names(subject)?,
             unit_role: units.find_map(|it| it.as_str().ok()?.parse().ok()),
             expires_at: expires_at(der)?,
+            chain: ids.collect::<anyhow::Result<_>>()?,
+            revocations: Arc::clone(revocations),
         })
     }
 
@@ -181,6 +141,10 @@ impl ClientCertificate {
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         if self.expires_at <= SystemTime::now() {
             return Err(CERTIFICATE_EXPIRED);
+        }
+        let revocations = self.revocations.load();
+        if self.chain.iter().any(|id| revocations.contains(id)) {
+            return Err(CERTIFICATE_REVOKED);
         }
         Ok(())
     }
@@ -203,53 +167,6 @@ mod tests {
     }
 
     #[test]
-    fn unusable_certificates_are_rejected() {
-        use CertificatePurpose::{Peer, Server};
-        use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-        use rcgen::{BasicConstraints, CertifiedIssuer, IsCa, KeyUsagePurpose, date_time_ymd};
-
-        let authority = |end_year| {
-            let mut params = CertificateParams::default();
-            params.distinguished_name.push(DnType::CommonName, "CA");
-            (params.is_ca, params.not_after) =
-                (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(end_year, 1, 1));
-            CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
-        };
-        let (ca, other, expired) = (authority(3000), authority(3000), authority(2001));
-        let leaf = |change: fn(&mut CertificateParams)| {
-            let mut params = CertificateParams::new(["n1".to_owned()]).unwrap();
-            params.extended_key_usages = vec![ServerAuth];
-            change(&mut params);
-            params.signed_by(&KeyPair::generate().unwrap(), &ca).unwrap().der().clone()
-        };
-        let [ca, other, expired] = [&ca, &other, &expired].map(|issuer| issuer.der());
-        let good = &leaf(|_| {});
-        let check = |chain: &[&CertificateDer<'static>], purpose, name: &str| {
-            let chain: Vec<_> = chain.iter().copied().cloned().collect();
-            validate_chain(&chain, purpose, &[name.to_owned()])
-        };
-        check(&[good, good, expired, ca], Server, "n1").unwrap();
-        let check_leaf = |change| check(&[&leaf(change)], Server, "n1");
-        for (result, expected) in [
-            (check_leaf(|params| params.not_after = date_time_ymd(2001, 1, 1)), "valid only from"),
-            (check_leaf(|params| params.not_before = date_time_ymd(3000, 1, 1)), "valid only from"),
-            (check_leaf(|params| params.extended_key_usages = vec![ClientAuth]), "key usage"),
-            (check_leaf(|params| params.key_usages = vec![KeyUsagePurpose::CrlSign]), "key usage"),
-            (check(&[good], Peer, "n1"), "serverAuth and clientAuth"),
-            (check(&[good], Server, "n2"), "not valid for n2"),
-            (check(&[good, other], Server, "n1"), "no valid CA certificate"),
-            (check(&[ca], Server, "n1"), "is a CA certificate"),
-        ] {
-            let error = result.unwrap_err().to_string();
-            assert!(error.contains(expected), "{expected}: {error}");
-        }
-        validate_roots(&[expired.clone(), ca.clone()]).unwrap();
-        for root in [expired, good] {
-            assert!(validate_roots(std::slice::from_ref(root)).is_err());
-        }
-    }
-
-    #[test]
     fn reads_name_and_role_from_subject() {
         let (cn, ou) = (DnType::CommonName, DnType::OrganizationalUnitName);
         for (subject, name, role) in [
@@ -259,11 +176,13 @@ mod tests {
         ] {
             let (certificate, names) =
                 (certificate(&subject), Vec::from_iter(name.map(str::to_owned)));
-            let client = ClientCertificate::new(&certificate).unwrap();
+            let client =
+                ClientCertificate::new(std::slice::from_ref(&certificate), &Arc::default())
+                    .unwrap();
             assert_eq!((client.names, client.unit_role), (names, role));
             let expiry = humantime::format_rfc3339(expires_at(&certificate).unwrap());
             assert_eq!(expiry.to_string(), "2040-01-02T00:00:00Z");
         }
-        assert!(ClientCertificate::new(&CertificateDer::from(vec![1, 2, 3])).is_err());
+        assert!(ClientCertificate::new(&[vec![1, 2, 3].into()], &Arc::default()).is_err());
     }
 }

@@ -1,5 +1,5 @@
 //! Reads the files that the `security` settings refer to. Every error names the setting and the
-//! file.
+//! file, and never quotes its content.
 //!
 //! Startup, reload and `--check-config` all use this module to read and validate the files.
 
@@ -8,18 +8,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
+use hearth_api::crypto::PROVIDER;
+use hearth_api::tokens::redact;
 use hearth_raft::PeerCredentials;
+use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
+use rustls::sign::CertifiedKey;
 
-use crate::security::certificates::{self, CertificatePurpose, validate_chain, validate_roots};
+use crate::security::certificates::{self, validate_roots};
+use crate::security::defects::{Purpose, node_defects};
+use crate::security::revocation::Revocations;
 use crate::security::tokens::TokenList;
 
-/// ALPN protocols, in order of preference.
-const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+/// The length of the shortest peer secret. Tokens and keys are longer.
+const SECRET_BYTES_MIN: usize = 32;
 
 /// Paths of a node's certificate, token and secret files.
 #[derive(Debug, Clone, Default)]
@@ -40,7 +45,9 @@ pub(crate) struct HttpsFiles {
     pub(crate) key: PathBuf,
     /// CAs that are trusted to issue client certificates.
     pub(crate) client_ca: Option<PathBuf>,
-    /// The names by which clients reach the node. The certificate must cover one, if any are known.
+    /// Revocation lists for client certificates.
+    pub(crate) client_crl: Option<PathBuf>,
+    /// The names by which clients reach the node. The certificate should cover one.
     pub(crate) hosts: Vec<String>,
 }
 
@@ -83,6 +90,9 @@ impl SecurityFiles {
             if let Some(path) = &https.client_ca {
                 files.push(("security.client_ca", path, true));
             }
+            if let Some(path) = &https.client_crl {
+                files.push(("security.client_crl", path, false));
+            }
         }
         if let Some(path) = &self.tokens {
             files.push(("security.tokens", path, false));
@@ -122,39 +132,6 @@ impl SecurityFiles {
             .collect()
     }
 
-    pub(super) fn read_tls_config(&self) -> anyhow::Result<Option<Arc<ServerConfig>>> {
-        let Some(HttpsFiles { cert, key, client_ca, hosts }) = &self.https else {
-            return Ok(None);
-        };
-        let chain = read_certificates("security.tls_cert", cert)?;
-        validate_chain(&chain, CertificatePurpose::Server, hosts)
-            .with_context(|| format!("security.tls_cert {}", cert.display()))?;
-        let private_key = read_private_key("security.tls_key", key)?;
-        #[allow(
-            deprecated,
-            reason = "deprecated only because it has no ML-KEM; see \
-                raft/src/transport/socket/tls/mod.rs"
-        )]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        // TLS 1.2 and 1.3.
-        let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()?;
-        let builder = match client_ca {
-            None => builder.with_no_client_auth(),
-            Some(path) => {
-                let (_, roots) = read_roots("security.client_ca", path)?;
-                let clients = WebPkiClientVerifier::builder_with_provider(roots, provider);
-                // A client without a certificate may still authenticate with a token.
-                builder.with_client_cert_verifier(clients.allow_unauthenticated().build()?)
-            }
-        };
-        let mut config = builder.with_single_cert(chain, private_key).with_context(|| {
-            format!("security.tls_cert {} and security.tls_key {}", cert.display(), key.display())
-        })?;
-        config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        Ok(Some(Arc::new(config)))
-    }
-
     pub(super) fn read_tokens(&self) -> anyhow::Result<Option<TokenList>> {
         let Some(path) = &self.tokens else {
             return Ok(None);
@@ -185,9 +162,15 @@ impl SecurityFiles {
                 let chain = read_certificates("security.peer_cert", cert)?;
                 let (roots, store) = read_roots("security.peer_ca", ca)?;
                 let cert_context = || format!("security.peer_cert {}", cert.display());
-                validate_chain(&chain, CertificatePurpose::Peer, std::slice::from_ref(node_name))
+                let defects = node_defects(&chain, Purpose::Peer, std::slice::from_ref(node_name))
                     .with_context(cert_context)?;
-                #[allow(deprecated, reason = "see read_tls_config")]
+                ensure!(
+                    defects.is_empty(),
+                    "{}: {}",
+                    cert_context(),
+                    Purpose::Peer.explain(&defects)
+                );
+                #[allow(deprecated, reason = "the provider of the peer transport")]
                 let provider = Arc::new(rustls::crypto::ring::default_provider());
                 // Run the same check as the other nodes will. `read_certificates` returns at least
                 // one certificate.
@@ -211,15 +194,65 @@ impl SecurityFiles {
     }
 }
 
-fn read_text(setting: &str, path: &Path) -> anyhow::Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("{setting} {}", path.display()))
+impl HttpsFiles {
+    /// Reads the node's certificates and the key that matches them.
+    pub(super) fn read_identity(&self) -> anyhow::Result<CertifiedKey> {
+        let cert_file = describe("security.tls_cert", &self.cert);
+        let key_file = describe("security.tls_key", &self.key);
+        let chain = read_certificates("security.tls_cert", &self.cert)?;
+        let key = read_private_key("security.tls_key", &self.key)?;
+        let key = PROVIDER.key_provider.load_private_key(key).map_err(|_| {
+            anyhow!(
+                "{key_file}: the key is not RSA with 2048, 3072 or 4096 bits, P-256, P-384, P-521 \
+                 or Ed25519. {}",
+                Purpose::Server.remedy()
+            )
+        })?;
+        // rustls compares the keys only for certificates that it could also verify.
+        let leaf = certificates::parse(&chain[0]).context(cert_file.clone())?;
+        ensure!(
+            key.public_key().is_some_and(|it| it.as_ref() == leaf.public_key().raw),
+            "{cert_file} and {key_file}: the first certificate does not match the key. List the \
+             node's own certificate first"
+        );
+        Ok(CertifiedKey::new(chain, key))
+    }
+
+    pub(super) fn read_revocations(&self) -> anyhow::Result<Revocations> {
+        let Some(path) = &self.client_crl else { return Ok(Revocations::default()) };
+        let context = || describe("security.client_crl", path);
+        Revocations::parse(&std::fs::read(path).with_context(context)?).with_context(context)
+    }
 }
 
-fn read_certificates(setting: &str, path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let context = || format!("{setting} {}", path.display());
+/// Names a setting and its file, unless the value may be a secret in place of a path.
+pub(super) fn describe(setting: &str, path: &Path) -> String {
+    let text = path.to_string_lossy();
+    // Base64 has slashes too, so a short last component is not enough.
+    let is_path = path.file_name().is_some_and(|name| name.len() < SECRET_BYTES_MIN)
+        && (text.starts_with(['/', '.']) && path.extension().is_some()
+            || path.parent().is_some_and(Path::is_dir));
+    if is_path || text.len() < SECRET_BYTES_MIN || path.exists() {
+        format!("{setting} {}", redact(&text))
+    } else {
+        format!("{setting} (must be a path; not shown, because it may be a secret)")
+    }
+}
+
+fn read_text(setting: &str, path: &Path) -> anyhow::Result<String> {
+    std::fs::read_to_string(path).with_context(|| describe(setting, path))
+}
+
+/// Returns at least one certificate.
+pub(super) fn read_certificates(
+    setting: &str,
+    path: &Path,
+) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let context = || describe(setting, path);
+    // The errors of the PEM parser quote a line, which may hold a whole key.
     let found: Vec<_> = CertificateDer::pem_slice_iter(read_text(setting, path)?.as_bytes())
         .collect::<Result<_, _>>()
-        .with_context(context)?;
+        .map_err(|_| anyhow!("{}: the file is incomplete, or not valid PEM", context()))?;
     ensure!(
         !found.is_empty(),
         "{}: the file has no certificate (-----BEGIN CERTIFICATE-----)",
@@ -228,7 +261,7 @@ fn read_certificates(setting: &str, path: &Path) -> anyhow::Result<Vec<Certifica
     Ok(found)
 }
 
-fn read_roots(
+pub(super) fn read_roots(
     setting: &str,
     path: &Path,
 ) -> anyhow::Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>)> {
@@ -240,8 +273,8 @@ fn read_roots(
 }
 
 fn read_private_key(setting: &str, path: &Path) -> anyhow::Result<PrivateKeyDer<'static>> {
-    PrivateKeyDer::from_pem_slice(read_text(setting, path)?.as_bytes()).with_context(|| {
-        format!(
+    PrivateKeyDer::from_pem_slice(read_text(setting, path)?.as_bytes()).map_err(|_| {
+        anyhow!(
             "{setting} {}: the file has no private key (-----BEGIN PRIVATE KEY-----)",
             path.display()
         )

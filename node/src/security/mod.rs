@@ -9,16 +9,21 @@
 //! Authorization is implemented with the request handling, in [`access`](crate::request::access).
 
 pub(crate) mod certificates;
+mod defects;
 pub(crate) mod files;
 pub(crate) mod grant;
 pub(crate) mod https;
+mod names;
 pub(crate) mod passwords;
+mod revocation;
 pub(crate) mod tokens;
+mod verifier;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
 use hearth_raft::PeerSecurity;
 use prometheus::{IntCounter, IntGaugeVec, Opts, Registry};
@@ -90,7 +95,7 @@ impl Security {
     /// # Errors
     /// Returns an error that names the setting and describes the problem with its file.
     pub(crate) fn load(files: &SecurityFiles) -> anyhow::Result<Self> {
-        let https = files.read_tls_config()?.map(|config| Arc::new(HttpsAcceptor::new(config)));
+        let https = files.https.as_ref().map(HttpsAcceptor::load).transpose()?.map(Arc::new);
         let tokens = files.read_tokens()?.map(|list| Arc::new(ArcSwap::from_pointee(list)));
         let peers = match files.read_peer_credentials()? {
             Some(credentials) => {
@@ -101,6 +106,20 @@ impl Security {
             None => None,
         };
         Ok(Self { files: files.clone(), https, tokens, peers })
+    }
+
+    /// Checks the node's certificate and those in `client_files`, and returns the warnings.
+    ///
+    /// # Errors
+    /// Names each refused certificate, the reason and the remedy.
+    pub(crate) fn check(&self, client_files: &[PathBuf]) -> anyhow::Result<Vec<String>> {
+        ensure!(
+            client_files.is_empty() || self.files.has_client_ca(),
+            "--check-client-cert requires security.client_ca"
+        );
+        let Some(https) = &self.https else { return Ok(Vec::new()) };
+        https.check(client_files)?;
+        Ok(https.warnings())
     }
 
     /// Returns whether clients must authenticate.
@@ -117,11 +136,10 @@ impl Security {
                 tokens.store(Arc::new(list));
             }
         });
-        let https = files.read_tls_config().map(|config| {
-            if let (Some(https), Some(config)) = (&self.https, config) {
-                https.replace(config);
-            }
-        });
+        let https = self
+            .https
+            .as_ref()
+            .map_or(Ok(()), |https| https.reload_revocations().and(https.reload_certificates()));
         let peers = files.read_peer_credentials().and_then(|credentials| {
             match (&self.peers, credentials) {
                 (Some(peers), Some(credentials)) => peers
@@ -152,6 +170,9 @@ impl Security {
             }) {
                 warned_at = Some(SystemTime::now());
                 expiries.iter().for_each(warn_if_expiring);
+                for warning in self.https.iter().flat_map(|https| https.warnings()) {
+                    tracing::warn!("{warning}");
+                }
             }
             let is_signalled = tokio::select! {
                 // The signal stream stays open for the lifetime of the process.

@@ -134,9 +134,15 @@ impl Connection {
     /// Logs a TLS handshake that failed because of the client's certificate.
     pub(super) fn audit_handshake(&self, error: &std::io::Error) {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-        if let Some(rustls::Error::InvalidCertificate(_)) = cause {
-            let (status, reason) = (axum::http::StatusCode::UNAUTHORIZED, &error.to_string());
-            let denial = Completion { status, reason, ..Completion::default() };
+        if let Some(rustls::Error::InvalidCertificate(cause)) = cause {
+            let reason = match cause {
+                rustls::CertificateError::Other(reason) => {
+                    format!("invalid client certificate: {reason}")
+                }
+                _ => error.to_string(),
+            };
+            let status = StatusCode::UNAUTHORIZED;
+            let denial = Completion { status, reason: &reason, ..Completion::default() };
             RequestRecord::new("-", self.client, "TLS", "handshake")
                 .audit_outcome(&self.server.app, denial);
         }

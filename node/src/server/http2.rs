@@ -174,13 +174,13 @@ where
 
 /// Waits until the client should reconnect, in order to present a renewed certificate.
 async fn certificate_expiry(connection: &Connection) {
-    let Some(expires_at) = connection.certificate().map(|it| it.expires_at()) else {
+    let Some(certificate) = connection.certificate() else {
         return std::future::pending().await;
     };
-    let left = || expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+    let left = || certificate.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
     // A client that has no other certificate must not reconnect in a loop.
     let margin = if left() > CERTIFICATE_MARGIN { CERTIFICATE_MARGIN } else { Duration::ZERO };
-    while left() > margin {
+    while left() > margin && certificate.check().is_ok() {
         // The wall clock may jump.
         tokio::time::sleep(left().saturating_sub(margin).min(TIMEOUT_CHECK_INTERVAL)).await;
     }

@@ -38,9 +38,9 @@ fn issue_certificate(
     (params.signed_by(&key, ca).unwrap().pem(), key)
 }
 
-/// Returns a client certificate for `role`.
+/// Returns a client certificate whose name the token file binds to `role`.
 fn client_identity(ca: &Ca, role: &str) -> Option<(String, KeyPair)> {
-    let subject = [(DnType::CommonName, "alice"), (DnType::OrganizationalUnitName, role)];
+    let subject = [(DnType::CommonName, role)];
     Some(issue_certificate(ca, &[], &subject, ExtendedKeyUsagePurpose::ClientAuth))
 }
 
@@ -70,6 +70,9 @@ fn start_tls_node(ca: &Ca, client_ca: &Ca) -> (TestNode, TlsFiles) {
     let files = TlsFiles(tempfile::tempdir().unwrap());
     files.write_server_certificate(ca);
     files.write("clients", &client_ca.pem());
+    let bindings = ["read", "admin"]
+        .map(|it| format!("[[certificate]]\nname = '{it}'\nrole = '{it}'\nrevoked = false\n"));
+    files.write("tokens", &format!("token = []\n{}", bindings.concat()));
     let mut node = TestNode::new(&[
         "--security-tls-cert",
         &files.path("cert"),
@@ -77,6 +80,8 @@ fn start_tls_node(ca: &Ca, client_ca: &Ca) -> (TestNode, TlsFiles) {
         &files.path("key"),
         "--security-client-ca",
         &files.path("clients"),
+        "--security-tokens",
+        &files.path("tokens"),
         "--http-hosts",
         "node.example",
     ]);
@@ -180,4 +185,34 @@ fn rotates_ca_without_restart() {
     let is_rejected =
         || https_get(&node, &client_config(&[&old], identity(&new)), "/livez").is_err();
     node.wait_until("the old certificate is replaced", is_rejected);
+}
+
+#[test]
+fn errors_do_not_quote_misplaced_secrets() {
+    let (files, ca) = (TlsFiles(tempfile::tempdir().unwrap()), new_ca("ca"));
+    files.write_server_certificate(&ca);
+    files.write("ca", &ca.pem());
+    let (key, secret) = (ca.key().serialize_pem(), "5e".repeat(32));
+    let key_part = key.lines().nth(2).unwrap();
+    let token = format!("hearth_0123456789abcdef_{secret}");
+    files.write("one-line", &key.replace('\n', "\\n"));
+    files.write("token", &token);
+    for setting in ["tls-cert", "tls-key", "client-ca", "client-crl", "tokens", "peer-secret"] {
+        for value in [&key, &secret, &token, &files.path("one-line"), &files.path("token")] {
+            let output = std::process::Command::new(env!("CARGO_BIN_EXE_hearthd"))
+                .current_dir(&files.0)
+                .env("HEARTH_SECURITY_TLS_CERT", "cert")
+                .env("HEARTH_SECURITY_TLS_KEY", "key")
+                .env("HEARTH_SECURITY_CLIENT_CA", "ca")
+                .args(["--check-config", &format!("--security-{setting}={value}")])
+                .output()
+                .unwrap();
+            let error = String::from_utf8(output.stderr).unwrap();
+            // Any long line is a valid peer secret.
+            assert!(error.contains("security.") || setting == "peer-secret", "{setting}: {error}");
+            // The PEM parser prints a line as a list of bytes.
+            let is_quoted = [key_part, &secret, "45, 45"].iter().any(|it| error.contains(it));
+            assert!(!is_quoted, "{error}");
+        }
+    }
 }
