@@ -43,13 +43,10 @@ const HINTS: &[(&str, &str)] = &[
     ("lease grant", "kv put KEY VALUE --ttl 60s"),
     ("lease revoke", "session close LEASE_ID"),
     ("lease", "session list"),
-    ("user", "token --help"),
-    ("role", "token --help"),
-    ("auth", "security --help"),
     ("make-mirror", "migrate etcd --help"),
     ("version", "--version"),
     ("--cacert", "--ca FILE"),
-    ("--user", "--token-file FILE"),
+    ("--password", "--user NAME --password-file FILE"),
     ("--write-out", "--output json"),
     ("-w", "--output json"),
     ("--command-timeout", "--timeout 5s"),
@@ -70,13 +67,17 @@ pub(crate) fn add_hint(mut error: Error, args: &[OsString]) -> Error {
             && (form[0].starts_with('-') || form.first() == words.first())
             && form.iter().all(|word| words.contains(word))
     });
-    if let Some((_, example)) = hint {
-        let tip = format!("this is etcdctl's syntax; try 'hearth {example}'");
-        error.remove(ContextKind::SuggestedSubcommand);
-        error.remove(ContextKind::SuggestedArg);
-        error.remove(ContextKind::Usage);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
+    let tip = match hint {
+        Some((_, example)) => format!("this is etcdctl's syntax; try 'hearth {example}'"),
+        None if matches!(words.first(), Some(&("user" | "role" | "auth"))) => {
+            "manage users and roles with etcdctl, or try 'hearth token --help'".to_owned()
+        }
+        None => return error,
+    };
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.remove(ContextKind::SuggestedArg);
+    error.remove(ContextKind::Usage);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error
 }
 
@@ -126,6 +127,7 @@ mod tests {
             ("kv get a --prefix", true),
             ("status --write-out=table", true),
             ("kv get a --nonsense", false),
+            ("--user root user list", true),
             ("token get", false),
         ] {
             let error = parse_line(line).unwrap_err().to_string();

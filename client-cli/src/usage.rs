@@ -14,6 +14,7 @@ use crate::commands::Cli;
 use crate::commands::kv::Kv;
 use crate::etcdctl_hints::add_hint;
 use crate::support::connection::variables::Variables;
+use crate::support::credentials::Sensitive;
 use crate::support::output::Format;
 
 /// Parses this process's command line. For help, version and usage errors, prints the message and
@@ -42,6 +43,7 @@ where
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
     let matches = command.try_get_matches_from(&args).map_err(|error| add_hint(error, &args))?;
     let mut cli = Cli::from_arg_matches(&matches)?;
+    cli.connection.password = Sensitive::from_variable("HEARTH_PASSWORD");
     cli.connection.prefer_flags(&matches);
     if let crate::commands::Command::Lock(lock) = &mut cli.command {
         lock.has_separator = args.iter().any(|arg| arg == "--");
@@ -49,8 +51,13 @@ where
     // Checked by hand because clap's conflicts would also apply to environment variables, which are
     // only defaults.
     let is_flag = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
-    if is_flag("token") && is_flag("token_file") {
-        return Err(conflict("--token", "--token-file"));
+    for token in ["token", "token_file"] {
+        for other in ["token_file", "user", "password_file"] {
+            if token != other && is_flag(token) && is_flag(other) {
+                let flag = |id: &str| format!("--{}", id.replace('_', "-"));
+                return Err(conflict(&flag(token), &flag(other)));
+            }
+        }
     }
     if is_flag("output")
         && cli.output == Format::Table
@@ -72,6 +79,8 @@ fn conflict(argument: &str, other: &str) -> Error {
 fn command() -> Command {
     Cli::command().mut_args(|arg| {
         let is_empty = arg.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());
+        // Any of the variables may hold a misplaced secret.
+        let arg = arg.hide_env_values(true);
         if is_empty { arg.env(None::<&'static str>) } else { arg }
     })
 }

@@ -9,6 +9,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Output, Stdio};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use hearth_client::mock_server::{MockServer, Reply, StreamEnd, json, rejection, response};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -71,6 +72,15 @@ fn exit_codes_distinguish_failure_from_usage_error() {
         // Flags that would be ignored.
         ("kv export -o table", 2, "cannot be used with"),
         ("--token t lock --token-file f", 2, "cannot be used with"),
+        ("--user u cpu --token-file f", 2, "cannot be used with"),
+        ("--user u:s3cret cpu --password-file f", 2, "cannot be used with"),
+        ("cpu --password-file f", 2, "requires --user"),
+        ("cpu --user u", 2, "there is no terminal. Pass --password-file"),
+        (
+            "cpu --user u:s3cret --endpoints 0.0.0.0:1",
+            1,
+            "password is sent to 0.0.0.0:1 unencrypted",
+        ),
     ] {
         let (code, stdout, stderr) = run(&mut hearth(line));
         assert_eq!((code, stdout.as_str()), (expected_code, ""), "{line}");
@@ -109,7 +119,7 @@ async fn reads_and_validates_environment_variables() {
 #[tokio::test(flavor = "multi_thread")]
 async fn flags_override_environment_which_overrides_context() {
     let dir = tempfile::tempdir().unwrap();
-    let server = MockServer::start(vec![json("1"); 7]).await;
+    let server = MockServer::start(vec![json("1"); 20]).await;
     for name in ["typed", "variable", "context"] {
         let file = dir.path().join(name);
         fs::write(&file, name).unwrap();
@@ -142,6 +152,29 @@ async fn flags_override_environment_which_overrides_context() {
     let stderr = stderr_of("cpu --token argument", &[file]);
     assert_eq!(last_token(), "Bearer argument");
     assert!(stderr.contains("HEARTH_TOKEN") && !stderr.contains("argument"), "{stderr}");
+
+    let add = format!("context add --endpoints {endpoint} --user saved");
+    stderr_of(&format!("{add} b --password-file context"), &[]);
+    stderr_of(&format!("{add} prompting"), &[]);
+    let (user, password) = (("HEARTH_USER", "ann"), ("HEARTH_PASSWORD", " pä:ss "));
+    let file = ("HEARTH_PASSWORD_FILE", "variable");
+    for (line, variables, expected) in [
+        ("cpu", &[user, file][..], "ann:variable"),
+        ("cpu", &[user, password, file], "ann: pä:ss "),
+        ("cpu", &[("HEARTH_USER", "ann:a:b")], "ann:a:b"),
+        ("cpu --password-file typed", &[user, password], "ann:typed"),
+        ("cpu --user bob", &[token, file], "bob:variable"),
+        ("cpu --context b", &[user, password, token], "saved:context"),
+        ("cpu --context b --user bob", &[file], "bob:variable"),
+        ("cpu", &[("HEARTH_CONTEXT", "prompting"), file], "saved:variable"),
+    ] {
+        assert_eq!(stderr_of(line, variables), "");
+        assert_eq!(last_token(), format!("Basic {}", BASE64_STANDARD.encode(expected)), "{line}");
+    }
+    assert!(stderr_of("cpu --user bob:argument", &[file]).contains("visible to other users"));
+    stderr_of("cpu --token-file typed", &[user, password]);
+    assert_eq!(last_token(), "Bearer typed");
+    assert!(run(hearth("cpu").envs([user, token])).2.contains("both a user and a token"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

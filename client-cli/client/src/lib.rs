@@ -17,7 +17,7 @@
 //!   `Retry-After`. Every call, including all its attempts, ends within the request timeout.
 //!   Response sizes are limited.
 //! - With `https://` endpoints, the node is authenticated before anything is sent: see [`tls`]. The
-//!   token is sent with every request and never appears in errors or logs.
+//!   token or password is sent with every request and never appears in errors or logs.
 //! - A [`watch::Watch`] neither loses nor duplicates events, even when it switches endpoints.
 //!
 //! ```no_run

@@ -4,6 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use hyper::header::HeaderValue;
 use serde::Deserialize;
 
@@ -28,8 +30,8 @@ pub struct Options {
     /// Discovery starts at most 2 s after the first response, and ends when the last clone of the
     /// client is dropped. A discovered member is used only if it is reachable and reports the same
     /// cluster ID, and only until a configured endpoint is ready again. It is reached over TLS if
-    /// any configured endpoint is. A token does not leave this host unencrypted unless it already
-    /// does so for a configured endpoint.
+    /// any configured endpoint is. A token or password does not leave this host unencrypted unless
+    /// it already does so for a configured endpoint.
     ///
     /// Once the client has read the membership and has several endpoints, configured endpoints must
     /// report the same cluster ID too. A new ID, as after a restore, is adopted at the first
@@ -37,6 +39,8 @@ pub struct Options {
     pub discovery_interval: Option<Duration>,
     /// Bearer token sent with every request. Defaults to none.
     pub token: Option<Token>,
+    /// User and password sent with every request, instead of a token. Defaults to none.
+    pub user: Option<User>,
     /// Trace context sent in the `traceparent` header of every request (see
     /// <https://www.w3.org/TR/trace-context/>). Defaults to none.
     pub traceparent: Option<HeaderValue>,
@@ -47,6 +51,48 @@ pub struct Options {
     pub idle_connections_max: usize,
     /// Maximum size of a response body, in bytes. Defaults to 64 MiB.
     pub response_bytes_max: usize,
+}
+
+impl Options {
+    /// Returns whether requests carry a token or a password.
+    pub fn has_secret(&self) -> bool {
+        self.token.is_some() || self.user.is_some()
+    }
+
+    /// Returns the `Authorization` header value, marked as sensitive. Errors never quote a secret.
+    pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>, Error> {
+        let invalid = |reason: &str| Error::Usage(reason.to_owned());
+        let text = match (&self.token, &self.user) {
+            (None, None) => return Ok(None),
+            (Some(_), Some(_)) => return Err(invalid("set either a token or a user, not both")),
+            (Some(token), None) => format!("Bearer {}", token.0),
+            (None, Some(user)) if user.name.contains(':') => {
+                return Err(invalid("the user name must not contain a colon"));
+            }
+            (None, Some(User { name, password })) => {
+                format!("Basic {}", BASE64.encode(format!("{name}:{password}")))
+            }
+        };
+        let mut value = HeaderValue::from_str(&text)
+            .map_err(|_| invalid("the token contains an invalid character"))?;
+        value.set_sensitive(true);
+        Ok(Some(value))
+    }
+}
+
+/// A user, as created by `etcdctl user add`, and its password. `Debug` shows neither.
+#[derive(Clone)]
+pub struct User {
+    /// The name. HTTP Basic authentication does not allow a colon in it.
+    pub name: String,
+    /// The password. Whitespace is significant.
+    pub password: String,
+}
+
+impl fmt::Debug for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("User(…)")
+    }
 }
 
 /// A secret bearer token. `Debug` redacts it, and `Display` is not implemented.
@@ -60,16 +106,6 @@ impl Token {
     /// value.
     pub fn new(text: &str) -> Self {
         Self(text.trim().to_owned())
-    }
-
-    /// Returns the `Authorization` header value, marked as sensitive. Fails with [`Error::Usage`]
-    /// if the token is not a valid header value.
-    pub(crate) fn authorization(&self) -> Result<HeaderValue, Error> {
-        // The error must not include the token.
-        let mut value = HeaderValue::from_str(&format!("Bearer {}", self.0))
-            .map_err(|_| Error::Usage("the token contains an invalid character".to_owned()))?;
-        value.set_sensitive(true);
-        Ok(value)
     }
 
     /// Returns the secret text so that it can be stored. Never include it in errors or logs.
@@ -107,6 +143,7 @@ impl Default for Options {
             unreachable_timeout: Duration::ZERO,
             discovery_interval: Some(Duration::from_secs(5)),
             token: None,
+            user: None,
             traceparent: None,
             tls: Tls::default(),
             idle_connections_max: 64,

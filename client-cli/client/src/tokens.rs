@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use hearth_api::tokens as api;
-pub use hearth_api::tokens::{Role, TokenInfo, TokenList, TokenSource};
+pub use hearth_api::tokens::{Role, TokenInfo, TokenList, TokenSource, redact};
 use hyper::Method;
 
 use crate::client::{Call, Client};

@@ -17,7 +17,8 @@ Example: hearth lock nightly-backup -- ./backup.sh
 Waiters are served in arrival order. The exit code is that of the command, or 75 if the lock was \
 not available or was lost. Other errors exit with 1.
 The command receives HEARTH_LOCK, HEARTH_LOCK_TOKEN, HEARTH_SESSION and HEARTH_FENCE. Writes by \
-`hearth kv` and `hearth age` use HEARTH_FENCE, and fail once the lock is lost.
+`hearth kv` and `hearth age` use HEARTH_FENCE, and fail once the lock is lost. It inherits \
+variables such as HEARTH_PASSWORD_FILE, but neither flags nor a password typed at the prompt.
 Signals are forwarded. If the command exits, the lock is lost or hearth is killed, all remaining \
 processes of the command get SIGTERM, then SIGKILL.")]
 pub struct Lock {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use hearth_client::endpoint::Endpoint;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::support::failure::Failure;
 use crate::support::private_files;
@@ -40,6 +40,18 @@ pub(crate) struct Context {
     pub(crate) key: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) token_file: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "user_name")]
+    pub(crate) user: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) password_file: Option<PathBuf>,
+}
+
+fn user_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    if name.contains(':') {
+        return Err(de::Error::custom("a context cannot store a password: set password_file"));
+    }
+    Ok(Some(name))
 }
 
 /// Returns the path of the user's contexts file, or `None` if the user has no home directory.

@@ -148,10 +148,8 @@ fn problem_hint(problem: &Problem) -> Option<String> {
         return Some(format!("to accept this risk, retry with --force {risk}"));
     }
     let hint = match problem.status {
-        401 => Some("pass a token with --token-file, or set HEARTH_TOKEN"),
-        403 => {
-            Some("use a token with the required permission; create one with `hearth token create`")
-        }
+        401 => Some("pass --user NAME or --token-file FILE, or set HEARTH_USER or HEARTH_TOKEN"),
+        403 => Some("use a user or token with the required permission; see `hearth token create`"),
         412 if problem.has_code(Code::LockLost) => {
             Some("the lock in --fence or HEARTH_FENCE is no longer held: acquire it again")
         }

@@ -4,6 +4,7 @@ pub mod arguments;
 pub(crate) mod confirm;
 pub mod connection;
 pub mod context_file;
+pub(crate) mod credentials;
 pub(crate) mod duration;
 pub mod failure;
 pub(crate) mod hearthd;

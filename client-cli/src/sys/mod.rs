@@ -1,5 +1,6 @@
-//! File writeback, process control and signal handling, which differ between Linux and macOS.
+//! Operating-system calls for file writeback, process control, signals and the terminal.
 
 pub(crate) mod files;
 pub(crate) mod process;
 pub(crate) mod signals;
+pub(crate) mod terminal;

@@ -6,22 +6,26 @@ use crate::config::settings::Settings;
 use crate::config::{etcd_flags, removed};
 
 /// Variables that are not settings, without `HEARTH_`: the file, and those of the CLI.
-const OTHER_VARIABLES: [&str; 15] = [
+const OTHER_VARIABLES: [&str; 19] = [
     "CONFIG",
     "CA",
     "CERT",
     "CONTEXT",
     "ENDPOINTS",
     "FENCE",
+    "FROM_PASSWORD",
     "KEY",
     "LOCK",
     "LOCK_TOKEN",
     "NO_DISCOVERY",
     "OUTPUT",
+    "PASSWORD",
+    "PASSWORD_FILE",
     "SESSION",
     "TIMEOUT",
     "TOKEN",
     "TOKEN_FILE",
+    "USER",
 ];
 /// Parts of the variables of the tests, and of those that Kubernetes sets for each service.
 const OTHER_PARTS: [&str; 4] = ["HEARTH_TEST_", "HEARTH_TRANSCRIPTS", "_SERVICE_", "_PORT"];

@@ -27,7 +27,7 @@ use crate::endpoint_set::EndpointSet;
 use crate::error::{EndpointFailure, Error, Outcome, Problem};
 use crate::fence::Fence;
 use crate::idempotency::{IdempotencyKey, WriteResult};
-use crate::options::{Options, Token};
+use crate::options::Options;
 use crate::retry::{EndpointBackoff, FailureKind, RequestKind, RetryDecision};
 
 /// Maximum time for which a write is retried after an attempt with an unknown outcome. This is half
@@ -74,7 +74,7 @@ pub struct Call {
 impl Client {
     /// Creates a client for the cluster at `endpoints`. Connects on first use.
     ///
-    /// Returns [`Error::Usage`] if `endpoints` is empty, if the token is not a valid header value,
+    /// Returns [`Error::Usage`] if `endpoints` is empty, if the credentials are malformed,
     /// if the discovery interval is zero, or if an endpoint uses `https://` and a file in
     /// [`Options::tls`] cannot be loaded.
     pub fn new(endpoints: Vec<Endpoint>, options: Options) -> Result<Self, Error> {
@@ -88,7 +88,7 @@ impl Client {
         let mut shared = Shared {
             endpoints: Arc::new(EndpointSet::new(Arc::new([]))),
             discovery: Discovery::default(),
-            authorization: options.token.as_ref().map(Token::authorization).transpose()?,
+            authorization: options.authorization()?,
             connector: OnceLock::new(),
             options,
         };

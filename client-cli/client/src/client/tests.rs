@@ -256,6 +256,16 @@ async fn sends_traceparent_and_token_but_never_prints_the_token() {
 }
 
 #[test]
+fn rejects_ambiguous_credentials_and_never_prints_the_password() {
+    for (name, token) in [("root:s3cret", None), ("root", Some(Token::new("t")))] {
+        let user = Some(crate::options::User { name: name.into(), password: "s3cret".into() });
+        let options = Options { user, token, ..Options::default() };
+        let error = options.authorization().unwrap_err();
+        assert!(!format!("{options:?} {error:?}").contains("s3cret"));
+    }
+}
+
+#[test]
 fn requires_at_least_one_endpoint() {
     assert!(matches!(Client::new(Vec::new(), Options::default()), Err(Error::Usage(_))));
 }

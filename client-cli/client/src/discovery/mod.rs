@@ -211,7 +211,7 @@ impl Refresher {
             let pool = known.iter().find(|(id, _)| *id == member.id);
             let pool = pool.map(|(_, pool)| Arc::clone(pool));
             let endpoint = match &member.http {
-                Some(address) => usable_endpoint(address, &given, self.options.token.is_some()),
+                Some(address) => usable_endpoint(address, &given, self.options.has_secret()),
                 // The member is down, and may come back at the same address.
                 None => pool.as_ref().map(|pool| pool.endpoint.clone()),
             };
@@ -245,8 +245,7 @@ impl Refresher {
     /// Returns the response, whatever its status, or `None` if there is none.
     async fn get(&self, pool: &ConnectionPool, path: &'static str) -> Option<HttpResponse> {
         let mut request = pool.anonymous_get(path).ok()?;
-        if let Some(token) = &self.options.token {
-            let authorization = token.authorization().ok()?;
+        if let Some(authorization) = self.options.authorization().ok()? {
             request.headers_mut().insert(AUTHORIZATION, authorization);
         }
         let exchange = pool.exchange(request, self.deadline(), &self.options);

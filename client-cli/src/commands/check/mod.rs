@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
+use hearth_etcd::Status;
 use hearth_workload::check::record::History;
 use hearth_workload::check::{clients, lists};
 use indicatif::ProgressBar;
@@ -19,6 +20,7 @@ use tokio::time::sleep;
 
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
+use crate::support::credentials::{log_in, warn_if_unencrypted};
 use crate::support::failure::Failure;
 use crate::support::html::write_page;
 use crate::support::output::{Output, progress_style};
@@ -43,8 +45,8 @@ const DURATION_MAX: Duration = Duration::from_secs(3600);
     after_help = "Exits with code 0 only if the check is conclusive and finds no violations. It \
         is inconclusive if there are too few responses, a member does not respond at the end, or \
         the injected faults have no effect.\n\
-        The check writes under its own prefix and removes its data afterwards. It needs a token \
-        that covers this prefix.\n\
+        The check writes under its own prefix and removes its data afterwards. It needs write \
+        access to this prefix.\n\
         With -o json: \
         {\"linearizable\",\"answers\",\"violations\":[{\"what\",\"operations\"}],…}."
 )]
@@ -99,6 +101,7 @@ impl Check {
             Some(cluster) => cluster.client()?,
             None => connection.client(output)?,
         };
+        warn_if_unencrypted(&self.etcd_endpoints, client.options(), output);
         let result = self.check_and_clean_up(&client, cluster.as_ref(), output).await;
         if let Some(cluster) = cluster {
             cluster.stop().await;
@@ -188,12 +191,11 @@ async fn connect_to_etcd_api(
     let options = client.options();
     let connector = endpoint.is_tls().then(|| options.tls.connector());
     let tls = connector.transpose()?.map(|tls| Arc::clone(tls.config()));
-    let connected = hearth_etcd::Client::connect(&endpoint.to_string(), tls).await;
-    let authenticated = connected.and_then(|etcd| match &options.token {
-        Some(token) => etcd.with_token(token.reveal()),
-        None => Ok(etcd),
-    });
-    authenticated.map_err(|status| {
+    let address = endpoint.to_string();
+    let connect =
+        async { log_in(hearth_etcd::Client::connect(&address, tls).await?, options).await };
+    let connected = tokio::time::timeout(options.request_timeout, connect).await;
+    connected.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))).map_err(|status| {
         Failure::Failed(format!(
             "cannot connect to the etcd API: {}. Check --etcd-endpoints",
             status.message()

@@ -8,6 +8,7 @@ use super::contexts_path;
 use crate::support::arguments::name;
 use crate::support::connection::ConnectionArgs;
 use crate::support::context_file::{Context, Contexts};
+use crate::support::credentials::Sensitive;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::private_files::absolute_path;
@@ -20,7 +21,7 @@ use crate::support::private_files::absolute_path;
 #[command(after_help = "Example: hearth context add prod --endpoints \
         https://host1:8080,https://host2:8080 --ca ca.crt --token-file admin.token\n\
         Contexts are stored in ~/.config/hearth/contexts.toml, which contains the path of the \
-        token file but never the token.\n\
+        token or password file but never the secret.\n\
         With -o json: {\"name\",\"current\"}.")]
 pub struct Add {
     /// Name of the context: 1 to 64 letters, digits, dots, dashes or underscores
@@ -47,6 +48,12 @@ impl Add {
                 "a context cannot store a token: write it to a file and pass --token-file";
             return Err(Failure::Usage(message.to_owned()));
         }
+        let user = connection.user.as_ref().map(Sensitive::split_user).transpose()?;
+        if let Some((_, Some(_))) = user {
+            let message = "a context cannot store a password: pass --user NAME, and optionally \
+                --password-file";
+            return Err(Failure::Usage(message.to_owned()));
+        }
         if connection.endpoints.is_empty() {
             return Err(Failure::Usage("--endpoints is required to add a context".to_owned()));
         }
@@ -65,10 +72,15 @@ impl Add {
             cert: to_absolute(&connection.cert)?,
             key: to_absolute(&connection.key)?,
             token_file: to_absolute(&connection.token_file)?,
+            user: user.map(|(name, _)| name.to_owned()),
+            password_file: to_absolute(&connection.password_file)?,
         };
         // Create a client to report unusable files now rather than on every later command. A token
         // from the environment and other contexts must not affect this check.
         (connection.token, connection.context, connection.contexts) = (None, None, None);
+        // The client sends nothing, so a placeholder avoids the prompt.
+        let would_prompt = context.user.is_some() && context.password_file.is_none();
+        connection.password = would_prompt.then(|| Sensitive("".into()));
         connection.client(output)?;
 
         let is_current = contexts.current.get_or_insert_with(|| name.clone()) == &name;

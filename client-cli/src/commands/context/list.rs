@@ -12,7 +12,7 @@ use crate::support::output::{Format, Output};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With -o json: \
         [{\"name\",\"current\",\"endpoints\":[],\"no_discovery\",\"ca\",\"cert\",\"key\",\
-        \"token_file\"}]. Unset fields are omitted.")]
+        \"token_file\",\"user\",\"password_file\"}]. Unset fields are omitted.")]
 pub struct List {}
 
 #[derive(Serialize)]
@@ -50,8 +50,12 @@ impl List {
                 path(&context.ca),
                 path(&context.cert),
                 path(&context.token_file),
+                context.user.clone().unwrap_or_else(|| "-".to_owned()),
             ]
         });
-        output.table(["CURRENT", "NAME", "ENDPOINTS", "CA", "CERT", "TOKEN FILE"], rows.collect())
+        output.table(
+            ["CURRENT", "NAME", "ENDPOINTS", "CA", "CERT", "TOKEN FILE", "USER"],
+            rows.collect(),
+        )
     }
 }

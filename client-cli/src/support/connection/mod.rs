@@ -5,23 +5,21 @@
 
 pub(crate) mod variables;
 
-use std::fs::File;
-use std::io::Read;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use hearth_client::client::Client;
-use hearth_client::endpoint::{Endpoint, is_loopback};
-use hearth_client::options::{Options, Token};
+use hearth_client::endpoint::Endpoint;
+use hearth_client::options::{Options, Token, User};
 use hearth_client::tls::{Identity, Tls};
 use hyper::header::HeaderValue;
 
 use self::variables::Variables;
+use super::credentials::{PasswordSources, Sensitive, read_secret, warn_if_unencrypted};
 use super::duration;
 use super::failure::Failure;
 use super::output::Output;
@@ -29,8 +27,6 @@ use crate::support::context_file::{Context, Contexts};
 
 /// Client ports of the `hearthd dev` nodes.
 const DEFAULT_PORTS: [u16; 3] = [8080, 8081, 8082];
-/// Maximum size of a token file. Prevents an unrelated file from being sent in a header by mistake.
-const TOKEN_BYTES_MAX: u64 = 4096;
 
 /// Options for connecting to the cluster.
 #[derive(Debug, Default, Args)]
@@ -108,14 +104,30 @@ pub struct ConnectionArgs {
     pub token_file: Option<PathBuf>,
     /// API token. Prefer HEARTH_TOKEN or --token-file, because other local users can see
     /// command-line arguments
+    #[arg(long, global = true, help_heading = "Connection", env = "HEARTH_TOKEN")]
+    pub token: Option<Token>,
+    /// User to authenticate as, instead of a token. The password is taken from --password-file or
+    /// HEARTH_PASSWORD, or else prompted for
     #[arg(
         long,
         global = true,
         help_heading = "Connection",
-        env = "HEARTH_TOKEN",
-        hide_env_values = true
+        env = "HEARTH_USER",
+        value_name = "NAME"
     )]
-    pub token: Option<Token>,
+    pub(crate) user: Option<Sensitive>,
+    /// File containing the password of --user
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "HEARTH_PASSWORD_FILE",
+        value_name = "FILE"
+    )]
+    pub password_file: Option<PathBuf>,
+    /// The value of `HEARTH_PASSWORD`, which has no flag.
+    #[arg(skip)]
+    pub(crate) password: Option<Sensitive>,
     /// Total timeout for a request across all endpoints, e.g. 500ms, 10s or 2m [default: 10s; 30s
     /// for membership changes]
     #[arg(
@@ -133,6 +145,9 @@ pub struct ConnectionArgs {
     /// Whether the token was passed as a flag, where other local users can see it.
     #[arg(skip)]
     pub token_from_flag: bool,
+    /// Whether the password was passed as `--user NAME:PASSWORD`.
+    #[arg(skip)]
+    password_from_flag: bool,
     /// Path of the contexts file, or `None` to ignore contexts, as for a caller that supplies its
     /// own endpoints.
     #[arg(skip)]
@@ -152,8 +167,21 @@ impl ConnectionArgs {
         let is_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
         self.token_from_flag = is_flag("token");
         self.cluster_from_flag = is_flag("endpoints") || is_flag("context");
-        if is_flag("token_file") && !self.token_from_flag {
-            self.token = None;
+        self.password_from_flag = is_flag("user")
+            && matches!(self.user.as_ref().map(Sensitive::split_user), Some(Ok((_, Some(_)))));
+        let selects_token = is_flag("token") || is_flag("token_file");
+        let selects_user = is_flag("user") || is_flag("password_file");
+        if selects_token || selects_user || is_flag("context") {
+            self.token.take_if(|_| !is_flag("token"));
+            self.token_file.take_if(|_| !is_flag("token_file"));
+        }
+        let ignores_user = selects_token || is_flag("context") && !is_flag("user");
+        if ignores_user {
+            self.user = None;
+        }
+        if ignores_user || self.password_from_flag || is_flag("password_file") {
+            self.password = None;
+            self.password_file.take_if(|_| !is_flag("password_file"));
         }
         if !is_flag("context") {
             return;
@@ -162,13 +190,8 @@ impl ConnectionArgs {
             self.endpoints.clear();
         }
         self.no_discovery &= is_flag("no_discovery");
-        if !self.token_from_flag {
-            self.token = None;
-        }
-        let Self { ca, cert, key, token_file, .. } = self;
-        for (file, id) in
-            [(ca, "ca"), (cert, "cert"), (key, "client_key"), (token_file, "token_file")]
-        {
+        let Self { ca, cert, key, .. } = self;
+        for (file, id) in [(ca, "ca"), (cert, "cert"), (key, "client_key")] {
             file.take_if(|_| !is_flag(id));
         }
     }
@@ -188,14 +211,21 @@ impl ConnectionArgs {
                  --token-file instead",
             );
         }
+        if self.password_from_flag {
+            output.note(
+                "the password in --user is visible to other users on this machine: use \
+                 HEARTH_PASSWORD or --password-file instead",
+            );
+        }
         // Do not apply the current context to explicit endpoints, which must not receive its token.
         if (self.endpoints.is_empty() || self.context.is_some())
             && let Some(context) = self.selected_context()?
         {
             self.apply_context(context);
         }
+        let user = self.read_user(output)?;
         let token = match (self.token.take().filter(|token| !token.is_empty()), &self.token_file) {
-            (None, Some(file)) => Some(read_token(file, output)?),
+            (None, Some(file)) => Some(Token::new(&read_secret("token", file, output)?)),
             (token, _) => token,
         };
         let defaults = Options::default();
@@ -205,6 +235,7 @@ impl ConnectionArgs {
             request_timeout,
             discovery_interval: defaults.discovery_interval.filter(|_| !self.no_discovery),
             token,
+            user,
             traceparent: self.traceparent.take(),
             tls: self.tls()?,
             ..defaults
@@ -213,15 +244,32 @@ impl ConnectionArgs {
             let local = |port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port)));
             self.endpoints = DEFAULT_PORTS.map(local).into();
         }
-        let is_exposed = |endpoint: &&Endpoint| !endpoint.is_tls() && !is_loopback(endpoint.host());
-        if let Some(endpoint) =
-            self.endpoints.iter().find(is_exposed).filter(|_| options.token.is_some())
-        {
-            output.note(&format!(
-                "the token is sent to {endpoint} unencrypted: use https://{endpoint} instead"
-            ));
-        }
+        warn_if_unencrypted(&self.endpoints, &options, output);
         Ok(Client::new(self.endpoints, options)?)
+    }
+
+    fn read_user(&self, output: &mut Output<'_>) -> Result<Option<User>, Failure> {
+        let Some(user) = &self.user else {
+            if self.password_file.is_some() {
+                let message = "a password file requires --user NAME or HEARTH_USER";
+                return Err(Failure::Usage(message.to_owned()));
+            }
+            if self.password.is_some() {
+                output.note("HEARTH_PASSWORD is ignored without --user NAME or HEARTH_USER");
+            }
+            return Ok(None);
+        };
+        if self.token.is_some() || self.token_file.is_some() {
+            let message = "both a user and a token are set: select one with --user or --token-file";
+            return Err(Failure::Usage(message.to_owned()));
+        }
+        let sources = PasswordSources {
+            variable: self.password.clone(),
+            file: self.password_file.as_deref(),
+            prompt: "Password: ",
+            remedy: "Pass --password-file, or use --user with HEARTH_PASSWORD",
+        };
+        sources.complete(user, output).map(Some)
     }
 
     /// Returns the named context, or else the current one, if any.
@@ -233,17 +281,24 @@ impl ConnectionArgs {
         }
     }
 
-    /// Fills in unset options from the context.
+    /// Fills in unset options from the context. An explicit token or certificate replaces all of
+    /// its credentials.
     fn apply_context(&mut self, context: Context) {
         if self.endpoints.is_empty() {
             self.endpoints = context.endpoints;
         }
         self.no_discovery |= context.no_discovery;
         self.ca = self.ca.take().or(context.ca);
-        let Self { cert, key, token, token_file, .. } = self;
-        // Any explicit credential replaces all of the context's credentials.
-        if cert.is_none() && key.is_none() && token.is_none() && token_file.is_none() {
-            (*cert, *key, *token_file) = (context.cert, context.key, context.token_file);
+        let has_certificate = self.cert.is_some() || self.key.is_some();
+        if has_certificate || self.token.is_some() || self.token_file.is_some() {
+            return;
+        }
+        // An explicit user keeps the certificate, which a node may require besides the password.
+        (self.cert, self.key) = (context.cert, context.key);
+        if self.user.is_none() {
+            self.token_file = context.token_file;
+            self.user = context.user.map(|name| Sensitive(name.into()));
+            self.password_file = self.password_file.take().or(context.password_file);
         }
     }
 
@@ -257,30 +312,6 @@ impl ConnectionArgs {
             }
         };
         Ok(Tls { ca: self.ca.clone(), identity })
-    }
-}
-
-/// Reads a token from a file. Warns if other users can read the file.
-fn read_token(path: &Path, output: &mut Output<'_>) -> Result<Token, Failure> {
-    let file = path.display();
-    let read_error = |error| Failure::Usage(format!("cannot read token file {file}: {error}"));
-    let opened = File::open(path).map_err(read_error)?;
-    let metadata = opened.metadata().map_err(read_error)?;
-    // The mode of a pipe, such as one created by the shell's `<(…)`, is irrelevant.
-    if metadata.is_file() && metadata.permissions().mode() & 0o077 != 0 {
-        output
-            .note(&format!("token file {file} is accessible to other users: run chmod 600 {file}"));
-    }
-    let mut text = String::new();
-    let read = opened.take(TOKEN_BYTES_MAX + 1).read_to_string(&mut text).map_err(read_error)?;
-    if read as u64 > TOKEN_BYTES_MAX {
-        return Err(Failure::Usage(format!(
-            "invalid token file {file}: larger than {TOKEN_BYTES_MAX} bytes"
-        )));
-    }
-    match text.trim() {
-        "" => Err(Failure::Usage(format!("token file {file} is empty"))),
-        token => Ok(Token::new(token)),
     }
 }
 

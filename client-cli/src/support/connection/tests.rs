@@ -96,8 +96,10 @@ async fn reports_invalid_or_insecure_token_file() {
     let (file, token) = (dir.path().join("none"), dir.path().join("t"));
     let path = token.display();
     let line = format!("cpu --endpoints 127.0.0.1:1 --token-file {path}");
+    let missing = "cannot open the token file: No such file or directory (os error 2). Check its \
+        path, which is not shown because it may be the token itself";
     for (text, expected) in [
-        (None, format!("cannot read token file {path}: No such file or directory (os error 2)")),
+        (None, missing.to_owned()),
         (Some(" \n".to_owned()), format!("token file {path} is empty")),
         (Some("x".repeat(4097)), format!("invalid token file {path}: larger than 4096 bytes")),
         (Some("two\nlines".to_owned()), "the token contains an invalid character".to_owned()),

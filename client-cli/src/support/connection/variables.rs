@@ -7,7 +7,7 @@ use crate::support::output::Output;
 
 /// The variables that a connected command reads, without `HEARTH_`.
 const OWN: &str = "CA CERT CONTEXT ENDPOINTS FENCE FROM_PASSWORD KEY NO_DISCOVERY OUTPUT \
-                   TIMEOUT TOKEN TOKEN_FILE";
+                   PASSWORD PASSWORD_FILE TIMEOUT TOKEN TOKEN_FILE USER";
 
 /// Prefixes of the variables that are meant for other programs, without `HEARTH_`.
 const OTHER_PREFIXES: [&str; 4] = [

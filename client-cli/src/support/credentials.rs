@@ -1,0 +1,164 @@
+//! Reads tokens and passwords. No message quotes an argument that may be a misplaced secret.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::{env, fmt};
+
+use hearth_client::endpoint::{Endpoint, is_loopback};
+use hearth_client::options::{Options, User};
+use hearth_client::tokens;
+use hearth_etcd::proto::AuthenticateRequest;
+use hearth_etcd::{Client, Status};
+
+use super::failure::Failure;
+use super::output::Output;
+use crate::sys::terminal::read_password;
+
+/// Maximum size of a secret's file. Prevents an unrelated file from being sent by mistake.
+const FILE_BYTES_MAX: u64 = 4096;
+/// Every token is longer than this.
+const TOKEN_BYTES_MIN: usize = 64;
+
+/// An argument that may be a secret. `Debug` omits it.
+#[derive(Clone)]
+pub(crate) struct Sensitive(pub(crate) OsString);
+
+impl Sensitive {
+    /// Returns the value of an environment variable, unless it is empty.
+    pub(crate) fn from_variable(name: &str) -> Option<Self> {
+        env::var_os(name).filter(|value| !value.is_empty()).map(Self)
+    }
+
+    fn text(&self) -> Result<&str, Failure> {
+        let invalid = || Failure::Usage("the user and the password must be UTF-8".to_owned());
+        self.0.to_str().ok_or_else(invalid)
+    }
+
+    /// Parses `NAME` or, as in etcdctl, `NAME:PASSWORD`.
+    pub(crate) fn split_user(&self) -> Result<(&str, Option<&str>), Failure> {
+        let text = self.text()?;
+        let (name, password) = match text.split_once(':') {
+            Some((name, password)) => (name, Some(password)),
+            None => (text, None),
+        };
+        if name.is_empty() {
+            return Err(Failure::Usage("the user name must not be empty".to_owned()));
+        }
+        // Servers log the name.
+        if name.len() > TOKEN_BYTES_MIN && tokens::redact(name) != name {
+            let message = "the user name is a token: pass it with --token-file or HEARTH_TOKEN";
+            return Err(Failure::Usage(message.to_owned()));
+        }
+        Ok((name, password))
+    }
+}
+
+impl From<OsString> for Sensitive {
+    fn from(text: OsString) -> Self {
+        Self(text)
+    }
+}
+
+impl fmt::Debug for Sensitive {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("…")
+    }
+}
+
+/// The sources of a password that is not given with the user, in order of precedence.
+pub(crate) struct PasswordSources<'a> {
+    pub(crate) variable: Option<Sensitive>,
+    pub(crate) file: Option<&'a Path>,
+    pub(crate) prompt: &'a str,
+    /// Names the other sources, in case there is no terminal.
+    pub(crate) remedy: &'a str,
+}
+
+impl PasswordSources<'_> {
+    /// Returns `user` with its password.
+    pub(crate) fn complete(
+        self,
+        user: &Sensitive,
+        output: &mut Output<'_>,
+    ) -> Result<User, Failure> {
+        let (name, inline) = user.split_user()?;
+        let password = match (inline, &self.variable, self.file) {
+            (Some(_), _, Some(_)) => {
+                let message = "NAME:PASSWORD cannot be used with a password file: pass only NAME";
+                return Err(Failure::Usage(message.to_owned()));
+            }
+            (Some(password), _, None) => password.to_owned(),
+            (None, Some(password), _) => password.text()?.to_owned(),
+            (None, None, Some(file)) => read_secret("password", file, output)?,
+            (None, None, None) => read_password(self.prompt).map_err(|error| {
+                Failure::Usage(format!("cannot prompt for the password: {error}. {}", self.remedy))
+            })?,
+        };
+        Ok(User { name: name.to_owned(), password })
+    }
+}
+
+/// Reads a token or a password, without the final line break. Warns if other users can read it.
+pub(crate) fn read_secret(
+    kind: &str,
+    path: &Path,
+    output: &mut Output<'_>,
+) -> Result<String, Failure> {
+    let opened = File::open(path).map_err(|error| {
+        Failure::Usage(format!(
+            "cannot open the {kind} file: {error}. Check its path, which is not shown because it \
+             may be the {kind} itself"
+        ))
+    })?;
+    let file = path.display();
+    let read_error = |error| Failure::Usage(format!("cannot read {kind} file {file}: {error}"));
+    let metadata = opened.metadata().map_err(read_error)?;
+    // The mode of a pipe, such as one created by the shell's `<(…)`, is irrelevant.
+    if metadata.is_file() && metadata.permissions().mode() & 0o077 != 0 {
+        output.note(&format!(
+            "{kind} file {file} is accessible to other users: run chmod 600 {file}"
+        ));
+    }
+    let text = io::read_to_string(opened.take(FILE_BYTES_MAX + 1)).map_err(read_error)?;
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err(Failure::Usage(format!(
+            "invalid {kind} file {file}: larger than {FILE_BYTES_MAX} bytes"
+        )));
+    }
+    if text.trim().is_empty() {
+        return Err(Failure::Usage(format!("{kind} file {file} is empty")));
+    }
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+/// Warns if the token or password in `options` leaves this host in plaintext.
+pub(crate) fn warn_if_unencrypted(
+    endpoints: &[Endpoint],
+    options: &Options,
+    output: &mut Output<'_>,
+) {
+    let is_exposed = |endpoint: &&Endpoint| !endpoint.is_tls() && !is_loopback(endpoint.host());
+    if options.has_secret()
+        && let Some(endpoint) = endpoints.iter().find(is_exposed)
+    {
+        let kind = if options.user.is_some() { "password" } else { "token" };
+        output.note(&format!(
+            "the {kind} is sent to {endpoint} unencrypted: use https://{endpoint} instead"
+        ));
+    }
+}
+
+/// Authenticates a client of the etcd API with the token or the user in `options`.
+pub(crate) async fn log_in(client: Client, options: &Options) -> Result<Client, Status> {
+    if let Some(token) = &options.token {
+        return client.with_token(token.reveal());
+    }
+    let Some(User { name, password }) = options.user.clone() else { return Ok(client) };
+    match client.authenticate(AuthenticateRequest { name, password }).await {
+        Err(status) if status.message().ends_with("authentication is not enabled") => Ok(client),
+        response => client.with_token(&response?.token),
+    }
+}
