@@ -19,7 +19,8 @@ use crate::support::output::Output;
         \"session\".\n\n\
         All keys are read at one revision, so the export is a consistent snapshot. It fails with \
         exit code 5 if that revision is compacted before the export ends. It also fails at a key \
-        that is not UTF-8. To include such keys, age lists and tokens, use `hearth backup save`. \
+        that is not UTF-8. To include such keys, age lists, users, roles and tokens, use \
+        `hearth backup save`. \
         A failed export lacks the last line, and `hearth kv import` rejects it.")]
 pub struct Export {
     #[command(flatten)]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_client::endpoint::Endpoint;
-use hearth_client::options::Token;
+use hearth_client::options::Options;
 use hearth_client::tls::Tls;
 use hearth_etcd::proto::{AuthenticateRequest, RangeRequest, ResponseHeader};
 use hearth_etcd::{Client, Code, Status};
@@ -13,6 +13,7 @@ use rustls::ClientConfig;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
+use crate::support::credentials::log_in;
 use crate::support::failure::Failure;
 
 /// A request that keeps failing is retried for this long.
@@ -22,13 +23,14 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The lowest key. As the end of a range, it means that the range has no end.
 pub(super) const ZERO_KEY: Bytes = Bytes::from_static(b"\0");
 
-/// Credentials other than a client certificate.
-#[derive(Clone)]
-pub(super) enum Credentials {
-    None,
-    Token(Token),
-    /// Exchanged for a token on each connection, because etcd's tokens expire.
-    Password(AuthenticateRequest),
+/// The clients that a cluster serves, from the fewest to the most.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Audience {
+    /// Only principals that have a role.
+    Authorized,
+    /// Every client with a certificate from the cluster's CA.
+    Certified,
+    Anyone,
 }
 
 /// The settings for connecting to one cluster.
@@ -38,17 +40,29 @@ pub(super) struct Settings {
     pub(super) side: &'static str,
     /// Not empty.
     pub(super) endpoints: Vec<Endpoint>,
-    pub(super) tls: Tls,
     pub(super) verifies_server: bool,
-    pub(super) credentials: Credentials,
+    /// The credentials and TLS settings to try on each connection, in order. Not empty.
+    pub(super) logins: Vec<Options>,
     /// Timeout for one attempt.
     pub(super) timeout: Duration,
+}
+
+impl Settings {
+    fn tls_config(&self, tls: &Tls) -> Result<Option<Arc<ClientConfig>>, Failure> {
+        if !self.endpoints.iter().any(Endpoint::is_tls) {
+            return Ok(None);
+        }
+        let connector =
+            if self.verifies_server { tls.connector() } else { tls.unverified_connector() };
+        Ok(Some(Arc::clone(connector?.config())))
+    }
 }
 
 /// A connection to one endpoint of a cluster at a time.
 pub(super) struct Connection {
     settings: Settings,
-    tls: Option<Arc<ClientConfig>>,
+    /// The TLS configuration of each login.
+    tls: Vec<Option<Arc<ClientConfig>>>,
     /// Every endpoint must report this ID.
     cluster_id: Option<u64>,
     /// Locked while connecting, so that concurrent requests share the new connection.
@@ -73,24 +87,27 @@ pub(super) struct RequestError {
 
 impl From<RequestError> for Failure {
     fn from(error: RequestError) -> Self {
-        let is_denied =
-            matches!(error.status.code(), Code::PermissionDenied | Code::Unauthenticated)
-                || error.status.message().ends_with("user name is empty");
         let is_wrong_password = error.status.message().contains("authentication failed");
-        let remedy = match (is_denied, error.side) {
+        let remedy = match (is_denied(&error.status), error.side) {
             (_, "source") if is_wrong_password => ". Check --from-user and its password",
             (_, "target") if error.status.code() == Code::Unimplemented => {
                 ". The target must be Hearth 0.3 or later: check --from and --to. To go back to \
                  etcd, restore the result of `etcdctl snapshot save`"
             }
+            (_, "target") if error.status.message().contains("admin_listen") => {
+                ". Pass the address in http.admin_listen to --endpoints and --to"
+            }
             (false, _) => "",
             (true, "source") if error.action.contains("users") => {
-                ". Authenticate as a user with the root role, or pass --skip-users"
+                ". Authenticate as a user with the root role, with --from-user or --from-cert, or \
+                 pass --skip-users"
             }
             (true, "source") => {
                 ". Authenticate as a user that can read all keys, with --from-user or --from-cert"
             }
-            (true, _) => ". Pass an admin token with --token-file, or set HEARTH_TOKEN",
+            (true, _) => {
+                ". Authenticate as root with --user or --cert, or pass an admin --token-file"
+            }
         };
         Self::Failed(format!("{error}{remedy}"))
     }
@@ -99,16 +116,9 @@ impl From<RequestError> for Failure {
 impl Connection {
     /// Connects to the first endpoint that responds. Tries each endpoint once.
     pub(super) async fn open(settings: Settings) -> Result<Self, Failure> {
-        let uses_tls = settings.endpoints.iter().any(Endpoint::is_tls);
-        let build =
-            if settings.verifies_server { Tls::connector } else { Tls::unverified_connector };
-        let connector = uses_tls.then(|| build(&settings.tls)).transpose()?;
-        let mut connection = Self {
-            settings,
-            tls: connector.map(|connector| Arc::clone(connector.config())),
-            cluster_id: None,
-            current: Mutex::default(),
-        };
+        let tls = settings.logins.iter().map(|login| settings.tls_config(&login.tls));
+        let tls = tls.collect::<Result<_, _>>()?;
+        let mut connection = Self { settings, tls, cluster_id: None, current: Mutex::default() };
         let mut reasons = Vec::new();
         for (failovers, endpoint) in connection.settings.endpoints.iter().enumerate() {
             match connection.timed(connection.connect(endpoint)).await {
@@ -154,6 +164,49 @@ impl Connection {
         self.cluster_id == other.cluster_id
     }
 
+    pub(super) fn has_credentials(&self) -> bool {
+        self.has_certificate() || self.settings.logins.iter().any(Options::has_secret)
+    }
+
+    fn has_certificate(&self) -> bool {
+        self.settings.endpoints.iter().any(Endpoint::is_tls)
+            && self.settings.logins.iter().any(|login| login.tls.identity.is_some())
+    }
+
+    /// Returns whether the cluster checks roles. Unlike `AuthStatus`, a login without a name needs
+    /// no permission and works with etcd 3.4.
+    pub(super) async fn checks_roles(&self) -> Result<bool, RequestError> {
+        let probe =
+            async |client: &Client| match client.authenticate(AuthenticateRequest::default()).await
+            {
+                Err(status) if status.message().ends_with("is not enabled") => Ok(false),
+                Err(status) if !is_denied(&status) => Err(status),
+                _ => Ok(true),
+            };
+        self.call("check the authentication of", probe).await
+    }
+
+    /// Returns the cluster's audience, or `None` if a client without a certificate gets no response.
+    pub(super) async fn audience(&self) -> Result<Option<Audience>, Failure> {
+        if self.checks_roles().await? {
+            return Ok(Some(Audience::Authorized));
+        }
+        if !self.has_certificate() {
+            return Ok(Some(Audience::Anyone));
+        }
+        let Settings { logins, endpoints, .. } = &self.settings;
+        let tls = self.settings.tls_config(&Tls { identity: None, ..logins[0].tls.clone() })?;
+        let mut audience = None;
+        for endpoint in endpoints {
+            match self.timed(connect_as(endpoint, tls.clone(), &Options::default())).await {
+                Ok(_) => return Ok(Some(Audience::Anyone)),
+                Err(status) if is_denied(&status) => audience = Some(Audience::Certified),
+                Err(_) => {}
+            }
+        }
+        Ok(audience)
+    }
+
     /// Returns the cluster's current revision, from a linearizable read.
     pub(super) async fn revision(&self) -> Result<i64, RequestError> {
         let header = self.call("read the revision of", read_header).await?;
@@ -167,7 +220,7 @@ impl Connection {
         action: &str,
         request: impl AsyncFn(&Client) -> Result<T, Status>,
     ) -> Result<T, RequestError> {
-        let mut first_failure = None;
+        let (mut first_failure, mut was_denied) = (None, false);
         loop {
             let (failovers, client) = self.client().await;
             let result = match client {
@@ -179,7 +232,10 @@ impl Connection {
                 Err(status) => status,
             };
             let failing_for = first_failure.get_or_insert_with(Instant::now).elapsed();
-            if !self.is_transient(&status) || failing_for >= RETRY_TIMEOUT {
+            // The users may have been enabled or replaced since this connection logged in.
+            let is_first_denial = is_denied(&status) && !was_denied;
+            was_denied |= is_first_denial;
+            if !(is_first_denial || self.is_transient(&status)) || failing_for >= RETRY_TIMEOUT {
                 return Err(self.error(action, status));
             }
             let mut current = self.current.lock().await;
@@ -195,7 +251,7 @@ impl Connection {
 
     /// Returns whether a request that failed with `status` can succeed on a new connection.
     pub(super) fn is_transient(&self, status: &Status) -> bool {
-        let has_password = matches!(self.settings.credentials, Credentials::Password(_));
+        let has_password = self.settings.logins.iter().any(|login| login.user.is_some());
         match status.code() {
             // tonic reports a broken connection with any of these codes.
             Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal => true,
@@ -229,24 +285,15 @@ impl Connection {
         (failovers, client)
     }
 
-    /// Connects and authenticates. Returns the client and the cluster ID.
+    /// Connects with the first login that is not denied. Returns the client and the cluster ID.
     async fn connect(&self, endpoint: &Endpoint) -> Result<(Client, u64), Status> {
-        let tls = self.tls.clone().filter(|_| endpoint.is_tls());
-        // With `hasleader`, a partitioned member ends its watches instead of falling silent.
-        let client = Client::connect(&endpoint.to_string(), tls)
-            .await?
-            .with_metadata("hasleader", "true")?;
-        let client = match &self.settings.credentials {
-            Credentials::None => client,
-            Credentials::Token(token) => client.with_token(token.reveal())?,
-            Credentials::Password(request) => match client.authenticate(request.clone()).await {
-                Err(status) if status.message().ends_with("authentication is not enabled") => {
-                    client
-                }
-                response => client.with_token(&response?.token)?,
-            },
-        };
-        let cluster_id = read_header(&client).await?.cluster_id;
+        let mut result = Err(Status::unauthenticated("no credentials"));
+        for (login, tls) in self.settings.logins.iter().zip(&self.tls) {
+            if result.as_ref().is_err_and(is_denied) {
+                result = connect_as(endpoint, tls.clone(), login).await;
+            }
+        }
+        let (client, cluster_id) = result?;
         if self.cluster_id.is_some_and(|first| first != cluster_id) {
             return Err(Status::failed_precondition(format!(
                 "{endpoint} belongs to another cluster than the other endpoints. Remove it"
@@ -267,6 +314,24 @@ impl Connection {
             Err(Status::deadline_exceeded(message))
         })
     }
+}
+
+fn is_denied(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
+        || status.message().ends_with("user name is empty")
+        || status.message().contains("authentication failed")
+}
+
+async fn connect_as(
+    endpoint: &Endpoint,
+    tls: Option<Arc<ClientConfig>>,
+    login: &Options,
+) -> Result<(Client, u64), Status> {
+    let client = Client::connect(&endpoint.to_string(), tls.filter(|_| endpoint.is_tls())).await?;
+    // With `hasleader`, a partitioned member ends its watches instead of falling silent.
+    let client = log_in(client.with_metadata("hasleader", "true")?, login).await?;
+    let cluster_id = read_header(&client).await?.cluster_id;
+    Ok((client, cluster_id))
 }
 
 /// Returns the header of a linearizable read.

@@ -9,6 +9,7 @@ use hearth_client::limits::{KEY_BYTES_MAX, RESERVED_PREFIX};
 use hearth_etcd::proto::{ImportRequest, KeyValue, MigrationLimits, RangeRequest};
 use hearth_etcd::{Client, Code, IMPORT_BYTES_MAX, IMPORT_KEYS_MAX, Status};
 
+use super::accounts::Policy;
 use super::connection::{Connection, RequestError, ZERO_KEY};
 use super::leases::{Leases, is_lease_not_found};
 use super::progress::Progress;
@@ -126,6 +127,7 @@ pub(super) struct Migration<'a, 'p, 'w> {
     pub(super) source: &'a Connection,
     pub(super) target: &'a Connection,
     pub(super) leases: Leases<'a>,
+    pub(super) policy: Policy<'a>,
     pub(super) layout: Layout,
     pub(super) limits: MigrationLimits,
     /// The last key that was written, as opposed to deleted.
@@ -215,6 +217,7 @@ impl Migration<'_, '_, '_> {
         if batch.changes.is_empty() {
             return Ok(());
         }
+        self.policy.synchronize(self.progress).await?;
         let mut request = ImportRequest::default();
         for (key, entry) in std::mem::take(batch).changes {
             match entry {

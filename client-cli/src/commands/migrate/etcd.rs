@@ -2,27 +2,28 @@
 
 use std::cell::Cell;
 use std::convert::Infallible;
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
 use hearth_client::client::{Call, Client};
 use hearth_client::cluster::ClusterStatus;
-use hearth_client::endpoint::{Endpoint, is_loopback};
+use hearth_client::endpoint::Endpoint;
+use hearth_client::error::Error;
+use hearth_client::options::{Options, User};
 use hearth_client::retry::RequestKind;
 use hearth_client::tls::{Identity, Tls};
-use hearth_etcd::proto::{Accounts, AuthenticateRequest};
+use hearth_etcd::proto::Accounts;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::accounts;
-use super::connection::{Connection, Credentials, Settings};
+use super::accounts::{self, Policy};
+use super::connection::{Connection, Settings};
 use super::copy::{Migration, check, count_keys, quote};
 use super::follow::follow;
 use super::leases::Leases;
 use super::progress::Progress;
 use crate::support::confirm::confirm;
+use crate::support::credentials::{PasswordSources, Sensitive, warn_if_unencrypted};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::{format_count, format_size};
@@ -33,8 +34,6 @@ const EXIT_INTERRUPTED: u8 = 130;
 const PASSWORD_VARIABLE: &str = "HEARTH_FROM_PASSWORD";
 /// Maximum number of attempts to find the source unchanged at the end.
 const FINAL_ROUNDS_MAX: usize = 20;
-/// Maximum size of a password file.
-const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// Copies the keys, leases and users of a running etcd cluster, and verifies the copy.
 #[derive(Debug, clap::Args)]
@@ -44,6 +43,9 @@ Example: hearth migrate etcd --from 10.0.0.1:2379,10.0.0.2:2379 --follow
 Keys keep their revisions, versions and leases, and new revisions continue above etcd's. etcd is \
 only read. Its history is not copied, and the import discards this cluster's \
 history. The nodes need --etcd-listen, and the caller needs the admin role.
+
+The users and roles are copied before any key. If this cluster refuses the caller, the command \
+logs in to it with --from-user or --from-cert.
 
 To cut over with --follow, stop etcd's writers and press Ctrl-C or send SIGTERM. The command then \
 catches up and verifies the copy. A second signal aborts it. The exit code is 0 only if this \
@@ -79,6 +81,9 @@ pub struct Etcd {
     /// TMPDIR
     #[arg(long)]
     pub skip_users: bool,
+    /// Copy the keys even if this cluster would serve them to clients that etcd refuses
+    #[arg(long)]
+    pub allow_open_target: bool,
     /// PEM file with a client certificate for etcd
     #[arg(long, value_name = "FILE", requires = "from_key")]
     pub from_cert: Option<PathBuf>,
@@ -86,9 +91,9 @@ pub struct Etcd {
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     pub from_key: Option<PathBuf>,
     /// etcd user that can read all keys. The password is taken from --from-password-file or
-    /// HEARTH_FROM_PASSWORD
+    /// HEARTH_FROM_PASSWORD, or else prompted for
     #[arg(long, value_name = "NAME")]
-    pub from_user: Option<String>,
+    from_user: Option<Sensitive>,
     /// File containing the password of the etcd user
     #[arg(long, value_name = "FILE", requires = "from_user")]
     pub from_password_file: Option<PathBuf>,
@@ -112,11 +117,19 @@ struct MigrateOutput {
 impl Etcd {
     /// Runs the migration and prints a summary.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let (source, target) = (self.source(client)?, self.target(client).await?);
-        for settings in [&source, &target] {
-            warn_if_unencrypted(settings, output);
+        let source = self.source(client, output)?;
+        let target = self.target(client, &source.logins[0]).await?;
+        for Settings { endpoints, logins, .. } in [&source, &target] {
+            if let Some(login) = logins.iter().rfind(|login| login.has_secret()) {
+                warn_if_unencrypted(endpoints, login, output);
+            }
         }
-        let endpoints: Vec<_> = target.endpoints.iter().map(Endpoint::to_string).collect();
+        let endpoints = if self.to.is_empty() {
+            target.endpoints.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(",")
+        } else {
+            // --to may be the admin listener.
+            "this cluster's etcd API".to_owned()
+        };
         let (source, target) = (Connection::open(source).await?, Connection::open(target).await?);
         if source.is_same_cluster(&target) {
             return Err(Failure::Usage(
@@ -124,10 +137,9 @@ impl Etcd {
                     .to_owned(),
             ));
         }
-        let check_target = async |users: Accounts| {
-            target.call("migrate to", async |client| client.check_import(users.clone()).await).await
-        };
-        let limits = check_target(Accounts::default()).await?;
+        let read_limits =
+            async |it: &hearth_etcd::Client| it.check_import(Accounts::default()).await;
+        let limits = target.call("migrate to", read_limits).await?;
         let leases = Leases::load(&source, &target).await?;
         leases.check(limits.leases_max).await?;
         let has_users = !self.skip_users && accounts::count(&source).await? > 0;
@@ -135,13 +147,17 @@ impl Etcd {
         self.confirm_overwrite(count_keys(&target).await?, leases.count(), replaced)?;
 
         let progress = Progress::new(output);
-        let users = if has_users { accounts::read(&source, None, &progress).await? } else { None };
-        check_target(users.clone().unwrap_or_default()).await?;
+        let layout = check(&source, &limits, &progress).await?;
+        let policy = Policy::establish(&self, &source, &target, client, &progress).await?;
+        // This proves that the command still has access. A user may have fewer leases.
+        let limits = target.call("log in with the copied users to", read_limits).await?;
+        leases.check(limits.leases_max).await?;
         let migration = Migration {
             source: &source,
             target: &target,
             leases,
-            layout: check(&source, &limits, &progress).await?,
+            policy,
+            layout,
             limits,
             last_put: Cell::default(),
             target_revision: Cell::new(target.revision().await?),
@@ -149,39 +165,20 @@ impl Etcd {
         };
         let cut_over = Cell::new(false);
         let summary = tokio::select! {
-            // The signal handlers are installed before the first change.
+            // The signal handlers are installed before the first key or lease changes.
             biased;
             Err(failure) = self.handle_signals(&cut_over, &progress) => Err(failure),
-            summary = self.migrate(&migration, users, &cut_over) => summary,
+            Err(failure) = migration.leases.keep_alive() => Err(failure),
+            summary = self.migrate(&migration, &cut_over) => summary,
         };
         drop(progress);
         let summary = summary.map_err(|failure| note_incomplete(failure, output))?;
-        summary.print(&endpoints.join(","), output)
+        summary.print(&endpoints, output)
     }
 
     async fn migrate(
         &self,
         migration: &Migration<'_, '_, '_>,
-        mut users: Option<Accounts>,
-        cut_over: &Cell<bool>,
-    ) -> Result<MigrateOutput, Failure> {
-        let summary = tokio::select! {
-            Err(failure) = migration.leases.keep_alive() => return Err(failure),
-            summary = self.migrate_keys(migration, &mut users, cut_over) => summary?,
-        };
-        if let Some(users) = users {
-            let import =
-                async |client: &hearth_etcd::Client| client.import_accounts(users.clone()).await;
-            migration.target.call("import the users into", import).await?;
-        }
-        Ok(summary)
-    }
-
-    /// Copies the keys and leases, and brings `users` up to date.
-    async fn migrate_keys(
-        &self,
-        migration: &Migration<'_, '_, '_>,
-        users: &mut Option<Accounts>,
         cut_over: &Cell<bool>,
     ) -> Result<MigrateOutput, Failure> {
         let Migration { source, leases, progress, .. } = migration;
@@ -202,9 +199,7 @@ impl Etcd {
             migration.copy(revision).await?;
         }
         let totals = migration.verify(revision).await?;
-        if !self.skip_users {
-            *users = accounts::read(source, users.take(), progress).await?;
-        }
+        let users = migration.policy.finish(progress).await?;
         let (source_revision, target_revision) = finish(migration, revision).await?;
         if leases.take_keys_lost() {
             return Err(Failure::Failed(
@@ -217,7 +212,7 @@ impl Etcd {
             keys: totals.keys,
             bytes: totals.bytes,
             leases: leases.count(),
-            users: users.as_ref().map_or(0, |it| it.users.len()),
+            users,
             copied_revision: revision,
             source_revision,
             target_revision,
@@ -263,7 +258,7 @@ impl Etcd {
         ))
     }
 
-    fn source(&self, client: &Client) -> Result<Settings, Failure> {
+    fn source(&self, client: &Client, output: &mut Output<'_>) -> Result<Settings, Failure> {
         let identity = self.from_cert.clone().zip(self.from_key.clone());
         let tls = Tls {
             ca: self.from_cacert.clone(),
@@ -274,61 +269,55 @@ impl Etcd {
                 "--from-cacert and --from-cert require https:// endpoints in --from".to_owned(),
             ));
         }
-        let credentials = match self.from_user.clone() {
-            Some(name) => {
-                let password = self.password()?;
-                Credentials::Password(AuthenticateRequest { name, password })
-            }
-            None => Credentials::None,
-        };
         Ok(Settings {
             side: "source",
             endpoints: self.from.clone(),
-            tls,
             verifies_server: !self.from_insecure_skip_tls_verify,
-            credentials,
+            logins: vec![Options { tls, user: self.source_user(output)?, ..Options::default() }],
             timeout: client.options().request_timeout,
         })
     }
 
-    fn password(&self) -> Result<String, Failure> {
-        let Some(path) = &self.from_password_file else {
-            // The error is not shown, because it can contain the password.
-            return std::env::var(PASSWORD_VARIABLE).map_err(|_| {
-                Failure::Usage(format!(
-                    "--from-user requires --from-password-file or a password in {PASSWORD_VARIABLE}"
-                ))
-            });
-        };
-        let file = path.display();
-        let text = File::open(path)
-            .and_then(|opened| io::read_to_string(opened.take(PASSWORD_BYTES_MAX + 1)))
-            .map_err(|error| {
-                Failure::Usage(format!("cannot read password file {file}: {error}"))
-            })?;
-        if text.len() as u64 > PASSWORD_BYTES_MAX {
-            return Err(Failure::Usage(format!(
-                "invalid password file {file}: larger than {PASSWORD_BYTES_MAX} bytes"
-            )));
+    fn source_user(&self, output: &mut Output<'_>) -> Result<Option<User>, Failure> {
+        let Some(user) = &self.from_user else { return Ok(None) };
+        let remedy = &format!("Pass --from-password-file, or set {PASSWORD_VARIABLE}");
+        if let (_, Some(_)) = user.split_user()? {
+            output
+                .note(&format!("the password in --from-user is visible to other users. {remedy}"));
         }
-        Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+        let file = self.from_password_file.as_deref();
+        let variable = Sensitive::from_variable(PASSWORD_VARIABLE).filter(|_| file.is_none());
+        let sources = PasswordSources { variable, file, prompt: "Password for etcd: ", remedy };
+        sources.complete(user, output).map(Some)
     }
 
-    async fn target(&self, client: &Client) -> Result<Settings, Failure> {
-        let options = client.options();
-        let endpoints = match self.to.as_slice() {
-            [] => discover(client).await?,
-            endpoints => endpoints.to_vec(),
-        };
-        let token = options.token.clone();
-        Ok(Settings {
-            side: "target",
-            endpoints,
-            tls: options.tls.clone(),
-            verifies_server: true,
-            credentials: token.map_or(Credentials::None, Credentials::Token),
-            timeout: options.request_timeout,
-        })
+    /// The target accepts the credentials of the `source` once it has the users, which an
+    /// interrupted migration may have installed already.
+    async fn target(&self, client: &Client, source: &Options) -> Result<Settings, Failure> {
+        let own = client.options();
+        let mut logins = vec![own.clone()];
+        let mut inherited = Options { token: None, user: source.user.clone(), ..own.clone() };
+        if source.user.is_some() {
+            logins.push(inherited.clone());
+        }
+        if source.tls.identity.is_some() && client.endpoints().chain(&self.to).any(Endpoint::is_tls)
+        {
+            inherited.tls.identity.clone_from(&source.tls.identity);
+            logins.push(inherited);
+        }
+        let mut endpoints = Ok(self.to.clone());
+        if self.to.is_empty() {
+            for login in &logins {
+                let client = Client::new(client.endpoints().cloned().collect(), login.clone())?;
+                endpoints = discover(&client).await;
+                match &endpoints {
+                    Err(Failure::Client(Error::Api(it))) if matches!(it.status, 401 | 403) => {}
+                    _ => break,
+                }
+            }
+        }
+        let (endpoints, timeout) = (endpoints?, own.request_timeout);
+        Ok(Settings { side: "target", endpoints, verifies_server: true, logins, timeout })
     }
 }
 
@@ -401,17 +390,6 @@ fn note_incomplete(mut failure: Failure, output: &mut Output<'_>) -> Failure {
         output.note(&format!("the target is incomplete: {REMEDY}"));
     }
     failure
-}
-
-fn warn_if_unencrypted(settings: &Settings, output: &mut Output<'_>) {
-    let is_exposed = |endpoint: &&Endpoint| !endpoint.is_tls() && !is_loopback(endpoint.host());
-    if !matches!(settings.credentials, Credentials::None)
-        && let Some(endpoint) = settings.endpoints.iter().find(is_exposed)
-    {
-        output.note(&format!(
-            "credentials are sent to {endpoint} unencrypted: use https://{endpoint} instead"
-        ));
-    }
 }
 
 impl MigrateOutput {

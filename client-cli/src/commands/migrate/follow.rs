@@ -17,7 +17,7 @@ use crate::support::failure::Failure;
 
 /// Interval between reads of the source's revision.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between lease synchronizations, and between reports of the lag to a log.
+/// Interval between synchronizations of leases and users, and between reports of the lag to a log.
 const LEASE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which the source may be ahead without delivering a change.
 const STALL_MAX: Duration = Duration::from_secs(30);
@@ -100,6 +100,7 @@ pub(super) async fn follow(
         }
         let status = format!("at revision {}, {lag} behind the source", position.complete);
         if last_revision.is_none() && synchronized.elapsed() >= LEASE_INTERVAL {
+            migration.policy.synchronize(progress).await?;
             migration.leases.synchronize().await?;
             synchronized = Instant::now();
             if progress.bar.is_hidden() && status != logged {

@@ -3,13 +3,13 @@
 //! A migration from etcd has these steps:
 //!
 //! 1. Ask the target for its limits, which only Hearth can answer, and check the whole source.
-//! 2. Create the source's leases in the target, and keep them alive there until the end.
+//! 2. Install the users and roles, and again before any later import if they have changed. Create
+//!    the source's leases in the target, and keep them alive there until the end.
 //! 3. Import the differences between the target and one revision of the source.
 //! 4. With `--follow`, import the source's later changes until the cut-over.
 //! 5. Compare the target with the last imported revision of the source.
 //! 6. Import the deletions since then, as when a lease has expired. Fail if a key was written.
 //! 7. Raise the target's revision above the source's, with an import that fences all earlier ones.
-//! 8. Import the users and roles. This comes last, because it may end the command's own access.
 //!
 //! The source is only read. Every write to the target sets absolute state, so it can be retried.
 //!

@@ -40,7 +40,8 @@ const OPERATION_OVERHEAD_BYTES: usize = 400;
         are errors. The keys are held in memory, and the values in a temporary file in TMPDIR.\n\n\
         A key with a TTL keeps its deadline, and is skipped if the deadline has passed. Revisions \
         and versions are not preserved. Existing keys are overwritten, and other keys are left \
-        unchanged. The import is not atomic; if it is interrupted, repeat it.\n\n\
+        unchanged. The import is not atomic; if it is interrupted, repeat it. The input has no \
+        users or roles, so protect this cluster before you import confidential keys.\n\n\
         With -o json: {\"set\",\"kept\",\"expired\",\"session_keys\"}."
 )]
 pub struct Import {

@@ -2,17 +2,19 @@
 
 use bytes::Bytes;
 use hearth_etcd::proto::{
-    ImportRequest, KeyValue, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest,
+    EmptyRequest, ImportRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, NameRequest,
 };
-use hearth_etcd::{Client, Code};
+use hearth_etcd::{Client, Code, path};
 use hearth_testing::process::{Process, log_tail};
 use hearth_testing::{Cluster, Options, binary};
 use rustix::process::Signal;
 
+use super::users::{change, enable_users, log_in};
 use super::{delete_range, put_request, range};
 use crate::fixture::{
-    Printed, WAIT_TIMEOUT, assert_contains, hearth_command, start_cluster, wait_for_text,
+    Printed, WAIT_TIMEOUT, assert_contains, hearth, hearth_command, start_cluster, wait_for_text,
+    wait_until,
 };
 
 /// A cluster of one node.
@@ -30,6 +32,12 @@ impl Store {
 
     fn address(&self) -> String {
         self.cluster.node(0).etcd_address().to_string()
+    }
+
+    /// Continues as root, and returns the previous client.
+    async fn become_root(&mut self) -> Client {
+        let root = log_in(&self.client, "root", "pw").await.unwrap();
+        std::mem::replace(&mut self.client, root)
     }
 
     /// Returns the revision of the write.
@@ -86,10 +94,14 @@ impl Store {
 
     /// Starts a migration from `source` into this cluster, and waits until it follows the source.
     async fn follow(&self, source: &Self) -> Follower {
+        self.follow_with(source, "").await
+    }
+
+    async fn follow_with(&self, source: &Self, flags: &str) -> Follower {
         let log = self.cluster.directory().join("migrate.log");
         let (from, to) = (source.address(), self.cluster.node(0).http);
-        let arguments = format!("migrate etcd --follow --from {from} --endpoints {to}");
-        let arguments: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
+        let arguments = format!("migrate etcd --follow --from {from} --endpoints {to} {flags}");
+        let arguments: Vec<String> = arguments.split_whitespace().map(str::to_owned).collect();
         let program = binary::hearth().unwrap();
         let process = Process::start_program(&program, &arguments, &[], &log).unwrap();
         wait_for_text(&log, "following the source").await;
@@ -206,6 +218,70 @@ async fn follows_writes_and_leases_until_the_cut_over() {
     target.assert_equals(&source).await;
     assert_eq!(target.leases().await, [(2, 600), (3, 800)]);
     assert!(target.put("next", "", 0).await > source.put("next", "", 0).await);
+}
+
+#[tokio::test]
+async fn users_arrive_before_the_keys_and_a_killed_migration_resumes() {
+    let (mut source, mut target) = tokio::join!(Store::start(), Store::start());
+    source.put("a", "", 0).await;
+    source.grant(7, 600).await;
+    enable_users(&source.client).await;
+    source.become_root().await;
+    let from = format!("--from {} --from-user root:pw", source.address());
+    let skipped = migrate(&target.cluster, &format!("{from} --skip-users")).await;
+    skipped.expect_error(["--allow-open-target"]);
+    assert!(target.keys().await.is_empty());
+
+    let follower = target.follow_with(&source, "--from-user root:pw").await;
+    target.client.range(range("a", "")).await.unwrap_err();
+    let app = log_in(&target.become_root().await, "app", "pw").await.unwrap();
+    assert_eq!(app.range(range("a", "")).await.unwrap().count, 1);
+    // The migration created the lease as root, but its holder may be any user.
+    let renewal = futures_util::stream::iter([LeaseKeepAliveRequest { id: 7 }]);
+    let renewed = app.lease_keep_alive(renewal).await.unwrap().message().await;
+    assert_eq!(renewed.unwrap().unwrap().ttl, 600);
+
+    change(&source.client, path::USER_DELETE, NameRequest { name: "app".into() }).await;
+    source.put("a2", "", 0).await;
+    wait_until("the new key", async || target.keys().await.len() == 2).await;
+    app.range(range("a2", "")).await.unwrap_err();
+
+    drop(follower);
+    let resume = format!("{from} --overwrite --yes");
+    assert_eq!(migrate(&target.cluster, &resume).await.expect_json(0)["users"], 1);
+    target.assert_equals(&source).await;
+
+    change(&source.client, path::AUTH_DISABLE, EmptyRequest {}).await;
+    migrate(&target.cluster, &resume).await.expect_error(["the source's users are disabled"]);
+
+    change(&source.client, path::AUTH_ENABLE, EmptyRequest {}).await;
+    hearth(&target.cluster, "--user root:pw token create planted --role admin").expect_code(0);
+    target.become_root().await;
+    change(&target.client, path::AUTH_DISABLE, EmptyRequest {}).await;
+    migrate(&target.cluster, &resume).await.expect_error(["is open and has API tokens"]);
+}
+
+#[tokio::test]
+async fn users_that_are_enabled_during_the_migration_protect_later_keys() {
+    let (mut source, mut target, skipping) =
+        tokio::join!(Store::start(), Store::start(), Store::start());
+    let follower = target.follow_with(&source, "--from-user root:pw").await;
+    let skipper = skipping.follow_with(&source, "--from-user root:pw --skip-users").await;
+    enable_users(&source.client).await;
+    source.become_root().await;
+    source.put("private", "", 0).await;
+    wait_until("the users", async || {
+        let response = target.client.range(range("private", "")).await;
+        response.inspect(|response| assert_eq!(response.count, 0)).is_err()
+    })
+    .await;
+    let (code, text) = follower.cut_over().await;
+    assert_eq!(code, Some(0), "{text}");
+    target.become_root().await;
+    target.assert_equals(&source).await;
+
+    wait_for_text(&skipper.log, "--allow-open-target").await;
+    assert!(skipping.keys().await.is_empty());
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use super::server::{assert_fails, single_node, watch};
 use super::{put_request, range, start, start_with};
 use crate::fixture::{ApiClient, hearth, hearth_on_data_dir, read_log, wait_until};
 
-async fn change(client: &Client, path: &'static str, request: impl Message) {
+pub(super) async fn change(client: &Client, path: &'static str, request: impl Message) {
     client.unary::<_, EmptyResponse>(path, request).await.unwrap();
 }
 
@@ -27,7 +27,7 @@ async fn permit(client: &Client, kind: PermissionType, key: &'static str, end: &
 }
 
 /// Enables `root`, and `app`, which may use [a, b), read `r` and write `w`. Their password is `pw`.
-async fn enable_users(client: &Client) {
+pub(super) async fn enable_users(client: &Client) {
     for name in ["root", "app"].map(str::to_owned) {
         let user =
             UserAddRequest { name: name.clone(), password: "pw".into(), ..Default::default() };
@@ -42,7 +42,7 @@ async fn enable_users(client: &Client) {
     change(client, path::AUTH_ENABLE, EmptyRequest {}).await;
 }
 
-async fn log_in(client: &Client, name: &str, password: &str) -> Result<Client, Status> {
+pub(super) async fn log_in(client: &Client, name: &str, password: &str) -> Result<Client, Status> {
     let request = AuthenticateRequest { name: name.into(), password: password.into() };
     client.clone().with_token(&client.authenticate(request).await?.token)
 }
