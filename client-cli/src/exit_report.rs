@@ -8,6 +8,7 @@ use hearth_client::error::{Code, Error, Outcome};
 use serde::Serialize;
 
 use crate::commands::Cli;
+use crate::support::credentials::redact;
 use crate::support::failure::{EXIT_LOCK_UNAVAILABLE, Failure};
 use crate::support::output::{Colour, Format, colourize, colours_enabled};
 
@@ -70,7 +71,7 @@ impl ExitReport {
         match self.format {
             _ if matches!(failure, Failure::Reported | Failure::Exit(_)) => String::new(),
             Format::Json => self.format_json(failure),
-            Format::Table => format_error(&failure.to_string(), failure.hint().as_deref()),
+            Format::Table => format_error(&redact(&failure.to_string()), failure.hint().as_deref()),
         }
     }
 
@@ -113,7 +114,7 @@ impl ExitReport {
         };
         let output = ErrorOutput {
             code: failure.code(),
-            message: failure.to_string(),
+            message: redact(&failure.to_string()),
             hint: failure.hint(),
             outcome: self.outcome(failure).map(|outcome| match outcome {
                 Outcome::NotApplied => "not_applied",

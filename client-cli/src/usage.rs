@@ -1,12 +1,14 @@
 //! Parses the command line.
 
 use std::env;
+use std::error::Error as _;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Command, CommandFactory, FromArgMatches};
+use hearth_client::endpoint::EndpointError;
 
 use super::exit_report::ExitReport;
 use super::support::context_file::default_path;
@@ -14,7 +16,7 @@ use crate::commands::Cli;
 use crate::commands::kv::Kv;
 use crate::etcdctl_hints::add_hint;
 use crate::support::connection::variables::Variables;
-use crate::support::credentials::Sensitive;
+use crate::support::credentials::{Sensitive, redact};
 use crate::support::output::Format;
 
 /// Parses this process's command line. For help, version and usage errors, prints the message and
@@ -41,7 +43,9 @@ where
     T: Into<OsString> + Clone,
 {
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
-    let matches = command.try_get_matches_from(&args).map_err(|error| add_hint(error, &args))?;
+    let matches = command
+        .try_get_matches_from(&args)
+        .map_err(|error| hide_secrets(add_hint(error, &args), &args))?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     cli.connection.password = Sensitive::from_variable("HEARTH_PASSWORD");
     cli.connection.prefer_flags(&matches);
@@ -66,6 +70,35 @@ where
         return Err(conflict("--output table", "kv export"));
     }
     Ok(cli)
+}
+
+/// Removes the input that `error` quotes if it may be a secret.
+fn hide_secrets(mut error: Error, args: &[OsString]) -> Error {
+    // A comma in a URL's password splits the URL, and leaves `user:password` as an endpoint.
+    let cause = error.source().and_then(|cause| cause.downcast_ref());
+    if matches!(cause, Some(EndpointError::Credentials | EndpointError::PortInvalid)) {
+        error.insert(ContextKind::InvalidValue, ContextValue::String("…".to_owned()));
+    }
+    // The last word of `--user NAME PASSWORD`.
+    let follows_user = |word: &str| {
+        args.windows(3).any(|it| (it[0] == "--user" || it[0] == "--from-user") && it[2] == word)
+    };
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
+        if let Some(ContextValue::String(word)) = error.get(kind)
+            && !word.starts_with('-')
+            && follows_user(word)
+        {
+            error.insert(kind, ContextValue::String("…".to_owned()));
+        }
+    }
+    let text = error.to_string();
+    let redacted = redact(&text);
+    match redacted.strip_prefix("error: ") {
+        Some(message) if redacted != text => {
+            Error::raw(error.kind(), format!("{}\n", message.trim_end()))
+        }
+        _ => error,
+    }
 }
 
 fn conflict(argument: &str, other: &str) -> Error {

@@ -200,10 +200,75 @@ fn completions_and_man_pages_cover_commands() {
     assert!(page.contains("idempotency"), "{page}");
 }
 
-#[test]
-fn help_never_shows_token() {
-    let (code, help, _) = run(hearth("--help").env("HEARTH_TOKEN", "s3cret"));
-    assert!(code == 0 && help.contains("HEARTH_TOKEN") && !help.contains("s3cret"), "{help}");
+/// Each line runs with a token, a mistyped token and a login token as `TOKEN` or `SECRET`, and also
+/// with a password as `SECRET`. Words that start with `HEARTH_` are variables.
+const MISPLACED_SECRETS: &[&str] = &[
+    "HEARTH_TOKEN=SECRET HEARTH_PASSWORD=SECRET HEARTH_USER=u:SECRET --help",
+    "HEARTH_TOKEN_FILE=SECRET HEARTH_PASSWORD_FILE=SECRET HEARTH_ENDPOINTS=u:SECRET@h:1 cpu -h",
+    "HEARTH_ENDPOINTS=https://u:SECRET@h:1 cpu",
+    "HEARTH_CERT=-----BEGIN+PRIVATE+KEY-----\nSECRET HEARTH_KEY=k cpu --endpoints https://h:1",
+    "cpu --key -----BEGIN+PRIVATE+KEY-----\nSECRET",
+    "cpu --endpoints u:SECRET,x@h:1",
+    "health --endpoints TOKEN:1",
+    "cpu --token-file SECRET -o json",
+    "cpu --user u --password-file SECRET",
+    "cpu --user SECRET",
+    "cpu --user u:SECRET",
+    "cpu --user u SECRET",
+    "--user u SECRET cpu",
+    "cpu --password=SECRET",
+    "cpu --token Bearer TOKEN",
+    "cpu --timeout TOKEN",
+    "cpu --context TOKEN -o json",
+    "cpu --ca TOKEN --endpoints https://h:1",
+    "token revoke SECRET",
+    "backup inspect s3://u:SECRET@bucket/file",
+    "migrate etcd --from http://u:SECRET@h:1",
+    "migrate etcd --from h:1 --from-user u --from-password-file SECRET",
+    "context add new --user u:SECRET",
+    "context list",
+    "context list -o json",
+    "diagnose --out-file archive",
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn secrets_are_never_printed() {
+    let (password, digits) = ("5ec7e75e", "5ec7e75e".repeat(8));
+    let token = format!("hearth_0123456789abcdef_{digits}");
+    for secret in [&token, &token[1..80], &format!("login.cm9vdA.{digits}"), password] {
+        let token = if secret == password { &token } else { secret };
+        for line in MISPLACED_SECRETS {
+            let dir = tempfile::tempdir().unwrap();
+            fs::create_dir(dir.path().join("hearth")).unwrap();
+            let contexts = format!("[context.a]\nendpoints = []\ntoken_file = '{token}'");
+            fs::write(dir.path().join("hearth/contexts.toml"), contexts).unwrap();
+            let detail = if line.starts_with("token") { secret } else { token };
+            let problem =
+                format!(r#"{{"status":404,"code":"token_not_found","detail":"{detail}"}}"#);
+            let diagnosis = format!(r#"{{"node":"n1","files":{{"log":"{token}"}}}}"#);
+            let problem =
+                response(404, problem).with_header("Content-Type: application/problem+json");
+            let server = MockServer::start(vec![problem, json(&diagnosis)]).await;
+
+            let mut command = hearth("--no-discovery");
+            command.current_dir(&dir).env("XDG_CONFIG_HOME", dir.path());
+            command.env("HEARTH_ENDPOINTS", server.endpoint.to_string());
+            for word in line.replace(" TOKEN", &format!(" {token}")).split(' ') {
+                let word = word.replace("SECRET", secret).replace('+', " ");
+                match word.split_once('=').filter(|_| word.starts_with("HEARTH_")) {
+                    Some((name, value)) => command.env(name, value),
+                    None => command.arg(word),
+                };
+            }
+            let (_, stdout, stderr) = run(&mut command);
+            let mut printed = stdout + &stderr;
+            if line.starts_with("diagnose") {
+                let archive = File::open(dir.path().join("archive")).unwrap();
+                printed += &std::io::read_to_string(flate2::read::GzDecoder::new(archive)).unwrap();
+            }
+            assert!(!printed.is_empty() && !printed.contains(password), "{line}: {printed}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,6 +6,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+/// Maximum length of a label in a DNS name.
+const LABEL_BYTES_MAX: usize = 63;
+
 /// The HTTP address of one node: a host name or IP address, a port, and whether to use TLS.
 ///
 /// Parsed from `host:port`, `http://host:port` or `https://host:port`, with IPv6 addresses in
@@ -40,6 +43,9 @@ pub enum EndpointError {
     /// The host contains an invalid character, such as a slash.
     #[error("the host contains an invalid character: expected host:port without a path")]
     HostInvalid,
+    /// The input has the form `user:password@host`, or contains a token.
+    #[error("an endpoint must not contain credentials: pass the user or the token separately")]
+    Credentials,
     /// The scheme is neither `http` nor `https`.
     #[error("only http:// and https:// are supported")]
     SchemeUnsupported,
@@ -100,6 +106,10 @@ impl FromStr for Endpoint {
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         let text = text.trim();
+        // Only a token, which must not reach a DNS server, has such a long label.
+        if text.contains('@') || text.split(['.', ':', '/']).any(|it| it.len() > LABEL_BYTES_MAX) {
+            return Err(EndpointError::Credentials);
+        }
         if text.contains(char::is_whitespace) {
             return Err(EndpointError::Whitespace);
         }
@@ -184,7 +194,7 @@ mod tests {
             ("localhost:0", EndpointError::PortInvalid),
             ("localhost:65536", EndpointError::PortInvalid),
             ("localhost:80/path", EndpointError::PortInvalid),
-            ("user@host:80", EndpointError::HostInvalid),
+            ("user@host:80", EndpointError::Credentials),
             ("ho st:80", EndpointError::Whitespace),
             ("a:80 b:80", EndpointError::Whitespace),
             ("host/path:80", EndpointError::HostInvalid),

@@ -11,6 +11,7 @@ use flate2::write::GzEncoder;
 use hearth_client::client::Client;
 use hearth_client::diagnosis::Diagnosis;
 use hearth_client::error::Error;
+use hearth_client::tokens::redact;
 use serde::Serialize;
 
 use crate::support::failure::Failure;
@@ -153,6 +154,8 @@ fn write_archive(
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let mut append_file = |name: &str, text: &str| {
+        // The logs of a node that runs 0.3.0 can contain login tokens.
+        let text = redact(text);
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         // Accessible only to the owner.

@@ -333,6 +333,7 @@ fn rejects_invalid_arguments() {
 #[test]
 fn global_options_may_follow_command_and_token_is_redacted() {
     let line = "hearth kv get k --endpoints a:1,[::1]:2 -o json --timeout 500ms --token s3cret";
+    assert!(!format!("{:?}", parse_line("cpu --user u:s3cret").unwrap()).contains("s3cret"));
     let cli = Cli::try_parse_from(line.split(' ')).unwrap();
     assert_eq!(cli.connection.endpoints.len(), 2);
     assert_eq!(cli.connection.timeout, Some(std::time::Duration::from_millis(500)));

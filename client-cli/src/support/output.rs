@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use indicatif::ProgressStyle;
 use serde::Serialize;
 
+use super::credentials::redact;
 use super::failure::Failure;
 use super::text::escape_control_chars;
 
@@ -88,7 +89,7 @@ impl Output<'_> {
     /// appear before it.
     pub fn note(&mut self, text: &str) {
         // If stderr is closed, there is nowhere to report the error.
-        let _ = writeln!(self.notes, "hearth: {}", escape_control_chars(text));
+        let _ = writeln!(self.notes, "hearth: {}", escape_control_chars(&redact(text)));
     }
 
     /// Writes one line of text.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use crate::support::context_file::{Context, Contexts};
+use crate::support::credentials::redact;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
@@ -35,7 +36,9 @@ impl List {
                 current: is_current(name),
                 context,
             });
-            return output.json(&items.collect::<Vec<_>>());
+            let text = serde_json::to_string(&items.collect::<Vec<_>>());
+            return output
+                .line(&redact(&text.map_err(|error| Failure::file("list", file, error))?));
         }
         let rows = all.map(|(name, context)| {
             let endpoints: Vec<String> =
@@ -52,6 +55,7 @@ impl List {
                 path(&context.token_file),
                 context.user.clone().unwrap_or_else(|| "-".to_owned()),
             ]
+            .map(|cell| redact(&cell))
         });
         output.table(
             ["CURRENT", "NAME", "ENDPOINTS", "CA", "CERT", "TOKEN FILE", "USER"],

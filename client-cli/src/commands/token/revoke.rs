@@ -1,8 +1,10 @@
 //! `hearth token revoke`
 
 use hearth_client::client::Client;
+use hearth_client::error::{Code, Error};
 use serde::Serialize;
 
+use crate::support::arguments::name;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
@@ -24,7 +26,17 @@ struct RevokeOutput<'a> {
 impl Revoke {
     /// Revokes the token.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        client.revoke_token(&self.name).await?;
+        // The argument may be a secret, which neither a node's log nor an error may show.
+        name(&self.name).map_err(|rule| {
+            Failure::Usage(format!("the token's name or ID {rule}: see `hearth token list`"))
+        })?;
+        let mut result = client.revoke_token(&self.name).await;
+        if let Err(Error::Api(problem)) = &mut result
+            && problem.has_code(Code::TokenNotFound)
+        {
+            problem.detail = "no token has this name or ID: see `hearth token list`".to_owned();
+        }
+        result?;
         output.json_or_line(
             &RevokeOutput { token: &self.name, revoked: true },
             &format!("revoked {}", self.name),
