@@ -4,10 +4,18 @@
 // connections to a node, so six streams would block every other request.
 
 const TIMEOUT_MS = 20_000;
-const TOKEN_ITEM = 'hearth-token';
+const AUTHORIZATION_ITEM = 'hearth-authorization';
 
-export const getToken = () => sessionStorage.getItem(TOKEN_ITEM) ?? '';
-export const setToken = token => sessionStorage.setItem(TOKEN_ITEM, token);
+/** Returns the value of the Authorization header, which is empty before a login. */
+export const getAuthorization = () => sessionStorage.getItem(AUTHORIZATION_ITEM) ?? '';
+
+/** `secret` is the password of `user`, or a token if there is no user. */
+export function setCredentials(user, secret) {
+  const pair = btoa(String.fromCharCode(...new TextEncoder().encode(`${user}:${secret}`)));
+  // A header must be ASCII. The encoding changes no valid token.
+  const bearer = secret && `Bearer ${encodeURI(secret.trim())}`;
+  sessionStorage.setItem(AUTHORIZATION_ITEM, user ? `Basic ${pair}` : bearer);
+}
 
 /** A failed request. `status` is 0 without a response. `problem` is empty unless a node sent it. */
 export class ApiError extends Error {
@@ -21,12 +29,15 @@ export class ApiError extends Error {
  * Returns the response's `headers` and its body as `text`, or throws an ApiError. A denied request
  * also fires `accessdenied` on the window.
  */
-export async function request(path, { token = getToken(), headers = {}, ...options } = {}) {
+export async function request(
+  path,
+  { authorization = getAuthorization(), headers = {}, ...options } = {},
+) {
   let response, text;
   try {
     response = await fetch(path, {
       ...options,
-      headers: token ? { ...headers, authorization: `Bearer ${token}` } : headers,
+      headers: authorization ? { ...headers, authorization } : headers,
       cache: 'no-store',
       // A redirect to a proxy's login page must not pass for a successful write.
       redirect: 'error',

@@ -1,4 +1,4 @@
-// Entry point: routing, the token and the header.
+// Entry point: routing, the login and the header.
 //
 // The URL fragment, `#view?parameters`, identifies everything that is shown. A view is a function
 // of an AbortSignal that returns `{element}` and optionally these methods:
@@ -8,7 +8,7 @@
 // - `clearCluster()` is called if that request fails.
 
 import { agesView } from './ages.js';
-import { getJson, getToken, setToken } from './api.js';
+import { getAuthorization, getJson, setCredentials } from './api.js';
 import { update } from './dom.js';
 import { keysView } from './keys.js';
 import { locksView } from './locks.js';
@@ -69,14 +69,19 @@ addEventListener('keydown', event => {
   document.querySelector('input[type=search]')?.focus();
 });
 
-const tokenForm = document.getElementById('token');
-tokenForm.elements[0].value = getToken();
-tokenForm.hidden = !getToken();
-addEventListener('accessdenied', () => (tokenForm.hidden = false));
-tokenForm.onsubmit = event => {
+const loginForm = document.getElementById('login');
+const { user, secret, logout } = loginForm.elements;
+loginForm.hidden = logout.hidden = !getAuthorization();
+addEventListener('accessdenied', () => (loginForm.hidden = false));
+logout.onclick = () => {
+  loginForm.reset();
+  loginForm.requestSubmit();
+};
+loginForm.onsubmit = event => {
   event.preventDefault();
-  setToken(tokenForm.elements[0].value.trim());
-  // Clear what the previous token has read, unless the user needs the new one to save an edit.
+  setCredentials(user.value.trim(), secret.value);
+  logout.hidden = !getAuthorization();
+  // Clear what the previous login has read, unless the user needs the new one to save an edit.
   if (findWarning()) return refreshNow();
   openView(current.name);
   show();

@@ -2,7 +2,7 @@
 //
 // Each takes an AbortSignal that ends when its part of the page is closed.
 
-import { encodeQuery, getToken } from './api.js';
+import { encodeQuery, getAuthorization } from './api.js';
 import { el, update } from './dom.js';
 
 const POLL_INTERVAL_MS = 2000;
@@ -25,7 +25,7 @@ export function setOtherNodes(nodes) {
 function showErrors() {
   const error = [...errors.values()].at(-1);
   if (!error) return update(banner);
-  if (error.status === 401) return update(banner, `Enter a valid token: ${error.message}`);
+  if (error.status === 401) return update(banner, `Log in to continue: ${error.message}`);
   if (error.status >= 400 && error.status < 429) return update(banner, error.message);
   const links = otherNodes.flatMap(({ name, url }) => [
     ' ',
@@ -39,7 +39,7 @@ function showErrors() {
 export async function poll(signal, refresh) {
   signal.addEventListener('abort', () => errors.delete(refresh) && showErrors());
   while (!signal.aborted) {
-    const token = getToken();
+    const sent = getAuthorization();
     try {
       await refresh();
       errors.delete(refresh);
@@ -47,8 +47,8 @@ export async function poll(signal, refresh) {
       if (!signal.aborted) errors.set(refresh, error);
     }
     showErrors();
-    // Repeating an invalid token would get all clients at this address throttled.
-    const isDenied = () => errors.get(refresh)?.status === 401 && token === getToken();
+    // Repeating invalid credentials could get other clients at this address throttled.
+    const isDenied = () => errors.get(refresh)?.status === 401 && sent === getAuthorization();
     do {
       await new Promise(resolve => {
         const wake = () => resolve(waiting.delete(wake));

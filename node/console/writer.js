@@ -3,7 +3,7 @@
 // A write is reported as failed only if the rejection holds for every attempt. That includes the
 // attempts that a script cannot see: if a connection closes, the browser resends the request.
 
-import { getToken, request } from './api.js';
+import { getAuthorization, request } from './api.js';
 import { button, el, row } from './dom.js';
 import { guard, refreshNow } from './page.js';
 
@@ -38,15 +38,15 @@ export function createWriter(signal, controls) {
   }
 
   async function retryUntilSettled({ path, headers, failure, explanations = {}, ...options }) {
-    // Idempotency keys are scoped to the principal, so all attempts use the same token.
-    const token = getToken();
+    // Idempotency keys are scoped to the principal, so all attempts use the same credentials.
+    const authorization = getAuthorization();
     const startedAt = Date.now();
     headers = { ...headers, 'idempotency-key': newIdempotencyKey() };
     let mayBeApplied = false;
     for (let attempt = 0; !signal.aborted; attempt++) {
       let error;
       try {
-        return await request(path, { ...options, headers, token });
+        return await request(path, { ...options, headers, authorization });
       } catch (caught) {
         error = caught;
       }

@@ -166,7 +166,7 @@ def compute(node, page):
     page.click("Compute a sum")
     page.click("Run the program")
     page.wait(r"() => /Sum [45],\d{3},\d{3} .*Exit status \d+ /s.test(document.body.innerText)")
-    ensure(not page.offers("Use token"), "the token box is shown without authentication")
+    ensure(not page.offers("Log in"), "the login form is shown without authentication")
 
 
 def charts(node, page):

@@ -28,6 +28,7 @@ def check(sandbox, browser):
     sandbox.passed("the console reports that its node is down")
     lost_quorum(sandbox, browser)
     tokens(sandbox, browser)
+    passwords(sandbox, browser)
 
 
 def drop(page):
@@ -161,10 +162,10 @@ def tokens(sandbox, browser):
     page = browser.open(f"{node.url}#keys?key=motto")
 
     def use(token):
-        page.type("#token input", token, replace=True)
+        page.type("#secret", token, replace=True)
         page.press("Enter")
 
-    page.shows("Enter a valid token", "#banner")
+    page.shows("Log in to continue", "#banner")
     use(tokens["read"])
     page.type("textarea", "X")
     page.save("Not written: ")
@@ -175,7 +176,28 @@ def tokens(sandbox, browser):
     exposed = page.run("() => [location.href, document.cookie, JSON.stringify(localStorage)]")
     exposed += [sent["url"] for sent in page.requests]
     ensure("hearth_" not in str(exposed), f"the token is exposed: {exposed}")
-    use("invalid")
-    page.shows("Enter a valid token", "#banner")
+    use("invalid €")
+    page.shows("Log in to continue", "#banner")
     ensure(page.value() is None, "the previous token's data is still shown")
     sandbox.passed("the console prompts for a token, and an edit survives a change of token")
+
+
+def passwords(sandbox, browser):
+    node, password = Node(sandbox, "passwords"), " s3cret:€ "
+    node.put("motto", "hello")
+    node.etcd.call("POST", "/v3/auth/user/add", {"name": "root", "password": password})
+    node.etcd.call("POST", "/v3/auth/user/grant", {"user": "root", "role": "root"})
+    node.etcd.call("POST", "/v3/auth/enable", {})
+    page = browser.open(f"{node.url}#keys?key=motto")
+    page.shows("Log in to continue", "#banner")
+    page.type("#user", "root")
+    page.type("#secret", password)
+    page.press("Enter")
+    page.type("textarea", "X")
+    page.save()
+    page.click("Log out")
+    page.shows("Log in to continue", "#banner")
+    ensure(page.value() is None, "the user's data is still shown")
+    kept = page.run("() => [location.href, secret.value, {...localStorage, ...sessionStorage}]")
+    ensure("s3cret" not in str(kept) and "Basic" not in str(kept), f"the password is kept: {kept}")
+    sandbox.passed("the console accepts a user and password, and forgets them at logout")
