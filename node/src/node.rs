@@ -30,7 +30,6 @@ use crate::config::descriptors;
 use crate::config::options::NodeOptions;
 use crate::etcd::call::ListenerState;
 use crate::etcd::leader::LeaderMonitor;
-use crate::http::router::ApiSurface;
 use crate::http::{router, routes};
 use crate::limits::ADMIN_CONNECTIONS_MAX;
 use crate::request::access::AccessControl;
@@ -41,7 +40,7 @@ use crate::request::streams::Streams;
 use crate::security::{Security, SecurityMetrics};
 use crate::server::bind::bind;
 use crate::server::listener::ConnectionLimit;
-use crate::server::{Server, Service, listener};
+use crate::server::{ApiSurface, Server, Service, listener};
 use crate::{allocator, config, etcd, recovery};
 
 /// Maximum time to wait for another process to release the data directory. A killed process
@@ -240,7 +239,8 @@ fn new_app(
         options.store.data_dir.clone(),
         options.log_readers_max,
     );
-    let access = AccessControl::new(security, &registry)?;
+    let is_new = matches!(stored_name(&options.store.data_dir), Ok(None));
+    let access = AccessControl::new(security, !is_new || options.bootstrap_backup.is_some());
     let timeouts = Timeouts {
         request_timeout: options.store.request_timeout,
         slow_request_threshold: options.slow_request_threshold,
@@ -275,7 +275,11 @@ fn serve_clients(
         |listener, service, limit| serve_with(security.https.clone(), listener, service, limit);
     // Both client APIs share one limit, and therefore one budget of file descriptors.
     let client_limit = ConnectionLimit::new(options.connections_max);
-    let mut tasks = Vec::new();
+    let surface = match listeners.admin {
+        Some(_) => ApiSurface::ClientOnly,
+        None => ApiSurface::Full,
+    };
+    let (mut tasks, mut etcd_server) = (Vec::new(), None);
     if let Some((listener, etcd)) = listeners.etcd.zip(options.etcd.as_ref()) {
         let address = listener.local_addr()?.to_string();
         let scheme = security.https.as_ref().map_or("http", |_| "https");
@@ -288,11 +292,10 @@ fn serve_clients(
             write_timeout: options.request_limits.write_timeout,
             peer_scheme: security.peers.as_ref().map_or("http", |_| "https"),
             leader: LeaderMonitor::new(options.etcd_limits, options.store.election_timeout_max),
-            has_admin_listener: listeners.admin.is_some(),
             stopped: stopped.clone(),
             member_urls: parking_lot::Mutex::default(),
         };
-        let service = etcd::server::service(app, state);
+        let service = etcd_server.insert(etcd::server::start(app, state)).service(surface);
         tasks.push(serve(listener, service, client_limit.clone())?);
     }
     if let Some(listener) = listeners.metrics {
@@ -304,13 +307,12 @@ fn serve_clients(
         )?);
     }
     let cors_origins = &options.trust.cors_origins;
-    let surface = match listeners.admin {
-        Some(_) => ApiSurface::ClientOnly,
-        None => ApiSurface::Full,
-    };
     tasks.push(serve(listeners.http, router::service(app, surface, cors_origins)?, client_limit)?);
     if let Some(listener) = listeners.admin {
-        let service = router::service(app, ApiSurface::Full, cors_origins)?;
+        let mut service = router::service(app, ApiSurface::Full, cors_origins)?;
+        if let Some(etcd) = etcd_server {
+            service = etcd.extend(service);
+        }
         tasks.push(serve(listener, service, ConnectionLimit::new(ADMIN_CONNECTIONS_MAX))?);
     }
     Ok(tasks)
@@ -461,5 +463,28 @@ fn exit_on_interrupt() {
             libc::SIGINT,
             handle_sigint as extern "C" fn(libc::c_int) as libc::sighandler_t,
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `.ci/checks/etcd access` takes its routes from this page, and fails for one that it cannot call.
+    #[test]
+    fn reference_lists_the_action_of_every_route() {
+        let mut page = "# Actions\n\nEvery route and RPC requires one action. The \
+            [security model](../concepts/security-model.md#roles)\nlists the roles that include it. \
+            This page is generated from the route tables.\n\n\
+            | Route or RPC | JSON gateway | Action |\n|---|---|---|\n"
+            .to_owned();
+        for it in routes::all().unwrap() {
+            page += &format!("| `{} {}` | | {:?} |\n", it.method, it.path, it.permission.action());
+        }
+        for (path, gateway, action) in etcd::methods::actions() {
+            let gateway = gateway.map(|path| format!("`/v3/{path}` ")).unwrap_or_default();
+            page += &format!("| `{path}` | {gateway}| {action:?} |\n");
+        }
+        hearth_testing::golden::compare("docs/reference/actions.md", &page).unwrap();
     }
 }

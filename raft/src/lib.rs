@@ -76,8 +76,9 @@ mod value_log;
 mod watch;
 
 pub use command::accounts::{ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User};
-pub use command::context::{FENCES_MAX, Fence, Principal, WriteContext, principal_share};
+pub use command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
 pub use command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
+pub use command::level::LEVEL_9;
 pub use command::nesting::TXN_DEPTH_MAX;
 pub use command::op::{
     AGE_YEARS_MAX, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, Condition, Expiry,
@@ -89,6 +90,7 @@ pub use command::op::{
 pub use command::op::{
     LARGE_VALUE_BYTES_MAX, SESSION_KEYS_MAX, SESSION_TTL_MS_MAX, SESSIONS_MAX, is_valid_session_id,
 };
+pub use command::principal::{Grant, Principal, Submitter};
 pub use command::query::{
     Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, RangeResult, SortKey,
 };
@@ -107,6 +109,7 @@ pub use state::contents::{State, View};
 pub use state::event::{Change, Event, EventId};
 pub use state::key_index::{KeyIndex, KeyIter};
 pub use state::locks::{LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix};
+pub use state::policy::{Action, Binding, Policy};
 pub use state::record::{ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record};
 pub use state::sessions::Session;
 pub use storage::backup::{Backup, BackupError, BackupHeader, BackupReader};

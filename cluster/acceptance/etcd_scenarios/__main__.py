@@ -7,12 +7,13 @@ import os
 import signal
 import sys
 
-from . import (certificates, etcdctl, integration, kubernetes, libraries, load, patroni, servers,
-               services, snapshot, suites, switch, vault)
+from . import (access, certificates, etcdctl, integration, kubernetes, libraries, load, patroni,
+               secrets, servers, services, snapshot, suites, switch, vault)
 from .sandbox import Sandbox
 
 # The longest come first, so that the concurrent scenarios finish at about the same time.
 DEFAULT = {
+    "access": access.table,
     "patroni": patroni.failover,
     "kubernetes-cached": kubernetes.cached,
     "kubernetes-uncached": kubernetes.uncached,
@@ -23,6 +24,7 @@ DEFAULT = {
     "services": services.compare,
     "certificate-renewal": services.certificate_renewal,
     "etcdctl": etcdctl.commands,
+    "secrets": secrets.search,
     "traefik": servers.traefik,
     "coredns": servers.coredns,
     "etcd3gw": libraries.etcd3gw_client,
@@ -40,7 +42,7 @@ SOAK = {
     "etcd-client-suite": suites.etcd_client,
 }
 NEED_HEARTH = {"differential", "differential-stress", "overload", "services", "certificate-renewal",
-               "certificates", "switch", "snapshot-speed"}
+               "certificates", "switch", "snapshot-speed", "access", "secrets"}
 SCENARIOS = DEFAULT | SOAK
 
 

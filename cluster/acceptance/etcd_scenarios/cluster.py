@@ -14,9 +14,11 @@ NODES = range(3)
 class Cluster:
     """`endpoints` are the `host:port` addresses of the etcd API, and `http` those of Hearth's."""
 
-    def __init__(self, sandbox, store=None, first_endpoint=None, nodes=NODES, flags=()):
+    def __init__(self, sandbox, store=None, first_endpoint=None, nodes=NODES, flags=(),
+                 hearthd=None):
         self.sandbox, self.store = sandbox, store or sandbox.options.store
         self.nodes, self.flags = nodes, flags
+        self.hearthd, self.credentials = hearthd, []
         self.endpoints, self.http, self.peers = (
             [sandbox.address() for _ in nodes] for _ in range(3)
         )
@@ -34,7 +36,8 @@ class Cluster:
             url, peer = self.urls[node], scheme + self.peers[node]
             return ["etcd", *flags, "--listen-client-urls", url, "--advertise-client-urls", url,
                     "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-        return [beside_hearthd("hearthd"), *flags, "--etcd-listen", self.endpoints[node],
+        return [self.hearthd or beside_hearthd("hearthd"), *flags,
+                "--etcd-listen", self.endpoints[node],
                 "--http-listen", self.http[node], "--peer-listen", self.peers[node],
                 "--compute-cpu-pool", "0", "--compute-local-program-pool", "0"]
 
@@ -80,7 +83,7 @@ class Cluster:
         """Returns an etcdctl command line for the running nodes."""
         endpoints = ",".join(self.endpoints[node] for node in sorted(self.processes))
         return ["etcdctl", "--endpoints", endpoints, "--dial-timeout=30s", "--command-timeout=30s",
-                *arguments]
+                *self.credentials, *arguments]
 
     def etcdctl(self, *arguments, **options):
         return run(*self.etcdctl_command(*arguments), **options)

@@ -9,7 +9,8 @@ import time
 import requests
 
 from .cluster import NODES, Cluster
-from .sandbox import TIMEOUT_SECONDS, TOOLS, ensure, ensure_equal, kill, run, wait_until
+from .sandbox import (TIMEOUT_SECONDS, TOOLS, beside_hearthd, ensure, ensure_equal, kill, run,
+                      wait_until)
 
 # The lowest TTL that Patroni accepts. It requires loop_wait + 2 * retry_timeout <= ttl.
 TIMING_SECONDS = {"ttl": 20, "loop_wait": 2, "retry_timeout": 9}
@@ -42,7 +43,7 @@ class Member:
         configuration = sandbox.write(f"{name}.yml", json.dumps({
             "scope": "test",
             "name": name,
-            "etcd3": {"hosts": cluster.endpoints},
+            "etcd3": {"hosts": cluster.endpoints, "username": "patroni", "password": "secret"},
             "restapi": {"listen": self.api, "connect_address": self.api},
             "bootstrap": {"dcs": TIMING_SECONDS, "initdb": ["no-sync", "no-locale"]},
             "watchdog": {"mode": "off"},
@@ -92,7 +93,10 @@ class Member:
 
 
 def failover(sandbox):
-    cluster = Cluster(sandbox)
+    """With BASELINE_HEARTHD, the store starts on that release, and its restarts upgrade it."""
+    baseline = os.environ.get("BASELINE_HEARTHD")
+    cluster = Cluster(sandbox, hearthd=baseline)
+    cluster.hearthd = None
     primary = Member(sandbox, cluster, "first")
     wait_until("a primary", lambda: primary.get("primary").ok)
     replica = Member(sandbox, cluster, "second")
@@ -107,11 +111,21 @@ def failover(sandbox):
     sandbox.passed("a primary is elected and a replica follows it")
 
     leader_key = cluster.get("/service/test/leader")["kvs"]
+    for command in ("user add root:secret", "user grant-role root root", "user add patroni:secret",
+                    "role add patroni", "user grant-role patroni patroni",
+                    "role grant-permission patroni readwrite /service/ --prefix", "auth enable"):
+        cluster.etcdctl(*command.split())
+    cluster.credentials = ["--user=root:secret"]
+    primary.await_contact(time.time())
     # One of these is the node that the primary uses.
     for node in NODES:
         cluster.kill(node)
         primary.await_contact(time.time())
         cluster.start(node)
+        cluster.etcdctl("put", "restarted", node)
+    if baseline:
+        run(beside_hearthd("hearth"), "--endpoints", cluster.http[0], "--user=root", "cluster",
+            "upgrade", "--commit", "--yes", env=os.environ | {"HEARTH_PASSWORD": "secret"})
     cluster.kill(cluster.leader())
     # By then, a lease that is no longer renewed has expired.
     expiry = time.time() + TIMING_SECONDS["ttl"] + 2 * TIMING_SECONDS["loop_wait"]
@@ -121,7 +135,7 @@ def failover(sandbox):
     ensure("demot" not in sandbox.log(primary.name).lower(), "the primary was demoted")
     ensure_equal("the replica is in recovery", "t", replica.sql("SELECT pg_is_in_recovery()"))
     replicate(2)
-    sandbox.passed("no failover when each node of the store is killed, or its leader stays down")
+    sandbox.passed("no failover after auth enable, a kill of each node, or the loss of the leader")
 
     primary.crash()
     wait_until("the promotion", lambda: replica.sql("SELECT pg_is_in_recovery()") == "f")

@@ -116,6 +116,9 @@ open_enum! {
         /// A client certificate listed in the `security.tokens` file. It has no ID, and its expiry
         /// is not shown.
         Certificate,
+        /// A client certificate whose role comes from its organisational unit (OU), and that a member
+        /// has seen since it started. It loses that role at feature level 9.
+        CertificateUnit,
     }
 }
 
@@ -132,14 +135,19 @@ pub struct TokenList {
 /// Returns `text` without the words that look like an API token or a login token, even a mistyped
 /// one. A password has no such shape, so never print input that may be one.
 pub fn redact(text: &str) -> String {
-    /// A secret has at least 64 characters.
+    /// The shortest secret, that of a login token, has 43 characters.
     const SECRET_CHARS_MIN: usize = 40;
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"_.-".contains(c);
+    let is_base64_secret = |part: &str| {
+        part.len() >= SECRET_CHARS_MIN
+            && part.contains(char::is_uppercase)
+            && part.contains(char::is_lowercase)
+    };
     let parts = text.split_inclusive(is_separator).flat_map(|part| {
         let word = part.trim_end_matches(is_separator);
         let digits = word.bytes().filter(u8::is_ascii_hexdigit).count();
         let is_secret = word.contains('_') && digits >= SECRET_CHARS_MIN
-            || word.contains("login.") && word.len() >= SECRET_CHARS_MIN;
+            || word.split('.').skip(1).any(is_base64_secret);
         [if is_secret { "REDACTED" } else { word }, &part[word.len()..]]
     });
     parts.collect()

@@ -106,3 +106,5 @@ pub const IMPORT: &str = "/hearth.Migration/Import";
 pub const CHECK_IMPORT: &str = "/hearth.Migration/CheckImport";
 /// Replaces the users and roles. Only Hearth has this method.
 pub const IMPORT_ACCOUNTS: &str = "/hearth.Migration/ImportAccounts";
+/// Creates a lease without an owner. Only Hearth has this method.
+pub const IMPORT_LEASE: &str = "/hearth.Migration/ImportLease";

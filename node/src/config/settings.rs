@@ -214,11 +214,11 @@ keys! {
         pub http_hosts: Vec<String>,
         /// Comma-separated addresses or CIDR blocks (10.0.0.0/8) of proxies whose X-Forwarded-For
         /// header is trusted to identify the client in logs and when counting failed
-        /// authentications [default: none]
+        /// authentications. The etcd API ignores it [default: none]
         #[arg(value_name = "ADDRESS", value_parser = parse_network, value_delimiter = ',')]
         pub http_proxies: Vec<IpNet>,
-        /// Separate address for /metrics and the endpoints that require the admin role. If set,
-        /// http_listen does not serve them [default: http_listen]
+        /// Separate address for /metrics and the endpoints that require the admin role. It serves
+        /// both APIs, and their own addresses then refuse these [default: http_listen]
         #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
         pub http_admin_listen: Option<String>,
         /// Allow serving clients without TLS, and peers without a secret or certificates, on

@@ -11,14 +11,17 @@ use hearth_etcd::proto::{
     RevokePermissionRequest, RevokeRoleRequest, RoleRequest, RolesResponse, UserAddRequest,
     UserOptions, UsersResponse,
 };
-use hearth_raft::{Accounts, KeyRange, Op, Permission, ROOT_ROLE, Reply, User};
+use hearth_raft::{
+    Accounts, Action, KeyRange, Op, Permission, Policy, Principal, ROOT_ROLE, Rejection, Reply,
+    User,
+};
 use tokio::sync::Mutex;
 use tonic::Code;
 
 use crate::etcd::call::Call;
 use crate::etcd::convert::{UNBOUNDED_END, key_range};
 use crate::etcd::error::{Error, EtcdError};
-use crate::security::grant::{Role, covers};
+use crate::request::problem::Problem;
 use crate::security::passwords::{COST_MAX, is_valid_hash};
 
 /// The user that must exist, with [`ROOT_ROLE`], while the users are enabled.
@@ -36,14 +39,15 @@ async fn change(
     // Bounds the copies in memory, and avoids most conflicts.
     static TURN: Mutex<()> = Mutex::const_new(());
     object.truncate(object.floor_char_boundary(512));
-    call.record.audit(object);
     let store = call.store().await?;
     let _waiting = store.buffers.join_backlog(call.principal_name(), 0)?;
     let _turn = TURN.lock().await;
     loop {
-        let old = Arc::clone(&call.linearizable_view().await?.accounts);
+        let old = Arc::clone(&call.linearizable_view().await?.policy.accounts);
         let mut new = Accounts::clone(&old);
         edit(&mut new)?;
+        // Not earlier, because a name that does not exist may be a misplaced password.
+        call.record.audit(object.clone());
         if new == *old {
             break;
         }
@@ -64,25 +68,25 @@ fn succeed(old: &Accounts, new: &mut Accounts) -> Result<Bytes, Error> {
         check_root(new).map_err(|_| EtcdError::InvalidAuthChange)?;
     }
     new.revision = old.revision + 1;
-    for (name, mut user) in std::mem::take(&mut new.users) {
-        let unharmed = old.users.get(&name).filter(|before| {
+    let mut policy = Policy::default();
+    policy.accounts = Arc::new(Accounts { is_enabled: true, ..new.clone() });
+    for (name, user) in &mut new.users {
+        let principal =
+            Principal::User { name: name.clone(), password_id: None, is_admitted: false };
+        let may = |action, range: Option<&KeyRange>| policy.allowed(&principal, action, range);
+        let is_kept = |it: &Permission| {
+            (!it.can_read || may(Action::Read, Some(&it.range)))
+                && (!it.can_write || may(Action::Write, Some(&it.range)))
+        };
+        let unharmed = old.users.get(name).filter(|before| {
             before.password_hash == user.password_hash
-                && includes(new.permissions(&user), old.permissions(before))
+                && (!before.roles.contains(ROOT_ROLE) || may(Action::Administer, None))
+                && (old.permissions(before).eq(policy.accounts.permissions(user))
+                    || old.permissions(before).all(is_kept))
         });
         user.generation = unharmed.map_or(new.revision, |before| before.generation);
-        new.users.insert(name, user);
     }
     new.encode().map_err(|reason| Error::new(Code::InvalidArgument, reason))
-}
-
-/// Returns whether `new` permits everything that `old` does. `None` is unlimited.
-fn includes(new: Option<Vec<Permission>>, old: Option<Vec<Permission>>) -> bool {
-    let Some(new) = new else { return true };
-    let is_kept = |it: &Permission| {
-        (!it.can_read || covers(&new, Role::Read, &it.range))
-            && (!it.can_write || covers(&new, Role::Write, &it.range))
-    };
-    old.is_some_and(|old| old == new || old.iter().all(is_kept))
 }
 
 fn check_root(accounts: &Accounts) -> Result<(), EtcdError> {
@@ -112,7 +116,8 @@ pub(super) async fn disable(call: &Call, _: EmptyRequest) -> Changed {
 
 pub(super) async fn status(call: &Call, _: EmptyRequest) -> Result<AuthStatusResponse, Error> {
     let view = call.linearizable_view().await?;
-    let (enabled, auth_revision) = (view.accounts.is_enabled, view.accounts.revision + 1);
+    let (enabled, auth_revision) =
+        (view.policy.accounts.is_enabled, view.policy.accounts.revision + 1);
     Ok(AuthStatusResponse { header: call.header(view.revision()), enabled, auth_revision })
 }
 
@@ -226,17 +231,25 @@ pub(super) async fn revoke_permission(call: &Call, request: RevokePermissionRequ
     change(call, format!("role {}, key {}", request.role, range.start), edit).await
 }
 
-/// Returns the caller's name if it is an ordinary user, which may read its own account.
-fn own_name(call: &Call) -> Option<&String> {
-    call.identity.as_ref().filter(|it| it.is_ordinary_user()).map(|it| &it.grant.name)
+/// Fails unless the caller is an administrator, or a user for which `is_own` holds.
+fn authorize_lookup(
+    call: &Call,
+    policy: &Policy,
+    is_own: impl Fn(&str, &User) -> bool,
+) -> Result<(), Problem> {
+    match &*call.check()? {
+        Principal::User { name, .. } if policy.user(name).is_some_and(|it| is_own(name, it)) => {
+            Ok(())
+        }
+        principal if policy.allowed(principal, Action::Administer, None) => Ok(()),
+        _ => Err(Rejection::Forbidden.into()),
+    }
 }
 
 pub(super) async fn get_user(call: &Call, request: NameRequest) -> Result<RolesResponse, Error> {
-    if own_name(call) != Some(&request.name) {
-        call.authorize_role(Role::Admin)?;
-    }
     let view = call.linearizable_view().await?;
-    let user = view.accounts.users.get(&request.name).ok_or(EtcdError::UserNotFound)?;
+    authorize_lookup(call, &view.policy, |name, _| name == request.name)?;
+    let user = view.policy.accounts.users.get(&request.name).ok_or(EtcdError::UserNotFound)?;
     let roles = user.roles.iter().cloned().collect();
     Ok(RolesResponse { header: call.header(view.revision()), roles })
 }
@@ -246,24 +259,21 @@ pub(super) async fn get_role(
     RoleRequest { role }: RoleRequest,
 ) -> Result<PermissionsResponse, Error> {
     let view = call.linearizable_view().await?;
-    let caller = own_name(call).and_then(|name| view.accounts.users.get(name));
-    if !caller.is_some_and(|user| user.roles.contains(&role)) {
-        call.authorize_role(Role::Admin)?;
-    }
-    let granted = view.accounts.roles.get(&role).ok_or(EtcdError::RoleNotFound)?;
+    authorize_lookup(call, &view.policy, |_, user| user.roles.contains(&role))?;
+    let granted = view.policy.accounts.roles.get(&role).ok_or(EtcdError::RoleNotFound)?;
     let perm = granted.iter().map(permission_message).collect();
     Ok(PermissionsResponse { header: call.header(view.revision()), perm })
 }
 
 pub(super) async fn list_users(call: &Call, _: EmptyRequest) -> Result<UsersResponse, Error> {
     let view = call.linearizable_view().await?;
-    let users = view.accounts.users.keys().cloned().collect();
+    let users = view.policy.accounts.users.keys().cloned().collect();
     Ok(UsersResponse { header: call.header(view.revision()), users })
 }
 
 pub(super) async fn list_roles(call: &Call, _: EmptyRequest) -> Result<RolesResponse, Error> {
     let view = call.linearizable_view().await?;
-    let roles = view.accounts.roles.keys().cloned().collect();
+    let roles = view.policy.accounts.roles.keys().cloned().collect();
     Ok(RolesResponse { header: call.header(view.revision()), roles })
 }
 

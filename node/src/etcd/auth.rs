@@ -1,45 +1,32 @@
 //! Authentication of calls.
-//!
-//! etcd's clients exchange a user name and a password for a token. An API token can be given as the
-//! password of its name, and is returned unchanged.
-
-use std::net::IpAddr;
-use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderName, header};
 use hearth_etcd::proto::{AuthenticateRequest, AuthenticateResponse};
+use hearth_raft::Action;
 
 use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
-use crate::request::access::{ClientIdentity, Secret, UNAUTHENTICATED};
-use crate::security::grant::Role;
-use crate::security::tokens::Token;
+use crate::request::access::authentication::{Claimant, Secret};
+use crate::request::access::authorization::Authorization;
+use crate::request::denials::NO_CREDENTIALS;
+use crate::request::record::RequestRecord;
 use crate::server::connection::Connection;
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
 
-/// Identifies the client by the token in `headers` or, if there is none, by its certificate.
-pub(super) async fn identify(
+/// Admits the client by the token in `headers` or, if there is none, by its certificate.
+pub(super) async fn admit(
     connection: &Connection,
-    address: IpAddr,
+    record: &RequestRecord<'_>,
     headers: &HeaderMap,
-) -> Result<ClientIdentity, Error> {
-    let (token, certificate) = (find_token(headers), connection.certificate());
-    let is_anonymous = token == Ok(None) && certificate.is_none();
-    let (app, secret) = (&connection.server.app, token.map(|it| it.map(Secret::Token)));
-    let mut identity = match app.access.authenticate(secret, certificate, address, &app.store).await
-    {
-        Err(problem) if is_anonymous => {
-            return Err(Error::from_authentication(problem, EtcdError::UserEmpty));
-        }
-        result => result?,
-    };
-    // In etcd, every user may use leases, which have no owner.
-    if identity.is_ordinary_user() {
-        Arc::make_mut(&mut identity.grant).role = Role::Write;
-        Arc::make_mut(&mut identity.principal).restricted = false;
-    }
-    Ok(identity)
+    action: Action,
+) -> Result<Authorization, Error> {
+    let secret = find_token(headers)
+        .map_or_else(Secret::Malformed, |it| it.map_or(Secret::None, Secret::Token));
+    connection.admit(record, secret, action).await.map_err(|problem| match problem.detail() {
+        NO_CREDENTIALS => Error::from_authentication(problem, EtcdError::UserEmpty),
+        _ => problem.into(),
+    })
 }
 
 /// Returns the token in the metadata `token` or `authorization`, where `Bearer` is optional. Some
@@ -51,7 +38,7 @@ fn find_token(headers: &HeaderMap) -> Result<Option<&str>, &'static str> {
     for value in values.chain(headers.get_all(header::AUTHORIZATION)) {
         let text = value.to_str().map_err(|_| "the token is not ASCII")?;
         let token = match text.split_once(' ') {
-            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token,
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.trim(),
             _ => text,
         };
         if found.replace(token).is_some_and(|other| other != token) {
@@ -66,24 +53,12 @@ pub(super) async fn authenticate(
     call: &Call,
     AuthenticateRequest { name, password }: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Error> {
-    let (access, store, address) = (&call.app.access, call.app.store().await?, call.record.address);
-    let token = if Token::parse(password.trim()).is_some() && access.is_required(Some(store)) {
-        let identity = access.authenticate_token(&password, address, &call.app.store).await;
-        identity.and_then(|identity| match identity.grant.name == name {
-            true => Ok(password),
-            false => Err(access.deny_credentials("the token has a different name")),
-        })
-    } else if access.admits(call.certificate.as_ref())
-        && !store.linearizable_view(UNAUTHENTICATED).await?.accounts.is_enabled
-    {
-        return Err(EtcdError::AuthNotEnabled.into());
-    } else {
-        let login =
-            access.log_in(&name, password.as_bytes(), call.certificate.as_ref(), address, store);
-        login.await.map(|(_, token)| token)
-    };
+    let claimant =
+        Claimant { app: &call.app, certificate: call.certificate.as_ref(), record: &call.record };
+    let token = claimant.log_in(&name, &password).await;
     let token = token.map_err(|it| Error::from_authentication(it, EtcdError::AuthFailed))?;
-    Ok(AuthenticateResponse { header: call.header(store.revision()), token })
+    let header = call.header(call.store().await?.revision());
+    Ok(AuthenticateResponse { header, token: token.ok_or(EtcdError::AuthNotEnabled)? })
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_etcd::proto::ResponseHeader;
-use hearth_raft::{CommittedWrite, KeyRange, Op, View};
+use hearth_raft::{Action, CommittedWrite, KeyRange, Op, Principal, View, WriteContext};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Code;
@@ -17,12 +17,13 @@ use tonic::Code;
 use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::leader::LeaderMonitor;
 use crate::limits::STREAM_WINDOW_BYTES;
+use crate::request::admission::Work;
 use crate::request::body::BODY_COPIES;
 use crate::request::buffers::Reservation;
 use crate::request::caller::{Caller, Consistency};
+use crate::request::problem::Problem;
 use crate::request::record::RequestRecord;
 use crate::security::certificates::ClientCertificate;
-use crate::security::grant::Role;
 
 /// Maximum size of a message that is not charged to the buffer budget, because it is smaller than
 /// the state of its call. Lease renewals therefore never wait for memory.
@@ -42,8 +43,6 @@ pub(crate) struct ListenerState {
     /// The scheme of peer URLs: `https` if the members use TLS.
     pub(crate) peer_scheme: &'static str,
     pub(crate) leader: LeaderMonitor,
-    /// Whether `http.admin_listen` confines cluster administration to its own address.
-    pub(crate) has_admin_listener: bool,
     /// Becomes true when the node stops serving.
     pub(crate) stopped: watch::Receiver<bool>,
     /// The URL of each member's etcd API, by member ID.
@@ -58,8 +57,7 @@ pub(crate) struct MemberUrl {
     pub(super) requested_at: Instant,
 }
 
-/// One call. Before a handler receives it, it is authenticated and its role is checked, unless the
-/// method is public.
+/// One call. Before a handler receives it, its client is admitted for the method's action.
 pub(super) struct Call {
     pub(super) caller: Caller,
     pub(super) listener: &'static ListenerState,
@@ -116,9 +114,14 @@ impl Call {
         Some(header)
     }
 
-    /// Fails unless the client has `role` for every key in `range`.
-    pub(super) fn authorize(&self, role: Role, range: &KeyRange) -> Result<(), Error> {
-        Ok(self.authorize_range(role, "key", range)?)
+    /// Fails unless the client may perform `action` on `range`, now and in every later check.
+    pub(super) async fn set_scope(&self, action: Action, range: KeyRange) -> Result<(), Error> {
+        Ok(self.authorization.set_scope(&self.app, action, "key", range).await?)
+    }
+
+    /// Returns whether a client without a role may make this call.
+    fn is_public(&self) -> bool {
+        matches!(self.authorization.action, Action::Public | Action::Discover | Action::Probe)
     }
 
     /// Returns the maximum size of any request in protobuf.
@@ -144,10 +147,10 @@ impl Call {
         bytes: usize,
         received_bytes: usize,
     ) -> Result<Option<Reservation>, Error> {
-        if self.is_public && bytes > PUBLIC_BYTES_MAX {
+        if self.is_public() && bytes > PUBLIC_BYTES_MAX {
             return Err(EtcdError::RequestTooLarge.into());
         }
-        if self.is_public || bytes <= UNCHARGED_BYTES_MAX {
+        if self.is_public() || bytes <= UNCHARGED_BYTES_MAX {
             return Ok(None);
         }
         let unread_bytes = bytes.min(STREAM_WINDOW_BYTES as usize + received_bytes);
@@ -168,7 +171,7 @@ impl Call {
             return result;
         }
         // All unauthenticated clients use a single share.
-        let principal = if self.is_public { Some("") } else { self.principal_name() };
+        let principal = if self.is_public() { Some("") } else { self.principal_name() };
         let store = self.app.store.get();
         let _waiting = store.map(|it| it.buffers.join_backlog(principal, 0)).transpose()?;
         let timeout = self.listener.body_timeout;
@@ -211,10 +214,18 @@ impl Call {
         Ok(self.read(consistency, revision).await?.0)
     }
 
+    /// Writes `op` with the rights of the node instead of the client's.
+    pub(super) async fn write_as_node(&self, op: &Op) -> Result<CommittedWrite, Error> {
+        let (store, _permit) = (self.store().await?, self.admit(Work::Write).await?);
+        let submitter = store.submitter::<Problem>(Principal::Node, op, &[]).await?;
+        let context = WriteContext { submitter, ..WriteContext::default() };
+        Ok(store.write_with_context(&context, op).await?)
+    }
+
     /// Calls [`Caller::write`], and waits until this node has applied the write, so that a
     /// serializable read sees it. etcd has no idempotency keys.
     pub(super) async fn write(&self, op: &Op) -> Result<CommittedWrite, Error> {
-        let (store, mut context) = (self.store().await?, self.write_context());
+        let (store, mut context) = (self.store().await?, WriteContext::default());
         if matches!(op, Op::Txn(_)) {
             context.read_bytes_max = store.txn_read_bytes_max();
         }

@@ -17,8 +17,8 @@ use hearth_etcd::proto::{
     TxnRequestOp, TxnResponse, TxnResponseOp, UnlockRequest,
 };
 use hearth_raft::{
-    Change, Key, KeyRange, Op, PinnedRecord, Precondition, Principal, RangeQuery, SortKey, View,
-    WatchError, WatchOutcome, Watcher, WriteContext,
+    Action, Change, Key, KeyRange, Op, PinnedRecord, Precondition, RangeQuery, SortKey, View,
+    WatchError, WatchOutcome, Watcher,
 };
 use tokio::sync::oneshot;
 use tonic::Code;
@@ -28,8 +28,6 @@ use crate::etcd::convert::{key_value, writable_key};
 use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::transport::interruption;
 use crate::etcd::{kv, lease};
-use crate::request::admission::Work;
-use crate::security::grant::Role;
 
 /// The TTL of the lease that a request without one gets, as in etcd.
 const DEFAULT_TTL_SECONDS: i64 = 60;
@@ -84,7 +82,7 @@ pub(super) async fn resign(call: &Call, request: ResignRequest) -> Result<EmptyR
 
 /// Returns the key and the value of the leader.
 pub(super) async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse, Error> {
-    let (range, view) = (contenders(call, &request.name)?, call.linearizable_view().await?);
+    let (range, view) = (contenders(call, &request.name).await?, call.linearizable_view().await?);
     let revision = view.revision();
     match find(call, view, &range, None).await? {
         Some((key, record)) => describe(call, &key, &record, revision).await,
@@ -99,7 +97,7 @@ pub(super) async fn observe(
 ) -> Result<BoxStream<'static, Result<LeaderResponse, Error>>, Error> {
     let permit = call.app.streams.acquire(call.principal_name())?;
     let leaders = stream::once(async move {
-        let range = contenders(&call, &requests.try_next().await?.unwrap_or_default().name)?;
+        let range = contenders(&call, &requests.try_next().await?.unwrap_or_default().name).await?;
         let start = (call, range, None, permit);
         Ok::<_, Error>(stream::try_unfold(start, |(call, range, mut watcher, permit)| async move {
             let response = next_leader(&call, &range, &mut watcher).await?;
@@ -140,7 +138,7 @@ async fn acquire(
     lease: i64,
     value: Option<Bytes>,
 ) -> Result<(LeaderKey, u64), Error> {
-    let (range, call) = (contenders(call, &name)?, Arc::clone(call));
+    let (range, call) = (contenders(call, &name).await?, Arc::clone(call));
     let permit = call.app.streams.acquire(call.principal_name())?;
     let (mut sender, receiver) = oneshot::channel();
     // In its own task, so that a call that is cancelled at any point still deletes its key.
@@ -173,13 +171,8 @@ async fn acquire(
 
 /// Deletes the key of a wait unless it has changed, even if the client has lost its access.
 async fn leave_queue(call: &Call, own: &LeaderKey) -> Result<(), Error> {
-    let name = call.principal_name().unwrap_or("(node)").to_owned();
-    let principal = Some(Principal { name, token_id: None, restricted: false });
-    let context = WriteContext { principal, ..WriteContext::default() };
     let only_if = vec![Precondition::Revisions(vec![own.rev.cast_unsigned()])];
-    let (store, op) = (call.store().await?, Op::Delete { key: own.key[..].into(), only_if });
-    let _permit = call.admit(Work::Write).await?;
-    Ok(store.write_with_context(&context, &op).await.map(drop)?)
+    call.write_as_node(&Op::Delete { key: own.key[..].into(), only_if }).await.map(drop)
 }
 
 /// Creates the key of a contender, or sets its `value`. Returns the revision, and whether it is new.
@@ -192,6 +185,7 @@ async fn enter(
     let lease = lease_or_new(call, lease).await?;
     let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
     let key = Bytes::from([&name, suffix.as_bytes()].concat());
+    call.set_scope(Action::Write, KeyRange::single(&key)).await?;
     let put = PutRequest {
         key: key.clone(),
         value: value.clone().unwrap_or_default(),
@@ -237,9 +231,9 @@ async fn wait_for_turn(call: &Call, range: &KeyRange, own: &LeaderKey) -> Result
 }
 
 /// Returns the range of the contenders for `name`, which the client must be allowed to read.
-fn contenders(call: &Call, name: &[u8]) -> Result<KeyRange, Error> {
+async fn contenders(call: &Call, name: &[u8]) -> Result<KeyRange, Error> {
     let range = KeyRange::prefix(writable_key(&[name, b"/"].concat())?);
-    call.authorize(Role::Read, &range).map(|()| range)
+    call.set_scope(Action::Read, range.clone()).await.map(|()| range)
 }
 
 /// Returns the newest key in `range` that was created `before` a revision, or else the oldest.

@@ -1,6 +1,7 @@
 //! Errors of the etcd API, and the translation of Hearth's errors into them.
 
 use axum::http::StatusCode;
+use hearth_api::tokens::redact;
 use hearth_etcd::DecodeError;
 use hearth_raft::{ReadError, WriteError};
 use tonic::{Code, Status};
@@ -91,7 +92,7 @@ pub(super) struct Error {
 impl Error {
     /// Creates an error that etcd does not define.
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        Status::new(code, message).into()
+        Status::new(code, redact(&message.into())).into()
     }
 
     /// Converts `problem`, and reports a failed authentication as `error`.
@@ -217,7 +218,7 @@ impl From<WriteError> for Error {
 
 impl From<DecodeError> for Error {
     fn from(error: DecodeError) -> Self {
-        Status::from(error).into()
+        Self::new(Code::InvalidArgument, error.to_string())
     }
 }
 

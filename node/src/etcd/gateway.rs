@@ -40,7 +40,14 @@ pub(super) async fn read_request<M: Message>(call: &Call, mut body: Body) -> Res
     }
     // Before parsing, which is expensive even if the request is then rejected.
     call.pace(Cost::of_bytes(text.bytes)).await?;
-    let (request, reservation) = text.parse()?;
+    let (request, reservation) = text.parse().map_err(|error| match call.record.route {
+        // The parser quotes its input.
+        "Authenticate" | "UserAdd" | "UserChangePassword" => {
+            let message = "malformed message: expected JSON with the strings name and password";
+            Error::new(Code::InvalidArgument, message)
+        }
+        _ => error,
+    })?;
     if let Some(reservation) = reservation {
         call.hold(reservation);
     }

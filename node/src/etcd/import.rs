@@ -6,9 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use hearth_etcd::proto::{self, ImportRequest, ImportResponse, MigrationLimits};
 use hearth_etcd::{Code, IMPORT_BYTES_MAX};
-use hearth_raft::{
-    KeyRange, Op, Reply, SESSION_KEYS_MAX, SESSIONS_MAX, SessionError, principal_share,
-};
+use hearth_raft::{Op, Reply, SESSION_KEYS_MAX, SESSIONS_MAX, SessionError, principal_share};
 
 use crate::etcd::accounts;
 use crate::etcd::call::Call;
@@ -16,7 +14,6 @@ use crate::etcd::convert::{stored_entry, writable_key};
 use crate::etcd::error::{Error, EtcdError};
 use crate::request::pacer::Cost;
 use crate::request::problem::Problem;
-use crate::security::grant::Role;
 
 /// Validates the users and roles of a migration, and returns the limits for the rest.
 pub(super) async fn check(call: &Call, users: proto::Accounts) -> Result<MigrationLimits, Error> {
@@ -26,15 +23,13 @@ pub(super) async fn check(call: &Call, users: proto::Accounts) -> Result<Migrati
         data_bytes_max: quota.data_bytes_max,
         memory_bytes_max: quota.memory_bytes_max,
         value_bytes_max: call.listener.leader.limits().request_bytes_max as u64,
-        leases_max: call.principal().map_or(SESSIONS_MAX, |_| principal_share(SESSIONS_MAX)),
+        leases_max: call.principal_name().map_or(SESSIONS_MAX, |_| principal_share(SESSIONS_MAX)),
         lease_keys_max: SESSION_KEYS_MAX as u64,
     })
 }
 
 /// Applies an import atomically, unless the store's revision is above `revision_max`.
 pub(super) async fn import(call: &Call, request: ImportRequest) -> Result<ImportResponse, Error> {
-    // An import discards the history of every key, so access to some prefixes is not enough.
-    call.authorize(Role::Admin, &KeyRange::all())?;
     let revision_max = request.revision_max;
     let (op, cost) = translate(request)?;
     call.pace(cost).await?;

@@ -1,7 +1,4 @@
 //! The Lease service. A lease is a session, and its ID is the session ID read as an `i64`.
-//!
-//! As in the HTTP API, a token that is restricted to key prefixes may use only its own leases. As
-//! in etcd, a user may use any lease whose keys it may access.
 
 use std::sync::Arc;
 
@@ -15,7 +12,7 @@ use hearth_etcd::proto::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use hearth_raft::{
-    Key, KeyRange, Op, Reply, SESSION_TTL_MS_MAX, Session, SessionError, State, Store,
+    Action, Key, KeyRange, Op, Reply, SESSION_TTL_MS_MAX, Session, SessionError, State,
     is_valid_session_id,
 };
 
@@ -23,7 +20,6 @@ use crate::etcd::call::Call;
 use crate::etcd::error::{Error, EtcdError};
 use crate::request::pacer::Cost;
 use crate::request::problem::Problem;
-use crate::security::grant::Role;
 
 /// A shorter TTL is raised to this one, as in etcd with its default election timeout.
 const TTL_SECONDS_MIN: i64 = 2;
@@ -35,7 +31,8 @@ const ITEM_MEMORY_BYTES: usize = 48;
 /// Memory per byte of a key in a response: the message, and its encoding as protobuf or base64.
 const KEY_MEMORY_FACTOR: usize = 3;
 
-/// Creates a lease. The ID 0 lets the store choose one.
+/// Creates a lease. The ID 0 lets the store choose one. An imported lease gets no owner, so that
+/// its holder can renew it.
 pub(super) async fn grant(
     call: &Call,
     request: LeaseGrantRequest,
@@ -57,7 +54,12 @@ pub(super) async fn grant(
             return Err(Error::new(Code::InvalidArgument, message));
         }
     };
-    let written = call.write(&op).await?;
+    let written = if call.authorization.action == Action::Administer {
+        call.check_with_leader().await?;
+        call.write_as_node(&op).await?
+    } else {
+        call.write(&op).await?
+    };
     match written.reply {
         Reply::Written { .. } => Ok(LeaseGrantResponse {
             header: call.header(written.revision),
@@ -82,7 +84,6 @@ pub(super) async fn revoke(
     let store = call.store().await?;
     let keys = store.unchecked_view().attached_key_count(session);
     call.pace(Cost(keys)).await?;
-    call.authorize_attached_keys(&[session]).await?;
     let written = call.write(&Op::end_session(session)).await?;
     match written.reply {
         Reply::Deleted { existed: true } => {
@@ -99,23 +100,36 @@ pub(super) async fn keep_alive(
     requests: BoxStream<'static, Result<LeaseKeepAliveRequest, Error>>,
 ) -> Result<BoxStream<'static, Result<LeaseKeepAliveResponse, Error>>, Error> {
     let permit = call.app.streams.acquire(call.principal_name())?;
+    let mut has_renewed = false;
     let renewals = requests.map(move |request| {
         let _held_until_the_stream_ends = &permit;
         let call = Arc::clone(&call);
-        async move { renew(&call, request?.id).await }
+        async move {
+            let id = request?.id;
+            Ok((renew(&call, id).await, id, call))
+        }
     });
-    Ok(renewals.buffered(RENEWALS_IN_FLIGHT_MAX).boxed())
+    let responses =
+        renewals.buffered(RENEWALS_IN_FLIGHT_MAX).map(move |renewal: Result<_, Error>| {
+            match renewal? {
+                // An error would also end the renewals of the client's other leases.
+                (Err(error), id, call)
+                    if has_renewed && error.status().code() == Code::PermissionDenied =>
+                {
+                    call.record.audit_outcome(&call.app, error.completion());
+                    Ok(LeaseKeepAliveResponse { header: call.header(0), id, ttl: 0 })
+                }
+                (result, ..) => result.inspect(|_| has_renewed = true),
+            }
+        });
+    Ok(responses.boxed())
 }
 
 /// Renews one lease. The response has TTL 0 if the lease does not exist.
 async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Error> {
     let session = id.cast_unsigned();
-    // Renewals bypass the read budget, so that overload does not make leases expire.
-    let store: &Store = call.store().await?;
-    // They also bypass the log, so they are authorized like a linearizable read. A stale view could
-    // also show the TTL of an earlier lease with this ID.
-    let ttl = find(call, &*store.linearizable_view().await?, session)?.map(ttl_seconds);
-    call.revalidate()?;
+    let store = call.store().await?;
+    let ttl = call.session(&*call.renewal_view().await?, Action::Write, session)?.map(ttl_seconds);
     let is_alive = ttl.is_some() && store.renew_session(session).await?;
     Ok(LeaseKeepAliveResponse {
         header: call.header(store.revision()),
@@ -131,7 +145,7 @@ pub(super) async fn time_to_live(
 ) -> Result<LeaseTimeToLiveResponse, Error> {
     let id = request.id.cast_unsigned();
     let mut view = call.linearizable_view().await?;
-    if request.keys && find(call, &view, id)?.is_some() {
+    if request.keys && call.session(&view, Action::Read, id)?.is_some() {
         let key_bytes = |key: &Key| ITEM_MEMORY_BYTES + KEY_MEMORY_FACTOR * key.len();
         let size_bytes = |view: &State| visible_keys(view, id).map(key_bytes).sum();
         let (newer, reservation) = call.reserve_response(view, size_bytes).await?;
@@ -144,20 +158,20 @@ pub(super) async fn time_to_live(
         ttl: -1,
         ..LeaseTimeToLiveResponse::default()
     };
-    if let Some(session) = find(call, &view, id)?
+    if let Some(session) = call.session(&view, Action::Read, id)?
         && let Some(left) = call.store().await?.session_time_left(id).await?
     {
         response.ttl = left.as_secs().cast_signed();
         response.granted_ttl = ttl_seconds(session);
         for key in visible_keys(&view, id).take_while(|_| request.keys) {
-            call.authorize(Role::Read, &KeyRange::single(key))?;
+            call.authorize(Action::Read, "key", &KeyRange::single(key))?;
             response.keys.push(Bytes::copy_from_slice(key));
         }
     }
     Ok(response)
 }
 
-/// Lists the leases that the client may use.
+/// Lists the leases that the client may see.
 pub(super) async fn leases(
     call: &Call,
     _: LeaseLeasesRequest,
@@ -169,22 +183,13 @@ pub(super) async fn leases(
     let view = call.linearizable_view().await?;
     let (view, reservation) = call.reserve_response(view, size_bytes).await?;
     call.hold(reservation);
+    let principal = call.check()?;
     let leases = view
         .sessions_after(0)
-        .filter(|session| call.may_use_session_of(session.owner))
+        .filter(|session| view.may_use_session(&principal, Action::Read, session))
         .map(|session| LeaseStatus { id: session.id.cast_signed() })
         .collect();
     Ok(LeaseLeasesResponse { header: call.header(view.revision()), leases })
-}
-
-/// Returns a lease if it exists. Fails if the client may not use it.
-fn find<'a>(call: &Call, view: &'a State, id: u64) -> Result<Option<Session<'a>>, Error> {
-    match view.session(id) {
-        Some(session) if !call.may_use_session_of(session.owner) => {
-            Err(EtcdError::PermissionDenied.into())
-        }
-        session => Ok(session),
-    }
 }
 
 /// Returns the keys attached to a lease, without its lock entries.

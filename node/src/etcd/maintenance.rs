@@ -102,6 +102,7 @@ pub(super) async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashR
 
 /// Collects this node's garbage now. Unlike in etcd, the node keeps serving meanwhile.
 pub(super) async fn defragment(call: &Call, _: EmptyRequest) -> Result<EmptyResponse, Error> {
+    call.check_with_leader().await?;
     if !call.store().await?.collect_garbage().await {
         let message =
             "some value files could not be rewritten. See the node's log, and free disk space";

@@ -199,7 +199,7 @@ fn peer_address(urls: &[String]) -> Result<String, Error> {
 /// Applies `change`. Returns `None` if it has no effect.
 async fn apply(call: &Call, change: MemberChange) -> Result<Option<ChangeOutcome>, Error> {
     call.record.audit(change.to_string());
-    call.revalidate_with_leader().await?;
+    call.check_with_leader().await?;
     // etcd's tools grow and shrink a cluster by one member at a time.
     let request =
         ChangeRequest { change, accepted: Some(Risk::EvenVoters), mode: ChangeMode::Apply };

@@ -1,4 +1,4 @@
-//! The table of methods, which drives gRPC, the JSON gateway, roles, the audit log and metrics.
+//! The table of methods, which drives gRPC, the JSON gateway, actions, the audit log and metrics.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::response::Response;
 use futures_util::future::BoxFuture;
 use hearth_etcd::path;
+use hearth_raft::Action::{self, Administer, Discover, Lease, Probe, Public, Read, Write};
 use tonic::Code;
 
 use crate::etcd::call::Call;
@@ -15,17 +16,15 @@ use crate::etcd::{
     accounts, auth, concurrency, grpc, import, kv, lease, maintenance, members, probes, snapshot,
     watch,
 };
-use crate::security::grant::Role::{self, Admin, Read, Write};
 
 /// One method of the API.
 pub(super) struct Method {
     /// The gRPC path.
-    path: &'static str,
+    pub(super) path: &'static str,
     /// The gateway's paths, after `/v3/`.
     gateway_paths: &'static [&'static str],
-    /// The role that every call needs. `None` if the method is public. Calls that need the admin
-    /// role are audited.
-    pub(super) role: Option<Role>,
+    /// The action of every call. Administration is audited.
+    pub(super) action: Action,
     pub(super) handler: Handler,
 }
 
@@ -84,11 +83,11 @@ const RANGE_STREAM: Handler = Handler::Stream(|call, transport, body| {
 });
 
 macro_rules! methods {
-    ($($path:ident $gateway_paths:tt $role:expr => $handler:expr;)*) => {
+    ($($path:ident $gateway_paths:tt $action:expr => $handler:expr;)*) => {
         &[$(Method {
             path: path::$path,
             gateway_paths: &$gateway_paths,
-            role: $role,
+            action: $action,
             handler: $handler,
         }),*]
     };
@@ -96,64 +95,65 @@ macro_rules! methods {
 
 /// All methods, the most frequent first.
 pub(super) static METHODS: &[Method] = methods! {
-    RANGE              ["kv/range"]               Some(Read)  => unary!(kv::range, range_response);
-    PUT                ["kv/put"]                 Some(Write) => unary!(kv::put);
-    // The handler requires the write role for each write.
-    TXN                ["kv/txn"]                 Some(Read)  => unary!(kv::txn);
-    DELETE_RANGE       ["kv/deleterange"]         Some(Write) => unary!(kv::delete_range);
-    RANGE_STREAM       []                         Some(Read)  => RANGE_STREAM;
-    COMPACT            ["kv/compaction"]          Some(Admin) => unary!(kv::compact);
-    WATCH              ["watch"]                  Some(Read)  => stream!(watch::watch);
-    LEASE_GRANT        ["lease/grant"]            Some(Write) => unary!(lease::grant);
-    LEASE_KEEP_ALIVE   ["lease/keepalive"]        Some(Write) => stream!(lease::keep_alive);
+    RANGE              ["kv/range"]               Read       => unary!(kv::range, range_response);
+    PUT                ["kv/put"]                 Write      => unary!(kv::put);
+    // The handler checks each write.
+    TXN                ["kv/txn"]                 Read       => unary!(kv::txn);
+    DELETE_RANGE       ["kv/deleterange"]         Write      => unary!(kv::delete_range);
+    RANGE_STREAM       []                         Read       => RANGE_STREAM;
+    COMPACT            ["kv/compaction"]          Administer => unary!(kv::compact);
+    WATCH              ["watch"]                  Read       => stream!(watch::watch);
+    LEASE_GRANT        ["lease/grant"]            Lease      => unary!(lease::grant);
+    LEASE_KEEP_ALIVE   ["lease/keepalive"]        Lease      => stream!(lease::keep_alive);
     LEASE_REVOKE       ["lease/revoke", "kv/lease/revoke"]
-                                                  Some(Write) => unary!(lease::revoke);
+                                                  Lease      => unary!(lease::revoke);
     LEASE_TIME_TO_LIVE ["lease/timetolive", "kv/lease/timetolive"]
-                                                  Some(Read)  => unary!(lease::time_to_live);
+                                                  Read       => unary!(lease::time_to_live);
     LEASE_LEASES       ["lease/leases", "kv/lease/leases"]
-                                                  Some(Read)  => unary!(lease::leases);
-    MEMBER_LIST        ["cluster/member/list"]    Some(Read)  => unary!(members::list);
-    MEMBER_ADD         ["cluster/member/add"]     Some(Admin) => unary!(members::add);
-    MEMBER_REMOVE      ["cluster/member/remove"]  Some(Admin) => unary!(members::remove);
-    MEMBER_UPDATE      ["cluster/member/update"]  Some(Admin) => unary!(members::update);
-    MEMBER_PROMOTE     ["cluster/member/promote"] Some(Admin) => unary!(members::promote);
-    HASH               ["maintenance/hash"]       Some(Admin) => unary!(maintenance::hash);
-    HASH_KV            ["maintenance/hashkv"]     Some(Admin) => unary!(maintenance::hash_kv);
-    DEFRAGMENT         ["maintenance/defragment"] Some(Admin) => unary!(maintenance::defragment);
-    SNAPSHOT           ["maintenance/snapshot"]   Some(Admin) => stream!(snapshot::save);
-    LOCK               ["lock/lock"]              Some(Write) => waiting!(concurrency::lock);
-    UNLOCK             ["lock/unlock"]            Some(Write) => unary!(concurrency::unlock);
-    CAMPAIGN           ["election/campaign"]      Some(Write) => waiting!(concurrency::campaign);
-    PROCLAIM           ["election/proclaim"]      Some(Write) => unary!(concurrency::proclaim);
-    RESIGN             ["election/resign"]        Some(Write) => unary!(concurrency::resign);
-    LEADER             ["election/leader"]        Some(Read)  => unary!(concurrency::leader);
-    OBSERVE            ["election/observe"]       Some(Read)  => stream!(concurrency::observe);
-    STATUS             ["maintenance/status"]     Some(Read)  => unary!(maintenance::status);
-    ALARM              ["maintenance/alarm"]      Some(Read)  => unary!(maintenance::alarm);
+                                                  Read       => unary!(lease::leases);
+    MEMBER_LIST        ["cluster/member/list"]    Discover   => unary!(members::list);
+    MEMBER_ADD         ["cluster/member/add"]     Administer => unary!(members::add);
+    MEMBER_REMOVE      ["cluster/member/remove"]  Administer => unary!(members::remove);
+    MEMBER_UPDATE      ["cluster/member/update"]  Administer => unary!(members::update);
+    MEMBER_PROMOTE     ["cluster/member/promote"] Administer => unary!(members::promote);
+    HASH               ["maintenance/hash"]       Administer => unary!(maintenance::hash);
+    HASH_KV            ["maintenance/hashkv"]     Administer => unary!(maintenance::hash_kv);
+    DEFRAGMENT         ["maintenance/defragment"] Administer => unary!(maintenance::defragment);
+    SNAPSHOT           ["maintenance/snapshot"]   Administer => stream!(snapshot::save);
+    LOCK               ["lock/lock"]              Write      => waiting!(concurrency::lock);
+    UNLOCK             ["lock/unlock"]            Write      => unary!(concurrency::unlock);
+    CAMPAIGN           ["election/campaign"]      Write      => waiting!(concurrency::campaign);
+    PROCLAIM           ["election/proclaim"]      Write      => unary!(concurrency::proclaim);
+    RESIGN             ["election/resign"]        Write      => unary!(concurrency::resign);
+    LEADER             ["election/leader"]        Read       => unary!(concurrency::leader);
+    OBSERVE            ["election/observe"]       Read       => stream!(concurrency::observe);
+    STATUS             ["maintenance/status"]     Probe      => unary!(maintenance::status);
+    ALARM              ["maintenance/alarm"]      Probe      => unary!(maintenance::alarm);
     MOVE_LEADER        ["maintenance/transfer-leadership"]
-                                                  Some(Admin) => unary!(members::move_leader);
-    AUTHENTICATE       ["auth/authenticate"]      None        => unary!(auth::authenticate);
-    AUTH_ENABLE        ["auth/enable"]            Some(Admin) => unary!(accounts::enable);
-    AUTH_DISABLE       ["auth/disable"]           Some(Admin) => unary!(accounts::disable);
-    AUTH_STATUS        ["auth/status"]            Some(Admin) => unary!(accounts::status);
-    USER_ADD           ["auth/user/add"]          Some(Admin) => unary!(accounts::add_user);
-    USER_GET           ["auth/user/get"]          Some(Read)  => unary!(accounts::get_user);
-    USER_LIST          ["auth/user/list"]         Some(Admin) => unary!(accounts::list_users);
-    USER_DELETE        ["auth/user/delete"]       Some(Admin) => unary!(accounts::delete_user);
-    USER_CHANGE_PASSWORD ["auth/user/changepw"]   Some(Admin) => unary!(accounts::change_password);
-    USER_GRANT_ROLE    ["auth/user/grant"]        Some(Admin) => unary!(accounts::grant_role);
-    USER_REVOKE_ROLE   ["auth/user/revoke"]       Some(Admin) => unary!(accounts::revoke_role);
-    ROLE_ADD           ["auth/role/add"]          Some(Admin) => unary!(accounts::add_role);
-    ROLE_GET           ["auth/role/get"]          Some(Read)  => unary!(accounts::get_role);
-    ROLE_LIST          ["auth/role/list"]         Some(Admin) => unary!(accounts::list_roles);
-    ROLE_DELETE        ["auth/role/delete"]       Some(Admin) => unary!(accounts::delete_role);
-    ROLE_GRANT_PERMISSION ["auth/role/grant"]     Some(Admin) => unary!(accounts::grant_permission);
-    ROLE_REVOKE_PERMISSION ["auth/role/revoke"]   Some(Admin) => unary!(accounts::revoke_permission);
-    HEALTH_CHECK       []                         None        => unary!(probes::health_check);
-    HEALTH_WATCH       []                         None        => stream!(probes::health_watch);
-    IMPORT             []                         Some(Admin) => unary!(import::import);
-    CHECK_IMPORT       []                         Some(Admin) => unary!(import::check);
-    IMPORT_ACCOUNTS    []                         Some(Admin) => unary!(accounts::import);
+                                                  Administer => unary!(members::move_leader);
+    AUTHENTICATE       ["auth/authenticate"]      Public     => unary!(auth::authenticate);
+    AUTH_ENABLE        ["auth/enable"]            Administer => unary!(accounts::enable);
+    AUTH_DISABLE       ["auth/disable"]           Administer => unary!(accounts::disable);
+    AUTH_STATUS        ["auth/status"]            Administer => unary!(accounts::status);
+    USER_ADD           ["auth/user/add"]          Administer => unary!(accounts::add_user);
+    USER_GET           ["auth/user/get"]          Read       => unary!(accounts::get_user);
+    USER_LIST          ["auth/user/list"]         Administer => unary!(accounts::list_users);
+    USER_DELETE        ["auth/user/delete"]       Administer => unary!(accounts::delete_user);
+    USER_CHANGE_PASSWORD ["auth/user/changepw"]   Administer => unary!(accounts::change_password);
+    USER_GRANT_ROLE    ["auth/user/grant"]        Administer => unary!(accounts::grant_role);
+    USER_REVOKE_ROLE   ["auth/user/revoke"]       Administer => unary!(accounts::revoke_role);
+    ROLE_ADD           ["auth/role/add"]          Administer => unary!(accounts::add_role);
+    ROLE_GET           ["auth/role/get"]          Read       => unary!(accounts::get_role);
+    ROLE_LIST          ["auth/role/list"]         Administer => unary!(accounts::list_roles);
+    ROLE_DELETE        ["auth/role/delete"]       Administer => unary!(accounts::delete_role);
+    ROLE_GRANT_PERMISSION ["auth/role/grant"]     Administer => unary!(accounts::grant_permission);
+    ROLE_REVOKE_PERMISSION ["auth/role/revoke"]   Administer => unary!(accounts::revoke_permission);
+    HEALTH_CHECK       []                         Public     => unary!(probes::health_check);
+    HEALTH_WATCH       []                         Public     => stream!(probes::health_watch);
+    IMPORT             []                         Administer => unary!(import::import);
+    CHECK_IMPORT       []                         Administer => unary!(import::check);
+    IMPORT_LEASE       []                         Administer => unary!(lease::grant);
+    IMPORT_ACCOUNTS    []                         Administer => unary!(accounts::import);
 };
 
 /// The name of all probes in metrics, where their failures do not count as errors.
@@ -168,18 +168,11 @@ impl Method {
         }
     }
 
-    /// Returns whether `http.admin_listen` excludes the method, as it does backups and tokens.
+    /// Returns whether only `http.admin_listen` serves the method, if it is set.
     pub(super) fn is_for_operators(&self) -> bool {
         matches!(self.path, path::SNAPSHOT | path::IMPORT_ACCOUNTS | path::MOVE_LEADER)
-            || self.role == Some(Admin)
+            || self.action == Administer
                 && (self.path.contains(".Auth/") || self.path.contains(".Cluster/"))
-    }
-
-    /// Returns whether the client need not be a user. `etcdctl --cluster` lists the members without
-    /// its password, and the certificate of kubeadm's health check names no user.
-    pub(super) fn is_discovery(&self, has_certificate: bool) -> bool {
-        self.path == path::MEMBER_LIST
-            || has_certificate && matches!(self.path, path::STATUS | path::ALARM)
     }
 
     /// Returns whether a call waits for other clients, so that its duration is not a latency.
@@ -231,4 +224,10 @@ pub(super) fn unknown_method(transport: Transport, path: &str) -> Error {
         Code::NotFound,
         format!("no endpoint at {path}. This port serves the etcd v3 API under /v3/"),
     )
+}
+
+/// Returns the gRPC path, the first gateway path and the action of every method.
+#[cfg(test)]
+pub(crate) fn actions() -> impl Iterator<Item = (&'static str, Option<&'static str>, Action)> {
+    METHODS.iter().map(|it| (it.path, it.gateway_paths.first().copied(), it.action))
 }

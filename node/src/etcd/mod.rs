@@ -26,7 +26,7 @@ pub(crate) mod leader;
 mod lease;
 mod maintenance;
 mod members;
-mod methods;
+pub(crate) mod methods;
 mod pieces;
 mod probes;
 pub(crate) mod server;

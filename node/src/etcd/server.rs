@@ -7,9 +7,10 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::header::ALLOW;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method as HttpMethod, StatusCode};
+use axum::http::{HeaderName, HeaderValue, Method as HttpMethod, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
+use hearth_raft::Action;
 use tonic::Code;
 
 use crate::etcd::call::{Call, ListenerState};
@@ -22,16 +23,17 @@ use crate::request::app::App;
 use crate::request::caller::Caller;
 use crate::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
 use crate::request::record::{Completion, RequestRecord};
-use crate::security::grant::Role;
-use crate::server::Service;
 use crate::server::connection::Connection;
+use crate::server::parameters::has_wait;
+use crate::server::{ApiSurface, Service};
 
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 const GATEWAY_HAS_LEADER: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");
 /// The methods that the latency rules in `monitoring/prometheus/rules.yml` select.
 const LATENCY_ALERT_METHODS: [&str; 4] = ["Range", "Put", "Txn", "DeleteRange"];
 
-struct Server {
+/// The etcd API, which several listeners can serve.
+pub(crate) struct Server {
     state: ListenerState,
     /// Indexed like [`METHODS`].
     metrics: Vec<RouteMetrics>,
@@ -40,8 +42,8 @@ struct Server {
     probe_metrics: RouteMetrics,
 }
 
-/// Returns the etcd API, for a server to serve.
-pub(crate) fn service(app: &Arc<App>, state: ListenerState) -> Service {
+/// Starts the etcd API.
+pub(crate) fn start(app: &Arc<App>, state: ListenerState) -> &'static Server {
     // Leaked, because all threads would contend for a reference count.
     let server: &'static Server = Box::leak(Box::new(Server {
         state,
@@ -58,17 +60,37 @@ pub(crate) fn service(app: &Arc<App>, state: ListenerState) -> Service {
             _ = stopped.wait_for(|stopped| *stopped) => {}
         }
     });
-    let service = tower::service_fn(move |request| server.handle(request).map(Ok::<_, Infallible>));
-    Service {
-        router: Router::new().fallback_service(service),
-        serves_grpc: true,
-        is_long_poll: |uri| methods::is_stream(uri.path()),
-    }
+    server
 }
 
 impl Server {
+    /// Returns the service of `etcd.listen`.
+    pub(crate) fn service(&'static self, surface: ApiSurface) -> Service {
+        let service = tower::service_fn(move |request| {
+            self.handle(surface, request).map(Ok::<_, Infallible>)
+        });
+        Service {
+            router: Router::new().fallback_service(service),
+            serves_grpc: true,
+            is_long_poll: |uri| methods::is_stream(uri.path()),
+        }
+    }
+
+    /// Adds every method to the service of `http.admin_listen`.
+    pub(crate) fn extend(&'static self, admin: Service) -> Service {
+        let etcd = self.service(ApiSurface::Full).router.into_service();
+        let paths = METHODS.iter().map(|method| method.path);
+        let paths = paths.chain(["/v3/{*path}", "/v3beta/{*path}", "/version", "/health"]);
+        Service {
+            router: paths
+                .fold(admin.router, |router, path| router.route_service(path, etcd.clone())),
+            is_long_poll: |uri| methods::is_stream(uri.path()) || has_wait(uri),
+            ..admin
+        }
+    }
+
     /// Handles a request and records its outcome.
-    async fn handle(&'static self, mut request: Request) -> Response {
+    async fn handle(&'static self, surface: ApiSurface, mut request: Request) -> Response {
         let Some(connection) = Connection::take(&mut request) else {
             // Unreachable: only the server calls the router.
             return StatusCode::INTERNAL_SERVER_ERROR.into_response();
@@ -82,59 +104,60 @@ impl Server {
         };
         let (parts, body) = request.into_parts();
         let index = methods::find(transport, parts.uri.path());
-        let address = connection.client_address(&parts.headers);
+        // Load balancers forward this API as plain TCP, so a client could forge `X-Forwarded-For`.
+        let address = connection.client;
         if validated.is_ok() && index.is_some() && parts.method != HttpMethod::POST {
             let record = RequestRecord::new("-", address, "etcd", UNKNOWN_ROUTE);
-            let completion =
-                Completion { status: StatusCode::METHOD_NOT_ALLOWED, ..Completion::default() };
-            let elapsed = record.finish(app, &connection.throttle, completion).await;
-            self.other_metrics.record_call(completion.status, elapsed);
-            return method_not_allowed(transport);
+            let result = Ok(method_not_allowed(transport));
+            return finish(&record, &connection, None, &self.other_metrics, transport, result)
+                .await;
         }
         let method = index.map(|index| &METHODS[index]);
         let is_probe = parts.method.is_safe() && probes::is_probe(parts.uri.path());
         let unlisted = if is_probe { &self.probe_metrics } else { &self.other_metrics };
         let metrics = index.map_or(unlisted, |index| &self.metrics[index]);
-        let mut call = Call::new(
-            Caller::new(Arc::clone(app), None),
-            &self.state,
-            RequestRecord::new("-", address, "etcd", &metrics.template),
-            requires_leader(&parts.headers),
-        );
-        call.caller.connection = Some(Arc::clone(&connection.buffer_share));
-        let result = match (validated, method) {
+        let record = RequestRecord::new("-", address, "etcd", &metrics.template);
+        let admitted = match (validated, method) {
             (Err(problem), _) => Err(problem.into()),
-            (Ok(()), None) if is_probe => Box::pin(probe(&call, &connection, &parts)).await,
+            (Ok(()), None) if is_probe => {
+                let result = Box::pin(probe(&connection, &record, surface, &parts)).await;
+                return finish(&record, &connection, None, metrics, transport, result).await;
+            }
             (Ok(()), None) => Err(methods::unknown_method(transport, parts.uri.path())),
             (Ok(()), Some(method)) => {
-                let admitted = admit(&mut call, &connection, method, parts).await;
-                match (admitted, &method.handler) {
-                    (Err(error), _) => Err(error),
-                    (Ok(()), Handler::Unary(handler)) => {
-                        match handler(&call, transport, body).await {
-                            Err(error) if call.requires_leader && error.is_leaderless() => {
-                                Err(EtcdError::NoLeader.into())
-                            }
-                            result => result,
-                        }
-                    }
-                    (Ok(()), Handler::Stream(handler)) => {
-                        let call = Arc::new(call);
-                        let result = handler(Arc::clone(&call), transport, body).await;
-                        return finish(
-                            &call.record,
-                            &connection,
-                            Some(method),
-                            metrics,
-                            transport,
-                            result,
-                        )
-                        .await;
-                    }
-                }
+                auth::admit(&connection, &record, &parts.headers, method.action)
+                    .await
+                    .map(|it| (method, it))
             }
         };
-        finish(&call.into_record(), &connection, method, metrics, transport, result).await
+        let (method, authorization) = match admitted {
+            Ok(admitted) => admitted,
+            Err(error) => {
+                return finish(&record, &connection, method, metrics, transport, Err(error)).await;
+            }
+        };
+        let caller = Caller::new(Arc::clone(app), authorization);
+        let mut call = Call::new(caller, &self.state, record, requires_leader(parts));
+        call.caller.connection = Some(Arc::clone(&connection.buffer_share));
+        call.certificate =
+            connection.certificate().filter(|_| method.action == Action::Public).cloned();
+        let result = match (prepare(&call, surface, method).await, &method.handler) {
+            (Err(error), _) => Err(error),
+            (Ok(()), Handler::Unary(handler)) => handler(&call, transport, body).await,
+            (Ok(()), Handler::Stream(handler)) => {
+                let call = Arc::new(call);
+                let result = handler(Arc::clone(&call), transport, body).await;
+                return finish(&call.record, &connection, Some(method), metrics, transport, result)
+                    .await;
+            }
+        };
+        let result = match result {
+            Err(error) if call.requires_leader && error.is_leaderless() => {
+                Err(EtcdError::NoLeader.into())
+            }
+            result => result,
+        };
+        finish(&call.into_record(), &connection, Some(method), metrics, transport, result).await
     }
 }
 
@@ -172,21 +195,25 @@ fn method_not_allowed(transport: Transport) -> Response {
 }
 
 fn confined(what: &str) -> Error {
-    let message = format!("{what} is not served on this port while http.admin_listen is set");
+    let message =
+        format!("{what} is served only on http.admin_listen. Use that address as the endpoint");
     Error::new(Code::PermissionDenied, message)
 }
 
 /// Responds to a probe. As in etcd, the metrics need only what the configuration requires.
-async fn probe(call: &Call, connection: &Connection, parts: &Parts) -> Result<Response, Error> {
+async fn probe(
+    connection: &Connection,
+    record: &RequestRecord<'_>,
+    surface: ApiSurface,
+    parts: &Parts,
+) -> Result<Response, Error> {
     if parts.uri.path() == "/metrics" {
-        if call.listener.has_admin_listener {
+        if surface == ApiSurface::ClientOnly {
             return Err(confined("/metrics"));
         }
-        if !call.app.access.admits(connection.certificate()) {
-            auth::identify(connection, call.record.address, &parts.headers).await?;
-        }
+        auth::admit(connection, record, &parts.headers, Action::Discover).await?;
     }
-    probes::respond(&call.app, &parts.uri).await
+    probes::respond(&connection.server.app, &parts.uri).await
 }
 
 /// Returns the service of `etcd.metrics_listen`: only the probes, without authentication.
@@ -204,49 +231,24 @@ pub(crate) fn probe_service() -> Service {
     Service { router, serves_grpc: false, is_long_poll: |_| false }
 }
 
-fn requires_leader(headers: &HeaderMap) -> bool {
+/// Consumes the headers, which a stream must not keep in memory.
+fn requires_leader(Parts { headers, .. }: Parts) -> bool {
     let value = headers.get(HAS_LEADER).or_else(|| headers.get(GATEWAY_HAS_LEADER));
     value.is_some_and(|value| value == "true")
 }
 
-/// Authenticates the client, and performs the checks that need no request message.
-async fn admit(
-    call: &mut Call,
-    connection: &Connection,
-    method: &Method,
-    parts: Parts,
-) -> Result<(), Error> {
-    let app = &connection.server.app;
-    // A starting node does not know yet whether it must check the token.
-    if method.role.is_some() && app.store.get().is_none() {
-        Box::pin(app.store()).await?;
-    }
-    let certificate = connection.certificate();
-    let role = method.role.filter(|_| {
-        !(method.is_discovery(certificate.is_some()) && app.access.admits(certificate))
-    });
-    if role.is_none() {
-        call.caller.is_public = true;
-        call.certificate = certificate.cloned();
-    } else if app.access.is_required(app.store.get()) {
-        let identity = auth::identify(connection, call.record.address, &parts.headers);
-        let identity = Box::pin(identity).await?;
-        call.record.principal = Some(Arc::clone(&identity.principal));
-        call.caller.identity = Some(identity);
-    }
-    if let Some(role) = role {
-        call.authorize_role(role)?;
-    }
-    if method.role == Some(Role::Admin) {
+/// Performs the checks of an admitted call that need no request message.
+async fn prepare(call: &Call, surface: ApiSurface, method: &Method) -> Result<(), Error> {
+    if method.action == Action::Administer {
         // The handler may name a more specific object.
         call.record.audit("cluster".to_owned());
     }
-    if call.listener.has_admin_listener && method.is_for_operators() {
+    if surface == ApiSurface::ClientOnly && method.is_for_operators() {
         return Err(confined(method.name()));
     }
     let leader = &call.listener.leader;
     if call.requires_leader && leader.contact() != LeaderContact::Confirmed {
-        let _waiting = app.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
+        let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
         let settled = Box::pin(leader.wait_for(|it| it != LeaderContact::Overdue));
         if settled.await != LeaderContact::Confirmed {
             return Err(EtcdError::NoLeader.into());

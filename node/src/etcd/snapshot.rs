@@ -67,7 +67,7 @@ fn write(view: &State, send: &mut dyn FnMut(SnapshotResponse) -> io::Result<()>)
     rows.extend(view.last_deleted_keys().map(|key| (key, None)));
     let leases = view.sessions_after(0).map(|it| (it.id, it.ttl_ms.div_ceil(1000).cast_signed()));
     let (revision, accounts) =
-        (view.revision().cast_signed(), accounts::to_message(&view.accounts));
+        (view.revision().cast_signed(), accounts::to_message(&view.policy.accounts));
     let state = SnapshotState { revision, leases: leases.collect(), accounts };
     snapshot::write(&state, &mut ViewKeys { rows, revision, read: view.value_reader() }, send)
 }

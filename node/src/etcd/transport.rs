@@ -15,7 +15,6 @@ use crate::etcd::error::{Error, EtcdError};
 use crate::etcd::kv::read::UnreadPairs;
 use crate::etcd::leader::LeaderContact;
 use crate::etcd::{gateway, grpc};
-use crate::request::access::REVALIDATION_INTERVAL;
 use crate::request::pacer::Cost;
 use crate::request::streams::IsStream;
 
@@ -80,7 +79,7 @@ impl Transport {
             Self::Grpc => grpc::request_stream(Arc::clone(&call), body),
             Self::Gateway => gateway::request_stream(Arc::clone(&call), body),
         };
-        requests.map(move |request| revalidated(&call, request)).boxed()
+        requests.map(move |request| checked(&call, request)).boxed()
     }
 
     pub(super) async fn stream_response<M: Message>(
@@ -98,9 +97,9 @@ impl Transport {
     }
 }
 
-fn revalidated<M>(call: &Call, message: Result<M, Error>) -> Result<M, Error> {
+fn checked<M>(call: &Call, message: Result<M, Error>) -> Result<M, Error> {
     let message = message?;
-    call.revalidate()?;
+    call.check()?;
     Ok(message)
 }
 
@@ -121,7 +120,7 @@ fn until_interrupted<M: Message>(
         let response = match future.poll_next_unpin(cx) {
             Poll::Ready(error) => error.map(Err),
             Poll::Pending => {
-                ready!(responses.poll_next_unpin(cx)).map(|response| revalidated(&call, response))
+                ready!(responses.poll_next_unpin(cx)).map(|response| checked(&call, response))
             }
         };
         if let Some(Err(error)) = &response {
@@ -133,18 +132,10 @@ fn until_interrupted<M: Message>(
     responses.boxed()
 }
 
-/// Waits until a stream must end: the node stops, the credentials become invalid, or the leader
+/// Waits until a stream must end: the node stops, it is no longer allowed, or the leader
 /// that the call requires is lost.
 pub(super) async fn interruption(call: Arc<Call>) -> Error {
     let mut stopped = call.listener.stopped.clone();
-    let revoked = async {
-        loop {
-            tokio::time::sleep(REVALIDATION_INTERVAL).await;
-            if let Err(problem) = call.revalidate() {
-                return Error::from(problem);
-            }
-        }
-    };
     let (contact, error) = match call.requires_leader {
         true => (LeaderContact::LongLost, EtcdError::NoLeader),
         false => (LeaderContact::Removed, EtcdError::Stopped),
@@ -153,6 +144,6 @@ pub(super) async fn interruption(call: Arc<Call>) -> Error {
         // Also completes if the sender is dropped.
         _ = stopped.wait_for(|stopped| *stopped) => EtcdError::Stopped.into(),
         _ = call.listener.leader.wait_for(|it| it >= contact) => error.into(),
-        error = revoked, if call.principal().is_some() => error,
+        problem = call.authorization.revoked(&call.app) => problem.into(),
     }
 }

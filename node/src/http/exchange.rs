@@ -4,28 +4,25 @@
 //! This is the hot path, so it allocates little: metric handles and header values are cached, IDs
 //! come from a thread-local generator, and there are no tower layers unless CORS is enabled.
 
-use std::sync::Arc;
-
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, ETAG};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use hearth_api::headers::HEARTH_CLUSTER_ID;
 use hearth_monitoring::traces::{self, Span};
+use hearth_raft::Action;
 
 use crate::http::endpoint::is_mutating;
 use crate::http::extract::EarliestSendTime;
-use crate::http::permissions::Permission;
+use crate::http::permissions::{KeySource, Permission};
 use crate::http::response::AuditObject;
 use crate::http::route::Route;
 use crate::http::{problem_details, request_span, revocable};
-use crate::request::access::{ClientIdentity, PresentedSecret, Secret};
+use crate::request::access::authentication::Secret;
 use crate::request::problem::{Code, Problem};
 use crate::request::record::{Completion, RequestRecord};
-use crate::security::tokens::redact;
 use crate::server::connection::Connection;
+use crate::server::parameters::first_value;
 use crate::server::request_id::{HEARTH_REQUEST_ID, request_id};
 
 const HEARTH_NODE: HeaderName = HeaderName::from_static("hearth-node");
@@ -50,7 +47,7 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
     let _in_flight = InFlightGuard(&app.http_metrics.in_flight);
     let request_id = request_id(request.headers());
     let method = request.method().clone();
-    let mut record = RequestRecord::new(
+    let record = RequestRecord::new(
         request_id.to_str().unwrap_or_default(),
         connection.client_address(request.headers()),
         method.as_str(),
@@ -68,10 +65,10 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
         .and_then(|tracer| request_span::start(tracer, &request, &metrics.template, &request_id));
     let trace = span.as_ref().map(Span::context);
     let mut response = match trace {
-        None => authorize_and_handle(&connection, &mut record, route, request).await,
+        None => authorize_and_handle(&connection, &record, route, request).await,
         // Boxed so that this branch does not enlarge the future of untraced requests.
         Some(trace) => {
-            let response = authorize_and_handle(&connection, &mut record, route, request);
+            let response = authorize_and_handle(&connection, &record, route, request);
             Box::pin(traces::with_context(trace, response)).await
         }
     };
@@ -108,7 +105,7 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
 /// Validates, authenticates and authorizes a request, and runs its handler.
 async fn authorize_and_handle(
     connection: &Connection,
-    record: &mut RequestRecord<'_>,
+    record: &RequestRecord<'_>,
     route: &Route,
     mut request: Request,
 ) -> Response {
@@ -125,70 +122,49 @@ async fn authorize_and_handle(
         let detail = format!("{} is served only on http.admin_listen", uri.path());
         return Problem::new(Code::NotFound, detail).into_response();
     }
-    let identity = match authorize(connection, record, permission, uri, headers).await {
-        Ok(identity) => identity,
+    let admitted = async {
+        let admitted = connection.admit(record, find_secret(headers), permission.action()).await?;
+        permission.check(app, &admitted, uri, headers).await.map(|()| admitted)
+    };
+    let authorization = match admitted.await {
+        Ok(authorization) => authorization,
         Err(problem) => return problem.into_response(),
     };
-    if permission.is_audited() {
-        record.audit(redact(&uri.to_string()));
-    }
-    if let Some(identity) = &identity {
-        request.extensions_mut().insert(identity.clone());
-        request = revocable::wrap_request(request, app, identity);
-    }
-    let response = requirements.check_and_run(request, app).await;
+    // The rest of the URI may have a misplaced secret. A handler names its object once it is known.
     match permission {
-        Permission::Public => response,
-        _ => revocable::wrap_response(response, app, identity.as_ref()),
+        Permission::Operator(Action::Administer | Action::IssueToken) => {
+            let mut parts = uri.path().split('/');
+            let member = parts.find(|part| app.member_names().iter().any(|name| name == part));
+            record.audit(
+                member.map_or_else(|| "cluster".to_owned(), |name| format!("member {name}")),
+            );
+        }
+        Permission::Keys(Action::Write, KeySource::Prefix) => {
+            if let Ok(prefix) = first_value(uri, "prefix") {
+                record.audit(format!("prefix {}", prefix.unwrap_or_default().escape_debug()));
+            }
+        }
+        _ => {}
     }
+    request.extensions_mut().insert(authorization.clone());
+    revocable::wrap(requirements.check_and_run(request, app).await, app, authorization)
 }
 
-/// Authenticates and authorizes the client. Returns `None` if authentication is disabled or the
-/// endpoint is public.
-async fn authorize(
-    connection: &Connection,
-    record: &mut RequestRecord<'_>,
-    permission: Permission,
-    uri: &Uri,
-    headers: &HeaderMap,
-) -> Result<Option<ClientIdentity>, Problem> {
-    let app = &connection.server.app;
-    let access = &app.access;
-    if permission.role().is_none() || !access.is_required(app.store.get()) {
-        return Ok(None);
-    }
-    let (secret, certificate) = (find_secret(headers), connection.certificate());
-    let identity = access.authenticate(secret, certificate, record.address, &app.store).await?;
-    record.principal = Some(Arc::clone(&identity.principal));
-    permission.check(access, &identity, uri, headers)?;
-    Ok(Some(identity))
-}
-
-/// Returns the secret in `Authorization`. Any scheme but `Bearer` and `Basic` gives an empty, and so
-/// invalid, token.
-fn find_secret(headers: &HeaderMap) -> PresentedSecret<'_> {
+/// Returns the secret in `Authorization`.
+fn find_secret(headers: &HeaderMap) -> Secret<'_> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
-    let Some(value) = values.next() else {
-        return Ok(None);
-    };
+    let Some(value) = values.next() else { return Secret::None };
     if values.next().is_some() {
         // A proxy may have checked a different header than this node would.
-        return Err("Authorization: the header must appear only once");
+        return Secret::Malformed("Authorization: the header must appear only once");
     }
-    Ok(Some(match value.to_str().ok().and_then(|text| text.split_once(' ')) {
-        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Secret::Token(token),
-        Some((scheme, pair)) if scheme.eq_ignore_ascii_case("basic") => {
-            parse_basic(pair).ok_or("Authorization: Basic requires USER:PASSWORD in Base64")?
+    match value.to_str().ok().and_then(|text| text.split_once(' ')) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+            Secret::Token(token.trim())
         }
-        _ => Secret::Token(""),
-    }))
-}
-
-/// Parses the credentials of RFC 7617.
-fn parse_basic(encoded: &str) -> Option<Secret<'_>> {
-    let pair = String::from_utf8(BASE64.decode(encoded.trim()).ok()?).ok()?;
-    let (user, password) = pair.split_once(':')?;
-    Some(Secret::Password { user: user.to_owned(), password: password.into() })
+        Some((scheme, pair)) if scheme.eq_ignore_ascii_case("basic") => Secret::Basic(pair.trim()),
+        _ => Secret::Malformed("Authorization: the scheme must be Bearer or Basic"),
+    }
 }
 
 /// Returns the `Cache-Control` value. Caches may store a response that has an entity tag, but must

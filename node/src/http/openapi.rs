@@ -28,6 +28,7 @@
 
 use axum::http::Method;
 use hearth_api::headers::PROBLEM_JSON;
+use hearth_raft::Action;
 use utoipa::OpenApi;
 use utoipa::openapi::header::Header;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn};
@@ -157,13 +158,18 @@ pub(super) fn render_json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow
         let Endpoint { path, method, permission, .. } = endpoint;
         let mut operation = endpoint.operation.clone();
         components.schemas.extend(endpoint.schemas.iter().cloned());
-        if let Some(role) = permission.role().filter(|_| requires_auth) {
+        let action = permission.action();
+        if action != Action::Public {
+            // A node may have to learn the policy first.
+            merge_responses(&mut operation, problems(&[Code::NoLeader]));
+        }
+        if requires_auth && action != Action::Public {
             merge_responses(
                 &mut operation,
                 problems(&[Code::Unauthenticated, Code::Forbidden, Code::TooManyAttempts]),
             );
             operation.security =
-                Some(vec![SecurityRequirement::new(SECURITY_SCHEME, [role.to_string()])]);
+                Some(vec![SecurityRequirement::new(SECURITY_SCHEME, [action.roles()[0]])]);
         }
         if is_mutating(method, path) {
             merge_responses(&mut operation, problems(&[Code::ForeignOrigin]));

@@ -2,27 +2,26 @@
 //! [`routes`](crate::http::routes).
 
 use axum::http::{HeaderMap, Uri};
-use hearth_raft::KeyRange;
+use hearth_raft::{Action, KeyRange};
 
 use crate::http::extract::path;
 use crate::http::extract::preconditions::parse_fences;
 use crate::http::extract::range::Selection;
-use crate::request::access::{AccessControl, ClientIdentity};
+use crate::request::access::authorization::Authorization;
+use crate::request::app::App;
+use crate::request::caller::Caller;
 use crate::request::problem::Problem;
-use crate::security::grant::Role;
 use crate::server::parameters::first_value;
 
 /// Permission that a route requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Permission {
-    /// No permission. Used for health checks and documentation.
-    Public,
-    /// A role.
-    Role(Role),
-    /// A role, and access to the keys or names in the request.
-    Keys(Role, KeySource),
-    /// A role, on an operator endpoint. Served only on `http.admin_listen` if that is set.
-    Operator(Role),
+    /// An action. The handler checks any keys in the body with [`authorize_update`].
+    Only(Action),
+    /// An action on the keys or names in the request.
+    Keys(Action, KeySource),
+    /// An action on an operator endpoint. Served only on `http.admin_listen` if that is set.
+    Operator(Action),
 }
 
 /// Part of a request that specifies the keys or names that it accesses.
@@ -38,46 +37,33 @@ pub(crate) enum KeySource {
     Prefix,
     /// The query selects a prefix, a key or a range of keys.
     Range,
-    /// The body, which the handler checks through [`Caller`](crate::request::caller::Caller).
-    Body,
 }
 
 impl Permission {
-    /// Returns the required role, if any.
-    pub(crate) fn role(self) -> Option<Role> {
-        match self {
-            Self::Public => None,
-            Self::Role(role) | Self::Keys(role, _) | Self::Operator(role) => Some(role),
-        }
+    pub(crate) fn action(self) -> Action {
+        let (Self::Only(action) | Self::Keys(action, _) | Self::Operator(action)) = self;
+        action
     }
 
-    /// Returns whether the audit log records these requests: administration and prefix deletes.
-    pub(crate) fn is_audited(self) -> bool {
-        matches!(self, Self::Operator(Role::Admin) | Self::Keys(Role::Write, KeySource::Prefix))
-    }
-
-    /// Checks that `identity` permit the request, as far as `uri` and `headers` determine it.
+    /// Checks the keys of a request, as far as `uri` and `headers` determine them.
     ///
     /// # Errors
     /// Returns 403 if permission is denied, or 400 if the request cannot be parsed.
-    pub(crate) fn check(
+    pub(crate) async fn check(
         self,
-        access: &AccessControl,
-        identity: &ClientIdentity,
+        app: &App,
+        authorization: &Authorization,
         uri: &Uri,
         headers: &HeaderMap,
     ) -> Result<(), Problem> {
-        if let Some(role) = self.role() {
-            access.check_role(identity, role)?;
-        }
-        if identity.permissions.is_none() {
-            return Ok(());
-        }
         // The result of a fenced write reveals whether the lock is held, and with which token.
-        for fence in parse_fences(headers)? {
-            access.check_range(identity, Role::Read, "If-Fence", &KeyRange::single(fence.lock))?;
+        if matches!(self.action(), Action::Write | Action::Lease) {
+            for fence in parse_fences(headers)? {
+                let lock = KeyRange::single(fence.lock);
+                authorization.require(app, Action::Read, "If-Fence", &lock).await?;
+            }
         }
-        let Self::Keys(role, source) = self else { return Ok(()) };
+        let Self::Keys(action, source) = self else { return Ok(()) };
         let (field, range) = match source {
             KeySource::Key => ("key", KeyRange::single(&*path::key(uri)?)),
             KeySource::Name => ("name", KeyRange::single(&*path::name(uri)?)),
@@ -86,10 +72,22 @@ impl Permission {
                 ("prefix", KeyRange::prefix(&*first_value(uri, "prefix")?.unwrap_or_default()))
             }
             KeySource::Range => Selection::from_query(uri).map(|it| (it.field, it.range))?,
-            KeySource::Body => return Ok(()),
         };
-        access.check_range(identity, role, field, &range)?;
-        // The response to a write can reveal data, such as the value of a counter.
-        access.check_range(identity, Role::Read, field, &range)
+        if action == Action::Write {
+            authorization.set_scope(app, action, field, range.clone()).await?;
+        }
+        // Even the response to a write can reveal data, such as the value of a counter.
+        authorization.set_scope(app, Action::Read, field, range).await
     }
+}
+
+/// Fails with 403 unless `caller` may read and write the `key` in `field` of the body.
+pub(crate) async fn authorize_update(
+    caller: &Caller,
+    field: &str,
+    key: &str,
+) -> Result<(), Problem> {
+    let range = KeyRange::single(key);
+    caller.authorization.require(&caller.app, Action::Write, field, &range).await?;
+    caller.authorization.require(&caller.app, Action::Read, field, &range).await
 }

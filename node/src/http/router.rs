@@ -24,20 +24,11 @@ use crate::http::routes::WILDCARD_PATHS;
 use crate::http::{cors, openapi, routes};
 use crate::request::app::{App, LazyDocument};
 use crate::request::metrics::UNKNOWN_ROUTE;
-use crate::server;
-use crate::server::parameters::first_value;
+use crate::server::parameters::has_wait;
+use crate::server::{self, ApiSurface};
 
 /// The routes that the latency rules in `monitoring/prometheus/rules.yml` select.
 const LATENCY_ALERT_PREFIXES: [&str; 3] = ["/age", "/v1/kv", "/v1/txn"];
-
-/// The endpoints that a listener serves.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ApiSurface {
-    /// All endpoints.
-    Full,
-    /// All except the operator endpoints, which have their own listener.
-    ClientOnly,
-}
 
 /// Returns the HTTP API, for a server to serve.
 ///
@@ -89,11 +80,7 @@ pub(crate) fn service(
     if !cors_origins.is_empty() {
         router = router.layer(cors::layer(cors_origins)?);
     }
-    Ok(server::Service {
-        router,
-        serves_grpc: false,
-        is_long_poll: |uri| matches!(first_value(uri, "wait"), Ok(Some(_))),
-    })
+    Ok(server::Service { router, serves_grpc: false, is_long_poll: has_wait })
 }
 
 /// Returns the service of a route. Routes are built once per listener and leaked, because axum

@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use axum::handler::Handler;
 use bytes::Bytes;
+use hearth_raft::Action::{
+    Administer, Compute, IssueToken, Lease, Monitor, Public, Read, RunProgram, Write,
+};
 use utoipa_axum::routes;
 
 use crate::backups;
@@ -14,10 +17,9 @@ use crate::http::api::{
 };
 use crate::http::endpoint::Endpoint;
 use crate::http::extract::Input;
-use crate::http::permissions::KeySource::{Body, Key, Lock, Name, Prefix, Range};
-use crate::http::permissions::Permission::{Keys, Operator, Public, Role};
+use crate::http::permissions::KeySource::{Key, Lock, Name, Prefix, Range};
+use crate::http::permissions::Permission::{Keys, Only, Operator};
 use crate::request::app::{App, ETCD_URL_TOPIC};
-use crate::security::grant::Role::{Admin, Read, Write};
 
 /// Paths whose last parameter matches the rest of the path, including slashes.
 pub(crate) const WILDCARD_PATHS: [&str; 4] =
@@ -39,25 +41,25 @@ macro_rules! endpoint {
 /// come from the handlers' annotations. See [`openapi`](crate::http::openapi) for how to add one.
 pub(crate) fn all() -> anyhow::Result<Vec<Endpoint>> {
     [
-        endpoint!(compute::cpu, Role(Read)),
-        endpoint!(compute::local_program, Role(Write)),
-        endpoint!(age::append, Keys(Write, Body), JsonBody, WriteHeaders),
+        endpoint!(compute::cpu, Only(Compute)),
+        endpoint!(compute::local_program, Only(RunProgram)),
+        endpoint!(age::append, Only(Write), JsonBody, WriteHeaders),
         endpoint!(age::list, Keys(Read, Name), EntityTags),
         endpoint!(age::delete, Keys(Write, Name), EntityTags, WriteHeaders),
         endpoint!(list::list, Keys(Read, Range)),
         endpoint!(list::delete, Keys(Write, Prefix), WriteHeaders),
-        endpoint!(txn::apply, Keys(Write, Body), JsonBody, WriteHeaders),
-        endpoint!(batch::apply, Keys(Write, Body), JsonBody, CborBody, WriteHeaders),
+        endpoint!(txn::apply, Only(Write), JsonBody, WriteHeaders),
+        endpoint!(batch::apply, Only(Write), JsonBody, CborBody, WriteHeaders),
         endpoint!(kv::get, Keys(Read, Key), EntityTags),
         endpoint!(kv::put, Keys(Write, Key), RawBody, EntityTags, WriteHeaders),
         endpoint!(kv::delete, Keys(Write, Key), EntityTags, WriteHeaders),
         endpoint!(watch::watch, Keys(Read, Range)),
-        endpoint!(compact::compact, Operator(Admin), JsonBody, WriteHeaders),
-        endpoint!(sessions::open, Role(Write), WriteHeaders),
-        endpoint!(sessions::list, Role(Read)),
-        endpoint!(sessions::get, Role(Read)),
-        endpoint!(sessions::end, Role(Write), WriteHeaders),
-        endpoint!(sessions::keepalive, Role(Write)),
+        endpoint!(compact::compact, Operator(Administer), JsonBody, WriteHeaders),
+        endpoint!(sessions::open, Only(Lease), WriteHeaders),
+        endpoint!(sessions::list, Only(Read)),
+        endpoint!(sessions::get, Only(Read)),
+        endpoint!(sessions::end, Only(Lease), WriteHeaders),
+        endpoint!(sessions::keepalive, Only(Lease)),
         endpoint!(locks::list, Keys(Read, Prefix)),
         endpoint!(locks::get, Keys(Read, Lock)),
         endpoint!(locks::put, Keys(Write, Lock), WriteHeaders),
@@ -65,29 +67,29 @@ pub(crate) fn all() -> anyhow::Result<Vec<Endpoint>> {
         endpoint!(locks::elections::get, Keys(Read, Lock)),
         endpoint!(locks::elections::put, Keys(Write, Lock), RawBody, WriteHeaders),
         endpoint!(locks::elections::delete, Keys(Write, Lock), WriteHeaders),
-        endpoint!(cluster::status, Role(Read)),
-        endpoint!(cluster::members::add, Operator(Admin), JsonBody),
-        endpoint!(cluster::members::remove, Operator(Admin)),
-        endpoint!(cluster::members::promote, Operator(Admin)),
-        endpoint!(cluster::members::demote, Operator(Admin)),
-        endpoint!(cluster::members::update_address, Operator(Admin), JsonBody),
-        endpoint!(cluster::leader::transfer, Operator(Admin), JsonBody),
-        endpoint!(cluster::upgrade::upgrade, Operator(Admin)),
-        endpoint!(tokens::create, Operator(Admin), JsonBody),
-        endpoint!(tokens::list, Operator(Admin)),
-        endpoint!(tokens::revoke, Operator(Admin)),
-        endpoint!(logs::logs, Operator(Admin)),
-        endpoint!(diagnose::diagnose, Operator(Admin)),
-        endpoint!(backup::backup, Operator(Admin)),
-        endpoint!(cluster::verify::verify, Operator(Admin)),
-        endpoint!(health::live, Public),
-        endpoint!(health::ready, Public),
-        endpoint!(health::leader, Public),
-        endpoint!(metrics::scrape, Operator(Read)),
-        endpoint!(docs::document, Public),
-        endpoint!(docs::page, Public),
-        endpoint!(console::page, Public),
-        endpoint!(console::file, Public),
+        endpoint!(cluster::status, Only(Monitor)),
+        endpoint!(cluster::members::add, Operator(Administer), JsonBody),
+        endpoint!(cluster::members::remove, Operator(Administer)),
+        endpoint!(cluster::members::promote, Operator(Administer)),
+        endpoint!(cluster::members::demote, Operator(Administer)),
+        endpoint!(cluster::members::update_address, Operator(Administer), JsonBody),
+        endpoint!(cluster::leader::transfer, Operator(Administer), JsonBody),
+        endpoint!(cluster::upgrade::upgrade, Operator(Administer)),
+        endpoint!(tokens::create, Operator(IssueToken), JsonBody),
+        endpoint!(tokens::list, Operator(Administer)),
+        endpoint!(tokens::revoke, Operator(Administer)),
+        endpoint!(logs::logs, Operator(Administer)),
+        endpoint!(diagnose::diagnose, Operator(Administer)),
+        endpoint!(backup::backup, Operator(Administer)),
+        endpoint!(cluster::verify::verify, Operator(Administer)),
+        endpoint!(health::live, Only(Public)),
+        endpoint!(health::ready, Only(Public)),
+        endpoint!(health::leader, Only(Public)),
+        endpoint!(metrics::scrape, Operator(Monitor)),
+        endpoint!(docs::document, Only(Public)),
+        endpoint!(docs::page, Only(Public)),
+        endpoint!(console::page, Only(Public)),
+        endpoint!(console::file, Only(Public)),
     ]
     .into_iter()
     .collect()
@@ -105,6 +107,9 @@ pub(crate) async fn handle_member_request(
     match topic {
         rpc::TOPIC => rpc::handle_request(&app.diagnostics.recent_logs, request),
         diagnose::TOPIC => diagnose::collect_local(app).await,
+        tokens::UNIT_ROLES_TOPIC => {
+            Ok(serde_json::json!(*app.access.unit_roles.lock()).to_string().into())
+        }
         ETCD_URL_TOPIC => Ok(app.etcd_url.get().cloned().unwrap_or_default().into()),
         backups::TOPIC => {
             let store = app.store.get().ok_or("the node is starting")?;

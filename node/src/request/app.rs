@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
-use prometheus::Registry;
+use prometheus::{IntGaugeVec, Opts, Registry};
 
 use crate::compute::cpu::CpuPriority;
 use crate::compute::endpoints::Compute;
@@ -19,7 +19,7 @@ use crate::request::access::AccessControl;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
 use crate::request::buffers::Buffers;
-use crate::request::denials::DenialLimiter;
+use crate::request::denials::{DenialCounter, DenialLimiter};
 use crate::request::diagnostics::Diagnostics;
 use crate::request::metrics::HttpMetrics;
 use crate::request::problem::{Code, Problem};
@@ -30,6 +30,8 @@ use crate::request::streams::Streams;
 pub(crate) const ETCD_URL_TOPIC: &str = "etcd_url";
 /// Topic of the member RPC that returns its [`EtcdLimits`](crate::limits::EtcdLimits) in JSON.
 pub(crate) const ETCD_LIMITS_TOPIC: &str = "etcd_limits";
+/// Maximum number of series of the token expiry metric.
+const EXPIRING_TOKENS_MAX: usize = 32;
 /// Upper bound on the size of a scrape response.
 const SCRAPE_BYTES_MAX: usize = 256 * 1024;
 /// The capacity of [`App::diagnostic_buffers`].
@@ -62,6 +64,8 @@ pub(crate) struct App {
     /// The advertised URL of the etcd API, set at startup if it is enabled.
     pub(crate) etcd_url: OnceLock<String>,
     pub(crate) denial_limiter: DenialLimiter,
+    pub(crate) denial_counter: DenialCounter,
+    token_expiry: IntGaugeVec,
     /// Set once shutdown has been requested.
     pub(crate) stopping: AtomicBool,
     pub(crate) access: AccessControl,
@@ -100,6 +104,12 @@ impl App {
         timeouts: Timeouts,
     ) -> Result<Arc<Self>, prometheus::Error> {
         let http_metrics = HttpMetrics::register(&registry)?;
+        let help = format!(
+            "Expiry time of each of the {EXPIRING_TOKENS_MAX} valid tokens that expire next."
+        );
+        let token_expiry =
+            IntGaugeVec::new(Opts::new("hearth_token_expiry_timestamp_seconds", help), &["name"])?;
+        registry.register(Box::new(token_expiry.clone()))?;
         Ok(Arc::new(Self {
             name,
             store: StoreCell::new(timeouts.request_timeout),
@@ -107,6 +117,8 @@ impl App {
             cluster_id: OnceLock::new(),
             etcd_url: OnceLock::new(),
             denial_limiter: DenialLimiter::default(),
+            denial_counter: DenialCounter::register(&registry)?,
+            token_expiry,
             stopping: AtomicBool::new(false),
             access,
             compute,
@@ -145,9 +157,27 @@ impl App {
         if let Some(store) = self.store.get() {
             store.refresh_metrics();
             self.http_metrics.update_gauges(store);
-            self.access.update_expiry_metric(store);
+            self.update_token_expiry(store);
         }
         registry::encode(&self.registry)
+    }
+
+    fn update_token_expiry(&self, store: &AdmissionGate) {
+        let (view, file, now) =
+            (store.unchecked_view(), self.access.file.load(), SystemTime::now());
+        let replicated = view.tokens().filter_map(|token| {
+            let left_ms = token.expires_at_ms?.checked_sub(store.clock_ms(&view))?;
+            Some((now + Duration::from_millis(left_ms), token.name))
+        });
+        let listed =
+            file.tokens.values().filter_map(|it| Some((it.expires_at?, &*it.record.grant.name)));
+        let mut expiring: Vec<_> = replicated.chain(listed).filter(|(at, _)| *at > now).collect();
+        expiring.sort_unstable();
+        self.token_expiry.reset();
+        for (at, name) in expiring.iter().take(EXPIRING_TOKENS_MAX) {
+            let seconds = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+            self.token_expiry.with_label_values(&[name]).set(seconds.cast_signed());
+        }
     }
 
     /// Returns the response to a scrape by `principal`.

@@ -1,27 +1,23 @@
 //! The client of a request, and its access to the store.
-//!
-//! Credentials are first checked against the local state, which may lag. A read is therefore
-//! authorized again after its view is taken, and a write carries its principal to the state
-//! machine.
 
+use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_raft::{
-    CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, State, View,
-    WriteContext, WriteError, lock_name_of_key,
+    Action, CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, Rejection,
+    Session, State, Store, View, WriteContext, WriteError,
 };
 
-use crate::request::access::ClientIdentity;
+use crate::request::access::authorization::Authorization;
 use crate::request::admission::{AdmissionGate, Work};
 use crate::request::app::App;
 use crate::request::budget::Permit;
 use crate::request::buffers::{ConnectionShare, Requester, Reservation};
 use crate::request::pacer::{BulkPermit, Cost, yield_to_consensus};
-use crate::request::problem::{Code, Problem};
+use crate::request::problem::Problem;
 use crate::request::rejections::Limit;
-use crate::security::grant::{Role, covers};
 
 /// Delay before a patient write is offered again to a leader that is at `raft.proposals_max`.
 const BUSY_LEADER_DELAY: Duration = Duration::from_millis(10);
@@ -63,138 +59,75 @@ impl ResultSize {
     }
 }
 
-/// The client of one request. It has no principal if authentication is disabled.
+/// The client of one request, which has been admitted.
 pub(crate) struct Caller {
     pub(crate) app: Arc<App>,
-    pub(crate) identity: Option<ClientIdentity>,
-    /// Whether the request needs no authentication.
-    pub(crate) is_public: bool,
+    pub(crate) authorization: Authorization,
     /// Set if the request is [patient](crate::request::buffers).
     pub(crate) connection: Option<Arc<ConnectionShare>>,
     /// Set when the request turns out to be a bulk request.
     bulk_permit: OnceLock<BulkPermit>,
 }
 
-/// Returns the error for a request that reached a handler without its identity, which is a bug.
-pub(crate) fn not_authenticated() -> Problem {
-    Problem::new(Code::Internal, "the request was not authenticated")
-}
-
 impl Caller {
-    pub(crate) fn new(app: Arc<App>, identity: Option<ClientIdentity>) -> Self {
-        Self { app, identity, is_public: false, connection: None, bulk_permit: OnceLock::new() }
+    pub(crate) fn new(app: Arc<App>, authorization: Authorization) -> Self {
+        Self { app, authorization, connection: None, bulk_permit: OnceLock::new() }
     }
 
     pub(crate) fn requester(&self) -> Requester<'_> {
         Requester { principal: self.principal_name(), connection: self.connection.as_deref() }
     }
 
-    pub(crate) fn principal(&self) -> Option<&Principal> {
-        self.identity.as_ref().map(|identity| &*identity.principal)
-    }
-
-    /// Returns the name of the principal.
+    /// Returns the name of the principal, unless it is anonymous.
     pub(crate) fn principal_name(&self) -> Option<&str> {
-        self.principal().map(|principal| &*principal.name)
+        self.authorization.identity.principal.name()
     }
 
     /// Returns the store, or 503 if it does not open in time.
     pub(crate) async fn store(&self) -> Result<&AdmissionGate, Problem> {
-        if let Some(store) = self.app.store.get() {
-            return Ok(store);
-        }
-        // Only the store knows whether anonymous clients are admitted.
-        let store = self.app.store().await?;
-        self.revalidate().map(|()| store)
+        self.app.store().await
     }
 
-    /// Fails with 401 if this node knows that the credentials are no longer valid.
-    pub(crate) fn revalidate(&self) -> Result<(), Problem> {
-        if self.is_public {
-            return Ok(());
-        }
-        let checked = self.app.access.revalidate(self.identity.as_ref(), self.app.store.get());
-        checked.map_err(|error| Problem::new(Code::Unauthenticated, error.to_string()))
+    /// Returns the principal, or 401 or 403 if this node knows that the request is no longer allowed.
+    pub(crate) fn check(&self) -> Result<Cow<'_, Principal>, Problem> {
+        self.authorization.check(&self.app, None)
     }
 
-    /// Fails with 401 if the credentials were revoked before this call, on any node. It guards the
-    /// actions that bypass the state machine.
-    pub(crate) async fn revalidate_with_leader(&self) -> Result<(), Problem> {
-        let store = self.store().await?;
-        let has_users = !store.accounts().users.is_empty();
-        if self.principal().map_or(has_users, |principal| principal.token_id.is_some()) {
-            store.linearizable_view(self.requester()).await?;
-        }
-        self.revalidate()
-    }
-
-    /// Fails with 403 unless the principal may read and write all `keys`. Each key is paired with
-    /// its field name.
-    pub(crate) fn authorize_keys<'a, F: AsRef<str>>(
+    /// Fails with 403 unless the principal may perform `action` on the `range` in `field`.
+    pub(crate) fn authorize(
         &self,
-        keys: impl IntoIterator<Item = (F, &'a str)>,
-    ) -> Result<(), Problem> {
-        if self.has_all_keys() {
-            return Ok(());
-        }
-        keys.into_iter().try_for_each(|(field, key)| {
-            let range = KeyRange::single(key);
-            self.authorize_range(Role::Write, field.as_ref(), &range)?;
-            self.authorize_range(Role::Read, field.as_ref(), &range)
-        })
-    }
-
-    /// Fails with 403 unless the principal may write every key and lock of `sessions`.
-    pub(crate) async fn authorize_attached_keys(&self, sessions: &[u64]) -> Result<(), Problem> {
-        if self.has_all_keys() || sessions.is_empty() {
-            return Ok(());
-        }
-        let view = Box::pin(self.linearizable_view()).await?;
-        sessions.iter().flat_map(|id| view.attached_keys(*id)).try_for_each(|key| {
-            let name = lock_name_of_key(key).map_or(&**key, str::as_bytes);
-            self.authorize_range(Role::Write, "session", &KeyRange::single(name))
-        })
-    }
-
-    /// See [`ClientIdentity::is_ordinary_user`].
-    pub(crate) fn is_ordinary_user(&self) -> bool {
-        self.identity.as_ref().is_some_and(ClientIdentity::is_ordinary_user)
-    }
-
-    /// Returns whether the principal's role applies to all keys.
-    fn has_all_keys(&self) -> bool {
-        self.identity.as_ref().is_none_or(|identity| identity.permissions.is_none())
-    }
-
-    /// Fails with 403 unless the principal has at least `role`.
-    pub(crate) fn authorize_role(&self, role: Role) -> Result<(), Problem> {
-        match &self.identity {
-            Some(identity) => self.app.access.check_role(identity, role),
-            None if self.app.access.is_configured => Err(not_authenticated()),
-            None => Ok(()),
-        }
-    }
-
-    /// Fails with 403 unless the principal has the role `access`, and that access to `range`.
-    pub(crate) fn authorize_range(
-        &self,
-        access: Role,
+        action: Action,
         field: &str,
         range: &KeyRange,
     ) -> Result<(), Problem> {
-        self.authorize_role(access)?;
-        let Some(identity) = &self.identity else { return Ok(()) };
-        if identity.permissions.as_ref().is_none_or(|granted| covers(granted, access, range)) {
-            return Ok(());
-        }
-        // A stream may be older than the permission.
-        let current = self.app.store.get().and_then(|store| identity.refreshed(&store.accounts()));
-        self.app.access.check_range(current.as_ref().unwrap_or(identity), access, field, range)
+        self.authorization.check(&self.app, Some((action, field, range))).map(drop)
     }
 
-    /// Returns whether the principal may use a session that was created by `owner`.
-    pub(crate) fn may_use_session_of(&self, owner: &str) -> bool {
-        self.principal().is_none_or(|principal| principal.may_use_session_of(owner))
+    /// Guards a change that bypasses the state machine. See [`Authorization::check_with_leader`].
+    pub(crate) async fn check_with_leader(&self) -> Result<(), Problem> {
+        self.authorization.check_with_leader(&self.app).await
+    }
+
+    /// Returns a session if it exists. Fails with 403 unless [`State::may_use_session`] allows it.
+    pub(crate) fn session<'a>(
+        &self,
+        view: &'a State,
+        action: Action,
+        id: u64,
+    ) -> Result<Option<Session<'a>>, Problem> {
+        let principal = self.check()?;
+        match view.session(id) {
+            Some(it) if !view.may_use_session(&principal, action, &it) => {
+                Err(Rejection::ForeignSession(id).into())
+            }
+            session => Ok(session),
+        }
+    }
+
+    /// Returns the view by which a renewal is authorized, because it bypasses the log. It also
+    /// bypasses the read budget, so that overload does not make sessions expire.
+    pub(crate) async fn renewal_view(&self) -> Result<View, Problem> {
+        Ok(Store::linearizable_view(self.store().await?).await?)
     }
 
     /// Admits `work` within the principal's share. See [`AdmissionGate::admit`].
@@ -202,12 +135,7 @@ impl Caller {
         self.store().await?.admit(self.requester(), work).await
     }
 
-    /// Returns the context of a write by this principal.
-    pub(crate) fn write_context(&self) -> WriteContext {
-        WriteContext { principal: self.principal().cloned(), ..WriteContext::default() }
-    }
-
-    /// Admits and writes `op`. `context` comes from [`Caller::write_context`].
+    /// Admits and writes `op` as this principal.
     pub(crate) async fn write(
         &self,
         op: &Op,
@@ -236,14 +164,26 @@ impl Caller {
         idempotency: Option<Idempotency<'_>>,
     ) -> Result<CommittedWrite, Problem> {
         let store = self.store().await?;
-        // The state machine cannot check credentials from this node's configuration.
-        if self.principal().is_some_and(|principal| principal.token_id.is_none()) {
-            self.revalidate()?;
-        }
         let age = |it: Idempotency<'_>| it.age + it.sent_at.elapsed();
-        let written = match idempotency {
-            Some(it) => store.write_idempotent(context, op, it.key, age(it)).await,
-            None => store.write_with_context(context, op).await,
+        let submitter = async || {
+            store.submitter::<Problem>(self.check()?.into_owned(), op, &context.fences).await
+        };
+        let mut context = WriteContext { submitter: submitter().await?, ..context.clone() };
+        let written = loop {
+            let written = match idempotency {
+                Some(it) => store.write_idempotent(&context, op, it.key, age(it)).await,
+                None => store.write_with_context(&context, op).await,
+            };
+            if !matches!(written, Err(WriteError::Rejected(Rejection::AccessChanged))) {
+                break written;
+            }
+            // Before feature level 9, the loss of any permission refuses a user's writes in flight.
+            Box::pin(self.linearizable_view()).await?;
+            let current = submitter().await?;
+            if current == context.submitter {
+                break written;
+            }
+            context.submitter = current;
         };
         written.map_err(|error| match error {
             WriteError::OutcomeUnknown { .. } => {
@@ -257,7 +197,7 @@ impl Caller {
         })
     }
 
-    /// Returns a view with `consistency` in which the credentials are valid and, for a local read,
+    /// Returns a view with `consistency` in which the request is allowed and, for a local read,
     /// an upper bound of its age if one is known.
     ///
     /// The view lacks `revision` only if it does not exist yet. The client may have learned it from
@@ -272,7 +212,7 @@ impl Caller {
             let (view, age) = store.local_view()?;
             let (is_fresh, age) = match consistency {
                 Consistency::BoundedStaleness(max) => (age.is_some_and(|age| age <= max), None),
-                // A node that is joining replays the past, including its access rules.
+                // A node that is joining replays the past.
                 _ => (
                     age.is_some()
                         || view.membership.nodes().any(|it| *it.0 == store.identity().node_id),
@@ -280,23 +220,23 @@ impl Caller {
                 ),
             };
             if is_fresh && revision <= Some(view.revision()) {
-                return self.revalidate().map(|()| (view, age));
+                return self.check().map(|_| (view, age));
             }
         }
         Ok((self.linearizable_view().await?, None))
     }
 
-    /// Returns a linearizable view in which the credentials are valid.
+    /// Returns a linearizable view in which the request is allowed.
     pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
         let view = self.store().await?.linearizable_view(self.requester()).await?;
-        self.revalidate().map(|()| view)
+        self.check().map(|_| view)
     }
 
-    /// Returns a local view, at `revision` or later, in which the credentials are valid.
+    /// Returns a local view, at `revision` or later, in which the request is allowed.
     pub(crate) async fn view_at_least(&self, revision: u64) -> Result<View, Problem> {
         let store = self.store().await?;
         let view = store.view_at_least(store.unchecked_view(), revision).await?;
-        self.revalidate().map(|()| view)
+        self.check().map(|_| view)
     }
 
     /// Reserves `bytes` for data that the client will read.

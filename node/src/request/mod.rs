@@ -18,7 +18,7 @@ pub(crate) mod body;
 pub(crate) mod budget;
 pub(crate) mod buffers;
 pub(crate) mod caller;
-mod denials;
+pub(crate) mod denials;
 pub(crate) mod diagnostics;
 pub(crate) mod health;
 pub(crate) mod metrics;

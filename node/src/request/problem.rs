@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 pub(crate) use hearth_api::error::{Code, Outcome, ProblemDetails};
+use hearth_api::tokens::redact;
 use hearth_raft::{ChangeError, ReadError, Rejection, Risk, WatchError, WriteError};
 
 use crate::request::rejections::Limit;
@@ -44,6 +45,9 @@ impl Problem {
         let mut detail = detail.into();
         if detail.len() > DETAIL_BYTES_MAX {
             detail = format!("{}…", &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)]).into();
+        }
+        if let Cow::Owned(quoting) = &mut detail {
+            *quoting = redact(quoting);
         }
         Self {
             code,
@@ -189,7 +193,9 @@ impl From<Rejection> for Problem {
             Rejection::TokenRevoked | Rejection::TokenExpired | Rejection::AccessChanged => {
                 Self::new(Code::Unauthenticated, detail)
             }
-            Rejection::ForeignSession(_) => Self::new(Code::Forbidden, detail),
+            Rejection::ForeignSession(_) | Rejection::Forbidden => {
+                Self::new(Code::Forbidden, detail)
+            }
             Rejection::QuotaExceeded(_) => {
                 Self::new(Code::StorageFull, detail).with_limit(Limit::DataBytes)
             }

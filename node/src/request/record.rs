@@ -6,10 +6,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use hearth_raft::Principal;
+use hearth_api::tokens::redact;
 use parking_lot::Mutex;
 
 use crate::audit;
+use crate::request::access::Identity;
 use crate::request::app::App;
 use crate::request::problem::{Code, RequestedWait};
 use crate::request::rejections::Limit;
@@ -26,9 +27,11 @@ pub(crate) struct RequestRecord<'a> {
     /// The HTTP method, or `etcd`.
     method: &'a str,
     /// The route template, such as `/v1/tokens/{token}`, or the name of the etcd method.
-    route: &'a str,
+    pub(crate) route: &'a str,
     /// `None` until the client is authenticated.
-    pub(crate) principal: Option<Arc<Principal>>,
+    pub(super) identity: Mutex<Option<Arc<Identity>>>,
+    /// The user or token that the credentials refer to, if it exists.
+    pub(super) claimed_name: OnceLock<String>,
     pub(crate) started: Instant,
     /// The object of the audit line, until that line is logged. Only an audited request has the
     /// lock.
@@ -62,7 +65,8 @@ impl<'a> RequestRecord<'a> {
             address,
             method,
             route,
-            principal: None,
+            identity: Mutex::default(),
+            claimed_name: OnceLock::new(),
             started: Instant::now(),
             audit_object: OnceLock::new(),
         }
@@ -72,7 +76,7 @@ impl<'a> RequestRecord<'a> {
     /// earlier description.
     pub(crate) fn audit(&self, object: String) {
         let slot = self.audit_object.get_or_init(Mutex::default);
-        *slot.lock() = Some(object);
+        *slot.lock() = Some(redact(&object));
     }
 
     /// Logs and counts the outcome, and delays an overload rejection that closely follows another.
@@ -114,6 +118,7 @@ impl<'a> RequestRecord<'a> {
     /// stream may be denied after its request has finished.
     pub(crate) fn audit_outcome(&self, app: &App, completion: Completion<'_>) {
         let Completion { status, code, reason, .. } = completion;
+        app.denial_counter.record(code, reason);
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         if let Some(object) = self.take_audit_object() {
             let result = match status {
@@ -144,9 +149,12 @@ impl<'a> RequestRecord<'a> {
         reason: Option<&str>,
         suppressed: Option<u64>,
     ) {
+        let identity = self.identity.lock().clone();
+        let name = identity.as_ref().and_then(|identity| identity.principal.name());
         tracing::info!(
             target: audit::TARGET,
-            principal = self.principal.as_ref().map_or("(anonymous)", |principal| &principal.name),
+            principal = name.unwrap_or("(anonymous)"),
+            claimed = self.claimed_name.get().filter(|_| name.is_none()),
             address = %self.address,
             action = format!("{} {}", self.method, self.route),
             object,

@@ -11,7 +11,6 @@
 pub(crate) mod certificates;
 mod defects;
 pub(crate) mod files;
-pub(crate) mod grant;
 pub(crate) mod https;
 mod names;
 pub(crate) mod passwords;

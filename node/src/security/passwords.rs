@@ -1,18 +1,21 @@
 //! Passwords, and the login tokens for which etcd's clients exchange them.
 //!
-//! A login token is the password, encrypted with a key that derives from its salted hash. It needs
-//! no state, so it is valid on every node and across restarts, until the password changes. A token
-//! does not reveal the password, and the hash in a backup is not enough to forge a token.
+//! Each user has one random login token, so that no number of logins can displace a token that is in
+//! use. The cluster stores its digest, and a copy that is sealed with a key from the password. The
+//! key costs as much to guess as the password's hash, so a backup is not enough to obtain the token.
+//!
+//! Before feature level 9, a login token is the password, encrypted with a key from its hash.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use parking_lot::Mutex;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
+use ring::digest::{SHA256, digest};
 use ring::{hkdf, hmac};
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::spawn_blocking;
 
 /// etcd's default: about 60 ms of CPU time.
@@ -21,30 +24,34 @@ const COST: u32 = 10;
 pub(crate) const COST_MAX: u32 = 15;
 /// bcrypt ignores the rest of a password.
 const PASSWORD_BYTES_MAX: usize = 72;
-/// Number of verified passwords at which the cache is emptied. It exceeds the number of users.
-const VERIFIED_MAX: usize = 20_000;
+/// Number of results at which the cache is emptied. It exceeds the number of users.
+const RESULTS_MAX: usize = 20_000;
 const TOKEN_PREFIX: &str = "login.";
+const SECRET_BYTES: usize = 32;
 
-/// Runs bcrypt on at most one blocking thread, and remembers the passwords that it has verified.
-pub(crate) struct PasswordHasher {
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// The HMAC of the password that matches each hash.
-    verified: Mutex<HashMap<String, hmac::Tag>>,
-    key: hmac::Key,
-}
+/// The results of [`PasswordHasher::verify`], by the HMAC of its arguments.
+type Results = HashMap<Vec<u8>, Option<LoginKey>>;
 
 /// The exclusive right to run bcrypt.
-pub(crate) type Turn = OwnedMutexGuard<()>;
+type Turn = OwnedMutexGuard<Results>;
+
+/// Runs bcrypt on at most one blocking thread, and only once for each right or wrong password.
+pub(crate) struct PasswordHasher {
+    turn: Arc<Mutex<Results>>,
+    /// The right passwords by their origin, so that known clients do not queue behind guesses.
+    accepted: parking_lot::Mutex<Results>,
+    key: hmac::Key,
+}
 
 impl Default for PasswordHasher {
     fn default() -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
-        Self { turn: Arc::default(), verified: Mutex::default(), key }
+        Self { turn: Arc::default(), accepted: Default::default(), key }
     }
 }
 
 impl PasswordHasher {
-    pub(crate) async fn wait_for_turn(&self) -> Turn {
+    async fn wait_for_turn(&self) -> Turn {
         Arc::clone(&self.turn).lock_owned().await
     }
 
@@ -57,33 +64,83 @@ impl PasswordHasher {
             .map_err(anyhow::Error::msg)
     }
 
-    /// Returns whether `password` is known to match `hash`. This is fast, so a client's guess must
-    /// go through [`PasswordHasher::verify`] instead.
-    pub(crate) fn is_verified(&self, password: &[u8], hash: &str) -> bool {
-        let tag = self.verified.lock().get(hash).copied();
-        tag.is_some_and(|tag| hmac::verify(&self.key, significant(password), tag.as_ref()).is_ok())
+    /// Returns a key if `password` matches `hash`. A failure takes just as long if there is no hash.
+    /// Unless `origin` has sent this password before, `enqueue` runs before the wait for bcrypt, and
+    /// its error is returned.
+    pub(crate) async fn verify<P, E>(
+        &self,
+        (user, password, hash): (&str, &[u8], Option<&str>),
+        origin: Option<IpAddr>,
+        enqueue: impl FnOnce() -> Result<P, E>,
+    ) -> Result<Option<LoginKey>, E> {
+        let password = significant(password);
+        let tag = |origin: Option<IpAddr>| {
+            let arguments = format!("{:?}", (user, password, hash, origin));
+            hmac::sign(&self.key, arguments.as_bytes()).as_ref().to_vec()
+        };
+        if let Some(key) = self.accepted.lock().get(&tag(origin)) {
+            return Ok(key.clone());
+        }
+        let _permit = enqueue()?;
+        let turn = self.wait_for_turn().await;
+        let key = Self::run(turn, tag(None), password.to_vec(), hash.map(str::to_owned)).await;
+        if key.is_some() {
+            remember(&mut self.accepted.lock(), tag(origin), key.clone());
+        }
+        Ok(key)
     }
 
-    /// Returns whether `password` matches `hash`. Takes just as long if there is no hash.
-    pub(crate) async fn verify(&self, turn: Turn, password: &[u8], hash: Option<&str>) -> bool {
-        if hash.is_some_and(|hash| self.is_verified(password, hash)) {
-            return true;
+    async fn run(
+        mut turn: Turn,
+        tag: Vec<u8>,
+        password: Vec<u8>,
+        hash: Option<String>,
+    ) -> Option<LoginKey> {
+        if let Some(result) = turn.get(&tag) {
+            return result.clone();
         }
-        let (password, hash) = (significant(password).to_vec(), hash.map(str::to_owned));
-        let tag = hmac::sign(&self.key, &password);
         // The thread keeps the turn even if the client disconnects.
-        let matched = spawn_blocking(move || {
+        let result = spawn_blocking(move || {
             let dummy = format!("$2a${COST}${}", ".".repeat(53));
-            let result = bcrypt::verify(password, hash.as_ref().unwrap_or(&dummy));
-            (hash.filter(|_| matches!(result, Ok(true))), turn)
+            let matched = bcrypt::verify(&password, hash.as_ref().unwrap_or(&dummy));
+            let hash = hash.filter(|_| matches!(matched, Ok(true)));
+            let key = hash.and_then(|hash| LoginKey::derive(&password, &hash));
+            remember(&mut turn, tag, key.clone());
+            key
         });
-        let Ok((Some(hash), _turn)) = matched.await else { return false };
-        let mut verified = self.verified.lock();
-        if verified.len() == VERIFIED_MAX {
-            verified.clear();
-        }
-        verified.insert(hash, tag);
-        true
+        result.await.ok()?
+    }
+}
+
+fn remember(results: &mut Results, tag: Vec<u8>, key: Option<LoginKey>) {
+    if results.len() == RESULTS_MAX {
+        results.clear();
+    }
+    results.insert(tag, key);
+}
+
+/// A second bcrypt hash of a password, with another salt. It is never stored.
+#[derive(Clone)]
+pub(crate) struct LoginKey(String);
+
+impl LoginKey {
+    fn derive(password: &[u8], hash: &str) -> Option<Self> {
+        let salt = *digest(&SHA256, hash.as_bytes()).as_ref().first_chunk()?;
+        let cost = hash.parse::<bcrypt::HashParts>().ok()?.get_cost();
+        let parts = bcrypt::hash_with_salt(password, cost, salt).ok()?;
+        Some(Self(parts.format_for_version(bcrypt::Version::TwoB)))
+    }
+
+    /// Returns the stored form of a new login token: the digest of its secret, then the sealed secret.
+    pub(crate) fn seal_new(&self, user: &str) -> Option<Vec<u8>> {
+        let secret = rand::random::<[u8; SECRET_BYTES]>();
+        Some([digest(&SHA256, &secret).as_ref(), &seal(&self.0, user, secret.to_vec())?].concat())
+    }
+
+    /// Returns the text of the token in a result of [`LoginKey::seal_new`].
+    pub(crate) fn unseal(&self, user: &str, stored: &[u8]) -> Option<String> {
+        let secret = unseal(&self.0, user, stored.get(SHA256.output_len()..)?)?;
+        Some(LoginToken::format(user, &secret))
     }
 }
 
@@ -96,40 +153,54 @@ pub(crate) fn is_valid_hash(hash: &str) -> bool {
     hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() <= COST_MAX)
 }
 
-/// A token of the form `login.USER.CIPHERTEXT`.
+/// A token of the form `login.USER.SECRET`.
 pub(crate) struct LoginToken {
     pub(crate) user: String,
-    /// The nonce, the password and the authentication tag.
-    sealed: Vec<u8>,
+    secret: Vec<u8>,
 }
 
 impl LoginToken {
-    /// Returns the text of a new token for a verified password.
-    pub(crate) fn issue(user: &str, password: &[u8], hash: &str) -> Option<String> {
-        // Padded, to hide the length.
-        let (mut data, nonce) = (significant(password).to_vec(), rand::random::<[u8; NONCE_LEN]>());
-        let length = u8::try_from(data.len()).ok()?;
-        data.resize(PASSWORD_BYTES_MAX + 1, length);
-        let unique = Nonce::assume_unique_for_key(nonce);
-        token_key(hash)?.seal_in_place_append_tag(unique, Aad::from(user), &mut data).ok()?;
-        let (user, sealed) = (BASE64.encode(user), BASE64.encode([&nonce[..], &data].concat()));
-        Some(format!("{TOKEN_PREFIX}{user}.{sealed}"))
+    fn format(user: &str, secret: &[u8]) -> String {
+        format!("{TOKEN_PREFIX}{}.{}", BASE64.encode(user), BASE64.encode(secret))
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (user, sealed) = text.strip_prefix(TOKEN_PREFIX)?.split_once('.')?;
+        let (user, secret) = text.strip_prefix(TOKEN_PREFIX)?.split_once('.')?;
         let user = String::from_utf8(BASE64.decode(user).ok()?).ok()?;
-        Some(Self { user, sealed: BASE64.decode(sealed).ok()? })
+        Some(Self { user, secret: BASE64.decode(secret).ok()? })
+    }
+
+    /// Returns whether this is the token in a result of [`LoginKey::seal_new`].
+    pub(crate) fn matches(&self, stored: &[u8]) -> bool {
+        stored.starts_with(digest(&SHA256, &self.secret).as_ref())
+    }
+
+    pub(crate) fn issue_level_8(user: &str, password: &[u8], hash: &str) -> Option<String> {
+        // Padded, to hide the length.
+        let mut data = significant(password).to_vec();
+        data.resize(PASSWORD_BYTES_MAX + 1, u8::try_from(data.len()).ok()?);
+        Some(Self::format(user, &seal(hash, user, data)?))
     }
 
     /// Returns the password, unless the token was issued for another hash.
-    pub(crate) fn password(&self, hash: &str) -> Option<Vec<u8>> {
-        let (nonce, data) = self.sealed.split_first_chunk()?;
-        let (nonce, mut data) = (Nonce::assume_unique_for_key(*nonce), data.to_vec());
-        let padded =
-            token_key(hash)?.open_in_place(nonce, Aad::from(&self.user), &mut data).ok()?;
+    pub(crate) fn level_8_password(&self, hash: &str) -> Option<Vec<u8>> {
+        let padded = unseal(hash, &self.user, &self.secret)?;
         Some(padded.get(..usize::from(*padded.last()?))?.to_vec())
     }
+}
+
+/// Returns a nonce, the encrypted `data` and the authentication tag.
+fn seal(hash: &str, user: &str, mut data: Vec<u8>) -> Option<Vec<u8>> {
+    let nonce = rand::random::<[u8; NONCE_LEN]>();
+    let unique = Nonce::assume_unique_for_key(nonce);
+    token_key(hash)?.seal_in_place_append_tag(unique, Aad::from(user), &mut data).ok()?;
+    Some([&nonce[..], &data].concat())
+}
+
+fn unseal(hash: &str, user: &str, sealed: &[u8]) -> Option<Vec<u8>> {
+    let (nonce, data) = sealed.split_first_chunk()?;
+    let (nonce, mut data) = (Nonce::assume_unique_for_key(*nonce), data.to_vec());
+    Some(token_key(hash)?.open_in_place(nonce, Aad::from(user), &mut data).ok()?.to_vec())
 }
 
 fn token_key(hash: &str) -> Option<LessSafeKey> {

@@ -12,17 +12,20 @@ use std::collections::HashMap;
 use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, ensure};
+use hearth_api::tokens::Role;
+use hearth_raft::Grant;
 use rand::Rng;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
 use crate::addresses::parse_name;
-use crate::security::grant::{Grant, Role};
 
 const TOKEN_PREFIX: &str = "hearth";
 const ID_DIGITS: usize = 16;
 const SECRET_DIGITS: usize = 64;
 const SALT_BYTES: usize = 16;
+/// Maximum total size of the prefixes of a token in the file. Each of its writes carries them.
+const PREFIX_BYTES_MAX: usize = 48 * 1024;
 
 /// A plaintext token. Does not implement `Debug`, so that it cannot end up in a log.
 pub(crate) struct Token {
@@ -51,17 +54,6 @@ impl Token {
     }
 }
 
-/// Returns `text` with all token secrets redacted, in case a client sent a token instead of its ID.
-pub(crate) fn redact(text: &str) -> String {
-    let parts = text.split_inclusive(|c: char| !c.is_ascii_hexdigit());
-    let redacted =
-        parts.map(|part| match part.trim_start_matches(|c: char| c.is_ascii_hexdigit()) {
-            rest if part.len() - rest.len() >= SECRET_DIGITS => format!("REDACTED{rest}"),
-            _ => part.to_owned(),
-        });
-    redacted.collect()
-}
-
 /// Stored form of a token: its grant and the salted hash of its secret.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct TokenRecord {
@@ -69,7 +61,7 @@ pub(crate) struct TokenRecord {
     pub(crate) grant: Grant,
     /// Hex-encoded, like the hash.
     salt: String,
-    hash: String,
+    pub(crate) hash: String,
 }
 
 impl TokenRecord {
@@ -77,11 +69,6 @@ impl TokenRecord {
         let salt = random_hex(SALT_BYTES);
         let tag = hmac::sign(&hmac_key(&salt), token.secret.as_bytes());
         Self { grant, salt, hash: encode_hex(tag.as_ref()) }
-    }
-
-    /// Returns the hash, which changes whenever the secret does.
-    pub(crate) fn hash(&self) -> &str {
-        &self.hash
     }
 
     /// Returns whether the secret of `token` matches this record.
@@ -211,7 +198,12 @@ impl TokenEntry {
             self.role != Role::Admin || self.prefixes.is_empty(),
             "prefixes: an admin token cannot be restricted to prefixes"
         );
-        let grant = Grant { name, role: self.role, prefixes: self.prefixes };
+        let bytes: usize = self.prefixes.iter().map(|prefix| prefix.len() + 1).sum();
+        ensure!(
+            bytes <= PREFIX_BYTES_MAX,
+            "prefixes: {bytes} bytes; the limit is {PREFIX_BYTES_MAX}. Use fewer"
+        );
+        let grant = Grant { name, role: self.role.to_string(), prefixes: self.prefixes };
         Ok((
             self.id,
             FileToken {
@@ -249,7 +241,7 @@ mod tests {
     use super::*;
 
     fn grant() -> Grant {
-        Grant { name: "ci".to_owned(), role: Role::Write, prefixes: vec!["app/".to_owned()] }
+        Grant { name: "ci".to_owned(), role: "write".into(), prefixes: vec!["app/".to_owned()] }
     }
 
     #[test]
@@ -264,14 +256,6 @@ mod tests {
         assert!(serde_json::from_str::<TokenRecord>(&json).unwrap().verify(&token));
         // Each record has its own salt, so the same secret hashes differently.
         assert_ne!(TokenRecord::new(grant(), &token).hash, record.hash);
-    }
-
-    #[test]
-    fn redacts_secret_in_url() {
-        let token = Token::generate();
-        let url = format!("/v1/tokens/{}?x=1", token.reveal());
-        assert_eq!(redact(&url), format!("/v1/tokens/hearth_{}_REDACTED?x=1", token.id));
-        assert_eq!(redact("/v1/kv?prefix=hearth/a"), "/v1/kv?prefix=hearth/a");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use rustls::{
 
 use crate::security::certificates::{CLIENT_AUTH, ClientCertificate, parse, verify_path};
 use crate::security::defects::{Defect, Purpose, defects};
-use crate::security::revocation::Revocations;
+use crate::security::revocation::{CertificateId, Revocations};
 
 /// Anyone can present a certificate, so only this much of a name is logged.
 const NAME_CHARS_MAX: usize = 128;
@@ -50,7 +50,15 @@ impl ClientVerifier {
         found.retain(|defect| !(is_trusted && *defect == Defect::Authority));
         ensure!(found.is_empty(), refuse(&Purpose::Client.explain(&found)));
         if !is_trusted {
-            verify_path(leaf, intermediates, &self.trusted, CLIENT_AUTH)
+            // A client can omit an intermediate that is in the CA file.
+            let revocations = self.revocations.load();
+            let mut issuers = self.trusted.clone();
+            issuers.retain(|der| {
+                !parse(der)
+                    .and_then(|it| CertificateId::of(&it))
+                    .is_ok_and(|id| revocations.contains(&id))
+            });
+            verify_path(leaf, intermediates, &issuers, CLIENT_AUTH)
                 .map_err(|error| refuse(&Purpose::Client.explain(&[error.into()])))?;
         }
         ClientCertificate::new(chain, &self.revocations)?.check().map_err(refuse)

@@ -12,12 +12,16 @@ use axum::http::header::CONTENT_LENGTH;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::routing::future::RouteFuture;
+use hearth_raft::Action;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tower::Service;
 
+use crate::request::access::authentication::{Claimant, Secret, SecretCache};
+use crate::request::access::authorization::Authorization;
 use crate::request::buffers::ConnectionShare;
+use crate::request::problem::Problem;
 use crate::request::record::{Completion, RequestRecord};
 use crate::request::throttle::Throttle;
 use crate::security::certificates::ClientCertificate;
@@ -52,7 +56,7 @@ pub(crate) struct Connection {
     /// cheaper than a clone per request, whose reference count all threads share.
     router: Mutex<Router>,
     /// Remote address, which is that of the load balancer if there is one.
-    client: IpAddr,
+    pub(crate) client: IpAddr,
     /// Connection permits. The number available shows whether the server is near its limit.
     permits: Arc<Semaphore>,
     connections_max: usize,
@@ -69,6 +73,7 @@ pub(crate) struct Connection {
     /// being written: a lock wait, or a stream without heartbeats.
     pub(super) is_long_poll: AtomicBool,
     pub(crate) throttle: Throttle,
+    secrets: SecretCache,
     pub(crate) buffer_share: Arc<ConnectionShare>,
     /// Upper bound on how long the next request has waited to be read.
     pub(super) read_delay: ReadDelay,
@@ -98,6 +103,7 @@ impl Connection {
             is_stream: AtomicBool::default(),
             is_long_poll: AtomicBool::default(),
             throttle: Throttle::new(),
+            secrets: SecretCache::default(),
             buffer_share: Arc::default(),
             read_delay,
             certificate: OnceLock::new(),
@@ -124,6 +130,17 @@ impl Connection {
     /// Takes the connection that the server attaches to every request that it passes to a service.
     pub(crate) fn take(request: &mut Request) -> Option<Arc<Self>> {
         request.extensions_mut().remove()
+    }
+
+    /// Calls [`Claimant::admit`] for a request on this connection.
+    pub(crate) async fn admit(
+        &self,
+        record: &RequestRecord<'_>,
+        secret: Secret<'_>,
+        action: Action,
+    ) -> Result<Authorization, Problem> {
+        let claimant = Claimant { app: &self.server.app, certificate: self.certificate(), record };
+        claimant.admit(secret, action, &self.secrets).await
     }
 
     /// Returns the client's address, which a trusted proxy may have put in `headers`.

@@ -91,7 +91,7 @@ pub(super) fn check_origin(
             format!(
                 "Origin: {} is not allowed to write to this node. Add it to http.cors_origins to \
                  allow it",
-                origin.to_str().unwrap_or("(invalid)")
+                origin.to_str().ok().filter(|it| !it.contains('@')).unwrap_or("(invalid)")
             )
         }
         None => "Sec-Fetch-Site: cross-site requests are not allowed for this operation".to_owned(),

@@ -63,6 +63,15 @@ pub(crate) struct Server {
     peer_warning: Once,
 }
 
+/// The endpoints that a listener serves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ApiSurface {
+    /// All endpoints.
+    Full,
+    /// All except the operator endpoints, which have their own listener.
+    ClientOnly,
+}
+
 /// The API that a listener serves.
 pub(crate) struct Service {
     /// Handles every request. See [`Connection::take`](connection::Connection::take).

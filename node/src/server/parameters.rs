@@ -192,6 +192,11 @@ pub(crate) fn percent_decode<'a>(
         .map_err(|_| Problem::new(code, format!("{field}: not valid UTF-8")))
 }
 
+/// Returns whether a request asks to wait, as for a lock.
+pub(crate) fn has_wait(uri: &Uri) -> bool {
+    matches!(first_value(uri, "wait"), Ok(Some(_)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

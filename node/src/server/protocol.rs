@@ -30,7 +30,8 @@ pub(super) fn validate_request(
 /// (RFC 9112, section 3.3). Returns an empty string if there is neither.
 pub(super) fn request_host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> &'a str {
     match uri.authority() {
-        Some(authority) => authority.as_str(),
+        // Errors quote the host, and the user information may have a password.
+        Some(authority) => authority.as_str().rsplit('@').next().unwrap_or_default(),
         None => headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default(),
     }
 }

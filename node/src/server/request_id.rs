@@ -4,6 +4,7 @@ use std::cell::RefCell;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::BytesMut;
+use hearth_api::tokens::redact;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -22,6 +23,8 @@ pub(crate) fn request_id(headers: &HeaderMap) -> HeaderValue {
     let is_valid = |id: &&HeaderValue| {
         (1..=REQUEST_ID_BYTES_MAX).contains(&id.len())
             && id.as_bytes().iter().all(u8::is_ascii_graphic)
+// The ID is logged.
+&& id.to_str().is_ok_and(|id| redact(id) == id)
     };
     headers.get(X_REQUEST_ID).filter(is_valid).cloned().unwrap_or_else(new_request_id)
 }

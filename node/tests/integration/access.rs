@@ -7,7 +7,7 @@ use hearth_testing::address::free_address;
 use hearth_testing::http::raw;
 use regex::Regex;
 
-use crate::test_node::{TestNode, assert_response, assert_status, token, token_entry};
+use crate::test_node::{TestNode, assert_response, assert_status, bearer, token, token_entry};
 
 /// Roles in order of increasing privilege. A route without a role is public.
 const ROLES: [&str; 3] = ["read", "write", "admin"];
@@ -131,10 +131,6 @@ fn response_headers(
 /// Returns the status of a request with `token`.
 fn status_as(node: &TestNode, token: &str, request: &str, body: &str) -> u16 {
     status(&response_headers(node, request, body, Some(token), 1))
-}
-
-fn bearer(token: &str) -> String {
-    format!("authorization: Bearer {token}")
 }
 
 fn status(head: &str) -> u16 {
@@ -323,15 +319,15 @@ fn revocation_rejects_token_and_closes_its_watches() {
 }
 
 #[test]
-fn throttles_only_repeated_invalid_tokens_from_one_client() {
+fn throttles_only_distinct_invalid_tokens_from_one_client() {
     let (node, _file) = start_node(&[]);
-    let invalid_token = token('f');
+    let wrong = |number: u32| format!("{}{number:02}", &token('f')[..86]);
     let send = |token: &str, client| response_headers(&node, "GET /cpu", "", Some(token), client);
-    for _ in 0..20 {
-        assert_status(&send(&invalid_token, 7), 401);
+    for attempt in 0..40 {
+        assert_status(&send(&wrong(attempt / 2), 7), 401);
     }
-    assert_response(&send(&invalid_token, 7), 429, "\r\nretry-after: ");
-    assert_status(&send(&invalid_token, 8), 401);
+    assert_response(&send(&wrong(20), 7), 429, "\r\nretry-after: ");
+    assert_status(&send(&wrong(20), 8), 401);
     assert_status(&send(&token_of("reader"), 7), 200);
 }
 

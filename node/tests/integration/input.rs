@@ -3,7 +3,7 @@
 use hearth_testing::http::raw;
 use serde_json::{Value, json};
 
-use crate::test_node::TestNode;
+use crate::test_node::{TOKENS_FLAG, TestNode, bearer, token};
 
 fn call(node: &TestNode, line: &str, headers: &[&str], body: &str) -> (u16, Value) {
     let response = node.request(line, headers, body);
@@ -22,10 +22,10 @@ fn open_session(node: &TestNode) -> Value {
 /// The routes come from the OpenAPI document, so a new route is covered automatically.
 #[test]
 fn every_route_rejects_input_that_it_does_not_declare() {
-    let node = TestNode::start_ready(&[]);
+    let node = TestNode::start_ready(&[TOKENS_FLAG]);
     let document = json_of(&node, "GET /openapi.json");
     let parameter = regex::Regex::new(r"\{\w+}").unwrap();
-    let mut routes = 0;
+    let (admin, mut routes) = (bearer(&token('3')), 0);
     for (template, item) in document["paths"].as_object().unwrap() {
         let path = parameter.replace(template, "1");
         for method in ["get", "put", "post", "delete"] {
@@ -35,7 +35,7 @@ fn every_route_rejects_input_that_it_does_not_declare() {
             routes += 1;
             let line = format!("{} {path}", method.to_uppercase());
             let rejects = |line: &str, headers: &[&str], body, field: &str| {
-                let (status, problem) = call(&node, line, headers, body);
+                let (status, problem) = call(&node, line, &[headers, &[&admin]].concat(), body);
                 assert!(
                     status == 400 && problem["detail"].as_str().unwrap().contains(field),
                     "{line} {headers:?} {body}: {problem}"
@@ -60,8 +60,8 @@ fn every_route_rejects_input_that_it_does_not_declare() {
         }
     }
     assert!(routes > 40, "{routes}");
-    assert_eq!(call(&node, "PUT /v1/locks/a?session=1&keep=true", &[], "").0, 400);
-    assert_eq!(call(&node, "PUT /v1/kv/a", &["Idempotency-Key-Age: 1"], "").0, 400);
+    assert_eq!(call(&node, "PUT /v1/locks/a?session=1&keep=true", &[&admin], "").0, 400);
+    assert_eq!(call(&node, "PUT /v1/kv/a", &[&admin, "Idempotency-Key-Age: 1"], "").0, 400);
 }
 
 #[test]

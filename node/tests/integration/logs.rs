@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use hearth_testing::http::raw;
 
-use crate::test_node::{TIMEOUT, TestNode, assert_response, assert_status};
+use crate::test_node::{
+    TIMEOUT, TOKENS_FLAG, TestNode, assert_response, assert_status, bearer, token,
+};
 
 /// Flag that logs one line per request.
 const LOG_ALL_REQUESTS_FLAG: &str = "--log-level=info,hearth_node::http=debug";
@@ -83,12 +85,12 @@ fn stalled_reader_is_disconnected_and_releases_its_permit() {
 #[test]
 fn serves_logs_and_diagnostics_before_bootstrap() {
     // The other bootstrap node never starts.
-    let flags = ["--initial-cluster=n1={peer},n2=127.0.0.1:1"];
-    let node = TestNode::start_until_ok(&flags, "/livez");
-    let response = node.get("/v1/logs?limit=1");
+    let flags = ["--initial-cluster=n1={peer},n2=127.0.0.1:1", TOKENS_FLAG];
+    let (node, admin) = (TestNode::start_until_ok(&flags, "/livez"), bearer(&token('3')));
+    let response = node.request("GET /v1/logs?limit=1", &[&admin], "");
     let (_, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(body.contains("\"node\":\"n1\""), "{response}");
-    let response = node.get("/v1/diagnose");
+    let response = node.request("GET /v1/diagnose", &[&admin], "");
     let diagnosis = raw::parse_json_body(&response).unwrap();
     let files = &diagnosis["files"];
     assert!(

@@ -231,6 +231,14 @@ pub fn token(digit: char) -> String {
     format!("hearth_{}_{}", digits(16), digits(64))
 }
 
+pub fn bearer(token: &str) -> String {
+    format!("authorization: Bearer {token}")
+}
+
+/// Accepts the token of the digit 3 as an administrator.
+pub const TOKENS_FLAG: &str =
+    concat!("--security-tokens=", env!("CARGO_MANIFEST_DIR"), "/tests/tokens.toml");
+
 /// Returns the `security.tokens` file entry for the token of `digit`, followed by `extra_lines`.
 pub fn token_entry(digit: char, name: &str, role: &str, extra_lines: &str) -> String {
     let (id, secret) = (digit.to_string().repeat(16), digit.to_string().repeat(64));

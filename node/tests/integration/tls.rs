@@ -139,7 +139,7 @@ fn certificates_authenticate_both_sides() {
         (identity("read"), "/cpu", 200),
         (identity("read"), "/v1/logs", 403),
         (identity("admin"), "/v1/logs", 200),
-        (identity("root"), "/cpu", 401),
+        (identity("root"), "/cpu", 403),
     ] {
         let (response, _) = https_get(&node, &client_config(&[&ca], identity), path).unwrap();
         assert_status(&response, expected);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codec::{self, CodecError};
 use crate::command::key::KeyRange;
@@ -15,7 +16,7 @@ pub const ROOT_ROLE: &str = "root";
 pub const ACCOUNT_NAME_BYTES_MAX: usize = 200;
 /// Maximum encoded size of all users and roles: about 10,000 users.
 pub(crate) const ACCOUNTS_BYTES_MAX: usize = 1 << 20;
-/// The start of a [`Principal::token_id`](crate::Principal::token_id) that refers to a user.
+/// The start of an [`Accounts::credential_id`].
 pub(crate) const USER_MARKER: char = '@';
 
 /// All users and roles of a cluster.
@@ -39,8 +40,15 @@ pub struct User {
     /// The names of its roles.
     pub roles: BTreeSet<String>,
     /// The [`Accounts::revision`] at which the user was created, or last lost a password or a
-    /// permission. Requests that were authorized earlier are refused.
+    /// permission. Before feature level 9, writes that were authorized earlier are refused.
     pub generation: u64,
+}
+
+impl User {
+    /// Returns a number that changes whenever the password does.
+    pub fn password_id(&self) -> Option<u64> {
+        self.password_hash.as_ref().map(|hash| xxh3_64(hash.as_bytes()))
+    }
 }
 
 /// Access to a range of keys.
@@ -80,22 +88,23 @@ impl Accounts {
         codec::decode_v2("accounts", data)
     }
 
-    /// Returns the permissions of `user`, or `None` if it has [`ROOT_ROLE`].
-    pub fn permissions(&self, user: &User) -> Option<Vec<Permission>> {
+    /// Returns the permissions that the roles of `user` list.
+    pub fn permissions<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a Permission> {
         let permissions = user.roles.iter().filter_map(|role| self.roles.get(role)).flatten();
-        (!user.roles.contains(ROOT_ROLE)).then(|| permissions.cloned().collect())
+        // etcd 3.4 stores a permission with an empty start key, and matches no key with it.
+        permissions.filter(|permission| !permission.range.start.is_empty())
     }
 
-    /// Returns the [`Principal::token_id`](crate::Principal::token_id) of user `name`. Generation 0
-    /// stands for a certificate that has full access because the accounts are disabled.
-    pub fn credential_id(name: &str, generation: u64) -> String {
+    /// Returns the `token_id` of user `name` before feature level 9. Generation 0 stands for open
+    /// access.
+    pub(crate) fn credential_id(name: &str, generation: u64) -> String {
         // A longer name belongs to no user, even after it is shortened.
         let name = &name[..name.ceil_char_boundary(ACCOUNT_NAME_BYTES_MAX + 1)];
         format!("{USER_MARKER}{generation}:{name}")
     }
 
     /// Returns whether a result of [`Accounts::credential_id`] still has all of its access.
-    pub fn accepts(&self, id: &str) -> bool {
+    pub(crate) fn accepts(&self, id: &str) -> bool {
         let parts = id.strip_prefix(USER_MARKER).and_then(|id| id.split_once(':'));
         let Some((generation, name)) = parts else { return false };
         match (generation.parse(), self.users.get(name)) {

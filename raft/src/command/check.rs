@@ -12,7 +12,7 @@ use crate::command::Command;
 use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts, USER_MARKER};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::key::Key;
-use crate::command::level::{LEVEL_8, LEVEL_OLDEST};
+use crate::command::level::{LEVEL_8, LEVEL_9, LEVEL_OLDEST};
 use crate::command::op::{
     AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX, IDEMPOTENCY_KEY_BYTES_MAX,
     IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey, KEY_BYTES_MAX,
@@ -21,6 +21,7 @@ use crate::command::op::{
     SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp,
     VALUE_BYTES_MAX, is_valid_session_id,
 };
+use crate::command::principal::Submitter;
 use crate::command::query::{KeyValue, Operand, RangeQuery};
 use crate::command::wire::OpV1;
 
@@ -93,9 +94,12 @@ impl Command {
         idempotency.iter().try_for_each(Idempotency::check)?;
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         let (level, op) = (op.required_level(), op.into_op(self.bytes()));
-        let credential = context.principal.as_ref().and_then(|it| it.token_id.as_ref());
-        let is_user = credential.is_some_and(|id| id.starts_with(USER_MARKER));
-        if !is_user
+        let level = level.max(match &context.submitter {
+            Submitter::Principal(_) => LEVEL_9,
+            Submitter::Checked { token_id: Some(id), .. } if id.starts_with(USER_MARKER) => LEVEL_8,
+            Submitter::Checked { .. } | Submitter::Unnamed => LEVEL_OLDEST,
+        });
+        if level == LEVEL_OLDEST
             && context.read_bytes_max <= TXN_READ_BYTES_MAX
             && op.check(&OLDEST_LIMITS).is_ok()
         {
@@ -108,12 +112,11 @@ impl Command {
 
 impl WriteContext {
     fn check(&self) -> CheckResult {
-        if let Some(principal) = &self.principal {
-            check_text("principal", &principal.name, OLDEST_LIMITS.key_bytes)?;
-            principal
-                .token_id
-                .iter()
-                .try_for_each(|id| check_text("token_id", id, NAME_BYTES_MAX))?;
+        if let Some(name) = self.submitter.name() {
+            check_text("principal", name, OLDEST_LIMITS.key_bytes)?;
+        }
+        if let Submitter::Checked { token_id: Some(id), .. } = &self.submitter {
+            check_text("token_id", id, NAME_BYTES_MAX)?;
         }
         check_max("read_bytes_max", self.read_bytes_max, LARGE_TXN_READ_BYTES_MAX)?;
         check_max("fences", self.fences.len(), FENCES_MAX)?;
@@ -167,6 +170,7 @@ impl OpV1<'_> {
             | Self::RevokeToken { .. }
             | Self::Compact { .. } => LEVEL_OLDEST,
             Self::CompactWithDeletions { .. } | Self::SetAccounts(_) => LEVEL_8,
+            Self::CreateLogin { .. } => LEVEL_9,
         }
     }
 }
@@ -235,6 +239,7 @@ impl Op {
                     |error: CodecError| InvalidCommand::new("accounts", error.to_string());
                 Accounts::decode(data).map(drop).map_err(invalid)
             }
+            Self::CreateLogin { data, .. } => check_max("data", data.len(), NAME_BYTES_MAX),
             Self::RevokeToken { name_or_id } => check_text("token", name_or_id, NAME_BYTES_MAX),
         }
     }

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::op::TXN_READ_BYTES_MAX;
+use crate::command::principal::Submitter;
 
 /// Maximum number of fences on one write.
 pub const FENCES_MAX: usize = 8;
@@ -12,8 +13,8 @@ pub const FENCES_MAX: usize = 8;
 /// without a principal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteContext {
-    /// The authenticated client. `None` for internal writes, and when authentication is disabled.
-    pub principal: Option<Principal>,
+    /// The principal. See [`Store::submitter`](crate::Store::submitter).
+    pub submitter: Submitter,
     /// The locks that must be held, at most [`FENCES_MAX`].
     pub fences: Vec<Fence>,
     /// Maximum total size of the values that a transaction reads, up to
@@ -27,31 +28,11 @@ pub struct WriteContext {
 impl Default for WriteContext {
     fn default() -> Self {
         Self {
-            principal: None,
+            submitter: Submitter::Unnamed,
             fences: Vec::new(),
             read_bytes_max: TXN_READ_BYTES_MAX,
             bulk: false,
         }
-    }
-}
-
-/// An authenticated client.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Principal {
-    /// The principal's name, which identifies the owner of sessions, idempotency keys and budget
-    /// shares.
-    pub name: String,
-    /// The ID of its replicated token or [user](crate::Accounts::credential_id). `None` for
-    /// credentials that a node verifies from its own configuration: certificates and token files.
-    pub token_id: Option<String>,
-    /// Whether the principal may use only its own sessions.
-    pub restricted: bool,
-}
-
-impl Principal {
-    /// Returns whether the principal may use a session that `owner` opened.
-    pub fn may_use_session_of(&self, owner: &str) -> bool {
-        !self.restricted || self.name == owner
     }
 }
 

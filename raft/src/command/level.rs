@@ -11,8 +11,11 @@ pub(crate) const LEVEL_OLDEST: u16 = 7;
 /// log.
 pub(crate) const LEVEL_8: u16 = 8;
 
+/// Adds authorization by roles in the state machine, and stored login tokens.
+pub const LEVEL_9: u16 = 9;
+
 /// The newest level that this build supports.
-pub(crate) const LEVEL_LATEST: u16 = LEVEL_8;
+pub(crate) const LEVEL_LATEST: u16 = LEVEL_9;
 
 #[cfg(test)]
 mod tests {

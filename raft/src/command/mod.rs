@@ -26,6 +26,7 @@ pub(crate) mod key;
 pub(crate) mod level;
 pub(crate) mod nesting;
 pub(crate) mod op;
+pub(crate) mod principal;
 pub(crate) mod query;
 pub(crate) mod reply;
 mod txn_wire;
@@ -112,7 +113,7 @@ impl Command {
             fingerprint ^= xxh3_128(&codec::encode("fences", &context.fences)?);
         }
         let idempotency = Idempotency {
-            key: key.scoped_to(context.principal.as_ref().map(|principal| &*principal.name)),
+            key: key.scoped_to(context.submitter.name()),
             fingerprint,
             window_ms: u64::try_from(window.as_millis()).unwrap_or(u64::MAX),
         };

@@ -205,7 +205,7 @@ pub enum Op {
         name: String,
         /// The validity period. Without it, the token is valid until it is revoked.
         ttl_ms: Option<NonZeroU64>,
-        /// The permissions and the hash of the secret. The store does not interpret them.
+        /// A JSON object with the fields of a [`Grant`](crate::Grant) and the hash of the secret.
         data: Bytes,
     },
     /// Revokes an API token.
@@ -217,6 +217,16 @@ pub enum Op {
     /// Fails with [`Reply::PreconditionFailed`](crate::Reply::PreconditionFailed) unless their
     /// revision is the next one. Does not advance the store's revision.
     SetAccounts(Bytes),
+    /// Stores the login token of a user, unless it has one or its password has changed. Does not
+    /// advance the store's revision.
+    CreateLogin {
+        /// The name of the user.
+        user: String,
+        /// The [`User::password_id`](crate::User::password_id) that was verified.
+        password_id: u64,
+        /// Up to [`NAME_BYTES_MAX`] bytes, which the store does not interpret.
+        data: Bytes,
+    },
     /// Discards the history before a revision. Does not advance the revision.
     Compact {
         /// The oldest revision that stays readable.
@@ -339,6 +349,7 @@ impl Op {
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }
             | Self::SetAccounts(_)
+            | Self::CreateLogin { .. }
             | Self::Compact { .. } => Vec::new(),
         }
     }

@@ -95,8 +95,12 @@ pub enum Rejection {
     /// The principal's token has expired.
     #[error("the token has expired. Request a new one from an administrator")]
     TokenExpired,
-    /// The session with this ID belongs to another principal.
-    #[error("session: {0} was opened with a different token. Open your own session")]
+    /// The session with this ID has contents that the principal may not access, or is empty and
+    /// has another owner.
+    #[error(
+        "session: {0} belongs to another principal, or has keys or locks that yours may not \
+         access. Open your own session"
+    )]
     ForeignSession(u64),
     /// The write would exceed this data quota, in bytes.
     #[error(
@@ -123,6 +127,9 @@ pub enum Rejection {
     /// The client has lost access since its request was authorized.
     #[error("the client's password or permissions have changed. Authenticate again")]
     AccessChanged,
+    /// No role of the principal allows the operation.
+    #[error("no role of the client permits this operation. Ask an administrator for access")]
+    Forbidden,
 }
 
 /// Reason why a session or lock operation failed.

@@ -141,6 +141,12 @@ pub(super) enum OpV1<'a> {
         deletions: &'a [u8],
     },
     SetAccounts(#[serde(with = "serde_bytes")] &'a [u8]),
+    CreateLogin {
+        user: &'a str,
+        password_id: u64,
+        #[serde(with = "serde_bytes")]
+        data: &'a [u8],
+    },
 }
 
 impl<'a> From<&'a Op> for OpV1<'a> {
@@ -186,6 +192,9 @@ impl<'a> From<&'a Op> for OpV1<'a> {
             }
             Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
             Op::SetAccounts(data) => Self::SetAccounts(data),
+            Op::CreateLogin { user, password_id, data } => {
+                Self::CreateLogin { user, password_id: *password_id, data }
+            }
             &Op::Compact { revision, ref deletions } => match &deletions[..] {
                 [] => Self::Compact { revision },
                 deletions => Self::CompactWithDeletions { revision, deletions },
@@ -280,6 +289,11 @@ impl<'a> OpV1<'a> {
                 Op::RevokeToken { name_or_id: name_or_id.to_owned() }
             }
             Self::SetAccounts(data) => Op::SetAccounts(command.slice_ref(data)),
+            Self::CreateLogin { user, password_id, data } => Op::CreateLogin {
+                user: user.to_owned(),
+                password_id,
+                data: command.slice_ref(data),
+            },
             Self::Compact { revision } => Op::compact(revision),
             Self::CompactWithDeletions { revision, deletions } => {
                 Op::Compact { revision, deletions: command.slice_ref(deletions) }

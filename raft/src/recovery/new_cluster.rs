@@ -14,7 +14,7 @@ use crate::command::level::LEVEL_LATEST;
 use crate::command::reply::Reply;
 use crate::recovery::error::RecoveryError;
 use crate::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
-use crate::state::contents::State;
+use crate::state::contents::{LOGIN_PREFIX, State};
 use crate::state::history::History;
 use crate::state::locks::lock_name_of_key;
 use crate::storage::checkpoint;
@@ -203,8 +203,9 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
                 continue;
             }
             counts.dropped_tokens += 1;
-        } else if *key == ACCOUNTS_KEY {
-            // Without them, the new cluster would admit anonymous clients.
+        } else if *key == ACCOUNTS_KEY || key.starts_with(LOGIN_PREFIX.as_bytes()) {
+            // Without them, the new cluster would admit anonymous clients. A login lasts as long as
+            // its password.
             continue;
         } else if key.is_internal() {
             locks.extend(lock_name_of_key(key));

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
 
-use crate::command::accounts::Accounts;
-use crate::command::key::Key;
+use crate::command::key::{Key, KeyRange};
 use crate::command::level::LEVEL_8;
 use crate::state::ages::AgeList;
 use crate::state::dirty_set::DirtySet;
 use crate::state::history::History;
 use crate::state::idempotency_table::IdempotencyTable;
 use crate::state::key_index::KeyIndex;
+use crate::state::policy::Policy;
 use crate::state::record::{INLINE_VALUE_BYTES_MAX, inline_bytes_max};
 use crate::state::usage::SessionIndex;
 use crate::types::member_change::cluster_feature_level;
@@ -21,6 +21,8 @@ use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
 
 /// The internal key that holds the [deletion summary](crate::state::deletion_summary).
 pub(super) const SUMMARY_KEY: &str = "\u{0}hearth/deletions";
+/// The prefix of the internal keys that hold login tokens, by user.
+pub(crate) const LOGIN_PREFIX: &str = "\u{0}hearth/logins/";
 
 /// An immutable view of the state. Cheap to clone and safe to retain.
 pub type View = Arc<State>;
@@ -38,8 +40,8 @@ pub struct State {
     pub(crate) expiries: OrdSet<(NonZeroU64, Key)>,
     /// Sessions by owner and age, and their key counts. Derived from `keys`.
     pub(crate) sessions: SessionIndex,
-    /// The users and roles. Derived from `keys`.
-    pub accounts: Arc<Accounts>,
+    /// The users, roles and API tokens. Derived from `keys`.
+    pub policy: Arc<Policy>,
     /// Responses cached under idempotency keys.
     pub(crate) cached_responses: IdempotencyTable,
     /// Total size in bytes of keys, values, content types and age lists. Limited by
@@ -105,7 +107,9 @@ impl State {
     /// Returns the number of keys, sessions, lock entries and tokens.
     pub(crate) fn key_count(&self) -> u64 {
         let has_summary = self.get(SUMMARY_KEY).is_some();
-        self.keys.len() as u64 - u64::from(has_summary) - u64::from(self.accounts.revision > 0)
+        let has_accounts = self.policy.accounts.revision > 0;
+        let logins = self.keys.count_created(&KeyRange::prefix(LOGIN_PREFIX), u64::MAX);
+        (self.keys.len() - logins) as u64 - u64::from(has_summary) - u64::from(has_accounts)
     }
 
     /// Returns the log index of the last applied entry, or 0 if there is none.

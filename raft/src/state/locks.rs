@@ -31,9 +31,8 @@ pub struct LockRequest<'a> {
     pub permits: u32,
     /// The value that the session publishes with the lock.
     pub value: &'a [u8],
-    /// The ID of the API token that authenticated the request, or empty if no replicated token was
-    /// used.
-    pub(crate) token_id: &'a str,
+    /// The label of the principal, or empty if the replicas cannot check its credential.
+    pub(crate) waiter: &'a str,
 }
 
 /// An entry in the queue of a lock.
@@ -52,16 +51,16 @@ pub struct LockEntry<'a> {
 impl LockRequest<'_> {
     fn encode(&self, granted: bool) -> Vec<u8> {
         let number = u64::from(self.permits) | if granted { GRANTED_FLAG } else { 0 };
-        Row { number, label: self.token_id, data: self.value }.encode()
+        Row { number, label: self.waiter, data: self.value }.encode()
     }
 }
 
 impl<'a> LockEntry<'a> {
     fn decode(record: &'a Record) -> Self {
-        let Row { number, label: token_id, data: value } = Row::decode(record);
+        let Row { number, label: waiter, data: value } = Row::decode(record);
         let permits = u32::try_from(number & !GRANTED_FLAG).unwrap_or(1);
         let request =
-            LockRequest { session: record.session().unwrap_or_default(), permits, value, token_id };
+            LockRequest { session: record.session().unwrap_or_default(), permits, value, waiter };
         Self {
             token: record.created_revision,
             granted: number & GRANTED_FLAG != 0,
@@ -126,13 +125,13 @@ impl State {
 
     /// Returns the names of the locks that a session holds or waits for, in byte order.
     pub fn locks_of_session(&self, session: u64) -> impl Iterator<Item = &str> {
-        self.attached_keys_from(session, LOCK_PREFIX).map_while(|key| lock_name_of_key(key))
+        self.attached_keys_from(session, LOCK_PREFIX.into()).map_while(|key| lock_name_of_key(key))
     }
 
     pub(super) fn lock_entry_of(&self, lock: &str, session: u64) -> Option<LockEntry<'_>> {
         let prefix = lock_prefix(lock);
         let key = self
-            .attached_keys_from(session, &prefix)
+            .attached_keys_from(session, Key::from(&prefix))
             .next()
             .filter(|key| key.starts_with(prefix.as_bytes()))?;
         self.keys.get(key).map(LockEntry::decode)
@@ -233,7 +232,7 @@ impl State {
         }
     }
 
-    /// Grants a free permit to the first waiter whose API token is still valid, and removes the
+    /// Grants a free permit to the first waiter that is still authorized, and removes the
     /// waiters ahead of it.
     fn grant_next(&mut self, changes: &mut Changes, lock: &str) {
         let (mut unauthorized, mut next) = (Vec::new(), None);
@@ -241,9 +240,7 @@ impl State {
             self.lock_entries(lock).skip_while(|entry| entry.granted)
         {
             let key = lock_entry_key(lock, token);
-            if request.token_id.is_empty()
-                || self.check_token(request.token_id, self.clock_ms).is_ok()
-            {
+            if self.may_hold_lock(request.waiter, lock) {
                 next = Some((key, request.encode(true), request.session));
                 break;
             }

@@ -35,6 +35,7 @@ pub(crate) mod key_index;
 pub(crate) mod locks;
 pub(crate) mod memory;
 pub(crate) mod memory_growth;
+pub(crate) mod policy;
 pub(crate) mod prefetch;
 pub(crate) mod query;
 pub(crate) mod record;

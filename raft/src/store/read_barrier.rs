@@ -19,7 +19,7 @@ pub(super) const FRESHNESS_REFRESH_AGE: Duration = Duration::from_millis(250);
 /// Serves linearizable reads and records when they last confirmed this node's freshness.
 pub(crate) struct ReadBarrier {
     pub(super) read_index: Coalescer<Result<u64, ()>>,
-    state: StateHandle,
+    pub(super) state: StateHandle,
     pub(super) freshness: Freshness,
     is_refreshing: AtomicBool,
 }
@@ -55,6 +55,7 @@ impl ReadBarrier {
         let index = self.read_index.request().await?.ok()?;
         let view = self.state.view_at(index).await;
         self.freshness.record_read_index(requested_at);
+        self.state.confirm(&view);
         Some(view)
     }
 

@@ -80,6 +80,11 @@ impl Watches {
 }
 
 impl Watcher {
+    /// Returns the keys that are watched.
+    pub fn range(&self) -> &KeyRange {
+        &self.range
+    }
+
     /// Makes the watcher wait through an outage, instead of ending with [`WatchOutcome::Stale`].
     pub fn outlive_outages(&mut self) {
         self.ends_if_stale = false;

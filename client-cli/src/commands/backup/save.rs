@@ -28,7 +28,8 @@ const WRITEBACK_BYTES: usize = 4 << 20;
 #[command(
     after_help = "S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and \
         AWS_ENDPOINT_URL.\n\
-        With --consistency local, the node backs up its local state, even if there is no leader.\n\
+        With --consistency local, the node backs up its local state, even if there is no leader. \
+        After a restart without a leader, that needs a credential from security.tokens.\n\
         With -o json: the same output as `hearth backup inspect`."
 )]
 pub struct Save {

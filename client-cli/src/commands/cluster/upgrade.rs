@@ -4,6 +4,7 @@ use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Member};
 use hearth_client::error::{Code, Error, Outcome};
 use hearth_client::membership::{ChangeMode, MembershipChange};
+use hearth_client::tokens::TokenSource;
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_and_report};
@@ -52,6 +53,15 @@ struct MemberLevel<'a> {
 impl Upgrade {
     /// Prints the upgrade status, or commits the upgrade.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let cluster = client.cluster().await?;
+        if cluster.level < 9 && cluster.members.iter().all(|it| it.level_max >= Some(9)) {
+            let has_unbound = review_credentials(client, output).await?;
+            if has_unbound && self.commit {
+                let message = "the upgrade would lock out certificates that are in use. Bind or \
+                    revoke them in security.tokens first";
+                return Err(Failure::Failed(message.to_owned()));
+            }
+        }
         if self.commit {
             let confirm_args = ConfirmArgs {
                 dry_run: false,
@@ -72,7 +82,6 @@ impl Upgrade {
                 result => result,
             };
         }
-        let cluster = client.cluster().await?;
         let reason = match client
             .change_membership(
                 &MembershipChange::Upgrade,
@@ -99,6 +108,34 @@ impl Upgrade {
             Format::Table => print_status(&cluster, reason.as_deref(), output),
         }
     }
+}
+
+/// Lists the credentials that feature level 9 ends, or that 0.3.0 may have issued too freely.
+/// Returns whether a certificate would lose its role.
+async fn review_credentials(client: &Client, output: &mut Output<'_>) -> Result<bool, Failure> {
+    output.note(
+        "feature level 9 ignores roles in a certificate's OU. Only the certificates that were used \
+         since the nodes started are listed here",
+    );
+    output.note(
+        "feature level 9 ends all login tokens. Restart the etcd clients that do not log in again",
+    );
+    let tokens = client.tokens().await?.items;
+    for token in &tokens {
+        let (name, role) = (&token.name, token.role.map(|it| it.to_string()).unwrap_or_default());
+        match token.source {
+            TokenSource::Cluster if !token.expired => output.note(&format!(
+                "API token {name} has the role {role}. If you did not create it, run `hearth token \
+                 revoke {name}`"
+            )),
+            TokenSource::CertificateUnit => output.note(&format!(
+                "certificate {name} will lose the role {role}. Add a [[certificate]] entry to \
+                 security.tokens on every node first"
+            )),
+            _ => {}
+        }
+    }
+    Ok(tokens.iter().any(|token| token.source == TokenSource::CertificateUnit))
 }
 
 fn member_level(member: &Member) -> MemberLevel<'_> {

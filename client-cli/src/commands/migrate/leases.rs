@@ -9,9 +9,10 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use hearth_etcd::path;
 use hearth_etcd::proto::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseLeasesRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 use hearth_etcd::{Client, Status};
 
@@ -176,7 +177,13 @@ impl<'a> Leases<'a> {
         let renewed = Cell::new(None);
         let request = async |client: &Client| {
             let sent = Instant::now();
-            match client.lease_grant(LeaseGrantRequest { id, ttl: ttl_s }).await {
+            match client
+                .unary::<_, LeaseGrantResponse>(
+                    path::IMPORT_LEASE,
+                    LeaseGrantRequest { id, ttl: ttl_s },
+                )
+                .await
+            {
                 Ok(_) => renewed.set(Some(sent)),
                 // An earlier attempt took effect.
                 Err(status) if status.message().ends_with("lease already exists") => {}

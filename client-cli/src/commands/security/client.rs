@@ -86,6 +86,14 @@ impl Client {
         let subject = Subject::Client { name: &name };
         let issued = authority.issue(subject, Validity::from_now(self.valid_for))?;
         issued.write(&dir, &name)?;
+        if let Some(old) =
+            tables.iter().find_map(|it| it.role(&name).filter(|old| *old != self.role))
+        {
+            output.note(&format!(
+                "earlier certificates named {name} change from the role {old} to {}",
+                self.role
+            ));
+        }
         for (file, mut table) in files.iter().zip(tables) {
             if table.role(&name) != Some(self.role) {
                 table.bind(&name, self.role);

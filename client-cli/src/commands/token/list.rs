@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use hearth_client::client::Client;
-use hearth_client::tokens::TokenSource;
 use serde::Serialize;
 
 use super::info::TokenOutput;
@@ -47,12 +46,12 @@ impl List {
 fn row(token: TokenOutput) -> [String; 6] {
     [
         token.name,
-        if token.id.is_empty() { "-".to_owned() } else { token.id },
+        if token.id.is_empty() { "-".to_owned() } else { token.id.clone() },
         token.role,
         if token.prefixes.is_empty() { "all".to_owned() } else { token.prefixes.join(", ") },
         match token.expires_in_ms.map(Duration::from_millis) {
             _ if token.expired => "expired".to_owned(),
-            None if token.source == TokenSource::Certificate => "-".to_owned(),
+            None if token.id.is_empty() => "-".to_owned(),
             None => "never".to_owned(),
             time => format_ttl(time),
         },

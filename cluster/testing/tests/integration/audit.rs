@@ -20,14 +20,11 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
 
     let expected = [
         "admin POST /v1/tokens: token app, role write: success",
-        "app DELETE /v1/kv: /v1/kv?prefix=a/: success",
+        "app DELETE /v1/kv: prefix a/: success",
         "app GET /v1/backup: : denied",
-        "admin GET /v1/backup: /v1/backup: success",
-        &format!(
-            "admin DELETE /v1/tokens/{{token}}: /v1/tokens/{}REDACTED: failure",
-            &secret[..24]
-        ),
-        "admin DELETE /v1/tokens/{token}: /v1/tokens/app: success",
+        "admin GET /v1/backup: cluster: success",
+        "admin DELETE /v1/tokens/{token}: cluster: failure",
+        "admin DELETE /v1/tokens/{token}: token app: success",
         "(anonymous) PUT /v1/kv/{*key}: : denied",
     ];
     let log = wait_for("the audit lines", async || {

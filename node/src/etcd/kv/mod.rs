@@ -18,8 +18,8 @@ use hearth_etcd::proto::{
     ResponseOp, SortTarget, TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,
 };
 use hearth_raft::{
-    ENTRY_OVERHEAD_BYTES, KeyRange, Op, Reply, SessionError, Store, Txn, TxnError, TxnReply,
-    TxnResult,
+    Action, ENTRY_OVERHEAD_BYTES, KeyRange, Op, Rejection, Reply, SessionError, Store, Txn,
+    TxnError, TxnReply, TxnResult,
 };
 
 use crate::etcd::call::Call;
@@ -29,7 +29,6 @@ use crate::etcd::kv::read::{RESPONSE_MEMORY_FACTOR, UnreadPairs};
 use crate::etcd::kv::request::TxnSummary;
 use crate::request::pacer::Cost;
 use crate::request::problem::Problem;
-use crate::security::grant::Role;
 
 /// Maximum number of keys that are counted to estimate the cost of a range in a transaction.
 const COST_PROBE_KEYS_MAX: usize = 4096;
@@ -40,7 +39,7 @@ pub(super) async fn range(
     request: RangeRequest,
 ) -> Result<(RangeResponse, Option<UnreadPairs>), Error> {
     let query = request::range_query(&request)?;
-    call.authorize(Role::Read, &query.range)?;
+    call.set_scope(Action::Read, query.range.clone()).await?;
     read::range(call, &request, &query).await
 }
 
@@ -50,7 +49,7 @@ pub(super) async fn range_stream(
     request: RangeRequest,
 ) -> Result<BoxStream<'static, Result<RangeStreamResponse, Error>>, Error> {
     let query = request::range_query(&request)?;
-    call.authorize(Role::Read, &query.range)?;
+    call.set_scope(Action::Read, query.range.clone()).await?;
     if query.reverse || !query.is_plain() || request.sort_target != SortTarget::Key as i32 {
         let message =
             "RangeStream supports neither custom sort orders nor revision filters. Use Range";
@@ -69,7 +68,7 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
     }
     call.check_write_size(&request)?;
     let key = request::put_key(&request)?;
-    call.authorize(Role::Write, &KeyRange::single(&key))?;
+    call.authorization.require(&call.app, Action::Write, "key", &KeyRange::single(&key)).await?;
     let op = Op::put(key, request.value);
     Ok(PutResponse { header: call.header(call.write(&op).await?.revision), prev_kv: None })
 }
@@ -105,13 +104,10 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     if !txn.is_read_only() {
         call.check_write_size(&request)?;
     }
-    for (role, range) in &summary.accesses {
-        call.authorize(*role, range)?;
-    }
-    summary.returned.iter().try_for_each(|(range, _)| call.authorize(Role::Read, range))?;
-    if call.is_ordinary_user() {
-        // Another user could no longer revoke its lease if it had a foreign key.
-        call.authorize_attached_keys(&summary.leases).await?;
+    if authorize_txn(call, call.store().await?, &txn).is_err() {
+        // The permission may just have been granted through another node.
+        Box::pin(call.check_with_leader()).await?;
+        authorize_txn(call, call.store().await?, &txn)?;
     }
     if let Some((key, range_end)) = summary.range_deletes.first() {
         let more = summary.range_deletes.len() - 1;
@@ -144,9 +140,14 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     }
 }
 
+fn authorize_txn(call: &Call, store: &Store, txn: &Txn) -> Result<(), Problem> {
+    let is_allowed = store.policy().allows_txn(&*call.check()?, txn);
+    if is_allowed { Ok(()) } else { Err(Rejection::Forbidden.into()) }
+}
+
 /// Estimates the cost of a transaction from its operations and the local state.
 async fn txn_cost(call: &Call, summary: &TxnSummary) -> Result<Cost, Error> {
-    let mut cost = summary.accesses.len() / 2;
+    let mut cost = summary.accesses / 2;
     if !summary.scans.is_empty() {
         let view = call.store().await?.unchecked_view();
         let keys = summary.scans.iter().flat_map(|range| view.range(range));
@@ -176,6 +177,7 @@ async fn execute(call: &Call, txn: Txn, summary: &TxnSummary) -> Result<(TxnRepl
     }
     let (reply, revision) = if txn.is_read_only() {
         let view = call.read_view(summary.is_serializable(), None).await?;
+        authorize_txn(call, store, &txn)?;
         let revision = view.revision();
         (store.read_txn(view, txn, bytes_max).await?, revision)
     } else {

@@ -197,7 +197,7 @@ pub(super) async fn range_stream(
             if rest.limit == 0 {
                 return Ok::<_, Error>(None);
             }
-            call.revalidate()?;
+            call.check()?;
             let page = RangeQuery { limit: rest.limit.min(PAGE_KEYS_MAX), ..rest.clone() };
             let (head, pairs, _) = select(&call, &request, &page).await?;
             let Some((last_key, _)) = pairs.records.as_slice().last() else { return Ok(None) };

@@ -16,7 +16,6 @@ use hearth_raft::{
 
 use crate::etcd::convert::{UNBOUNDED_END, key_range, writable_key};
 use crate::etcd::error::{Error, EtcdError};
-use crate::security::grant::Role;
 
 const OPERATORS: &str = "EQUAL, GREATER, LESS or NOT_EQUAL";
 const TARGETS: &str = "VERSION, CREATE, MOD, VALUE or LEASE";
@@ -24,16 +23,14 @@ const TARGETS: &str = "VERSION, CREATE, MOD, VALUE or LEASE";
 /// The properties of a transaction that decide whether and how it runs.
 #[derive(Debug, Default)]
 pub(super) struct TxnSummary {
-    /// The keys that any branch accesses, with the role that each access requires.
-    pub(super) accesses: Vec<(Role, KeyRange)>,
+    /// The number of ranges that the conditions and all branches access.
+    pub(super) accesses: usize,
     /// The ranges among them that can contain several keys.
     pub(super) scans: Vec<KeyRange>,
     /// The `key` and `range_end` of each delete that can remove several keys.
     pub(super) range_deletes: Vec<(Bytes, Bytes)>,
     /// The ranges whose pairs may be returned, each with the maximum number of pairs.
     pub(super) returned: Vec<(KeyRange, usize)>,
-    /// The leases that keys are attached to.
-    pub(super) leases: Vec<u64>,
     pub(super) has_past_read: bool,
     has_serializable_read: bool,
     has_linearizable_read: bool,
@@ -125,12 +122,12 @@ impl TxnSummary {
         Ok(Txn { conditions, then: branch(&request.success)?, or_else: branch(&request.failure)? })
     }
 
-    fn add_access(&mut self, role: Role, key: &[u8], range_end: &[u8]) -> Result<KeyRange, Error> {
+    fn add_access(&mut self, key: &[u8], range_end: &[u8]) -> Result<KeyRange, Error> {
         if key.is_empty() {
             return Err(EtcdError::EmptyKey.into());
         }
         let range = key_range(key, range_end);
-        self.accesses.push((role, range.clone()));
+        self.accesses += 1;
         if !range_end.is_empty() {
             self.scans.push(range.clone());
         }
@@ -138,8 +135,7 @@ impl TxnSummary {
     }
 
     fn add_condition(&mut self, compare: &Compare) -> Result<Condition, Error> {
-        let KeyRange { start, end } =
-            self.add_access(Role::Read, &compare.key, &compare.range_end)?;
+        let KeyRange { start, end } = self.add_access(&compare.key, &compare.range_end)?;
         let unknown = |field: &str, value: i32, known: &str| {
             let message = format!("compare.{field}: {value} is unknown. Use {known}");
             Error::new(Code::InvalidArgument, message)
@@ -180,7 +176,7 @@ impl TxnSummary {
         // etcd reports an empty operation with this error.
         Ok(match op.request.as_ref().ok_or(EtcdError::KeyNotFound)? {
             TxnRequestOp::Range(range) => {
-                self.add_access(Role::Read, &range.key, &range.range_end)?;
+                self.add_access(&range.key, &range.range_end)?;
                 self.has_serializable_read |= range.serializable;
                 self.has_linearizable_read |= !range.serializable;
                 let query = range_query(range)?;
@@ -190,11 +186,8 @@ impl TxnSummary {
             }
             TxnRequestOp::Put(put) => {
                 let key = put_key(put)?;
-                let range = self.add_access(Role::Write, &key, &[])?;
+                let range = self.add_access(&key, &[])?;
                 self.returned.extend(put.prev_kv.then_some((range, 1)));
-                if put.lease != 0 && !self.leases.contains(&put.lease.cast_unsigned()) {
-                    self.leases.push(put.lease.cast_unsigned());
-                }
                 TxnOp::Set {
                     key,
                     value: (!put.ignore_value).then(|| put.value.clone()),
@@ -212,7 +205,7 @@ impl TxnSummary {
                     let bounds = (delete.key.clone(), delete.range_end.clone());
                     self.range_deletes.push(bounds);
                 }
-                let range = self.add_access(Role::Write, &delete.key, &delete.range_end)?;
+                let range = self.add_access(&delete.key, &delete.range_end)?;
                 self.returned.extend(delete.prev_kv.then(|| (range.clone(), usize::MAX)));
                 TxnOp::DeleteRange { range, return_previous: delete.prev_kv }
             }

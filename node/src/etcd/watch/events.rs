@@ -32,7 +32,7 @@ const METADATA_BYTES: usize = 128;
 ///
 /// Invariant: after a fragment other than the last, `events` is not empty.
 pub(super) struct Watch {
-    watcher: Watcher,
+    pub(super) watcher: Watcher,
     pub(super) signal: Arc<Signal>,
     /// The events that have been read but not yet sent.
     events: VecDeque<Event>,

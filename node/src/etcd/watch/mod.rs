@@ -27,7 +27,7 @@ use std::task::Poll;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use hearth_etcd::proto::{WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse};
-use hearth_raft::{KeyRange, WatchError, WatchOutcome};
+use hearth_raft::{Action, KeyRange, WatchError, WatchOutcome};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tonic::Code;
 
@@ -38,7 +38,6 @@ use crate::etcd::leader::LeaderContact;
 use crate::etcd::watch::events::{Delivery, Watch};
 use crate::etcd::watch::ready_queue::{Input, ReadyQueue, Signal};
 use crate::request::streams::StreamPermit;
-use crate::security::grant::Role;
 
 /// The watch ID of a response that is about no single watch.
 const NO_WATCH_ID: i64 = -1;
@@ -59,6 +58,10 @@ pub(super) async fn watch(
     let permit = call.app.streams.acquire(call.principal_name())?;
     let ready = ReadyQueue::new();
     let state = Box::new(WatchStream {
+        access_changes: (
+            call.authorization.changes(&call.app).boxed(),
+            ready.add(Input::AccessChanges),
+        ),
         call,
         requests: Some((requests, ready.add(Input::Requests))),
         timer: None,
@@ -87,6 +90,7 @@ struct WatchStream {
     requests: Option<(Requests, Arc<Signal>)>,
     /// `None` until a watch asks for progress notifications.
     timer: Option<(Interval, Arc<Signal>)>,
+    access_changes: (BoxStream<'static, ()>, Arc<Signal>),
     ready: ReadyQueue,
     watches: BTreeMap<i64, Watch>,
     /// One permit for each watch, and at least one.
@@ -150,6 +154,15 @@ impl WatchStream {
                 if let Some((timer, signal)) = &mut self.timer {
                     signal.reset();
                     self.is_notification_due |= signal.poll(|cx| timer.poll_tick(cx)).is_ready();
+                }
+            }
+            Input::AccessChanges => {
+                let (changes, signal) = &mut self.access_changes;
+                signal.reset();
+                if signal.poll(|cx| changes.poll_next_unpin(cx)).is_ready() {
+                    for id in Vec::from_iter(self.watches.keys().copied()) {
+                        self.cancel_if_denied(id)?;
+                    }
                 }
             }
             Input::Watch(id) => {
@@ -252,8 +265,8 @@ impl WatchStream {
         if request.start_revision < 0 {
             return Err(EtcdError::Compacted.message().to_owned());
         }
-        if let Err(denial) = self.call.authorize(Role::Read, &range) {
-            self.call.record.audit_outcome(&self.call.app, denial.completion());
+        if let Err(denial) = self.call.authorize(Action::Read, "key", &range) {
+            self.call.record.audit_outcome(&self.call.app, Error::from(denial).completion());
             return Err(PERMISSION_DENIED.to_owned());
         }
         if range.is_empty() && !request.range_end.is_empty() {
@@ -300,6 +313,20 @@ impl WatchStream {
         response.compact_revision = (compacted_revision + 1).cast_signed();
     }
 
+    /// Cancels a watch if the client may no longer read its keys, and returns whether it did.
+    fn cancel_if_denied(&mut self, id: i64) -> Result<bool, Error> {
+        let check = |watch: &Watch| self.call.authorize(Action::Read, "key", watch.watcher.range());
+        let Some(Err(denial)) = self.watches.get(&id).map(check) else { return Ok(false) };
+        // Invalid credentials end the whole stream.
+        self.call.check()?;
+        self.call.record.audit_outcome(&self.call.app, Error::from(denial).completion());
+        drop(self.call.take_reservation());
+        self.remove(id);
+        let response = self.respond(id, 0);
+        (response.canceled, response.cancel_reason) = (true, PERMISSION_DENIED.to_owned());
+        Ok(true)
+    }
+
     /// Queues the next message of a watch, if it has one.
     async fn send_events(&mut self, id: i64) -> Result<(), Error> {
         let Some(watch) = self.watches.get_mut(&id) else {
@@ -310,6 +337,7 @@ impl WatchStream {
         let delivery = watch.read(&self.call, revision_max).await;
         match delivery.map_err(resumable)? {
             Delivery::Idle | Delivery::Ended(WatchOutcome::Events) => {}
+            Delivery::Message(_) if self.cancel_if_denied(id)? => {}
             Delivery::Message(message) => {
                 self.sent_revision = self.sent_revision.max(message.revision);
                 self.fragmented_id = message.is_fragment.then_some(id);

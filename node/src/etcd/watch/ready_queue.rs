@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 pub(super) enum Input {
     Requests,
     ProgressTimer,
+    AccessChanges,
     Watch(i64),
 }
 

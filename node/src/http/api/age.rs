@@ -30,6 +30,7 @@ use crate::http::extract::preconditions::{
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path, preconditions};
 use crate::http::openapi::errors;
+use crate::http::permissions::authorize_update;
 use crate::request::caller::{Caller, Consistency};
 use crate::request::problem::{Code, Problem};
 use crate::server::parameters::{parse_digits, reject_query};
@@ -125,9 +126,9 @@ pub(crate) async fn append(
     let ReceivedBody { bytes, reservation } =
         receive(&caller, "body", &head.headers, body, JSON_BYTES_MAX).await?;
     let (name, age) = parse_append_body(&bytes)?;
-    caller.authorize_keys([("name", name.as_str())])?;
+    authorize_update(&caller, "name", &name).await?;
     let op = Op::AgeAppend { name: name.clone(), age };
-    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+    let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
     drop(reservation);
     Ok((headers, Json(AppendResponse { name, age, revision: written.revision })).into_response())
 }
@@ -221,7 +222,7 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
     reject_query(&head.uri)?;
     let only_if = preconditions::write_preconditions(&head.headers)?;
     let op = Op::AgeDelete { name: name.clone(), only_if };
-    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+    let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { .. } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::PreconditionFailed { current } => Err(precondition_failed(&name, current, headers)),

@@ -37,7 +37,7 @@ pub(crate) async fn compact(
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
-    let mut options = WriteOptions::new(&caller, &head)?;
+    let mut options = WriteOptions::new(&head)?;
     let CompactRequest { revision } = receive_json(&caller, &head, body).await?;
     if revision == 0 {
         return Err(invalid_body("revision: must be at least 1"));

@@ -248,7 +248,7 @@ pub(crate) async fn put(
         receive(&caller, "value", &head.headers, body, VALUE_BYTES_MAX).await?;
 
     let op = Op::Put { key: Key::from(&*key), value, content_type, expiry, only_if };
-    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+    let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
     drop(reservation);
     match written.reply {
         Reply::Written { created } => {
@@ -316,7 +316,7 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
     reject_query(&head.uri)?;
     let only_if = preconditions::write_preconditions(&head.headers)?;
     let op = Op::Delete { key: Key::from(&*key), only_if };
-    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+    let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { existed: true } => {
             Ok(build_response(StatusCode::NO_CONTENT, headers, Bytes::new()))

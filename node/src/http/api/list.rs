@@ -325,7 +325,7 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
         );
         Problem::new(Code::PrefixTooLarge, detail)
     };
-    let mut options = WriteOptions::new(&caller, &head)?;
+    let mut options = WriteOptions::new(&head)?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
     let keys = view.count_prefix(&prefix);

@@ -11,7 +11,7 @@ use hearth_api::encoding::Base64;
 use hearth_api::limits::SESSION_NAME_BYTES_MAX;
 use hearth_api::schema::TimeToLive;
 use hearth_api::sessions::{AttachedKey, OpenedSession, SessionInfo, SessionPage};
-use hearth_raft::{Key, KeyRange, Op, Rejection, Reply, SESSION_TTL_MS, State, Store};
+use hearth_raft::{Action, Key, KeyRange, Op, Principal, Reply, SESSION_TTL_MS, State};
 use utoipa::IntoParams;
 
 use crate::http::api::list::key_json_bytes;
@@ -24,7 +24,6 @@ use crate::http::response::{data_headers, json_string_bytes, take_page};
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
 use crate::request::problem::Problem;
-use crate::security::grant::Role;
 use crate::server::parameters::{Parameters, invalid_parameter, reject_query};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
@@ -110,33 +109,19 @@ fn session_size_bytes(session: &SessionInfo<'_>) -> usize {
     200 + texts.map(|text| json_string_bytes(text) + 64).sum::<usize>()
 }
 
-/// Returns a page of the sessions that `caller` may use, and its size in bytes.
+/// Returns a page of the sessions that `principal` may see, and its size in bytes.
 fn build_page<'a>(
     view: &'a State,
-    caller: &Caller,
+    principal: &Principal,
     after: u64,
     limit: usize,
 ) -> (SessionPage<'a>, usize) {
     let visible =
-        view.sessions_after(after).filter(|session| caller.may_use_session_of(session.owner));
+        view.sessions_after(after).filter(|it| view.may_use_session(principal, Action::Read, it));
     let mut sessions = visible.map(|session| session_info(view, &session));
     let (items, bytes) = take_page(&mut sessions, limit, session_size_bytes);
     let next = sessions.next().and_then(|_| items.last()).map(|last| last.id);
     (SessionPage { revision: view.revision(), items, next }, bytes)
-}
-
-/// Returns the session `id`. Fails with 404 if it does not exist, and with 403 if `caller` may not
-/// use it.
-fn find_session<'a>(
-    view: &'a State,
-    caller: &Caller,
-    id: u64,
-) -> Result<hearth_raft::Session<'a>, Problem> {
-    let session = view.session(id).ok_or_else(|| not_found(id))?;
-    if !caller.may_use_session_of(session.owner) {
-        return Err(Rejection::ForeignSession(id).into());
-    }
-    Ok(session)
 }
 
 /// Open a session
@@ -166,7 +151,7 @@ pub(crate) async fn open(caller: Caller, head: RequestHead) -> Result<Response, 
         )));
     }
     let op = Op::OpenSession { id: None, ttl_ms, metadata: name.into() };
-    let (written, mut headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+    let (written, mut headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
     let id = written.revision;
     if let Ok(path) = HeaderValue::try_from(format!("/v1/sessions/{id}")) {
         headers.insert(LOCATION, path);
@@ -176,8 +161,8 @@ pub(crate) async fn open(caller: Caller, head: RequestHead) -> Result<Response, 
 
 /// List sessions
 ///
-/// Lists sessions in ID order. A token that is restricted to key prefixes sees only its own
-/// sessions.
+/// Lists sessions in ID order. A principal sees its own sessions, and those whose keys and locks it
+/// may read.
 #[utoipa::path(
     get, path = "/v1/sessions", tag = "sessions", operation_id = "session_list",
     params(ListQuery),
@@ -191,7 +176,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let after = query.number("after", 0, u64::MAX)?.unwrap_or(0);
     let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;
     let store = caller.store().await?;
-    if caller.principal().is_some_and(|principal| principal.restricted) {
+    if !store.policy().allowed(&*caller.check()?, Action::Read, Some(&KeyRange::all())) {
         // The page may have to skip the sessions of all other principals.
         let cost = Cost(
             usize::try_from(store.unchecked_view().session_count() / SESSIONS_PER_COST)
@@ -200,10 +185,11 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         caller.pace(cost).await?;
     }
     let view = caller.linearizable_view().await?;
+    let principal = caller.check()?;
     let (view, reservation) =
-        caller.reserve_response(view, |view| build_page(view, &caller, after, limit).1).await?;
+        caller.reserve_response(view, |view| build_page(view, &principal, after, limit).1).await?;
     let response =
-        reservation.into_response(&build_page(&view, &caller, after, limit).0, Format::Json)?;
+        reservation.into_response(&build_page(&view, &principal, after, limit).0, Format::Json)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
@@ -221,19 +207,20 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let time_left = if has_details { store.session_time_left(id).await? } else { None };
     let view = caller.linearizable_view().await?;
     let size_bytes = |view: &State| {
-        let Ok(session) = find_session(view, &caller, id) else { return 0 };
+        let Ok(Some(session)) = caller.session(view, Action::Read, id) else { return 0 };
         let keys = listed_keys(view, id).take_while(|_| has_details);
         session_size_bytes(&session_info(view, &session))
             + keys.map(|key| ATTACHED_KEY_JSON_BYTES + key_json_bytes(key)).sum::<usize>()
     };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
-    let mut info = session_info(&view, &find_session(&view, &caller, id)?);
+    let session = caller.session(&view, Action::Read, id)?.ok_or_else(|| not_found(id))?;
+    let mut info = session_info(&view, &session);
     if has_details {
         let time_left = time_left.ok_or_else(|| not_found(id))?;
         info.expires_in_ms = Some(u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX));
         let mut keys = Vec::new();
         for key in listed_keys(&view, id) {
-            caller.authorize_range(Role::Read, "details", &KeyRange::single(key))?;
+            caller.authorize(Action::Read, "details", &KeyRange::single(key))?;
             keys.push(AttachedKey {
                 key: key.to_string_lossy(),
                 key_base64: key.as_binary().map(|key| Base64(key.into())),
@@ -259,20 +246,12 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
     reject_query(&uri)?;
     let id = path_session_id(&uri)?;
     let store = caller.store().await?;
-    // Renewals bypass the log, so they are authorized like a linearizable read. They also bypass
-    // the read budget, so that overload does not make sessions expire.
-    if caller
-        .principal()
-        .is_some_and(|principal| principal.restricted || principal.token_id.is_some())
-    {
-        let view = Store::linearizable_view(store).await?;
-        caller.revalidate()?;
-        find_session(&view, &caller, id)?;
-    }
     // An etcd client may have chosen the ID of an ended session for its lease. That lease must not
     // look like the session to its former holder.
-    let created_revision = (store.unchecked_view().session(id)).map(|it| it.created_revision);
-    if created_revision.is_some_and(|revision| id < revision) {
+    let created_revision = caller
+        .session(&*caller.renewal_view().await?, Action::Write, id)?
+        .map(|it| it.created_revision);
+    if created_revision.is_none_or(|revision| id < revision) {
         return Err(not_found(id));
     }
     match store.renew_session(id).await? {
@@ -295,11 +274,8 @@ pub(crate) async fn end(caller: Caller, head: RequestHead) -> Result<Response, P
     let store = caller.store().await?;
     let keys = store.unchecked_view().attached_key_count(id);
     caller.pace(Cost(keys)).await?;
-    if caller.is_ordinary_user() {
-        caller.authorize_attached_keys(&[id]).await?;
-    }
     let op = Op::end_session(id);
-    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+    let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::Deleted { existed: false } => Err(not_found(id).with_headers(headers)),

@@ -1,13 +1,17 @@
 //! `/v1/tokens`: API tokens, which are valid on all nodes.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU64;
+use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use hearth_api::tokens::{CreatedToken, NewToken, TokenInfo, TokenList, TokenSource};
-use hearth_raft::{KEY_BYTES_MAX, NAME_BYTES_MAX, Op, Rejection, Reply};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use hearth_api::tokens::{CreatedToken, NewToken, Role, TokenInfo, TokenList, TokenSource, redact};
+use hearth_raft::{Grant, KEY_BYTES_MAX, LEVEL_9, Op, Rejection, Reply};
 
 use crate::addresses;
 use crate::http::api::kv::validate_ttl;
@@ -20,16 +24,18 @@ use crate::http::response::AuditObject;
 use crate::request::app::App;
 use crate::request::caller::Caller;
 use crate::request::problem::{Code, Problem};
-use crate::security::grant::{Grant, Role};
 use crate::security::tokens::{Token, TokenRecord};
 use crate::server::parameters::{parse_duration, percent_decode, reject_query};
 
+/// Topic of the member RPC that returns the roles which it took from certificates, by name.
+pub(crate) const UNIT_ROLES_TOPIC: &str = "unit_roles";
+const UNIT_ROLES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Memory for one listed token, excluding its name and prefixes.
 const ITEM_BYTES: usize = 256;
 /// Maximum number of prefixes of one token.
 const PREFIXES_MAX: usize = 32;
 
-errors!(CreateErrors: InvalidParameter, InvalidBody, InvalidChange, NameTaken, TokensFull,
+errors!(CreateErrors: InvalidParameter, InvalidBody, Forbidden, NameTaken, TokensFull,
     BodyTooLarge, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
 errors!(ListErrors: InvalidParameter, Overloaded, NoLeader);
 errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigured, Overloaded,
@@ -52,13 +58,6 @@ pub(crate) async fn create(
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
-    if caller.identity.is_none() {
-        // Otherwise, anyone who can reach the node now could keep access after authentication is
-        // enabled.
-        let detail = "cannot create a token while authentication is disabled. Set \
-            security.tokens first, for example with hearth security init";
-        return Err(Problem::new(Code::InvalidChange, detail));
-    }
     let (grant, ttl_ms) = validate_token_request(receive_json(&caller, &head, body).await?)?;
     if configured_tokens(&caller.app).any(|known| known.name == grant.name) {
         return Err(Rejection::TokenNameTaken.into());
@@ -72,7 +71,7 @@ pub(crate) async fn create(
         ttl_ms,
         data: stored.into(),
     };
-    WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+    WriteOptions::new(&head)?.write(&caller, &op).await?;
     let object = Extension(AuditObject(format!("token {}, role {}", grant.name, grant.role)));
     let info =
         token_info(token.id.clone(), grant, ttl_ms.map(NonZeroU64::get), TokenSource::Cluster);
@@ -90,13 +89,16 @@ pub(crate) async fn create(
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let store = caller.store().await?;
+    let mut items: Vec<TokenInfo> = configured_tokens(&caller.app).collect();
+    if store.feature_level() < LEVEL_9 {
+        add_unit_roles(&caller.app, &mut items).await;
+    }
     let view = caller.linearizable_view().await?;
     let size_bytes = |view: &hearth_raft::State| {
         view.tokens().map(|token| ITEM_BYTES + 2 * token.data.len()).sum()
     };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
     let clock_ms = store.clock_ms(&view);
-    let mut items: Vec<TokenInfo> = configured_tokens(&caller.app).collect();
     for token in view.tokens() {
         let id = token.id.to_owned();
         let remaining_ms = token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(clock_ms));
@@ -125,15 +127,19 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     params(("token" = String, Path, description = "The token's name or ID", min_length = 1)),
     responses((status = 204, description = "The token was revoked"), RevokeErrors),
 )]
-pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<StatusCode, Problem> {
+pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
     let raw = head.uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
     let name_or_id = percent_decode("token", Code::InvalidName, raw)?;
-    if (1..=NAME_BYTES_MAX).contains(&name_or_id.len()) {
+    // The text may be a secret, which must reach neither the Raft log nor an error.
+    let is_match =
+        |token: hearth_raft::StoredToken<'_>| token.id == name_or_id || token.name == name_or_id;
+    if caller.linearizable_view().await?.tokens().any(is_match) {
         let op = Op::RevokeToken { name_or_id: name_or_id.to_string() };
-        let (written, _) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+        let (written, _) = WriteOptions::new(&head)?.write(&caller, &op).await?;
         if written.reply == (Reply::Deleted { existed: true }) {
-            return Ok(StatusCode::NO_CONTENT);
+            let object = Extension(AuditObject(format!("token {name_or_id}")));
+            return Ok((StatusCode::NO_CONTENT, object).into_response());
         }
     }
     if configured_tokens(&caller.app)
@@ -145,29 +151,50 @@ pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<StatusCo
         );
         return Err(Problem::new(Code::TokenConfigured, detail));
     }
-    Err(Problem::new(
-        Code::TokenNotFound,
-        format!("token: no token has the name or ID {name_or_id:?}"),
-    ))
+    let detail = "token: no API token has this name or ID. See `hearth token list`. To end a login, \
+        change the user's password";
+    Err(Problem::new(Code::TokenNotFound, detail))
 }
 
 fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
-    let all = app.access.configured_tokens();
-    let tokens = all.into_iter().map(|(id, grant, remaining)| {
-        let remaining_ms =
-            remaining.map(|remaining| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX));
-        token_info(id, grant, remaining_ms, TokenSource::Configuration)
+    let file = app.access.file.load();
+    let remaining_ms = |expires_at: SystemTime| {
+        let remaining = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+        u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX)
+    };
+    let tokens = file.tokens.iter().map(|(id, listed)| {
+        let (grant, expires_in_ms) =
+            (listed.record.grant.clone(), listed.expires_at.map(remaining_ms));
+        token_info(id.clone(), grant, expires_in_ms, TokenSource::Configuration)
     });
-    let certificates = app.access.certificates().into_iter().map(|entry| TokenInfo {
-        id: String::new(),
-        name: entry.name,
-        role: entry.role,
-        prefixes: Vec::new(),
-        expires_in_ms: None,
-        expired: false,
-        source: TokenSource::Certificate,
-    });
-    tokens.chain(certificates)
+    let certificates = file.certificates.iter().filter(|it| !file.is_certificate_revoked(&it.name));
+    let certificates =
+        certificates.map(|it| certificate_info(it.name.clone(), it.role, TokenSource::Certificate));
+    Vec::from_iter(tokens.chain(certificates)).into_iter()
+}
+
+/// Adds the certificates that a member has admitted by their unit, and that still have no binding.
+async fn add_unit_roles(app: &App, items: &mut Vec<TokenInfo>) {
+    let members = app.member_names();
+    let calls = members
+        .iter()
+        .map(|name| app.call_member(name, UNIT_ROLES_TOPIC, Bytes::new(), UNIT_ROLES_TIMEOUT));
+    // A member that is down or outdated also prevents the upgrade for which this list is made.
+    let responses = join_all(calls).await.into_iter().flatten();
+    let seen = responses.flat_map(|json| serde_json::from_slice::<BTreeMap<String, Role>>(&json));
+    let file = app.access.file.load();
+    for (name, role) in BTreeMap::from_iter(seen.flatten()) {
+        let is_user = app.store.get().is_some_and(|store| store.policy().user(&name).is_some());
+        if !is_user && file.certificate_role(&name).is_none() && !file.is_certificate_revoked(&name)
+        {
+            items.push(certificate_info(name, Some(role), TokenSource::CertificateUnit));
+        }
+    }
+}
+
+fn certificate_info(name: String, role: Option<Role>, source: TokenSource) -> TokenInfo {
+    let grant = Grant { name, role: String::new(), prefixes: Vec::new() };
+    TokenInfo { role, ..token_info(String::new(), grant, None, source) }
 }
 
 fn token_info(
@@ -180,7 +207,7 @@ fn token_info(
     TokenInfo {
         id,
         name,
-        role: Some(role),
+        role: role.parse().ok(),
         prefixes,
         expires_in_ms,
         expired: expires_in_ms == Some(0),
@@ -191,6 +218,9 @@ fn token_info(
 fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64>), Problem> {
     let name = addresses::parse_name(&request.name)
         .map_err(|error| invalid_body(format!("name: {error}")))?;
+    if redact(&name) != name {
+        return Err(invalid_body("name: looks like a token, and names are logged. Choose another"));
+    }
     if request.role == Role::Admin && !request.prefixes.is_empty() {
         return Err(invalid_body(
             "prefixes: not allowed for the admin role, which has access to everything",
@@ -216,7 +246,7 @@ fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64
         .map(parse_duration)
         .transpose()
         .map_err(|error| invalid_body(format!("ttl: {error}")))?;
-    let grant = Grant { name, role: request.role, prefixes: request.prefixes };
+    let grant = Grant { name, role: request.role.to_string(), prefixes: request.prefixes };
     Ok((grant, ttl.map(validate_ttl).transpose()?))
 }
 
@@ -232,7 +262,9 @@ mod tests {
             validated(r#"{"name":"ci","role":"write","prefixes":["app/"],"ttl":"30d"}"#).unwrap();
         assert_eq!(
             (grant.role, grant.prefixes, ttl_ms.unwrap().get()),
-            (Role::Write, vec!["app/".into()], 2_592_000_000)
+            ("write".into(), vec!["app/".into()], 2_592_000_000)
         );
+        let name = format!("login.YXBw.{}", "aB".repeat(22));
+        assert!(validated(&format!(r#"{{"name":"{name}","role":"read"}}"#)).is_err());
     }
 }

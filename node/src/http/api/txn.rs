@@ -21,6 +21,7 @@ use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path, session};
 use crate::http::format::{Format, read_json};
 use crate::http::openapi::errors;
+use crate::http::permissions::authorize_update;
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Problem};
@@ -181,11 +182,12 @@ pub(crate) async fn apply(
         receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
     let (txn, keys) = parse(&bytes)?;
     // A condition reveals information about its key, so it needs authorization too.
-    let accessed = [("if", &keys.conditions), ("then", &keys.then), ("else", &keys.or_else)];
-    let accessed = accessed
-        .into_iter()
-        .flat_map(|(branch, keys)| keys.iter().map(move |key| (branch, key.as_str())));
-    caller.authorize_keys(accessed)?;
+    for (branch, keys) in [("if", &keys.conditions), ("then", &keys.then), ("else", &keys.or_else)]
+    {
+        for key in keys {
+            authorize_update(&caller, branch, key).await?;
+        }
+    }
 
     let operations = || txn.then.iter().chain(&txn.or_else);
     let gets: Vec<&[u8]> = operations()
@@ -197,7 +199,7 @@ pub(crate) async fn apply(
     // An applied write can no longer be rejected, so memory for its response is reserved first. The
     // state machine enforces the reserved size. If the local estimate was too low, the transaction
     // is retried with the maximum.
-    let mut options = WriteOptions::new(&caller, &head)?;
+    let mut options = WriteOptions::new(&head)?;
     let read_bytes_max =
         if options.idempotency_key.is_some() { CACHED_READ_BYTES_MAX } else { TXN_READ_BYTES_MAX };
     let mut response_bytes = operations().count() * OPERATION_BYTES;

@@ -10,7 +10,6 @@ use serde::Deserialize;
 use serde_json::Number;
 
 use crate::http::extract::RequestHead;
-use crate::request::access::CredentialError;
 use crate::request::body::{BODY_COPIES, ChunkBuffer};
 use crate::request::buffers::Reservation;
 use crate::request::caller::Caller;
@@ -60,9 +59,6 @@ pub(crate) async fn receive(
             error if error.is::<LengthLimitError>() => too_large("too many"),
             error if is_caused_by::<BodyTimeout>(&*error) => {
                 Problem::new(Code::ClientTimeout, format!("{field}: {error} (http.body_timeout)"))
-            }
-            error if is_caused_by::<CredentialError>(&*error) => {
-                Problem::new(Code::Unauthenticated, error.to_string())
             }
             error => invalid_body(format!("{field}: {error}")),
         })?;

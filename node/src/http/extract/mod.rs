@@ -20,8 +20,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
 
 use crate::request::app::App;
-use crate::request::caller::{Caller, not_authenticated};
-use crate::request::problem::Problem;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
 
 /// Input that is rejected unless the endpoint declares it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,10 +67,7 @@ impl FromRequestParts<Arc<App>> for Caller {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Problem> {
-        match parts.extensions.remove() {
-            // Fail closed if a route was declared public by mistake.
-            None if app.access.is_configured => Err(not_authenticated()),
-            identity => Ok(Self::new(Arc::clone(app), identity)),
-        }
+        let missing = || Problem::new(Code::Internal, "the request was not authorized");
+        Ok(Self::new(Arc::clone(app), parts.extensions.remove().ok_or_else(missing)?))
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct WriteHeaders {
     if_fence: Option<String>,
 }
 
-/// The principal, fences and idempotency key of a request's writes.
+/// The fences and idempotency key of a request's writes.
 pub(crate) struct WriteOptions {
     pub(crate) context: WriteContext,
     pub(crate) idempotency_key: Option<IdempotencyKey>,
@@ -56,9 +56,9 @@ pub(crate) struct WriteOptions {
 
 impl WriteOptions {
     /// Parses [`WriteHeaders`], or fails with 400.
-    pub(crate) fn new(caller: &Caller, head: &RequestHead) -> Result<Self, Problem> {
+    pub(crate) fn new(head: &RequestHead) -> Result<Self, Problem> {
         let headers = &head.headers;
-        let context = WriteContext { fences: parse_fences(headers)?, ..caller.write_context() };
+        let context = WriteContext { fences: parse_fences(headers)?, ..WriteContext::default() };
         Ok(Self {
             context,
             idempotency_key: parse_idempotency_key(headers)?,

@@ -18,7 +18,7 @@ mod values;
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
@@ -29,11 +29,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::command::Command;
-use crate::command::accounts::Accounts;
 use crate::command::reply::Reply;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::state::contents::{State, View};
 use crate::state::history::Changes;
+use crate::state::policy::Policy;
 use crate::state::record::PinnedRecord;
 use crate::state::value_reads::ReadMode;
 use crate::storage::checkpoint::Checkpoints;
@@ -76,7 +76,11 @@ struct Shared {
     applied_index: watch::Sender<u64>,
     revision: AtomicU64,
     compacted_revision: AtomicU64,
-    accounts: ArcSwap<Accounts>,
+    policy: ArcSwap<Policy>,
+    policy_changes: watch::Sender<()>,
+    /// Whether a linearizable read has completed since the state was loaded or replaced.
+    is_confirmed: AtomicBool,
+    feature_level: AtomicU16,
     applied_commands: AtomicU64,
     applied_bytes: AtomicU64,
     ordinary_writes: AtomicU64,
@@ -169,9 +173,28 @@ impl StateHandle {
         self.0.compacted_revision.load(Ordering::Relaxed)
     }
 
-    /// Returns [`State::accounts`] as of the last applied entry.
-    pub(crate) fn accounts(&self) -> Guard<Arc<Accounts>> {
-        self.0.accounts.load()
+    /// Returns [`State::policy`] as of the last applied entry.
+    pub(crate) fn policy(&self) -> Guard<Arc<Policy>> {
+        self.0.policy.load()
+    }
+
+    pub(crate) fn policy_changes(&self) -> watch::Receiver<()> {
+        self.0.policy_changes.subscribe()
+    }
+
+    /// Records that a linearizable read has returned `view`.
+    pub(crate) fn confirm(&self, view: &State) {
+        if !view.is_discarded && !self.is_confirmed() {
+            self.0.is_confirmed.store(true, Ordering::SeqCst);
+        }
+    }
+
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.0.is_confirmed.load(Ordering::SeqCst) && !self.is_discarded()
+    }
+
+    pub(crate) fn feature_level(&self) -> u16 {
+        self.0.feature_level.load(Ordering::SeqCst)
     }
 
     /// Returns the number of commands applied since startup. Any other entry counts as one.
@@ -252,6 +275,7 @@ impl StateHandle {
         let (old, old_view, wakeups) = {
             let mut current = self.lock()?;
             let new = new(&current);
+            self.0.is_confirmed.store(false, Ordering::SeqCst);
             let old = std::mem::replace(&mut *current, new);
             // Also take the old view, so that it can be freed once it is unpublished.
             let old_view = self.latest_view();
@@ -383,9 +407,12 @@ impl StateHandle {
 
     /// Copies the parts of `state` that can be read without the lock.
     fn store_counters(&self, state: &State) {
-        if state.accounts.revision > self.accounts().revision {
-            self.0.accounts.store(Arc::clone(&state.accounts));
+        // A placeholder has an empty policy, which would be taken for open access.
+        if !state.is_discarded && !Arc::ptr_eq(&state.policy, &self.policy()) {
+            self.0.policy.store(Arc::clone(&state.policy));
+            self.0.policy_changes.send_replace(());
         }
+        self.0.feature_level.store(state.feature_level(), Ordering::SeqCst);
         self.0.data_bytes.store(state.data_bytes, Ordering::Relaxed);
         self.publish_memory_usage(state);
         self.0.cached_responses.store(state.cached_responses.len() as u64, Ordering::Relaxed);

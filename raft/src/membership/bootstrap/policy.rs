@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::command::level::{LEVEL_8, LEVEL_OLDEST};
+use crate::command::level::{LEVEL_8, LEVEL_9, LEVEL_OLDEST};
 use crate::storage::disk::data_dir::DataDirError;
 use crate::transport::handshake::message;
 use crate::types::member::Member;
@@ -97,7 +97,8 @@ pub(crate) fn assign_ids(
 pub(crate) fn feature_level_for_version(version: u16) -> u16 {
     match version {
         message::PROTOCOL_VERSION_MIN => LEVEL_OLDEST,
-        11.. => LEVEL_8,
+        11 => LEVEL_8,
+        12.. => LEVEL_9,
         _ => 0,
     }
 }

@@ -89,7 +89,7 @@ impl State {
             command.decode()?;
         self.clock_ms = self.clock_ms.max(clock_ms);
         changes.ordinary_writes += u64::from(!context.bulk);
-        if let Err(rejection) = self.authorize(context.principal.as_ref(), &op) {
+        if let Err(rejection) = self.authorize(&context, &op) {
             return Ok(self.outcome(Reply::Rejected(rejection)));
         }
         if let Some(idempotency) = &idempotency {
@@ -184,7 +184,6 @@ impl State {
         op: Op,
         context: &WriteContext,
     ) -> Reply {
-        let principal = context.principal.as_ref();
         match op {
             Op::Put { key, value, content_type, expiry, only_if } => {
                 if let Err(failed) = self.check_key(&key, &only_if) {
@@ -214,12 +213,12 @@ impl State {
             Op::HashCheck => self.expire(changes, 0),
             // The ID may be that of another principal's ended session, which would seem alive again.
             Op::OpenSession { id: Some(id), .. }
-                if id <= self.revision && principal.is_some_and(|it| it.restricted) =>
+                if id <= self.revision && !self.may_reuse_session_ids(&context.submitter) =>
             {
                 Reply::SessionFailed(SessionError::IdTaken)
             }
             Op::OpenSession { id, ttl_ms, metadata } => {
-                let owner = principal.map_or("", |principal| &principal.name);
+                let owner = context.submitter.name().unwrap_or_default();
                 self.open_session(changes, id, owner, ttl_ms, &metadata)
             }
             Op::ExpireSession { created_revision } => {
@@ -227,9 +226,8 @@ impl State {
             }
             Op::EndSession { session, expired } => self.end_session(changes, session, expired),
             Op::AcquireLock { lock, session, permits, value, wait } => {
-                let token_id =
-                    principal.and_then(|principal| principal.token_id.as_deref()).unwrap_or("");
-                let request = LockRequest { session, permits, value: &value, token_id };
+                let waiter = &context.submitter.waiter_label();
+                let request = LockRequest { session, permits, value: &value, waiter };
                 self.acquire_lock(changes, &lock, request, wait)
                     .unwrap_or_else(Reply::SessionFailed)
             }
@@ -249,6 +247,9 @@ impl State {
             }
             Op::RevokeToken { name_or_id } => self.revoke_token(changes, &name_or_id),
             Op::SetAccounts(data) => self.set_accounts(&data),
+            Op::CreateLogin { user, password_id, data } => {
+                self.create_login(&user, password_id, &data)
+            }
             Op::Compact { revision, deletions } => self.compact(revision, &deletions),
         }
     }
@@ -419,7 +420,7 @@ impl State {
         self.memory_bytes += memory::record_bytes(key, record);
         self.hash = self.hash.wrapping_add(record.hash(key));
         self.sessions.track(key, record);
-        self.track_accounts(key, record);
+        self.track_policy(key, Some(record));
         if let Some(expires_at_ms) = record.expires_at_ms {
             self.expiries.insert((expires_at_ms, key.into()));
         }
@@ -434,6 +435,7 @@ impl State {
         self.memory_bytes -= memory::record_bytes(key, record);
         self.hash = self.hash.wrapping_sub(record.hash(key));
         self.sessions.untrack(key, record);
+        self.track_policy(key, None);
         if let Some(expires_at_ms) = record.expires_at_ms {
             let removed = self.expiries.remove(&(expires_at_ms, Key::from(key)));
             debug_assert!(removed.is_some(), "{key:?} is not in the expiry index");

@@ -1,21 +1,23 @@
-//! API tokens, users, and the authorization of commands.
-//!
-//! The node that receives a request verifies the secret, the role and the key prefixes, all of
-//! which are immutable. Revocation, expiry and session ownership depend on the log position, so
-//! they are checked here, when the command is applied.
+//! Stored tokens, users and logins, and the authorization of commands by their
+//! [policy](super::policy).
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use crate::command::accounts::{Accounts, USER_MARKER};
-use crate::command::context::Principal;
-use crate::command::key::Key;
+use crate::command::accounts::{Accounts, USER_MARKER, User};
+use crate::command::context::WriteContext;
+use crate::command::key::{Key, KeyRange};
 use crate::command::op::{EXPIRY_TIME_MS_MAX, Op, TOKENS_MAX};
+use crate::command::principal::{Principal, Submitter};
 use crate::command::reply::{Rejection, Reply};
+use crate::state::contents::LOGIN_PREFIX;
 use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
+use crate::state::policy::Action;
 use crate::state::record::Record;
 use crate::state::row::Row;
+use crate::state::sessions::Session;
 
 /// The prefix of the internal keys that hold tokens, by ID.
 pub(crate) const TOKEN_PREFIX: &str = "\u{0}hearth/tokens/";
@@ -53,6 +55,21 @@ fn token_key(id: &str) -> Key {
     [TOKEN_PREFIX, id].concat().into()
 }
 
+impl Submitter {
+    /// Returns the text by which [`State::may_hold_lock`] recognises a waiter.
+    pub(super) fn waiter_label(&self) -> String {
+        match self {
+            Self::Checked { token_id: Some(id), .. }
+            | Self::Principal(Principal::Token { id, .. }) => id.clone(),
+            Self::Principal(user @ Principal::User { .. }) => {
+                // Serializing strings and numbers cannot fail.
+                serde_json::to_string(user).unwrap_or_default()
+            }
+            _ => String::new(),
+        }
+    }
+}
+
 impl State {
     /// Returns the token with this ID, which may have expired.
     pub fn token<'a>(&'a self, id: &'a str) -> Option<StoredToken<'a>> {
@@ -67,30 +84,33 @@ impl State {
         })
     }
 
-    /// Checks that the token or user with this ID is valid at `clock_ms`.
-    ///
-    /// # Errors
-    /// [`Rejection::TokenRevoked`], [`Rejection::TokenExpired`] or [`Rejection::AccessChanged`].
-    pub fn check_token(&self, id: &str, clock_ms: u64) -> Result<(), Rejection> {
-        if id.starts_with(USER_MARKER) {
-            return if self.accounts.accepts(id) { Ok(()) } else { Err(Rejection::AccessChanged) };
-        }
-        match self.token(id) {
-            None => Err(Rejection::TokenRevoked),
-            Some(token) if token.has_expired(clock_ms) => Err(Rejection::TokenExpired),
-            Some(_) => Ok(()),
-        }
+    /// Returns the data of the [`Op::CreateLogin`] for this password of `user`.
+    pub fn login(&self, user: &str, password_id: u64) -> Option<&[u8]> {
+        let row = Row::decode(self.get([LOGIN_PREFIX, user].concat())?);
+        (row.number == password_id).then_some(row.data)
     }
 
-    /// Checks that `principal` is still valid and may use the sessions that `op` refers to.
-    pub(super) fn authorize(
-        &self,
-        principal: Option<&Principal>,
-        op: &Op,
-    ) -> Result<(), Rejection> {
-        let Some(principal) = principal else {
-            return match op {
-                _ if !self.accounts.is_enabled => Ok(()),
+    /// Checks that the token or user with this ID is valid.
+    fn check_token(&self, id: &str) -> Result<(), Rejection> {
+        if id.starts_with(USER_MARKER) {
+            return self.policy.accounts.accepts(id).then_some(()).ok_or(Rejection::AccessChanged);
+        }
+        self.policy.check_token(id, self.clock_ms)
+    }
+
+    /// Checks that the submitter of a command may perform it now.
+    pub(super) fn authorize(&self, context: &WriteContext, op: &Op) -> Result<(), Rejection> {
+        match &context.submitter {
+            Submitter::Principal(principal) => {
+                self.policy.check_write(principal, op, &context.fences, self.clock_ms)?;
+                self.check_sessions(op, |it| self.may_use_session(principal, Action::Write, it))
+            }
+            Submitter::Checked { name, token_id, restricted } => {
+                token_id.iter().try_for_each(|id| self.check_token(id))?;
+                self.check_sessions(op, |session| !restricted || session.owner == name)
+            }
+            Submitter::Unnamed => match op {
+                _ if !self.policy.accounts.is_enabled => Ok(()),
                 // The nodes submit these themselves.
                 Op::Expire { .. }
                 | Op::HashCheck
@@ -99,32 +119,117 @@ impl State {
                 | Op::CancelWait { .. }
                 | Op::Compact { .. } => Ok(()),
                 _ => Err(Rejection::AccessChanged),
-            };
-        };
-        if let Some(id) = &principal.token_id {
-            self.check_token(id, self.clock_ms)?;
+            },
         }
-        let mut sessions = op.session_ids().into_iter().filter_map(|id| self.session(id));
-        match sessions.find(|session| !principal.may_use_session_of(session.owner)) {
-            Some(session) => Err(Rejection::ForeignSession(session.id)),
-            None => Ok(()),
+    }
+
+    /// Checks each existing session that `op` names.
+    pub(crate) fn check_sessions(
+        &self,
+        op: &Op,
+        may_use: impl Fn(&Session<'_>) -> bool,
+    ) -> Result<(), Rejection> {
+        let mut seen = BTreeSet::new();
+        let ids = op.session_ids().into_iter().filter(|id| seen.insert(*id));
+        let foreign = ids.filter_map(|id| self.session(id)).find(|session| !may_use(session));
+        foreign.map_or(Ok(()), |session| Err(Rejection::ForeignSession(session.id)))
+    }
+
+    /// Returns whether `principal` may see a session ([`Action::Read`]) or affect it
+    /// ([`Action::Write`]). That takes the same access to all of its keys and locks. An empty
+    /// session is reserved for its owner, if it has one.
+    pub fn may_use_session(
+        &self,
+        principal: &Principal,
+        action: Action,
+        session: &Session<'_>,
+    ) -> bool {
+        let policy = &self.policy;
+        let may = |range| policy.allowed(principal, action, Some(&range));
+        let is_owner = principal.name() == Some(session.owner);
+        if policy.allowed(principal, Action::Administer, None)
+            || action == Action::Read && (is_owner || may(KeyRange::all()))
+        {
+            return true;
+        }
+        if self.attached_key_count(session.id) == 0 {
+            // A migration opens sessions as the node, because etcd records no owner.
+            let is_unowned = [Some(""), Principal::Node.name()].contains(&Some(session.owner));
+            return is_owner || is_unowned && policy.allowed(principal, action, None);
+        }
+        // One step for each permission, because a session can have 100,000 keys.
+        let (binding, mut next) = (policy.binding(principal), Some(Key::default()));
+        while let Some(start) = next
+            && let Some(key) =
+                self.attached_keys_from(session.id, start).find(|it| !it.is_internal())
+        {
+            let Some(range) = policy.permitted_range(&binding, action, key) else { return false };
+            next = range.end;
+        }
+        policy.allowed(principal, action, None)
+            && self.locks_of_session(session.id).all(|lock| may(KeyRange::single(lock)))
+    }
+
+    /// Returns whether the waiter with this [label](Submitter::waiter_label) may still get `lock`.
+    pub(super) fn may_hold_lock(&self, label: &str, lock: &str) -> bool {
+        match serde_json::from_str(label) {
+            Ok(user) => {
+                self.policy.check_credential(&user, || self.clock_ms).is_ok()
+                    && self.policy.allowed(&user, Action::Write, Some(&KeyRange::single(lock)))
+            }
+            Err(_) => label.is_empty() || self.check_token(label).is_ok(),
+        }
+    }
+
+    /// Returns whether `submitter` may choose a session ID that an ended session may have had.
+    pub(super) fn may_reuse_session_ids(&self, submitter: &Submitter) -> bool {
+        match submitter {
+            Submitter::Unnamed => true,
+            Submitter::Checked { restricted, .. } => !restricted,
+            Submitter::Principal(principal) => !self.policy.has_prefixes(principal),
         }
     }
 
     pub(super) fn set_accounts(&mut self, data: &[u8]) -> Reply {
-        let current = self.accounts.revision;
-        if !Accounts::decode(data).is_ok_and(|new| new.revision == current + 1) {
-            return Reply::PreconditionFailed { current: Some(current) };
+        let old = Arc::clone(&self.policy.accounts);
+        if !Accounts::decode(data).is_ok_and(|new| new.revision == old.revision + 1) {
+            return Reply::PreconditionFailed { current: Some(old.revision) };
         }
         self.set_internal(ACCOUNTS_KEY.into(), Some(data));
+        for (name, user) in &old.users {
+            if self.policy.accounts.users.get(name).and_then(User::password_id)
+                != user.password_id()
+            {
+                self.set_internal([LOGIN_PREFIX, name].concat().into(), None);
+            }
+        }
         Reply::Written { created: false }
     }
 
-    /// Updates [`State::accounts`] if `record` holds them.
-    pub(super) fn track_accounts(&mut self, key: &[u8], record: &Record) {
-        if key == ACCOUNTS_KEY.as_bytes() {
+    pub(super) fn create_login(&mut self, user: &str, password_id: u64, data: &[u8]) -> Reply {
+        let created = self.login(user, password_id).is_none()
+            && self.policy.user(user).and_then(User::password_id) == Some(password_id);
+        if created {
+            let row = Row { number: password_id, label: "", data };
+            self.set_internal([LOGIN_PREFIX, user].concat().into(), Some(&row.encode()));
+        }
+        Reply::Written { created }
+    }
+
+    /// Updates [`State::policy`] if `key` is a part of it. `record` is `None` for a removal.
+    pub(super) fn track_policy(&mut self, key: &[u8], record: Option<&Record>) {
+        if let Some(id) = key.strip_prefix(TOKEN_PREFIX.as_bytes()) {
+            let id = String::from_utf8_lossy(id).into_owned();
+            let tokens = &mut Arc::make_mut(&mut self.policy).tokens;
+            match record.map(Row::decode) {
+                Some(Row { number, data, .. }) => {
+                    tokens.insert(id, (number, serde_json::from_slice(data).ok().map(Arc::new)))
+                }
+                None => tokens.remove(&id),
+            };
+        } else if let Some(record) = record.filter(|_| key == ACCOUNTS_KEY.as_bytes()) {
             let decoded = Accounts::decode(record.inline_value().unwrap_or_default());
-            self.accounts = Arc::new(decoded.unwrap_or_else(|error| {
+            Arc::make_mut(&mut self.policy).accounts = Arc::new(decoded.unwrap_or_else(|error| {
                 tracing::error!(%error, "cannot decode the users and roles; refusing all users");
                 Accounts { is_enabled: true, revision: 1, ..Accounts::default() }
             }));

@@ -122,7 +122,7 @@ fn expired_tokens_release_name_and_capacity() {
     );
     assert_eq!(apply(&mut state, 9000, create("7")), CREATED);
     assert!(state.tokens().count() == TOKENS_MAX && state.token("0").is_none());
-    assert_eq!(state.check_token("7", state.clock_ms), Err(Rejection::TokenExpired));
+    assert_eq!(state.check_token("7"), Err(Rejection::TokenExpired));
 }
 
 #[test]
@@ -150,6 +150,161 @@ fn write_is_refused_if_its_client_has_lost_access() {
             };
             reply != Reply::Rejected(Rejection::AccessChanged)
         });
-        assert_eq!(applied, expected, "{:?}", state.accounts);
+        assert_eq!(applied, expected, "{:?}", state.policy);
+    }
+}
+
+const ROOT: &Principal = &Principal::Node;
+
+fn user(name: &str) -> Principal {
+    Principal::User { name: name.into(), password_id: None, is_admitted: false }
+}
+
+fn submit(state: &mut State, principal: &Principal, op: &Op) -> Result<(), Rejection> {
+    let submitter = Submitter::Principal(principal.clone());
+    let context = WriteContext { submitter, ..WriteContext::default() };
+    match apply_when(state, 0, Command::encode_with_context(&context, op).unwrap()).reply {
+        Reply::Rejected(rejection) => Err(rejection),
+        _ => Ok(()),
+    }
+}
+
+/// Enables users who may read and write their prefixes. `hash` is the password hash of them all.
+fn set_users(state: &mut State, hash: &str, users: &[(&str, &[&str])]) {
+    let revision = state.policy.accounts.revision + 1;
+    let mut accounts = Accounts { is_enabled: true, revision, ..Accounts::default() };
+    let permit =
+        |it| crate::Permission { range: KeyRange::prefix(it), can_read: true, can_write: true };
+    for &(name, prefixes) in users {
+        let user =
+            User { password_hash: Some(hash.into()), roles: [name.into()].into(), generation: 0 };
+        accounts.users.insert(name.into(), user);
+        accounts.roles.insert(name.into(), prefixes.iter().map(permit).collect());
+    }
+    submit(state, ROOT, &Op::SetAccounts(accounts.encode().unwrap())).unwrap();
+}
+
+#[test]
+fn roles_cover_whole_ranges() {
+    let (mut state, prefixes) = (State::default(), ["app/", "lib/", "y", "z"]);
+    // A role of a user is not the built-in one of that name, and an empty start key matches nothing.
+    set_users(&mut state, "h", &[("u", &prefixes), ("admin", &[""])]);
+    let prefixes = prefixes.map(String::from).into();
+    let reader =
+        Principal::Configured(crate::Grant { name: "r".into(), role: "read".into(), prefixes });
+    for (start, end, is_covered) in [
+        ("app/", Some("app0"), true),
+        ("ya", Some("zb"), true),
+        ("app/", Some("app0\0"), false),
+        ("app", Some("app/b"), false),
+        ("app/a", Some("lib/b"), false),
+        ("lib/a", None, false),
+        ("", None, false),
+    ] {
+        let range = KeyRange { start: start.into(), end: end.map(Into::into) };
+        let may = |principal: &_, action| state.policy.allowed(principal, action, Some(&range));
+        assert_eq!(may(&user("u"), Action::Write), is_covered, "{range:?}");
+        assert_eq!(may(&reader, Action::Read), is_covered, "{range:?}");
+        assert!(!may(&reader, Action::Write) && !may(&user("admin"), Action::Read), "{range:?}");
+    }
+}
+
+#[test]
+fn no_operation_is_applied_without_a_role() {
+    let mut state = State::default();
+    set_users(&mut state, "h", &[("u", &["other/"])]);
+    for (name, op) in golden::sample_ops() {
+        let is_lease = matches!(op, Op::OpenSession { .. } | Op::EndSession { .. });
+        assert_eq!(submit(&mut state, &user("u"), &op).is_ok(), is_lease, "{name}");
+        for stranger in [user("unknown"), Principal::Anonymous { is_admitted: true }] {
+            assert_eq!(submit(&mut state, &stranger, &op), Err(Rejection::Forbidden), "{name}");
+        }
+    }
+}
+
+#[test]
+fn session_is_protected_like_its_contents() {
+    let mut state = State::default();
+    set_users(
+        &mut state,
+        "h",
+        &[("owner", &["a"]), ("ac", &["a", "c"]), ("abc", &["a", "b", "c"])],
+    );
+    submit(&mut state, &user("owner"), &OPEN_SESSION).unwrap();
+    let id = state.revision();
+    for (addition, expected) in [
+        (put("unrelated", b""), [true, false, false]),
+        (attach("a1", id), [true, true, true]),
+        (attach("c1", id), [false, true, true]),
+        (attach("b1", id), [false, false, true]),
+        (acquire("d", id, 1), [false, false, false]),
+    ] {
+        submit(&mut state, ROOT, &addition).unwrap();
+        for op in [attach("a2", id), acquire("a", id, 1), Op::end_session(id)] {
+            let context = |name| WriteContext {
+                submitter: Submitter::Principal(user(name)),
+                ..WriteContext::default()
+            };
+            let allowed =
+                ["owner", "ac", "abc"].map(|it| state.authorize(&context(it), &op).is_ok());
+            assert_eq!(allowed, expected, "{op:?} after {addition:?}");
+        }
+    }
+}
+
+#[test]
+fn unowned_session_needs_a_write_permission() {
+    let mut state = State::default();
+    set_users(&mut state, "h", &[("writer", &["a"]), ("nobody", &[])]);
+    submit(&mut state, ROOT, &OPEN_SESSION).unwrap();
+    let end = Op::end_session(state.revision());
+    assert!(submit(&mut state, &user("nobody"), &end).is_err());
+    submit(&mut state, &user("writer"), &end).unwrap();
+}
+
+#[test]
+fn counter_needs_a_read_permission() {
+    let mut state = State::default();
+    set_users(&mut state, "h", &[("writer", &["a"])]);
+    let mut accounts = Accounts::clone(&state.policy.accounts);
+    accounts.roles.get_mut("writer").unwrap()[0].can_read = false;
+    accounts.revision += 1;
+    submit(&mut state, ROOT, &Op::SetAccounts(accounts.encode().unwrap())).unwrap();
+    submit(&mut state, &user("writer"), &put("a", b"1")).unwrap();
+    let add = Op::Add { key: "a".into(), by: 0, only_if: Vec::new() };
+    assert_eq!(submit(&mut state, &user("writer"), &add), Err(Rejection::Forbidden));
+}
+
+#[test]
+fn waiter_is_dropped_only_if_it_loses_its_lock() {
+    let mut state = State::default();
+    set_users(&mut state, "h", &[("a", &["l", "x"]), ("b", &["l", "x"])]);
+    let sessions = [Principal::Node, user("a"), user("b")].map(|principal| {
+        submit(&mut state, &principal, &OPEN_SESSION).unwrap();
+        let session = state.revision();
+        submit(&mut state, &principal, &acquire("l", session, 1)).unwrap();
+        session
+    });
+    set_users(&mut state, "h", &[("a", &["x"]), ("b", &["l"])]);
+    submit(&mut state, ROOT, &Op::end_session(sessions[0])).unwrap();
+    assert!(state.lock_entries("l").map(|it| it.request.session).eq([sessions[2]]));
+}
+
+#[test]
+fn login_lasts_as_long_as_its_password() {
+    let mut state = State::default();
+    set_users(&mut state, "old", &[("u", &["a", "b"])]);
+    let password_id = state.policy.accounts.users["u"].password_id().unwrap();
+    let client =
+        Principal::User { name: "u".into(), password_id: Some(password_id), is_admitted: true };
+    for (hash, data, expected) in
+        [("old", "1", Some("1")), ("old", "2", Some("1")), ("new", "3", None)]
+    {
+        set_users(&mut state, hash, &[("u", &["a"])]);
+        let login = Op::CreateLogin { user: "u".into(), password_id, data: data.into() };
+        submit(&mut state, ROOT, &login).unwrap();
+        assert_eq!(state.login("u", password_id), expected.map(str::as_bytes));
+        assert_eq!(submit(&mut state, &client, &Op::delete("a")).is_ok(), expected.is_some());
+        assert_eq!((state.revision(), state.key_count()), (0, 0));
     }
 }

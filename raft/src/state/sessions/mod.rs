@@ -170,16 +170,16 @@ impl State {
 
     /// Returns the keys attached to a session in byte order, including its lock entries.
     pub fn attached_keys(&self, session: u64) -> impl Iterator<Item = &Key> {
-        self.attached_keys_from(session, "")
+        self.attached_keys_from(session, Key::default())
     }
 
     /// Returns the keys attached to a session, from `start` on.
-    pub(super) fn attached_keys_from<'a>(
-        &'a self,
+    pub(super) fn attached_keys_from(
+        &self,
         session: u64,
-        start: &str,
-    ) -> impl Iterator<Item = &'a Key> + use<'a> {
-        let range = self.expiries.range((session_expiry(session), Key::from(start))..);
+        start: Key,
+    ) -> impl Iterator<Item = &Key> {
+        let range = self.expiries.range((session_expiry(session), start)..);
         range.take_while(move |(expiry, _)| *expiry == session_expiry(session)).map(|(_, key)| key)
     }
 

@@ -6,6 +6,7 @@ use super::*;
 use crate::command::context::Fence;
 use crate::command::key::KeyRange;
 use crate::command::op::Attachment;
+use crate::command::principal::{Grant, Principal};
 use crate::command::query::{Operand, Operator, RangeQuery, RangeResult, SortKey};
 use crate::command::reply::{TxnReply, TxnResult};
 use crate::state::idempotency_table::CachedResponse;
@@ -125,6 +126,7 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
         ("create token", create_token("t", 258)),
         ("revoke token", Op::RevokeToken { name_or_id: "t".into() }),
         ("set accounts", Op::SetAccounts(sample_accounts().encode().unwrap())),
+        ("create login", Op::CreateLogin { user: "u".into(), password_id: 258, data: "d".into() }),
         ("compact", Op::compact(258)),
         ("compact with deletions", Op::Compact { revision: 258, deletions: "d".into() }),
         ("put keeping expiry", typed_put(Expiry::Keep, vec![Precondition::Exists])),
@@ -158,6 +160,24 @@ fn golden_bytes_on_disk() {
         Command::encode_idempotent(&context, &put("a", b"v"), &key, Duration::from_millis(258))
             .unwrap();
     add_case("command idempotent", idempotent.with_clock(258).bytes().to_vec());
+    let principals = [
+        Principal::Anonymous { is_admitted: true },
+        Principal::Node,
+        Principal::User {
+            name: "u".into(),
+            password_id: sample_accounts().users["u"].password_id(),
+            is_admitted: false,
+        },
+        Principal::Token { name: "t".into(), id: "i".into() },
+        Principal::Configured(Grant {
+            name: "c".into(),
+            role: "read".into(),
+            prefixes: vec!["a".into()],
+        }),
+    ];
+    let submitters = principals.map(Submitter::Principal);
+    add_case("submitters", encode_v2("submitters", &(Submitter::Unnamed, &submitters)).unwrap());
+    add_case("lock waiter", submitters[2].waiter_label().into());
     for (name, op) in sample_ops() {
         // No wildcard arm: a new operation fails to compile here, as a reminder to add it to
         // `sample_ops`.
@@ -167,7 +187,7 @@ fn golden_bytes_on_disk() {
             Op::OpenSession { .. } | Op::EndSession { .. } | Op::ExpireSession { .. } => {}
             Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
             Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
-            Op::Expire { .. } | Op::HashCheck | Op::SetAccounts(_) => {}
+            Op::Expire { .. } | Op::HashCheck | Op::SetAccounts(_) | Op::CreateLogin { .. } => {}
         }
         add_case(&format!("command {name}"), plain(&op).with_clock(258).bytes().to_vec());
     }

@@ -17,9 +17,10 @@ use prometheus::{Histogram, HistogramOpts, IntGauge};
 
 use crate::codec::{decode_v2, encode_v2};
 use crate::command::Command;
-use crate::command::context::{Principal, WriteContext};
+use crate::command::context::WriteContext;
 use crate::command::key::Key;
 use crate::command::op::{Condition, Expiry, Op, Precondition, Predicate, Txn, TxnOp};
+use crate::command::principal::Submitter;
 use crate::command::reply::{Rejection, Reply, TxnError};
 use crate::state::contents::{State, View};
 use crate::state::event::Event;
@@ -113,8 +114,9 @@ pub(crate) fn open_checkpoints(dir: &Path) -> (Checkpoints, View) {
 /// Returns the context of a restricted principal whose token has `name` as both its name and its
 /// ID.
 pub(crate) fn principal_context(name: &str) -> WriteContext {
-    let principal = Principal { name: name.into(), token_id: Some(name.into()), restricted: true };
-    WriteContext { principal: Some(principal), ..WriteContext::default() }
+    let submitter =
+        Submitter::Checked { name: name.into(), token_id: Some(name.into()), restricted: true };
+    WriteContext { submitter, ..WriteContext::default() }
 }
 
 /// Returns an operation that creates the token used by [`principal_context`]. If `ttl_ms` is 0, the

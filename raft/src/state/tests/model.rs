@@ -197,6 +197,7 @@ impl Model {
             | Op::CreateToken { .. }
             | Op::RevokeToken { .. }
             | Op::SetAccounts(_)
+            | Op::CreateLogin { .. }
             | Op::Import { .. } => {
                 unreachable!("not generated")
             }

@@ -74,8 +74,10 @@ impl StateBuilder {
         self.state.expiries.extend(other.expiries);
         self.state.cached_responses.extend(other.cached_responses);
         self.state.sessions.merge(other.sessions);
-        if other.accounts.revision > 0 {
-            self.state.accounts = other.accounts;
+        let policy = Arc::make_mut(&mut self.state.policy);
+        policy.tokens.extend(other.policy.tokens.clone());
+        if other.policy.accounts.revision > 0 {
+            policy.accounts = Arc::clone(&other.policy.accounts);
         }
         self.state.data_bytes += other.data_bytes;
         self.state.stored_bytes += other.stored_bytes;

@@ -96,11 +96,6 @@ impl Store {
         is_complete.await.unwrap_or(false)
     }
 
-    /// Returns the users and roles that this node has applied. Unlike a view, this costs nothing.
-    pub fn accounts(&self) -> arc_swap::Guard<Arc<crate::command::accounts::Accounts>> {
-        self.state.accounts()
-    }
-
     /// Returns this node's quotas and their usage.
     pub fn quota_usage(&self) -> QuotaUsage {
         QuotaUsage {

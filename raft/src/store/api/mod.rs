@@ -1,5 +1,6 @@
 //! Additional public methods of [`Store`](crate::Store), one feature per file.
 
+mod access;
 mod admin;
 mod idempotent_write;
 #[cfg(test)]

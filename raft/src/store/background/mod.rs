@@ -249,8 +249,6 @@ pub(super) async fn trigger_checkpoints(
     let mut tick = tokio::time::interval(CHECKPOINT_CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut schedule = CheckpointSchedule::new(Instant::now());
-    // The revision of the users and roles, and a log index that includes it.
-    let mut accounts = (0, 0);
     loop {
         tick.tick().await;
         let is_disk_low = disk.is_low();
@@ -274,12 +272,7 @@ pub(super) async fn trigger_checkpoints(
         let space_bytes = disk.free_bytes().max(options.disk_free_min);
         limits.bytes = limits.bytes.min(space_bytes / CHECKPOINT_SPACE_DIVISOR);
         let is_compacted = state.compacted_revision() > durable.compacted_revision;
-        if state.accounts().revision > accounts.0 {
-            accounts = state.with_state(|state| (state.accounts.revision, state.applied_index()));
-        }
         match capacity.snapshot_needed_after() {
-            // After a crash, a node without a quorum authorizes local reads by its checkpoint.
-            _ if durable.index() < accounts.1 => limits.interval = Duration::ZERO,
             _ if is_disk_low && is_compacted => limits.interval = Duration::ZERO,
             Some(last) if (durable.index()..state.applied_index()).contains(&last) => {
                 limits.interval = Duration::ZERO;

@@ -26,6 +26,10 @@ pub(crate) async fn monitor(
     election_timeout: Duration,
 ) {
     loop {
+        // An idle node must learn the policy while it can, to serve local reads if it is partitioned.
+        if !reads.state.is_confirmed() {
+            reads.refresh_in_background();
+        }
         tokio::time::sleep(election_timeout).await;
         if !watches.has_watchers() {
             continue;

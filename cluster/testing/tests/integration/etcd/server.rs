@@ -229,7 +229,8 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
     assert_fails(app.put(put("app/a", 3)).await, Code::Unauthenticated, invalid);
 
     let expected = [
-        "(anonymous) etcd Authenticate denied",
+        // The token is valid, but was sent as the password of another name.
+        "app etcd Authenticate denied",
         "(anonymous) etcd Authenticate denied",
         "(anonymous) etcd Range denied",
         "app etcd Range denied",

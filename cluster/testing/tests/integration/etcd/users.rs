@@ -1,15 +1,19 @@
 //! Users and roles in both APIs. `.ci/checks/etcd switch` covers certificates and etcd's own tools.
 
+use std::time::Duration;
+
 use hearth_etcd::proto::{
     AuthenticateRequest, ChangePasswordRequest, EmptyRequest, EmptyResponse,
-    GrantPermissionRequest, GrantRoleRequest, LeaseGrantRequest, LeaseRevokeRequest, NameRequest,
-    Permission, PermissionType, PutRequest, RevokePermissionRequest, UserAddRequest,
+    GrantPermissionRequest, GrantRoleRequest, LeaseGrantRequest, LeaseRevokeRequest, LockRequest,
+    NameRequest, Permission, PermissionType, PutRequest, RevokePermissionRequest, TxnRequestOp,
+    UserAddRequest,
 };
 use hearth_etcd::{Client, Code, Message, Status, path};
 use hearth_testing::Options;
+use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
 
 use super::server::{assert_fails, single_node, watch};
-use super::{put_request, range, start, start_with};
+use super::{put_request, range, start, start_with, txn};
 use crate::fixture::{ApiClient, hearth, hearth_on_data_dir, read_log, wait_until};
 
 pub(super) async fn change(client: &Client, path: &'static str, request: impl Message) {
@@ -90,7 +94,8 @@ async fn permissions_apply_to_both_apis_until_they_are_revoked() {
     let reason = "no role of app permits it to write";
     wait_until("the reason", async || read_log(cluster.node(1)).contains(reason)).await;
 
-    // Only a loss of access ends a stream.
+    // A watch ends only when its own permission does.
+    let mut unaffected = watch(&app, "a").await;
     let mut events = watch(&app, "r").await;
     permit(&root, PermissionType::Read, "b", "c").await;
     root.put(put_request("r", "", 0)).await.unwrap();
@@ -99,15 +104,11 @@ async fn permissions_apply_to_both_apis_until_they_are_revoked() {
         RevokePermissionRequest { role: "app".into(), key: "r".into(), ..Default::default() };
     change(&root, path::ROLE_REVOKE_PERMISSION, revoke).await;
     root.put(put_request("r", "", 0)).await.unwrap();
-    assert_fails(events.message().await, Code::Unauthenticated, "invalid auth token");
+    let end = events.message().await.unwrap().unwrap();
+    assert!(end.events.is_empty() && end.cancel_reason.contains("permission denied"), "{end:?}");
+    root.put(put_request("a", "", 0)).await.unwrap();
+    assert_eq!(unaffected.message().await.unwrap().unwrap().events.len(), 1);
 
-    // The users must not depend on a log that a restarted node may be unable to apply.
-    let state = cluster.node(1).data_dir.join("state");
-    let has_users = |file: std::fs::DirEntry| {
-        let data = std::fs::read(file.path()).unwrap_or_default();
-        data.windows(15).any(|it| it == b"hearth/accounts")
-    };
-    wait_until("a checkpoint", async || state.read_dir().unwrap().flatten().any(has_users)).await;
     cluster.terminate(1).await.unwrap();
     cluster.spawn(1).unwrap();
     wait_until("the old login", async || app.range(range("a", "c")).await.is_ok()).await;
@@ -120,13 +121,63 @@ async fn permissions_apply_to_both_apis_until_they_are_revoked() {
         Code::Unauthenticated,
         "invalid auth token",
     );
+    // An outdated password counts once.
+    for _ in 0..25 {
+        assert_fails(log_in(&clients[2], "app", "pw").await, Code::InvalidArgument, "failed");
+    }
     log_in(&clients[2], "app", "new").await.unwrap();
     let request = ChangePasswordRequest { name: "app".into(), ..Default::default() };
     change(&root, path::USER_CHANGE_PASSWORD, request).await;
-    for _ in 0..20 {
-        assert_fails(log_in(&clients[2], "app", "").await, Code::InvalidArgument, "failed");
+    for length in 0..20 {
+        assert_fails(
+            log_in(&clients[0], "app", &"x".repeat(length)).await,
+            Code::InvalidArgument,
+            "failed",
+        );
     }
-    assert_fails(log_in(&clients[2], "app", "").await, Code::ResourceExhausted, "too many");
+    assert_fails(log_in(&clients[0], "app", "y").await, Code::ResourceExhausted, "too many");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lagging_node_honours_a_change_that_was_acknowledged() {
+    let options = Options { network: NetworkMode::Simulated, ..Options::new(3) };
+    let (mut cluster, clients) = start_with(options.flags(STABLE_LEADER_FLAGS)).await;
+    let leader = cluster.leader().await.unwrap();
+    let (anonymous, node) = (&clients[(leader + 1) % 3], cluster.node((leader + 1) % 3));
+    enable_users(&clients[leader]).await;
+    let root = log_in(&clients[leader], "root", "pw").await.unwrap();
+    let app = log_in(anonymous, "app", "pw").await.unwrap();
+    cluster.network().unwrap().set_delays([(node.name.clone(), Duration::from_millis(50))]);
+
+    permit(&root, PermissionType::Write, "put", "").await;
+    app.put(put_request("put", "", 0)).await.unwrap();
+    permit(&root, PermissionType::Read, "range", "").await;
+    app.range(range("range", "")).await.unwrap();
+    permit(&root, PermissionType::Write, "txn", "").await;
+    app.txn(txn([TxnRequestOp::Put(put_request("txn", "", 0))])).await.unwrap();
+    let (http, basic) = (ApiClient::admin(node), [("authorization", "Basic YXBwOnB3")]);
+    assert_eq!(http.send("PUT /v1/kv/a", &basic, "").await.status, 201);
+    permit(&root, PermissionType::ReadWrite, "http", "").await;
+    assert_eq!(http.send("PUT /v1/kv/http", &basic, "").await.status, 201);
+    change(&root, path::AUTH_DISABLE, EmptyRequest {}).await;
+    anonymous.range(range("a", "")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_wait_ends_with_its_write_permission() {
+    let (_cluster, clients) = start(1).await;
+    enable_users(&clients[0]).await;
+    let root = log_in(&clients[0], "root", "pw").await.unwrap();
+    let app = log_in(&clients[0], "app", "pw").await.unwrap();
+    let request = LockRequest { name: "a".into(), lease: 0 };
+    root.lock(request.clone()).await.unwrap();
+    let contenders = async || root.range(range("a/", "a0")).await.unwrap().count;
+    let (waited, ()) = tokio::join!(app.lock(request), async {
+        wait_until("the waiter", async || contenders().await == 2).await;
+        permit(&root, PermissionType::Read, "a", "b").await;
+    });
+    assert_fails(waited, Code::Unknown, "etcdserver: permission denied");
+    assert_eq!(contenders().await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -167,7 +218,7 @@ async fn restored_snapshot_has_the_keys_leases_and_users() {
     hearth_on_data_dir(&cluster, 0, &restore).expect_code(0);
 
     cluster.spawn(0).unwrap();
-    wait_until("the node", async || root.range(range("a", "")).await.is_ok()).await;
+    wait_until("the node", async || log_in(&clients[0], "root", "pw").await.is_ok()).await;
     let app = log_in(&clients[0], "app", "pw").await.unwrap();
     assert!(app.range(range("a", "b")).await.unwrap().kvs == before);
     assert_denied(app.range(range("w", "")).await);

@@ -11,8 +11,8 @@ use axum::http::StatusCode;
 use futures_util::future::{join, join_all};
 use hearth_api::batch::BatchOpResult;
 use hearth_raft::{
-    CommittedWrite, Expiry, IdempotencyKey, Op, Reply, SessionError, TXN_OPS_MAX, Txn, TxnOp,
-    TxnResult,
+    Action, CommittedWrite, Expiry, IdempotencyKey, KeyRange, Op, Reply, SessionError, TXN_OPS_MAX,
+    Txn, TxnOp, TxnResult,
 };
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -274,6 +274,7 @@ impl<'a> BatchExecutor<'a> {
         let linearize = || async { Ok(self.caller.linearizable_view().await?.revision()) };
         let revision = self.read_revision.get_or_init(linearize).await.clone()?;
         let view = self.caller.view_at_least(revision.max(min_revision)).await?;
+        self.caller.authorize(Action::Read, "key", &KeyRange::single(key))?;
         let record = view.pin(key).ok_or_else(not_found)?;
         drop(view);
         let value_bytes = record.value_bytes();

@@ -33,6 +33,7 @@ use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path};
 use crate::http::format::{Format, read_cbor, read_json};
 use crate::http::openapi::errors;
+use crate::http::permissions::authorize_update;
 use crate::http::response::data_headers;
 use crate::request::admission::Work;
 use crate::request::caller::Caller;
@@ -195,7 +196,7 @@ pub(crate) async fn apply(
     body: Body,
 ) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
-    let mut options = WriteOptions::new(&caller, &head)?;
+    let mut options = WriteOptions::new(&head)?;
     let store = caller.store().await?;
     let ReceivedBody { bytes, mut reservation } =
         receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
@@ -204,11 +205,9 @@ pub(crate) async fn apply(
         &bytes,
         options.idempotency_key.as_ref(),
     )?;
-    let accessed_keys = tasks
-        .iter()
-        .enumerate()
-        .map(|(index, task)| (format!("operations[{index}]"), task.target.name()));
-    caller.authorize_keys(accessed_keys)?;
+    for (index, task) in tasks.iter().enumerate() {
+        authorize_update(&caller, &format!("operations[{index}]"), task.target.name()).await?;
+    }
 
     if options.idempotency_key.is_none()
         && !tasks.iter().any(|task| matches!(task.write, Some((_, Some(_)))))

@@ -33,7 +33,7 @@ pub(super) async fn execute_change(
 ) -> Result<Response, Problem> {
     let (mode, accepted_risk) = parse_change_query(uri)?;
     let description = change.to_string();
-    caller.revalidate_with_leader().await?;
+    caller.check_with_leader().await?;
     let store = caller.store().await?;
     let outcome =
         store.change_membership(&ChangeRequest { change, accepted: accepted_risk, mode }).await?;

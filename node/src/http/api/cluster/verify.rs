@@ -26,7 +26,7 @@ errors!(VerifyErrors: InvalidParameter, Overloaded, NoLeader);
 )]
 pub(crate) async fn verify(caller: Caller, uri: Uri) -> Result<Json<VerifyResponse>, Problem> {
     reject_query(&uri)?;
-    caller.revalidate_with_leader().await?;
+    caller.check_with_leader().await?;
     Ok(Json(verify_response(caller.store().await?.verify().await?)))
 }
 

@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::http::extract::session;
 use crate::http::extract::write::WriteOptions;
-use crate::request::access::REVALIDATION_INTERVAL;
 use crate::request::caller::Caller;
 use crate::request::problem::{Code, Problem};
 
@@ -102,7 +101,7 @@ impl Waiter {
         };
         let unauthorized = tokio::select! {
             result = self.wait_for_decision(store, ticket) => return drop(respond.send(result)),
-            problem = self.wait_for_revocation() => Some(problem),
+            problem = self.caller.authorization.revoked(&self.caller.app) => Some(problem),
             () = sleep_until(self.deadline) => None,
             () = respond.closed(), if !has_idempotency_key => None,
         };
@@ -194,7 +193,7 @@ impl Waiter {
                     }
                     Some(false) => {}
                     None => {
-                        self.caller.revalidate()?;
+                        self.caller.check()?;
                         return Err(view
                             .session(session)
                             .map_or_else(|| session::not_found(session), |_| lock_lost(session)));
@@ -209,16 +208,6 @@ impl Waiter {
                 WatchOutcome::Stale => {
                     return Err(wait_interrupted("this node cannot confirm that it is up to date"));
                 }
-            }
-        }
-    }
-
-    /// Waits until the client's credentials become invalid.
-    async fn wait_for_revocation(&self) -> Problem {
-        loop {
-            sleep(REVALIDATION_INTERVAL).await;
-            if let Err(problem) = self.caller.revalidate() {
-                return problem;
             }
         }
     }

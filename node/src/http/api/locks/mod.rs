@@ -163,7 +163,7 @@ async fn request_lock(
     if keep && wait.is_none() {
         return Err(invalid_parameter("keep: requires wait. Add wait=30s, or remove keep"));
     }
-    let options = WriteOptions::new(&caller, head)?;
+    let options = WriteOptions::new(head)?;
     let request = AcquireRequest {
         lock: name.clone(),
         session,
@@ -244,7 +244,7 @@ pub(crate) async fn delete(caller: Caller, head: RequestHead) -> Result<Response
     let query = Parameters::parse(&head.uri, &["session"])?;
     let (lock, session) = (path::lock(&head.uri)?, parse_session_parameter(&query)?);
     let op = Op::ReleaseLock { lock, session };
-    let (written, headers) = WriteOptions::new(&caller, &head)?.write(&caller, &op).await?;
+    let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
     match written.reply {
         Reply::Deleted { existed: true } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
         Reply::Deleted { existed: false } => Err(lock_lost(session).with_headers(headers)),

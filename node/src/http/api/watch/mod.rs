@@ -119,7 +119,7 @@ pub(crate) async fn watch(
         .watch(range, after)
         .await
         .map_err(|error| Problem::from_watch_error(error, store.revision()))?;
-    caller.revalidate()?;
+    caller.check()?;
     let after = watcher.position();
     let mut headers = data_headers(store, after.last_complete_revision());
     headers.insert(CONTENT_TYPE, EVENT_STREAM);

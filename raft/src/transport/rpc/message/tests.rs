@@ -211,6 +211,7 @@ fn replies() -> Samples<Reply> {
     let rejections = vec![
         ("rejected, token revoked", Rejection::TokenRevoked),
         ("rejected, access changed", Rejection::AccessChanged),
+        ("rejected, forbidden", Rejection::Forbidden),
         ("rejected, token expired", Rejection::TokenExpired),
         ("rejected, foreign session", Rejection::ForeignSession(258)),
         ("rejected", Rejection::QuotaExceeded(258)),

@@ -1,0 +1,163 @@
+//! The right of a request to continue, which it checks again as the policy changes.
+
+use std::borrow::Cow;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::stream::{self, Stream, StreamExt};
+use hearth_raft::{Action, Binding, KeyRange, LEVEL_9, Policy, Principal};
+
+use crate::request::access::{Identity, unauthenticated};
+use crate::request::app::App;
+use crate::request::buffers::Requester;
+use crate::request::denials::NO_CREDENTIALS;
+use crate::request::problem::{Code, Problem};
+
+/// Interval at which idle streams look for expired credentials and changed files.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A client, and the action that it was admitted for.
+#[derive(Clone)]
+pub(crate) struct Authorization {
+    pub(crate) identity: Arc<Identity>,
+    pub(crate) action: Action,
+    /// The keys that the whole request reads, and those that it writes, with their fields.
+    scopes: [OnceLock<(&'static str, KeyRange)>; 2],
+}
+
+impl Authorization {
+    pub(super) fn new(identity: Arc<Identity>, action: Action) -> Self {
+        Self { identity, action, scopes: Default::default() }
+    }
+
+    /// Checks an access to keys, and makes it a part of every later [`Authorization::check`].
+    pub(crate) async fn set_scope(
+        &self,
+        app: &App,
+        action: Action,
+        field: &'static str,
+        range: KeyRange,
+    ) -> Result<(), Problem> {
+        self.require(app, action, field, &range).await?;
+        let is_first = self.scopes[usize::from(action != Action::Read)].set((field, range)).is_ok();
+        assert!(is_first, "a request has only one scope for each action");
+        Ok(())
+    }
+
+    /// Checks an access to keys. A refusal is final only after a linearizable read, because the
+    /// permission may just have been granted through another node.
+    pub(crate) async fn require(
+        &self,
+        app: &App,
+        action: Action,
+        field: &str,
+        range: &KeyRange,
+    ) -> Result<(), Problem> {
+        if self.check(app, Some((action, field, range))).is_err() {
+            Box::pin(self.check_with_leader(app)).await?;
+            self.check(app, Some((action, field, range)))?;
+        }
+        Ok(())
+    }
+
+    /// Fails if access was revoked before this call, on any node.
+    pub(crate) async fn check_with_leader(&self, app: &App) -> Result<(), Problem> {
+        let principal = self.check(app, None)?;
+        if !matches!(*principal, Principal::Configured(_)) {
+            let requester = Requester { principal: principal.name(), connection: None };
+            app.store().await?.linearizable_view(requester).await?;
+        }
+        self.check(app, None).map(drop)
+    }
+
+    /// Checks the credentials, the action, the scopes and `keys` against the latest local policy,
+    /// and returns the principal. Fails with 401, or with a 403 that names the field in `keys`.
+    pub(crate) fn check(
+        &self,
+        app: &App,
+        keys: Option<(Action, &str, &KeyRange)>,
+    ) -> Result<Cow<'_, Principal>, Problem> {
+        let store = app.store.get();
+        let applied = store.map(|store| store.policy());
+        let policy: &Policy = match &applied {
+            Some(policy) => policy,
+            None => &Policy::default(),
+        };
+        // Without a stored membership, the level would be the oldest, which grants more.
+        let level =
+            store.filter(|it| it.applied_index() > 0).map_or(LEVEL_9, |it| it.feature_level());
+        let principal = app.access.principal(&self.identity, policy, level)?;
+        policy.check_credential(&principal, || store.map_or(0, |store| store.now_ms()))?;
+        if !policy.allowed(&principal, self.action, None) {
+            return Err(denial(policy, &principal, self.action, None));
+        }
+        let scopes = (self.scopes.iter().zip([Action::Read, Action::Write])).filter_map(
+            |(scope, action)| scope.get().map(|(field, range)| (action, *field, range)),
+        );
+        for (action, field, range) in scopes.chain(keys) {
+            if !policy.allowed(&principal, action, Some(range)) {
+                return Err(denial(policy, &principal, action, Some(field)));
+            }
+        }
+        Ok(principal)
+    }
+
+    /// Yields at once, and then whenever the result of a check may have changed.
+    pub(crate) fn changes(&self, app: &App) -> impl Stream<Item = ()> + use<> {
+        let has_credentials = self.identity.principal.name().is_some();
+        let mut policy = app.store.get().map(|store| store.policy_changes());
+        policy.iter_mut().for_each(|receiver| receiver.mark_changed());
+        stream::unfold(policy, move |mut policy| async move {
+            tokio::select! {
+                Some(()) = async { policy.as_mut()?.changed().await.ok() } => {}
+                () = tokio::time::sleep(RECHECK_INTERVAL), if has_credentials => {}
+                else => std::future::pending().await,
+            }
+            Some(((), policy))
+        })
+    }
+
+    /// Waits until [`Authorization::check`] fails.
+    pub(crate) async fn revoked(&self, app: &App) -> Problem {
+        let mut changes = pin!(self.changes(app));
+        loop {
+            changes.next().await;
+            if let Err(problem) = self.check(app, None) {
+                return problem;
+            }
+        }
+    }
+}
+
+/// Explains why `policy` does not allow `action`, or not on the keys in `field`.
+fn denial(policy: &Policy, principal: &Principal, action: Action, field: Option<&str>) -> Problem {
+    let (name, required) = (principal.name().unwrap_or_default(), action.roles()[0]);
+    let detail = match (policy.binding(principal), field) {
+        (Binding::Open, _) => "cannot create a token while authentication is disabled. Set \
+            security.tokens with `hearth security init`, or run `etcdctl auth enable`"
+            .to_owned(),
+        (Binding::None, _) if name.is_empty() => return unauthenticated(NO_CREDENTIALS),
+        (Binding::None, _) => format!(
+            "{name} has no role. Add a [[certificate]] entry to security.tokens, or enable a user \
+             of this name"
+        ),
+        (Binding::Grant(grant), Some(field)) if !grant.prefixes.is_empty() => {
+            let prefixes = grant.prefixes.join(", ");
+            format!("{field}: access for {name} is restricted to these prefixes: {prefixes}")
+        }
+        (Binding::Grant(grant), _) => {
+            format!(
+                "this request requires the role {required}, but {name} has the role {}",
+                grant.role
+            )
+        }
+        (_, Some(field)) => {
+            format!("{field}: no role of {name} permits it to {required} these keys")
+        }
+        (_, None) => {
+            format!("this request requires {required} access, which no role of {name} has")
+        }
+    };
+    Problem::new(Code::Forbidden, detail)
+}
