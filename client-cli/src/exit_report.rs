@@ -8,8 +8,8 @@ use hearth_client::error::{Code, Error, Outcome};
 use serde::Serialize;
 
 use crate::commands::Cli;
-use crate::support::credentials::redact;
 use crate::support::failure::{EXIT_LOCK_UNAVAILABLE, Failure};
+use crate::support::output::redact;
 use crate::support::output::{Colour, Format, colourize, colours_enabled};
 
 /// Exit code when the key does not exist.

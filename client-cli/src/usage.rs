@@ -16,8 +16,9 @@ use crate::commands::Cli;
 use crate::commands::kv::Kv;
 use crate::etcdctl_hints::add_hint;
 use crate::support::connection::variables::Variables;
-use crate::support::credentials::{Sensitive, redact};
+use crate::support::credentials::Sensitive;
 use crate::support::output::Format;
+use crate::support::output::redact;
 
 /// Parses this process's command line. For help, version and usage errors, prints the message and
 /// returns the exit code instead.
@@ -79,9 +80,13 @@ fn hide_secrets(mut error: Error, args: &[OsString]) -> Error {
     if matches!(cause, Some(EndpointError::Credentials | EndpointError::PortInvalid)) {
         error.insert(ContextKind::InvalidValue, ContextValue::String("…".to_owned()));
     }
-    // The last word of `--user NAME PASSWORD`.
+    // The last word of `--user NAME PASSWORD` or `--user=NAME PASSWORD`.
+    let words = Vec::from_iter(args.iter().flat_map(|arg| match arg.to_str() {
+        Some(flag) if flag.starts_with("--") => flag.splitn(2, '=').collect(),
+        other => Vec::from_iter(other),
+    }));
     let follows_user = |word: &str| {
-        args.windows(3).any(|it| (it[0] == "--user" || it[0] == "--from-user") && it[2] == word)
+        words.windows(3).any(|it| matches!(it[0], "--user" | "--from-user") && it[2] == word)
     };
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
         if let Some(ContextValue::String(word)) = error.get(kind)

@@ -221,6 +221,7 @@ const MISPLACED_SECRETS: &[&str] = &[
     "cpu --timeout TOKEN",
     "cpu --context TOKEN -o json",
     "cpu --ca TOKEN --endpoints https://h:1",
+    "--user=u SECRET status",
     "token revoke SECRET",
     "backup inspect s3://u:SECRET@bucket/file",
     "migrate etcd --from http://u:SECRET@h:1",
@@ -235,7 +236,7 @@ const MISPLACED_SECRETS: &[&str] = &[
 async fn secrets_are_never_printed() {
     let (password, digits) = ("5ec7e75e", "5ec7e75e".repeat(8));
     let token = format!("hearth_0123456789abcdef_{digits}");
-    for secret in [&token, &token[1..80], &format!("login.cm9vdA.{digits}"), password] {
+    for secret in [&token, &token[1..80], &format!("login.cm9vdA.X{digits}"), password] {
         let token = if secret == password { &token } else { secret };
         for line in MISPLACED_SECRETS {
             let dir = tempfile::tempdir().unwrap();

@@ -162,20 +162,3 @@ pub(crate) async fn log_in(client: Client, options: &Options) -> Result<Client, 
         response => client.with_token(&response?.token),
     }
 }
-
-/// Returns `text` without tokens, private keys and the credentials in URLs.
-pub(crate) fn redact(text: &str) -> String {
-    if let Some((before, _)) = text.split_once("PRIVATE KEY-----") {
-        return redact(before) + "PRIVATE KEY REDACTED";
-    }
-    let words = text.split_inclusive([' ', '\n', '"']).map(|word| {
-        if let Some((scheme, rest)) = word.split_once("://")
-            && let Some((credentials, host)) = rest.rsplit_once('@')
-            && credentials.contains(':')
-        {
-            return format!("{scheme}://REDACTED@{host}");
-        }
-        word.to_owned()
-    });
-    tokens::redact(&words.collect::<String>())
-}

@@ -5,7 +5,6 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use indicatif::ProgressStyle;
 use serde::Serialize;
 
-use super::credentials::redact;
 use super::failure::Failure;
 use super::text::escape_control_chars;
 
@@ -230,6 +229,23 @@ pub(crate) fn colourize(colour: Colour, text: &str) -> String {
 fn is_plain_text(bytes: &[u8]) -> bool {
     let is_plain = |c: char| !c.is_control() || matches!(c, '\n' | '\r' | '\t');
     std::str::from_utf8(bytes).is_ok_and(|text| text.chars().all(is_plain))
+}
+
+/// Returns `text` without tokens, private keys and the credentials in URLs.
+pub(crate) fn redact(text: &str) -> String {
+    if let Some((before, _)) = text.split_once("PRIVATE KEY-----") {
+        return redact(before) + "PRIVATE KEY REDACTED";
+    }
+    let words = text.split_inclusive([' ', '\n', '"']).map(|word| {
+        if let Some((scheme, rest)) = word.split_once("://")
+            && let Some((credentials, host)) = rest.rsplit_once('@')
+            && credentials.contains(':')
+        {
+            return format!("{scheme}://REDACTED@{host}");
+        }
+        word.to_owned()
+    });
+    hearth_client::tokens::redact(&words.collect::<String>())
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use crate::support::context_file::{Context, Contexts};
-use crate::support::credentials::redact;
 use crate::support::failure::Failure;
+use crate::support::output::redact;
 use crate::support::output::{Format, Output};
 
 /// Lists all contexts. An asterisk marks the current one.
