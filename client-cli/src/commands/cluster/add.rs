@@ -55,6 +55,7 @@ impl Add {
             is_learner: self.learner,
             replaces: None,
             is_secured: client.endpoints().any(Endpoint::is_tls),
+            needs_tokens: client.options().token.is_some(),
         };
         reserve_member(&node, &self.confirm_args, client, output).await
     }
@@ -114,6 +115,10 @@ pub(super) async fn reserve_member(
              copy the node's directory to its machine, then run this from the parent \
              directory:\n\n  {start}",
             issue_credentials_command(node)
+        )),
+        (Format::Table, Ok(start)) if node.needs_tokens => output.line(&format!(
+            "copy the members' tokens.toml to the new machine. Run this there, with their other \
+             security settings:\n\n  {start}"
         )),
         (Format::Table, Ok(start)) => {
             output.line(&format!("run this on the new machine:\n\n  {start}"))

@@ -44,6 +44,7 @@ impl Replace {
             is_learner: false,
             replaces: Some(&self.old),
             is_secured: client.endpoints().any(Endpoint::is_tls),
+            needs_tokens: client.options().token.is_some(),
         };
         reserve_member(&node, &self.confirm_args, client, output).await
     }

@@ -17,6 +17,8 @@ pub(super) struct NewNode<'a> {
     /// Whether the cluster uses TLS, in which case the node also needs certificates and the cluster
     /// secret.
     pub(super) is_secured: bool,
+    /// Whether this command sends a token. A node without a token file could then open the cluster.
+    pub(super) needs_tokens: bool,
 }
 
 /// Returns the command that issues the node's TLS credentials. It must be run on the machine that
@@ -34,6 +36,8 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     if node.is_secured {
         // The flags that follow override this file.
         flag("config", &format!("{}/hearthd.toml", node.name));
+    } else if node.needs_tokens {
+        flag("security-tokens", "tokens.toml");
     }
     flag("name", node.name);
     flag("join", &join.join(","));
@@ -73,7 +77,8 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
         );
     }
     if !node.is_secured {
-        args.extend(["--insecure", "--no-auth"].map(str::to_owned));
+        args.push("--insecure".to_owned());
+        args.extend((!node.needs_tokens).then(|| "--no-auth".to_owned()));
     }
     args.join(" ")
 }
@@ -120,6 +125,7 @@ mod tests {
     #[test]
     fn start_command_of_secured_node_uses_its_configuration() {
         let cluster = cluster_status(serde_json::json!({"members": [{}]}));
+        let cluster = serde_json::from_value(cluster).unwrap();
         let node = NewNode {
             name: "n4",
             peer: &"host4:7080".parse().unwrap(),
@@ -127,13 +133,16 @@ mod tests {
             is_learner: false,
             replaces: None,
             is_secured: true,
+            needs_tokens: true,
         };
         assert_eq!(
-            start_command(&node, &serde_json::from_value(cluster).unwrap()),
+            start_command(&node, &cluster),
             "hearthd --config n4/hearthd.toml --name n4 --join host1:7080 --peer-listen \
              0.0.0.0:7080 --peer-advertise host4:7080 --http-listen 0.0.0.0:8080 \
              --http-advertise host4:8080"
         );
         assert_eq!(issue_credentials_command(&node), "hearth security issue n4=host4");
+        let plain = start_command(&NewNode { is_secured: false, ..node }, &cluster);
+        assert!(plain.contains("--security-tokens") && !plain.contains("--no-auth"), "{plain}");
     }
 }
