@@ -12,8 +12,8 @@ use hearth_etcd::proto::{
     UserOptions, UsersResponse,
 };
 use hearth_raft::{
-    Accounts, Action, KeyRange, Op, Permission, Policy, Principal, ROOT_ROLE, Rejection, Reply,
-    User,
+    Accounts, Action, Binding, KeyRange, Op, Permission, Policy, Principal, ROOT_ROLE, Rejection,
+    Reply, User,
 };
 use tokio::sync::Mutex;
 use tonic::Code;
@@ -31,11 +31,14 @@ type Changed = Result<EmptyResponse, Error>;
 
 /// Applies `edit` to the current accounts, again if another node has changed them meanwhile.
 /// `object` is for the audit log.
-async fn change(
+async fn change<E>(
     call: &Call,
     mut object: String,
-    edit: impl Fn(&mut Accounts) -> Result<(), EtcdError>,
-) -> Changed {
+    edit: impl Fn(&mut Accounts) -> Result<(), E>,
+) -> Changed
+where
+    Error: From<E>,
+{
     // Bounds the copies in memory, and avoids most conflicts.
     static TURN: Mutex<()> = Mutex::const_new(());
     object.truncate(object.floor_char_boundary(512));
@@ -109,7 +112,7 @@ pub(super) async fn enable(call: &Call, _: EmptyRequest) -> Changed {
 pub(super) async fn disable(call: &Call, _: EmptyRequest) -> Changed {
     let edit = |accounts: &mut Accounts| {
         accounts.is_enabled = false;
-        Ok(())
+        Ok::<_, EtcdError>(())
     };
     change(call, "users".into(), edit).await
 }
@@ -170,7 +173,7 @@ pub(super) async fn change_password(call: &Call, request: ChangePasswordRequest)
     };
     let edit = |accounts: &mut Accounts| {
         user(accounts, &request.name)?.password_hash.iter_mut().for_each(|it| it.clone_from(&hash));
-        Ok(())
+        Ok::<_, EtcdError>(())
     };
     change(call, format!("user {}", request.name), edit).await
 }
@@ -217,7 +220,7 @@ pub(super) async fn grant_permission(call: &Call, request: GrantPermissionReques
         granted.retain(|old| old.range != new.range);
         granted
             .insert(granted.partition_point(|it| it.range.start <= new.range.start), new.clone());
-        Ok(())
+        Ok::<_, EtcdError>(())
     };
     change(call, format!("role {}, key {}", request.name, new.range.start), edit).await
 }
@@ -279,8 +282,17 @@ pub(super) async fn list_roles(call: &Call, _: EmptyRequest) -> Result<RolesResp
 
 /// Replaces all users and roles. A migration never disables the users, which would open the cluster.
 pub(super) async fn import(call: &Call, message: proto::Accounts) -> Changed {
-    let new = from_message(&message)?;
+    let (new, store) = (from_message(&message)?, call.store().await?);
     let edit = |old: &mut Accounts| {
+        // Any client could have created a token by enabling users of its own for a moment. That
+        // changes their revision, so no token can slip in between this check and the write.
+        let view = store.unchecked_view();
+        let is_open = matches!(view.policy.binding(&*call.check()?), Binding::Open);
+        if is_open && new.is_enabled && view.tokens().next().is_some() {
+            let message = "the cluster is open and has API tokens, which would stay valid beside \
+                the imported users. Revoke those in `hearth token list`";
+            return Err(Error::new(Code::FailedPrecondition, message));
+        }
         *old = Accounts { is_enabled: old.is_enabled || new.is_enabled, ..new.clone() };
         Ok(())
     };

@@ -23,7 +23,7 @@ pub(super) async fn check(call: &Call, users: proto::Accounts) -> Result<Migrati
         data_bytes_max: quota.data_bytes_max,
         memory_bytes_max: quota.memory_bytes_max,
         value_bytes_max: call.listener.leader.limits().request_bytes_max as u64,
-        leases_max: call.principal_name().map_or(SESSIONS_MAX, |_| principal_share(SESSIONS_MAX)),
+        leases_max: principal_share(SESSIONS_MAX),
         lease_keys_max: SESSION_KEYS_MAX as u64,
     })
 }

@@ -9,9 +9,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, Write};
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use hearth_client::tokens::TokenSource;
 use hearth_etcd::proto::{
     Accounts, EmptyRequest, NameRequest, Permission, PermissionsResponse, RoleRequest,
     RolesResponse,
@@ -20,13 +20,14 @@ use hearth_etcd::snapshot::SnapshotReader;
 use hearth_etcd::{Client, Code, Status, path};
 
 use super::connection::{Audience, Connection, RequestError};
-use super::etcd::Etcd;
 use super::progress::Progress;
 use crate::support::failure::Failure;
 
 const ACTION: &str = "read the users of";
 /// Maximum number of users or roles that are looked up concurrently.
 const CONCURRENCY_MAX: usize = 64;
+const LOOKUP_PAUSE: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Changes when the source's users or roles do.
 #[derive(PartialEq)]
@@ -43,9 +44,16 @@ enum Version {
     },
 }
 
+/// The flags of the same names.
+pub(super) struct PolicyOptions {
+    pub(super) skip_users: bool,
+    pub(super) overwrite: bool,
+    pub(super) allow_open_target: bool,
+}
+
 /// The protection of the target. No borrow is held across an await.
 pub(super) struct Policy<'a> {
-    options: &'a Etcd,
+    options: PolicyOptions,
     source: &'a Connection,
     target: &'a Connection,
     /// The target's audience before the migration.
@@ -60,23 +68,19 @@ pub(super) struct Policy<'a> {
 
 impl<'a> Policy<'a> {
     /// Installs the source's users and roles, and fails if the target would still serve more
-    /// clients than the source. `http` is a client of the target.
+    /// clients than the source.
     pub(super) async fn establish(
-        options: &'a Etcd,
+        options: PolicyOptions,
         source: &'a Connection,
         target: &'a Connection,
-        http: &hearth_client::client::Client,
         progress: &Progress<'_, '_>,
     ) -> Result<Self, Failure> {
         // etcd refuses a client without a certificate in the handshake, whereas Hearth responds.
         let allowed = source.audience().await?.unwrap_or(Audience::Certified);
         let audience = target.audience().await?.unwrap_or(Audience::Anyone);
         let needs_users = audience > allowed && !options.allow_open_target;
-        if needs_users {
-            if allowed == Audience::Certified {
-                return Err(open_target());
-            }
-            check_tokens(http, progress).await?;
+        if needs_users && allowed == Audience::Certified {
+            return Err(open_target());
         }
         let (version, installed, is_enabled) = Default::default();
         let policy = Self { options, source, target, audience, version, installed, is_enabled };
@@ -107,6 +111,15 @@ impl<'a> Policy<'a> {
         }
         self.version.replace(version);
         Ok(())
+    }
+
+    /// Returns the pause that limits the load of synchronizing with etcd 3.4, in which each lookup of
+    /// a user or role is a Raft proposal.
+    pub(super) fn pause(&self) -> Duration {
+        let Some(Version::Listing { users, roles, .. }) = &*self.version.borrow() else {
+            return Duration::ZERO;
+        };
+        PAUSE_MAX.min(LOOKUP_PAUSE.mul_f64((users.len() + roles.len()) as f64))
     }
 
     /// Synchronizes for the last time, and returns the number of users that were copied.
@@ -168,28 +181,6 @@ fn open_target() -> Failure {
          the keys anyway, pass --allow-open-target"
             .to_owned(),
     )
-}
-
-/// Fails if an open target has API tokens. Any client could have created one by enabling users of
-/// its own for a moment, and it would stay valid beside the source's users.
-async fn check_tokens(
-    target: &hearth_client::client::Client,
-    progress: &Progress<'_, '_>,
-) -> Result<(), Failure> {
-    match target.tokens().await {
-        Ok(list) if list.items.iter().any(|token| token.source == TokenSource::Cluster) => {
-            return Err(Failure::Failed(
-                "the target is open and has API tokens, which would give access to the keys. \
-                 Revoke those in `hearth token list`, or pass --allow-open-target"
-                    .to_owned(),
-            ));
-        }
-        Ok(_) => {}
-        // With --to, the HTTP API need not be reachable.
-        Err(error) => progress
-            .note(&format!("cannot list the target's API tokens, which stay valid: {error}")),
-    }
-    Ok(())
 }
 
 /// Returns the number of users and roles in a cluster.

@@ -105,6 +105,10 @@ impl From<RequestError> for Failure {
             (true, "source") => {
                 ". Authenticate as a user that can read all keys, with --from-user or --from-cert"
             }
+            (true, _) if error.action.contains("copied users") => {
+                ". They are in effect now, and no key was copied. Repeat this as root, with --user \
+                 or --cert, and --overwrite. A certificate needs security.client_ca on the target"
+            }
             (true, _) => {
                 ". Authenticate as root with --user or --cert, or pass an admin --token-file"
             }

@@ -148,10 +148,10 @@ impl Etcd {
 
         let progress = Progress::new(output);
         let layout = check(&source, &limits, &progress).await?;
-        let policy = Policy::establish(&self, &source, &target, client, &progress).await?;
-        // This proves that the command still has access. A user may have fewer leases.
-        let limits = target.call("log in with the copied users to", read_limits).await?;
-        leases.check(limits.leases_max).await?;
+        let Self { skip_users, overwrite, allow_open_target, .. } = self;
+        let options = accounts::PolicyOptions { skip_users, overwrite, allow_open_target };
+        let policy = Policy::establish(options, &source, &target, &progress).await?;
+        target.call("log in with the copied users to", read_limits).await?;
         let migration = Migration {
             source: &source,
             target: &target,

@@ -76,6 +76,8 @@ pub(super) async fn follow(
                 progress.note(&format!("reconnecting to the source: {}", status.message()));
                 sleep(RETRY_PAUSE).await;
                 watch = Watch::open(&connection, position.complete).await?;
+            } else if !cut_over.get() && !migration.policy.pause().is_zero() {
+                sleep(migration.policy.pause()).await;
             }
             continue;
         }
