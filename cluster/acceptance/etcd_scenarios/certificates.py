@@ -30,6 +30,11 @@ AUTHORITIES = {
     "upper": dict(issuer="ca"),
     "lower": dict(issuer="upper"),
     "revoked-ca": dict(issuer="ca"),
+    "server-ca": dict(extensions=f"{CA}\nextendedKeyUsage=serverAuth"),
+    "no-signing-ca": dict(extensions=f"{CA}\nkeyUsage=digitalSignature"),
+    "no-signing-intermediate": dict(issuer="ca", extensions=f"{CA}\nkeyUsage=digitalSignature"),
+    "shallow-ca": dict(extensions=f"{CA},pathlen:0"),
+    "too-deep": dict(issuer="shallow-ca"),
 }
 COMMON = {
     "plain": {},
@@ -56,6 +61,7 @@ CLIENTS = COMMON | {
     "p521-sha256": dict(issuer="p521-ca"),
     "p521-sha384": dict(issuer="p521-ca", flags="-sha384"),
     "from-v1-ca": dict(issuer="v1-ca"),
+    "from-shallow-ca": dict(issuer="shallow-ca"),
     "from-weak-ca": dict(issuer="weak-ca"),
     "intermediates": dict(issuer="lower", chain=["lower", "upper"]),
     "self-signed-leaf": dict(issuer=None, subject="/O=leaf/CN=app"),
@@ -76,7 +82,12 @@ INVALID_CLIENTS = {
     "from-leaf": dict(issuer="self-signed-leaf"),
     "from-other-p521-ca": dict(issuer="other-p521-ca"),
     "self-signed-expired": dict(issuer=None, days=0),
+    "from-server-ca": dict(issuer="server-ca"),
+    "from-no-signing-ca": dict(issuer="no-signing-ca"),
+    "from-no-signing": dict(issuer="no-signing-intermediate", chain=["no-signing-intermediate"]),
+    "from-too-deep": dict(issuer="too-deep", chain=["too-deep"]),
     "revoked": {},
+    "revoked-by-root": dict(issuer="upper", chain=["upper"]),
     "from-revoked-ca": dict(issuer="revoked-ca", chain=["revoked-ca"]),
 }
 SERVERS = COMMON | {
@@ -205,7 +216,7 @@ def compare(sandbox):
     trusted = [name for name, options in AUTHORITIES.items() if "issuer" not in options]
     trusted += [name for name in CLIENTS | INVALID_CLIENTS if name.startswith("self-signed")]
     install("trusted", read(*(f"{name}.crt" for name in trusted)))
-    install("crl.pem", revocation_list(sandbox, "ca", "revoked", "revoked-ca"))
+    install("crl.pem", revocation_list(sandbox, "ca", "revoked", "revoked-ca", "revoked-by-root"))
     openssl("crl -in crl.pem -outform DER -out crl")
     install("tokens", b'token = []\n[[certificate]]\nname = "app"\nrole = "read"\nrevoked = false')
 

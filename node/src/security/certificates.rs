@@ -8,7 +8,9 @@ use arc_swap::ArcSwap;
 use hearth_api::crypto::PROVIDER;
 use hearth_api::tokens::Role;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeId, KeyPurposeIdIter};
+use webpki::{
+    EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeId, KeyPurposeIdIter, VerifiedPath,
+};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Version;
@@ -44,18 +46,43 @@ pub(super) fn verify_path(
     trusted: &[CertificateDer<'_>],
     usage: KeyPurposeId<'static>,
 ) -> Result<(), webpki::Error> {
-    // webpki lets every trust anchor issue certificates. Version 1 has no CA flag.
-    let authorities = trusted.iter().filter(|der| {
-        parse(der).is_ok_and(|it| {
-            (it.is_ca() || it.version() == X509Version::V1) && it.validity().is_valid()
-        })
-    });
-    let anchors: Vec<_> =
-        authorities.map(webpki::anchor_from_trusted_cert).collect::<Result<_, _>>()?;
+    let trusted = Vec::from_iter(trusted.iter().filter(|der| may_issue(der, 0, &usage)));
+    let anchors = trusted.iter().map(|der| webpki::anchor_from_trusted_cert(der));
+    let anchors: Vec<_> = anchors.collect::<Result<_, _>>()?;
+    let restrict = |path: &VerifiedPath<'_>| {
+        let depth = path.intermediate_certificates().count();
+        let is_allowed = (trusted.iter().zip(&anchors))
+            .any(|(der, anchor)| anchor == path.anchor() && may_issue(der, depth, &usage))
+            && path.intermediate_certificates().all(|it| may_issue(&it.der(), 0, &usage));
+        is_allowed.then_some(()).ok_or(webpki::Error::UnknownIssuer)
+    };
     let (algorithms, now) = (PROVIDER.signature_verification_algorithms.all, UnixTime::now());
-    EndEntityCert::try_from(leaf)?
-        .verify_for_usage(algorithms, &anchors, intermediates, now, UsageOrAny(usage), None, None)
+    let (leaf, usage) = (EndEntityCert::try_from(leaf)?, UsageOrAny(usage.clone()));
+    leaf.verify_for_usage(algorithms, &anchors, intermediates, now, usage, None, Some(&restrict))
         .map(drop)
+}
+
+/// Returns whether a certificate may issue others for `usage`, through `depth` intermediates.
+/// webpki reads only the name and key of a trust anchor, and never the key usage. Unlike in etcd, the
+/// holder of a certificate that was not meant to issue others could then choose any name.
+fn may_issue(der: &CertificateDer<'_>, depth: usize, usage: &KeyPurposeId<'_>) -> bool {
+    let check = || {
+        let it = parse(der)?;
+        let depth_max = it.basic_constraints()?.and_then(|it| it.value.path_len_constraint);
+        let allows_usage = it.extended_key_usage()?.is_none_or(|it| {
+            it.value.any
+                || if *usage == CLIENT_AUTH { it.value.client_auth } else { it.value.server_auth }
+        });
+        // Version 1 has no CA flag.
+        anyhow::Ok(
+            (it.is_ca() || it.version() == X509Version::V1)
+                && it.validity().is_valid()
+                && it.key_usage()?.is_none_or(|it| it.value.key_cert_sign())
+                && depth_max.is_none_or(|max| depth <= max as usize)
+                && allows_usage,
+        )
+    };
+    check().unwrap_or(false)
 }
 
 /// Requires this extended key usage or `anyExtendedKeyUsage`, if a certificate lists any.
@@ -106,7 +133,7 @@ pub(crate) struct ClientCertificate {
     /// The role that an organisational unit (OU) names.
     pub(crate) unit_role: Option<Role>,
     expires_at: SystemTime,
-    /// This certificate and its intermediates.
+    /// This certificate, and then its intermediates.
     chain: Vec<CertificateId>,
     revocations: Arc<ArcSwap<Revocations>>,
 }
@@ -143,7 +170,9 @@ impl ClientCertificate {
             return Err(CERTIFICATE_EXPIRED);
         }
         let revocations = self.revocations.load();
-        if self.chain.iter().any(|id| revocations.contains(id)) {
+        if revocations.contains_serial(&self.chain[0])
+            || self.chain.iter().any(|id| revocations.contains(id))
+        {
             return Err(CERTIFICATE_REVOKED);
         }
         Ok(())

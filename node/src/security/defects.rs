@@ -41,7 +41,10 @@ pub(super) enum Defect {
     CriticalExtension,
     #[error("it or an intermediate has an unsupported signature algorithm, such as SHA-1")]
     Algorithm,
-    #[error("no valid CA certificate issued it: a CA or intermediate is missing or has expired")]
+    #[error(
+        "no valid CA certificate issued it: a CA or intermediate is missing, has expired, or has a \
+         key usage or path length that forbids it"
+    )]
     Issuer,
     #[error("its issuer's signature is wrong, or made with an RSA key of under 2048 bits")]
     Signature,

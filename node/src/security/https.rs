@@ -143,8 +143,14 @@ impl HttpsAcceptor {
         let Some(clients) = &tls.clients else { return Ok(()) };
         let mut refusals = Vec::new();
         for path in client_files {
-            if let Err(error) = clients.verify(&read_certificates(FLAG, path)?) {
+            let chain = read_certificates(FLAG, path)?;
+            let is_leaf =
+                |der| parse(der).is_ok_and(|it| !it.is_ca() && it.subject() != it.issuer());
+            if let Err(error) = clients.verify(&chain) {
                 refusals.push(format!("{}: {error}", describe(FLAG, path)));
+            } else if chain.iter().skip(1).any(is_leaf) {
+                let file = describe(FLAG, path);
+                refusals.push(format!("{file}: has several clients. Pass one file for each"));
             }
         }
         ensure!(refusals.is_empty(), refusals.join("\n"));

@@ -80,6 +80,11 @@ impl Revocations {
         self.serials.get(&id.issuer).is_some_and(|serials| serials.contains(&id.serial))
     }
 
+    /// Ignores the issuer, as etcd does, so that a root's list can name any client certificate.
+    pub(super) fn contains_serial(&self, id: &CertificateId) -> bool {
+        self.serials.values().any(|serials| serials.contains(&id.serial))
+    }
+
     pub(super) fn warning(&self) -> Option<String> {
         let due = self.next_update.filter(|due| *due < ASN1Time::now())?;
         Some(format!(
