@@ -380,11 +380,16 @@ fn format_counts(counts: &RestoreCounts) -> String {
         locks,
         kept_tokens,
         dropped_tokens,
+        enabled_users,
     } = counts;
+    let access = match enabled_users {
+        0 => "No users are enabled, so only the security settings restrict access".to_owned(),
+        users => format!("Enabled users: {users}"),
+    };
     format!(
         "Kept: keys {keys}, age lists {age_lists}, API tokens {kept_tokens}.\n\
          Dropped: sessions {sessions}, locks {locks}, session keys {session_keys}, expired keys \
-         {expired_keys}, API tokens {dropped_tokens}.\n"
+         {expired_keys}, API tokens {dropped_tokens}.\n{access}.\n"
     )
 }
 
@@ -457,6 +462,7 @@ Writes after index 4711 that other nodes acknowledged will be lost. If you can s
             locks: 6,
             kept_tokens: 0,
             dropped_tokens: 7,
+            enabled_users: 0,
         };
         let cluster = NewCluster {
             cluster_id: 0xcd,
@@ -472,6 +478,7 @@ n1 is the only member of the new cluster 000000000000000000000000000000cd.
 It has the data of revision 8, and continues at revision 900.
 Kept: keys 1, age lists 2, API tokens 0.
 Dropped: sessions 5, locks 6, session keys 4, expired keys 3, API tokens 7.
+No users are enabled, so only the security settings restrict access.
 ";
         assert_eq!(format_cluster(&cluster) + &format_counts(&cluster.counts), expected);
     }

@@ -68,6 +68,8 @@ pub struct RestoreCounts {
     pub kept_tokens: u64,
     /// Number of API tokens that are dropped.
     pub dropped_tokens: u64,
+    /// Number of users, all of which are kept, or 0 if they are disabled.
+    pub enabled_users: u64,
 }
 
 /// The result of a restore or recovery.
@@ -187,7 +189,9 @@ fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
 fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
     let sessions = state.sessions_after(0);
     let sessions: BTreeSet<u64> = sessions.map(|session| session.created_revision).collect();
+    let accounts = &state.policy.accounts;
     let mut counts = RestoreCounts {
+        enabled_users: if accounts.is_enabled { accounts.users.len() as u64 } else { 0 },
         age_lists: state.ages.len() as u64,
         sessions: sessions.len() as u64,
         ..RestoreCounts::default()
