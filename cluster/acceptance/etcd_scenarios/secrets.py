@@ -59,6 +59,7 @@ def search(sandbox):
             Client(admin, admin, secret).send("POST", "/v3/auth/status", {}),
             root.send("DELETE", f"/v1/tokens/{secret}"),
             root.send("GET", f"/v1/backup?token={secret}"),
+            requests.put(f"http://{admin}/v1/kv/k", headers={"origin": f"http://app:{secret}@h"}).text,
             root.send("POST", "/v3/auth/user/delete", {"name": f"app:{secret}"}),
             *(anonymous.send("POST", "/v3/auth/authenticate", body)
               for body in ({"name": secret, "password": "app"}, f"app:{secret}",
@@ -69,6 +70,7 @@ def search(sandbox):
             root.send("GET", f"/{token}"), root.send("GET", f"/v1/kv?{token}"),
             root.send("POST", f"/v3/{token}", {}), root.send("DELETE", f"/v1/cluster/members/{token}"),
             root.send("POST", "/v1/tokens", {"name": "a", "role": token}),
+            root.send("POST", "/v1/tokens", {"name": token, "role": "read"}),
             requests.get(f"http://{admin}/v1/tokens", headers={"x-request-id": token}).text,
         ]
     delete = "--user=root:password-of-root", "user", "delete", "other"

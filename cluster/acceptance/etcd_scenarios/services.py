@@ -258,7 +258,7 @@ def certificate_renewal(sandbox):
     # A slow machine may need a longer lifetime to connect and renew before the expiry.
     for lifetime in 5, 20, 80:
         watch, keepalive = f"watch{lifetime}", f"keepalive{lifetime}"
-        lease = run(*etcdctl("writer", "lease", "grant", 4 * lifetime)).split()[1]
+        lease = run(*etcdctl("app", "lease", "grant", 4 * lifetime)).split()[1]
         # Certificates count whole seconds.
         deadline = time.monotonic() + lifetime - 1
         issue("app", lifetime)
