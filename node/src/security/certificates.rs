@@ -57,7 +57,7 @@ pub(super) fn verify_path(
         is_allowed.then_some(()).ok_or(webpki::Error::UnknownIssuer)
     };
     let (algorithms, now) = (PROVIDER.signature_verification_algorithms.all, UnixTime::now());
-    let (leaf, usage) = (EndEntityCert::try_from(leaf)?, UsageOrAny(usage.clone()));
+    let (leaf, usage) = (EndEntityCert::try_from(leaf)?, UsageOrAny(usage));
     leaf.verify_for_usage(algorithms, &anchors, intermediates, now, usage, None, Some(&restrict))
         .map(drop)
 }
