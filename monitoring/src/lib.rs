@@ -29,6 +29,7 @@
 //!   each deletes the oldest `hearthd.*.log` files according to its own limit.
 
 pub mod logs;
+pub mod metrics;
 pub mod registry;
 mod sys;
 pub mod traces;

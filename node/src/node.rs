@@ -470,7 +470,8 @@ fn exit_on_interrupt() {
 mod tests {
     use super::*;
 
-    /// `.ci/checks/etcd access` takes its routes from this page, and fails for one that it cannot call.
+    /// `.ci/checks/etcd access` takes its routes from this page, and fails for one that it cannot
+    /// call.
     #[test]
     fn reference_lists_the_action_of_every_route() {
         let mut page = "# Actions\n\nEvery route and RPC requires one action. The \

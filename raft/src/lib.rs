@@ -5,21 +5,11 @@
 //! commit, a state machine built on immutable maps, and a transport with one connection per
 //! purpose. [`Store`] is the interface to the rest of the node.
 //!
-//! **Layers.** Each module imports only those listed above it. A test enforces this.
+//! **Layers.** [`hearth_state`] is the state machine, and [`hearth_storage`] stores it. In this
+//! crate, each module imports only those listed above it.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `sys` | operating system calls |
-//! | `threads` | background threads, throttling and request coalescing |
-//! | `telemetry` | helpers for metrics |
-//! | `codec` | versioned bincode encoding |
-//! | `command` | operations, their validation and encoding, and their replies |
-//! | `types` | members, log IDs and openraft's type configuration |
-//! | `value_log` | the files that hold history and large values, their cache and collection |
-//! | `state` | the state machine as pure functions: keys, transactions, sessions, locks, tokens |
-//! | `mvcc` | reads of past revisions and events |
-//! | `watch` | watchers and their notification |
-//! | `storage` | the data directory, log, checkpoints, snapshots and backups |
 //! | `clock` | the cluster clock and view freshness |
 //! | `transport` | peer connections: TLS, handshake, framing and RPC messages |
 //! | `consensus` | the openraft adapters, proposal batching and the read index |
@@ -56,65 +46,79 @@
 //! so their correctness does not depend on clocks.
 
 mod clock;
-mod codec;
-mod command;
 mod consensus;
 mod membership;
-mod mvcc;
 mod recovery;
-mod state;
-mod storage;
-mod store;
-mod sys;
-mod telemetry;
 #[cfg(test)]
+mod simulation;
+mod store;
+#[cfg(test)]
+#[path = "../testing/mod.rs"]
 mod testing;
-mod threads;
 mod transport;
-mod types;
-mod value_log;
-mod watch;
 
-pub use command::accounts::{ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User};
-pub use command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
-pub use command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
-pub use command::level::LEVEL_9;
-pub use command::nesting::TXN_DEPTH_MAX;
-pub use command::op::{
+pub use clock::anchor::DOWNTIME_MAX;
+pub use hearth_state::command::accounts::{
+    ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User,
+};
+pub use hearth_state::command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
+pub use hearth_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
+pub use hearth_state::command::level::LEVEL_9;
+pub use hearth_state::command::nesting::TXN_DEPTH_MAX;
+pub use hearth_state::command::op::{
     AGE_YEARS_MAX, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, Condition, Expiry,
     IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX,
     NAME_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition, Predicate, SESSION_METADATA_BYTES_MAX,
     SESSION_TTL_MS, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp,
     VALUE_BYTES_MAX,
 };
-pub use command::op::{
+pub use hearth_state::command::op::{
     LARGE_VALUE_BYTES_MAX, SESSION_KEYS_MAX, SESSION_TTL_MS_MAX, SESSIONS_MAX, is_valid_session_id,
 };
-pub use command::principal::{Grant, Principal, Submitter};
-pub use command::query::{
+pub use hearth_state::command::principal::{Grant, Principal, Submitter};
+pub use hearth_state::command::query::{
     Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, RangeResult, SortKey,
 };
-pub use command::reply::{Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue};
+pub use hearth_state::command::reply::{
+    Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
+};
+pub use hearth_state::mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
+pub use hearth_state::state::ages::AgeList;
+pub use hearth_state::state::auth::StoredToken;
+pub use hearth_state::state::contents::{State, View};
+pub use hearth_state::state::event::{Change, Event, EventId};
+pub use hearth_state::state::key_index::{KeyIndex, KeyIter};
+pub use hearth_state::state::locks::{
+    LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix,
+};
+pub use hearth_state::state::policy::{Action, Binding, Policy};
+pub use hearth_state::state::record::{
+    ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record,
+};
+pub use hearth_state::state::sessions::Session;
+pub use hearth_state::threads::yielding::yield_to_others;
+pub use hearth_state::types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
+pub use hearth_state::types::member_change::{
+    Change as MemberChange, ChangeMode, ChangeOutcome, ChangeRequest, MemberSummary, quorum,
+};
+pub use hearth_state::types::member_change_error::{ChangeError, Risk};
+pub use hearth_state::types::write_outcome::CommittedWrite;
+pub use hearth_state::watch::watcher::{WatchOutcome, Watcher};
+pub use hearth_storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
+pub use hearth_storage::disk::access::{check_writable, restrict_to_owner};
+pub use hearth_storage::disk::data_dir::{
+    DataDirError, Identity, request_bootstrap, stored_name, wait_for_data_dir,
+};
+pub use hearth_storage::log::lost_entries::LostEntries;
+pub use hearth_storage::quarantine::Divergence;
+pub use membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
 pub use membership::reconfiguration::MembershipOptions;
-pub use mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
 pub use recovery::error::RecoveryError;
 pub use recovery::foreign::{ForeignState, restore_foreign};
 pub use recovery::new_cluster::{NewCluster, RestoreCounts, TokenPolicy};
 pub use recovery::rejoin::rejoin;
 pub use recovery::restore::restore;
 pub use recovery::survivor::{SurvivingNode, SurvivingState};
-pub use state::ages::AgeList;
-pub use state::auth::StoredToken;
-pub use state::contents::{State, View};
-pub use state::event::{Change, Event, EventId};
-pub use state::key_index::{KeyIndex, KeyIter};
-pub use state::locks::{LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix};
-pub use state::policy::{Action, Binding, Policy};
-pub use state::record::{ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record};
-pub use state::sessions::Session;
-pub use storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
-pub use storage::log::lost_entries::LostEntries;
-pub use storage::quarantine::Divergence;
 pub use store::Store;
 pub use store::errors::{CloseError, OpenError, ReadError, WatchError, WriteError};
 pub use store::leadership_transfer::TRANSFER_TIMEOUT;
@@ -123,20 +127,5 @@ pub use store::status::{
     ClusterStatus, MemberReport, MemberStatus, NodeStatus, QuotaUsage, RepairReport,
 };
 pub use store::verification::verdict::{Finding, Verification, VerifiedMember};
-pub use threads::yielding::yield_to_others;
-pub use types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
-pub use types::member_change::{
-    Change as MemberChange, ChangeMode, ChangeOutcome, ChangeRequest, MemberSummary, quorum,
-};
-pub use types::member_change_error::{ChangeError, Risk};
-pub use types::write_outcome::CommittedWrite;
-
-pub use crate::clock::anchor::DOWNTIME_MAX;
-pub use crate::membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
-pub use crate::storage::disk::access::{check_writable, restrict_to_owner};
-pub use crate::storage::disk::data_dir::{
-    DataDirError, Identity, request_bootstrap, stored_name, wait_for_data_dir,
-};
-pub use crate::transport::handshake::message::HandshakeRejection;
-pub use crate::transport::socket::tls::{PeerCredentials, PeerSecurity, SECRET_CHARS_MIN};
-pub use crate::watch::watcher::{WatchOutcome, Watcher};
+pub use transport::handshake::message::HandshakeRejection;
+pub use transport::socket::tls::{PeerCredentials, PeerSecurity, SECRET_CHARS_MIN};

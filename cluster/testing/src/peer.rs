@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use crate::http::Client;
 
 /// The golden encoding of every message, one per line as `kind name: hexadecimal`.
-const GOLDEN_RECORDS: &str = include_str!("../../../raft/src/testing/golden/peer.txt");
+const GOLDEN_RECORDS: &str = include_str!("../../../raft/testing/golden/peer.txt");
 /// The peer protocol version that this module speaks.
 pub const VERSION: u8 = 12;
 /// The feature level that this module claims to support.

@@ -330,7 +330,8 @@ fn trace_options(s: &Settings) -> Option<TraceOptions> {
 
 /// Expands a bare level into filter directives. Any other value is returned unchanged.
 ///
-/// A bare level applies to Hearth's own crates, and dependencies log only warnings and errors.
+/// A bare level applies to Hearth's own crates, whose names start with `hearth`. Dependencies log
+/// only warnings and errors.
 /// openraft's warnings are suppressed because it warns on every retry, whereas hearth_raft logs
 /// once when a peer becomes unreachable and once when it recovers. `raft_inner` and `stream_append`
 /// only log that Raft has stopped, which the caller receives as an error and hearth_raft logs once.
@@ -340,7 +341,7 @@ fn log_directives(level: &str) -> String {
     match level.parse::<tracing::Level>() {
         Ok(_) => {
             format!(
-                "warn,openraft=error,openraft::raft::raft_inner=off,openraft::raft::stream_append=off,openraft::raft::api::management=off,hearth_node={level},hearth_raft={level},hearth_monitoring={level}"
+                "warn,openraft=error,openraft::raft::raft_inner=off,openraft::raft::stream_append=off,openraft::raft::api::management=off,hearth={level}"
             )
         }
         Err(_) => level.to_owned(),

@@ -342,7 +342,6 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-
     use crate::http::routes;
 
     #[test]

@@ -131,7 +131,8 @@ impl LoginKey {
         Some(Self(parts.format_for_version(bcrypt::Version::TwoB)))
     }
 
-    /// Returns the stored form of a new login token: the digest of its secret, then the sealed secret.
+    /// Returns the stored form of a new login token: the digest of its secret, then the sealed
+    /// secret.
     pub(crate) fn seal_new(&self, user: &str) -> Option<Vec<u8>> {
         let secret = rand::random::<[u8; SECRET_BYTES]>();
         Some([digest(&SHA256, &secret).as_ref(), &seal(&self.0, user, secret.to_vec())?].concat())

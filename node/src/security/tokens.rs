@@ -8,7 +8,6 @@
 //! The fixed prefix lets secret scanners find tokens in code and logs.
 
 use std::collections::HashMap;
-
 use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, ensure};

@@ -33,11 +33,11 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use hearth_state::sys;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::anchor;
 use crate::clock::anchor::{ClockAnchor, DOWNTIME_MAX};
-use crate::sys;
 
 /// Sentinel offset meaning that the node has not learned the cluster clock since startup.
 const UNKNOWN_OFFSET: i64 = i64::MIN;

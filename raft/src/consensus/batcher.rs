@@ -22,6 +22,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use hearth_state::command::batch::CommandBatch;
+use hearth_state::threads::yielding::yield_to_others;
+use hearth_state::types::raft::{Responder, TypeConfig};
+use hearth_state::types::write_outcome::ProposeError;
+use hearth_storage::log::in_flight_sync::StallDetector;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::ClientWriteError;
@@ -33,16 +38,11 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::clock::cluster_clock::Clock;
-use crate::command::batch::CommandBatch;
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, node_stopped};
 use crate::consensus::state_machine::Raft;
 use crate::consensus::write_cost::BATCH_CHANGE_BYTES_MAX;
-use crate::storage::log::in_flight_sync::StallDetector;
-use crate::threads::yielding::yield_to_others;
-use crate::types::raft::{Responder, TypeConfig};
-use crate::types::write_outcome::ProposeError;
 
 /// Maximum number of batches in flight. With one, the disks would idle while responses are in
 /// transit. With more, batches get smaller and cost more CPU time per command.
@@ -369,9 +369,10 @@ async fn next_completed(
 
 #[cfg(test)]
 mod tests {
+    use hearth_state::command::Command;
+    use hearth_state::command::op::Op;
+
     use super::*;
-    use crate::command::Command;
-    use crate::command::op::Op;
     use crate::consensus::proposal::Recipient;
     use crate::consensus::write_cost::WriteCost;
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use hearth_storage::disk::space::{DiskMonitor, DiskSpace};
 
-use crate::storage::disk::space::{DiskMonitor, DiskSpace};
 use crate::transport::rpc::message::CapacityV1;
 
 /// While a majority is short of space, the history may take the free space divided by this.

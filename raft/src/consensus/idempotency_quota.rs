@@ -7,13 +7,14 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use hearth_state::command::Command;
+use hearth_state::command::context::principal_share;
+use hearth_state::command::op::{Idempotency, IdempotencyKey};
+use hearth_state::state::contents::State;
+use hearth_state::types::write_outcome::ProposeError;
+
 use crate::clock::cluster_clock::Clock;
-use crate::command::Command;
-use crate::command::context::principal_share;
-use crate::command::op::{Idempotency, IdempotencyKey};
 use crate::consensus::state_machine::StateHandle;
-use crate::state::contents::State;
-use crate::types::write_outcome::ProposeError;
 
 /// Limits from the `idempotency.*` settings.
 #[derive(Debug, Clone, Copy)]
@@ -135,10 +136,11 @@ fn next_expiry_in_ms(state: &State, idempotency: &Idempotency, clock_ms: u64) ->
 mod tests {
     use std::sync::Arc;
 
+    use hearth_state::command::op::Op;
+
     use super::*;
     use crate::clock::cluster_clock::BootTime;
-    use crate::command::op::Op;
-    use crate::state::tests::{age, apply_at, idempotent};
+    use crate::testing::fixtures::{age, apply_at, idempotent};
 
     fn write(key: &str) -> Command {
         idempotent(&age("n", 1), key, 60_000)

@@ -1,9 +1,8 @@
 //! Metrics for writes and reads that go through Raft.
 
+use hearth_monitoring::metrics::{counter_vec, histogram};
+use hearth_state::types::write_outcome::ProposeError;
 use prometheus::{Histogram, IntCounter, IntCounterVec, Registry};
-
-use crate::telemetry::metrics::{counter_vec, histogram};
-use crate::types::write_outcome::ProposeError;
 
 /// Metrics for requests to the store.
 pub(crate) struct ConsensusMetrics {

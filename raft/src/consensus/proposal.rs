@@ -1,12 +1,12 @@
 //! Tracks a command from submission until its result is delivered.
 
 use hearth_monitoring::traces::Span;
+use hearth_state::command::Command;
+use hearth_state::types::write_outcome::{ProposeError, ProposeResult};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::command::Command;
 use crate::consensus::write_cost::WriteCost;
-use crate::types::write_outcome::{ProposeError, ProposeResult};
 
 /// A validated command that is waiting to be proposed.
 pub(crate) struct Proposal {

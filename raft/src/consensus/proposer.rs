@@ -4,14 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_monitoring::traces::{self, Span, TraceContext, Tracer};
+use hearth_state::command::Command;
+use hearth_state::command::check::InvalidCommand;
+use hearth_state::command::level::LEVEL_OLDEST;
+use hearth_state::command::op::Op;
+use hearth_state::mvcc::values::read_values;
+use hearth_state::state::contents::State;
+use hearth_state::state::{memory, memory_growth};
+use hearth_state::types::member_change::cluster_feature_level;
+use hearth_state::types::write_outcome::{ProposeError, ProposeResult};
+use hearth_state::value_log::ValueDirectory;
+use hearth_storage::log::in_flight_sync::StallDetector;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::Clock;
-use crate::command::Command;
-use crate::command::check::InvalidCommand;
-use crate::command::level::LEVEL_OLDEST;
-use crate::command::op::Op;
 use crate::consensus::batcher::ProposalBatcher;
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
@@ -19,13 +26,6 @@ use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
 use crate::consensus::state_machine::{Raft, StateHandle, latest_membership};
 use crate::consensus::write_cost::{self, WriteCost};
-use crate::mvcc::values::read_values;
-use crate::state::contents::State;
-use crate::state::{memory, memory_growth};
-use crate::storage::log::in_flight_sync::StallDetector;
-use crate::types::member_change::cluster_feature_level;
-use crate::types::write_outcome::{ProposeError, ProposeResult};
-use crate::value_log::ValueDirectory;
 
 /// Limits on the writes that a leader accepts.
 #[derive(Debug, Clone)]

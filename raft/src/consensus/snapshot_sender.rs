@@ -14,10 +14,12 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hearth_state::threads::blocking::blocking;
+use hearth_state::types::membership_codec::StoredMembershipV2;
+use hearth_state::types::raft::{TypeConfig, Vote};
+use hearth_storage::checkpoint::outgoing::{OutgoingFiles, PinnedCheckpoint};
 use openraft::raft::SnapshotResponse;
 
-use crate::storage::checkpoint::outgoing::{OutgoingFiles, PinnedCheckpoint};
-use crate::threads::blocking::blocking;
 use crate::transport::frame;
 use crate::transport::frame::{FrameReader, KEEPALIVE, READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::client::{Connection, read_record};
@@ -26,8 +28,6 @@ use crate::transport::metrics::PeerMetrics;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 use crate::transport::socket::options::SNAPSHOT_SEND_TIMEOUT;
 use crate::transport::socket::stream::{PeerReader, PeerWriter};
-use crate::types::membership_codec::StoredMembershipV2;
-use crate::types::raft::{TypeConfig, Vote};
 
 /// Maximum number of snapshot bytes per frame.
 pub(crate) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;

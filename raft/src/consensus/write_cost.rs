@@ -1,7 +1,8 @@
 //! The leader's estimate of what applying a command costs, which its size does not show.
 
-use crate::command::key::KeyRange;
-use crate::command::op::{Op, TxnOp, VALUE_BYTES_MAX};
+use hearth_state::command::key::KeyRange;
+use hearth_state::command::op::{Op, TxnOp, VALUE_BYTES_MAX};
+
 use crate::consensus::state_machine::StateHandle;
 
 /// Maximum [`WriteCost::change_bytes`] of a batch. An entry is applied without a pause, and all of

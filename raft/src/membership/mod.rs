@@ -4,11 +4,11 @@
 //! roles, and the cluster's feature level. A node's configuration is only used for bootstrapping
 //! and joining, and as a hint for locating peers.
 //!
-//! **Changes.** Any node accepts a [`Change`](crate::types::member_change::Change) and forwards it
-//! to the leader. The leader plans it, rejects it if it is invalid or unsafe, and otherwise
-//! replicates it. Only one change runs at a time. If a majority of the old voters may be disjoint
-//! from one of the new voters, the change uses joint consensus. A leader that finds an unfinished
-//! joint configuration completes it.
+//! **Changes.** Any node accepts a [`Change`](hearth_state::types::member_change::Change) and
+//! forwards it to the leader. The leader plans it, rejects it if it is invalid or unsafe, and
+//! otherwise replicates it. Only one change runs at a time. If a majority of the old voters may be
+//! disjoint from one of the new voters, the change uses joint consensus. A leader that finds an
+//! unfinished joint configuration completes it.
 //!
 //! **Member IDs** are derived from log indexes: the leader proposes a blank entry and uses its
 //! index. IDs are never reused, even after a member is removed.

@@ -3,9 +3,10 @@
 use std::io;
 use std::path::Path;
 
-use crate::storage::backup::BackupError;
-use crate::storage::disk::data_dir::DataDirError;
-use crate::storage::quarantine::Divergence;
+use hearth_storage::backup::BackupError;
+use hearth_storage::disk::data_dir::DataDirError;
+use hearth_storage::quarantine::Divergence;
+
 use crate::store::errors::OpenError;
 
 /// The reason why a recovery operation failed. Each message is a single line, and nothing has been

@@ -6,20 +6,21 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::command::accounts::Accounts;
-use crate::command::check::check_restored_entry;
-use crate::command::key::Key;
-use crate::command::op::{IMPORT_REVISION_MAX, SESSION_TTL_MS_MAX, is_valid_session_id};
-use crate::command::query::KeyValue;
+use hearth_state::command::accounts::Accounts;
+use hearth_state::command::check::check_restored_entry;
+use hearth_state::command::key::Key;
+use hearth_state::command::op::{IMPORT_REVISION_MAX, SESSION_TTL_MS_MAX, is_valid_session_id};
+use hearth_state::command::query::KeyValue;
+use hearth_state::state::auth::ACCOUNTS_KEY;
+use hearth_state::state::contents::State;
+use hearth_state::state::record::{Metadata, Record, inline_bytes_max};
+use hearth_state::state::sessions::{encode_session, session_expiry};
+use hearth_state::types::member::Member;
+use hearth_storage::disk::data_dir::DataDir;
+
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{NewCluster, RestoreCounts, StagedCluster};
 use crate::recovery::restore::{check_empty, remove_empty_store};
-use crate::state::auth::ACCOUNTS_KEY;
-use crate::state::contents::State;
-use crate::state::record::{Metadata, Record, inline_bytes_max};
-use crate::state::sessions::{encode_session, session_expiry};
-use crate::storage::disk::data_dir::DataDir;
-use crate::types::member::Member;
 
 /// The contents of another store, other than its keys.
 #[derive(Debug)]

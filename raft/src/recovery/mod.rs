@@ -18,7 +18,7 @@
 //! and the history starts empty.
 //!
 //! **Crash safety.** New data is written to a staging directory and then replaces the old data
-//! atomically. See [`crate::storage::disk::staging_dir`].
+//! atomically. See [`hearth_storage::disk::staging_dir`].
 
 pub(crate) mod error;
 pub(crate) mod foreign;

@@ -6,31 +6,31 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::command::reply::Reply;
+use hearth_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
+use hearth_state::state::contents::{LOGIN_PREFIX, State};
+use hearth_state::state::history::History;
+use hearth_state::state::locks::lock_name_of_key;
+use hearth_state::sys::free_disk_bytes;
+use hearth_state::types::id_codec::{LogIdV1, VoteV1};
+use hearth_state::types::member::Member;
+use hearth_state::types::raft::{Membership, StoredMembership};
+use hearth_state::value_log::ValueDirectory;
+use hearth_state::value_log::builder::ValueImporter;
+use hearth_storage::checkpoint;
+use hearth_storage::disk::data_dir::{
+    ADDED_MEMBER_ID_MIN, BOOT_CLOCK_FILE, DataDir, IDENTITY_FILE, Identity, LOG_DIR, STATE_DIR,
+};
+use hearth_storage::disk::marker;
+use hearth_storage::disk::staging_dir::StagingDir;
+use hearth_storage::log::{LogOptions, LogStore};
 use openraft::storage::RaftLogStorage;
 use prometheus::Registry;
 
 use crate::clock::cluster_clock::{BootTime, wall_clock_ms};
-use crate::command::level::LEVEL_LATEST;
-use crate::command::reply::Reply;
 use crate::recovery::error::RecoveryError;
-use crate::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
-use crate::state::contents::{LOGIN_PREFIX, State};
-use crate::state::history::History;
-use crate::state::locks::lock_name_of_key;
-use crate::storage::checkpoint;
-use crate::storage::disk::data_dir::{
-    ADDED_MEMBER_ID_MIN, BOOT_CLOCK_FILE, DataDir, IDENTITY_FILE, Identity, LOG_DIR, STATE_DIR,
-};
-use crate::storage::disk::marker;
-use crate::storage::disk::staging_dir::StagingDir;
-use crate::storage::log::{LogOptions, LogStore};
 use crate::store::startup::storage::INSPECTION_CACHE_BYTES;
-use crate::sys::free_disk_bytes;
-use crate::types::id_codec::{LogIdV1, VoteV1};
-use crate::types::member::Member;
-use crate::types::raft::{Membership, StoredMembership};
-use crate::value_log::ValueDirectory;
-use crate::value_log::builder::ValueImporter;
 
 /// 2020-01-01T00:00:00Z. Microseconds since then stay exact in JSON (below 2^53) until the year
 /// 2305.

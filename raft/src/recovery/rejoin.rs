@@ -15,22 +15,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::command::level::LEVEL_LATEST;
-use crate::membership::join::JoinClient;
-use crate::recovery::error::RecoveryError;
-use crate::storage::checkpoint::verify::stored_membership;
-use crate::storage::disk::data_dir::{
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::types::join_message::JoinRequest;
+use hearth_storage::checkpoint::verify::stored_membership;
+use hearth_storage::disk::data_dir::{
     DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR, read_identity,
 };
-use crate::storage::disk::staging_dir::StagingDir;
-use crate::storage::disk::{marker, staging_dir};
-use crate::storage::quarantine;
+use hearth_storage::disk::staging_dir::StagingDir;
+use hearth_storage::disk::{marker, staging_dir};
+use hearth_storage::quarantine;
+
+use crate::membership::join::JoinClient;
+use crate::recovery::error::RecoveryError;
 use crate::store::background::{log_regression, superseded};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
-use crate::types::join_message::JoinRequest;
 
 /// Timeout for reserving a member ID. Allows time for a leader election, and for the leader to rule
 /// out that the old member is only paused.

@@ -5,17 +5,18 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::recovery::error::RecoveryError;
-use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
-use crate::state::contents::State;
-use crate::storage::backup::{BackupError, BackupReader};
-use crate::storage::disk::data_dir::{
+use hearth_state::state::contents::State;
+use hearth_state::types::member::Member;
+use hearth_storage::backup::{BackupError, BackupReader};
+use hearth_storage::disk::data_dir::{
     BOOTSTRAP_FILE, DataDir, DataDirError, LOCK_FILE, LOG_DIR, STATE_DIR, is_system_entry,
 };
-use crate::storage::disk::staging_dir::STAGING_DIR;
+use hearth_storage::disk::staging_dir::STAGING_DIR;
+
+use crate::recovery::error::RecoveryError;
+use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
 use crate::store::errors::OpenError;
 use crate::store::startup::storage;
-use crate::types::member::Member;
 
 /// Files that a node creates while it waits for a cluster, or that an interrupted restore leaves
 /// behind.

@@ -9,30 +9,30 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use hearth_state::command::Command;
+use hearth_state::command::key::{INTERNAL_KEY_PREFIX, Key};
+use hearth_state::command::op::{Op, Txn, TxnOp};
+use hearth_state::state::contents::State;
+use hearth_state::state::history::Changes;
+use hearth_state::state::record::{Metadata, Record};
+use hearth_state::state::value_reads::ReadMode;
+use hearth_state::types::id_codec::LogIdV1;
+use hearth_state::types::member::Member;
+use hearth_state::types::raft::{Entry, LogId};
+use hearth_state::value_log::ValueRef;
+use hearth_state::value_log::builder::ValueImporter;
+use hearth_storage::disk::data_dir::{DataDir, Identity, QUARANTINE_FILE, read_identity};
+use hearth_storage::disk::staging_dir;
+use hearth_storage::log::lost_entries::LostEntries;
+use hearth_storage::quarantine;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage;
 
-use crate::command::Command;
-use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
-use crate::command::op::{Op, Txn, TxnOp};
 use crate::consensus::state_machine::apply_entry;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
-use crate::state::contents::State;
-use crate::state::history::Changes;
-use crate::state::record::{Metadata, Record};
-use crate::state::value_reads::ReadMode;
-use crate::storage::disk::data_dir::{DataDir, Identity, QUARANTINE_FILE, read_identity};
-use crate::storage::disk::staging_dir;
-use crate::storage::log::lost_entries::LostEntries;
-use crate::storage::quarantine;
 use crate::store::errors::OpenError;
 use crate::store::startup::storage;
-use crate::types::id_codec::LogIdV1;
-use crate::types::member::Member;
-use crate::types::raft::{Entry, LogId};
-use crate::value_log::ValueRef;
-use crate::value_log::builder::ValueImporter;
 
 /// A summary of a stopped node's data.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::command::reply::Rejection;
+use hearth_state::command::reply::Rejection;
+use hearth_state::state::event::EventId;
+use hearth_storage::disk::data_dir::DataDirError;
+use hearth_storage::log::lost_entries::LostEntries;
+use hearth_storage::quarantine::Divergence;
+
 use crate::membership::bootstrap::policy::BootstrapError;
-use crate::state::event::EventId;
-use crate::storage::disk::data_dir::DataDirError;
-use crate::storage::log::lost_entries::LostEntries;
-use crate::storage::quarantine::Divergence;
 use crate::transport::handshake::message::HandshakeRejection;
 
 const UNREADABLE_REMEDY: &str =

@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearth_monitoring::traces::{TraceContext, Tracer};
+use hearth_state::command::Command;
+use hearth_state::types::member::Member;
+use hearth_state::types::member_change::{ChangeOutcome, ChangeRequest};
+use hearth_state::types::member_change_error::ChangeError;
+use hearth_state::types::write_outcome::{ProposeError, ProposeResult};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::command::Command;
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
@@ -23,10 +27,6 @@ use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
-use crate::types::member::Member;
-use crate::types::member_change::{ChangeOutcome, ChangeRequest};
-use crate::types::member_change_error::ChangeError;
-use crate::types::write_outcome::{ProposeError, ProposeResult};
 
 /// Timeout for a member's status report.
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use hearth_monitoring::metrics::{counter, counter_vec, gauge, peer_gauge_vec};
+use hearth_state::types::raft::{LogId, TypeConfig};
+use hearth_storage::disk::metrics::DiskGauges;
+use hearth_storage::log::metrics::LogGauges;
 use openraft::metrics::RaftMetrics;
 use openraft::{Instant as _, ServerState};
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 
 use crate::consensus::state_machine::metrics::HistoryGauges;
-use crate::storage::disk::metrics::DiskGauges;
-use crate::storage::log::metrics::LogGauges;
 use crate::store::status::RepairReport;
-use crate::telemetry::metrics::{counter, counter_vec, gauge, peer_gauge_vec};
-use crate::types::raft::{LogId, TypeConfig};
 
 /// Metrics for damage to this node's files.
 #[derive(Clone)]

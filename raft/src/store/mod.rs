@@ -37,6 +37,25 @@ pub(crate) mod verification;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::codec::CodecError;
+use hearth_state::command::Command;
+use hearth_state::command::context::WriteContext;
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::command::op::Op;
+use hearth_state::command::reply::{Rejection, Reply};
+use hearth_state::state::contents::View;
+use hearth_state::threads::blocking::{BlockingPool, blocking};
+use hearth_state::types::member::Member;
+use hearth_state::types::member_change::{ChangeOutcome, ChangeRequest, cluster_feature_level};
+use hearth_state::types::member_change_error::ChangeError;
+use hearth_state::types::write_outcome::{CommittedWrite, ProposeError};
+use hearth_state::watch::Watches;
+use hearth_storage::backup::Backup;
+use hearth_storage::checkpoint::Checkpoints;
+use hearth_storage::disk::data_dir::{DataDir, Identity};
+use hearth_storage::disk::space::DiskMonitor;
+use hearth_storage::log::LogStore;
+use hearth_storage::log::in_flight_sync::StallDetector;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
@@ -44,23 +63,10 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::Clock;
-use crate::codec::CodecError;
-use crate::command::Command;
-use crate::command::context::WriteContext;
-use crate::command::level::LEVEL_LATEST;
-use crate::command::op::Op;
-use crate::command::reply::{Rejection, Reply};
 use crate::consensus::election_gate::ElectionBlocker;
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::policy::assign_ids;
 use crate::membership::reconfiguration::MembershipManager;
-use crate::state::contents::View;
-use crate::storage::backup::Backup;
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::disk::data_dir::{DataDir, Identity};
-use crate::storage::disk::space::DiskMonitor;
-use crate::storage::log::LogStore;
-use crate::storage::log::in_flight_sync::StallDetector;
 use crate::store::errors::{CloseError, OpenError, ReadError, WriteError};
 use crate::store::leader_router::{LeaderRouter, Leadership};
 use crate::store::leadership_transfer::LeadershipTransfer;
@@ -71,13 +77,7 @@ use crate::store::sessions::RenewalBatcher;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus, StatusReporter};
 use crate::store::verification::Verifier;
-use crate::threads::blocking::{BlockingPool, blocking};
 use crate::transport::rpc::admin::AdminDispatcher;
-use crate::types::member::Member;
-use crate::types::member_change::{ChangeOutcome, ChangeRequest, cluster_feature_level};
-use crate::types::member_change_error::ChangeError;
-use crate::types::write_outcome::{CommittedWrite, ProposeError};
-use crate::watch::Watches;
 
 /// Maximum time that a closing store waits for forwarded writes to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -598,3 +598,6 @@ impl Store {
             .await;
     }
 }
+
+#[cfg(test)]
+mod tests;

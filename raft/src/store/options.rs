@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_monitoring::traces::Tracer;
+use hearth_state::types::member::Member;
 
 use crate::membership::bootstrap::policy::BootstrapPolicy;
 use crate::membership::reconfiguration::MembershipOptions;
 use crate::transport::socket::tls::PeerSecurity;
-use crate::types::member::Member;
 
 /// The store's configuration. Durations and sizes are validated by [`crate::store::Store::open`].
 #[derive(Debug, Clone)]

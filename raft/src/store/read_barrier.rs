@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hearth_state::state::contents::View;
+use hearth_state::threads::coalesce::Coalescer;
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::BootTime;
 use crate::clock::freshness::Freshness;
 use crate::consensus::state_machine::StateHandle;
-use crate::state::contents::View;
 use crate::store::leader_router::{LeaderRouter, READ_INDEX_TIMEOUT};
-use crate::threads::coalesce::Coalescer;
 
 /// A local read requests a new read index if freshness was last confirmed longer ago than this.
 pub(super) const FRESHNESS_REFRESH_AGE: Duration = Duration::from_millis(250);

@@ -1,5 +1,5 @@
-//! Delivers this node's [requests for data](crate::value_log::replicas) that it cannot read, and
-//! responds to those of the other members.
+//! Delivers this node's [requests for data](hearth_state::value_log::replicas) that it cannot read,
+//! and responds to those of the other members.
 //!
 //! A request is a topic on the admin channel, so that a large value never delays a vote. It goes to
 //! all members at once, so that one that is down costs no time. That includes this node: it may have
@@ -13,26 +13,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
+use hearth_state::codec;
+use hearth_state::command::key::{Key, KeyRange};
+use hearth_state::mvcc::replica;
+use hearth_state::state::contents::State;
+use hearth_state::threads::blocking::{BlockingPool, blocking};
+use hearth_state::types::member::Member;
+use hearth_state::value_log::ValueRef;
+use hearth_state::value_log::replicas::{ReplicaCall, ReplicaRequestV1};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::codec;
-use crate::command::key::{Key, KeyRange};
 use crate::consensus::state_machine::StateHandle;
-use crate::mvcc::replica;
-use crate::state::contents::State;
 use crate::store::background::history::GarbageCollector;
 use crate::store::leader_router::REPORT_TIMEOUT;
 use crate::store::status::RepairReport;
-use crate::threads::blocking::{BlockingPool, blocking};
 use crate::transport::frame;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
-use crate::types::member::Member;
-use crate::value_log::ValueRef;
-use crate::value_log::replicas::{ReplicaCall, ReplicaRequestV1};
 
 /// The topic of a [`ReplicaRequestV1`]. The response is an `Option<Bytes>`.
 pub(super) const TOPIC: &str = "raft/replica";
@@ -306,8 +306,9 @@ pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peer
 
 #[cfg(test)]
 mod tests {
+    use hearth_state::command::key::KeyRange;
+
     use super::*;
-    use crate::command::key::KeyRange;
     use crate::testing::golden;
 
     #[test]

@@ -6,12 +6,12 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_state::codec;
+use hearth_state::threads::blocking::blocking;
+use hearth_storage::checkpoint::incoming::{FileMismatch, IncomingSnapshot, PendingSync};
 use tokio::sync::mpsc;
 
-use crate::codec;
 use crate::consensus::snapshot_sender::SNAPSHOT_CHUNK_BYTES;
-use crate::storage::checkpoint::incoming::{FileMismatch, IncomingSnapshot, PendingSync};
-use crate::threads::blocking::blocking;
 use crate::transport::frame::{self, FrameReader, invalid_data};
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 use crate::transport::socket::stream::{PeerReader, PeerWriter};

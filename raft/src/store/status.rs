@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::types::member::Member;
+use hearth_storage::disk::space::{BALLAST_BYTES, DiskMonitor};
+use hearth_storage::log::LogStore;
+use hearth_storage::log::in_flight_sync::StallDetector;
+use hearth_storage::log::lost_entries::LostEntries;
+use hearth_storage::quarantine::Divergence;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::storage::disk::space::{BALLAST_BYTES, DiskMonitor};
-use crate::storage::log::LogStore;
-use crate::storage::log::in_flight_sync::StallDetector;
-use crate::storage::log::lost_entries::LostEntries;
-use crate::storage::quarantine::Divergence;
 use crate::transport::rpc::message::{CapacityV1, StatusV1};
-use crate::types::member::Member;
 
 /// The cluster status as seen by one node.
 #[derive(Debug, Clone)]
@@ -20,7 +20,7 @@ pub struct ClusterStatus {
     /// The reporting node's own status.
     pub node: NodeStatus,
     /// The feature level that every member supports. See
-    /// [`Change::Upgrade`](crate::types::member_change::Change::Upgrade).
+    /// [`Change::Upgrade`](hearth_state::types::member_change::Change::Upgrade).
     pub feature_level: u16,
     /// Whether a change of voters is in progress. If so, `members` already reflects it, and during
     /// joint consensus includes the outgoing voters too.

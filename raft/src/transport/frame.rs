@@ -7,11 +7,10 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use hearth_state::codec::{self, RECORD_BYTES_MAX};
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
-
-use crate::codec::{self, RECORD_BYTES_MAX};
 
 const LEN_BYTES: usize = 4;
 const ID_BYTES: usize = 8;

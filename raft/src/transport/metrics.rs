@@ -1,8 +1,8 @@
 //! Metrics for peer connections and snapshot transfers.
 
+use hearth_monitoring::metrics::gauge;
 use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 
-use crate::telemetry::metrics::gauge;
 use crate::transport::handshake::message::Channel;
 
 /// The channels on which members connect.

@@ -302,7 +302,8 @@ impl Run {
         self.start(LEADER).await
     }
 
-    /// Fails if a process has panicked outside sled or found corrupt data, even if it has recovered since.
+    /// Fails if a process has panicked outside sled or found corrupt data, even if it has recovered
+    /// since.
     pub(super) fn check_logs(&self) -> Result<()> {
         for entry in fs::read_dir(self.cluster.directory())? {
             let path = entry?.path();

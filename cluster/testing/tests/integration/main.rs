@@ -33,7 +33,6 @@ mod formats;
 mod full_disk;
 mod hash_check;
 mod history;
-mod imports;
 mod injection;
 mod keys;
 mod leadership;

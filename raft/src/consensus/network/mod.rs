@@ -8,6 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
+use hearth_state::codec;
+use hearth_state::types::id_codec::{LogIdV1, VoteV1};
+use hearth_state::types::member::Member;
+use hearth_state::types::raft::{TypeConfig, Vote};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
@@ -23,7 +27,6 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use crate::codec;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::snapshot_sender::send_snapshot;
 use crate::transport::frame;
@@ -37,9 +40,6 @@ use crate::transport::peers::reachability::Reachability;
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{AppendResultV1, RequestV1, ResponseV1, StreamAppendV1};
 use crate::transport::socket::stream::PeerReader;
-use crate::types::id_codec::{LogIdV1, VoteV1};
-use crate::types::member::Member;
-use crate::types::raft::{TypeConfig, Vote};
 
 /// Maximum number of in-flight append requests per replication session.
 const PIPELINE_DEPTH: usize = 32;

@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 
 use futures_util::{StreamExt, stream};
+use hearth_state::types::raft::{Entry, LogId, Payload};
 use openraft::network::NetStreamAppend;
 
 use super::*;
@@ -12,7 +13,6 @@ use crate::transport::handshake::server::accept_handshake;
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::rpc::link::Link;
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
-use crate::types::raft::{Entry, LogId, Payload};
 
 const CLUSTER: u128 = 7;
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -30,18 +30,18 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use hearth_state::threads::coalesce::Coalescer;
+use hearth_state::types::id_codec::{LogIdV1, VoteV1};
+use hearth_state::types::raft::{StoredMembership, TypeConfig};
+use hearth_storage::log::current_vote::CurrentVote;
 use openraft::ServerState;
 use openraft::metrics::RaftMetrics;
 use parking_lot::Mutex;
 
 use crate::consensus::state_machine::{Raft, StateHandle, latest_membership};
-use crate::storage::log::current_vote::CurrentVote;
-use crate::threads::coalesce::Coalescer;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
 use crate::transport::rpc::message::{ReadRejectionV1, RequestV1, ResponseV1};
-use crate::types::id_codec::{LogIdV1, VoteV1};
-use crate::types::raft::{StoredMembership, TypeConfig};
 
 /// Time that the leader waits for the other voters' votes. Callers retry after it elapses.
 const VOTES_TIMEOUT: Duration = Duration::from_millis(500);

@@ -1,9 +1,9 @@
 use std::collections::BTreeMap;
 
-use super::*;
+use hearth_state::types::member::Member;
+use hearth_state::types::raft::Membership;
 
-use crate::types::member::Member;
-use crate::types::raft::Membership;
+use super::*;
 
 fn membership_with_voters(configs: &[&[u64]]) -> StoredMembership {
     let configs: Vec<BTreeSet<u64>> =

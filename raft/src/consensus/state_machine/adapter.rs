@@ -5,18 +5,20 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt};
+use hearth_state::command::batch::CommandBatch;
+use hearth_state::snapshot::frozen_state::FrozenState;
+use hearth_state::state::contents::State;
+use hearth_state::threads::blocking::blocking;
+use hearth_state::types::raft::{
+    Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig,
+};
+use hearth_state::watch::Watches;
+use hearth_storage::checkpoint::Checkpoints;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
-use crate::command::batch::CommandBatch;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::state_machine::{StateHandle, StateMachine, entry_size};
-use crate::state::contents::State;
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::checkpoint::frozen_state::FrozenState;
-use crate::threads::blocking::blocking;
-use crate::types::raft::{Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::watch::Watches;
 
 /// Number of commands after which a batch is applied and its replies are sent. This limits how long
 /// a read can be blocked.
@@ -114,7 +116,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             SnapshotData::Incoming(received) => received,
             // openraft's storage tests pass a snapshot directly between two state machines.
             #[cfg(test)]
-            SnapshotData::Outgoing(pinned) => Box::new(self.checkpoints.receive_from(pinned)?),
+            SnapshotData::Outgoing(pinned) => {
+                Box::new(super::storage_tests::transfer(pinned, &self.checkpoints)?)
+            }
             _ => {
                 let reason = "only a snapshot received from a peer can be installed";
                 return Err(io::Error::other(reason));

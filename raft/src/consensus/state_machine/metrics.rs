@@ -2,12 +2,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use hearth_monitoring::metrics::{counter, gauge, histogram};
+use hearth_state::state::contents::State;
+use hearth_state::state::history::History;
+use hearth_state::value_log::ValueDirectory;
 use prometheus::{Histogram, IntCounter, IntGauge, Registry};
-
-use crate::state::contents::State;
-use crate::state::history::History;
-use crate::telemetry::metrics::{counter, gauge, histogram};
-use crate::value_log::ValueDirectory;
 
 /// Metrics for the state machine and its checkpoints.
 #[derive(Clone)]

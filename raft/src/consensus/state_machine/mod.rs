@@ -22,33 +22,33 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
+use hearth_state::command::Command;
+use hearth_state::command::reply::Reply;
+use hearth_state::snapshot::frozen_state::FrozenState;
+use hearth_state::state::contents::{State, View};
+use hearth_state::state::history::Changes;
+use hearth_state::state::policy::Policy;
+use hearth_state::state::record::PinnedRecord;
+use hearth_state::state::value_reads::ReadMode;
+use hearth_state::threads::background;
+use hearth_state::threads::blocking::in_place;
+use hearth_state::threads::throttle::Activity;
+use hearth_state::types::raft::{Entry, StoredMembership, TypeConfig};
+use hearth_state::types::write_outcome::CommittedWrite;
+use hearth_state::value_log::ValueLog;
+use hearth_state::value_log::writer::BackgroundWriter;
+use hearth_state::watch::Watches;
+use hearth_storage::checkpoint::Checkpoints;
+use hearth_storage::hash_check::HashChecks;
+use hearth_storage::log::LogStore;
+use hearth_storage::quarantine::Quarantine;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::EntryResponder;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use crate::command::Command;
-use crate::command::reply::Reply;
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::state::contents::{State, View};
-use crate::state::history::Changes;
-use crate::state::policy::Policy;
-use crate::state::record::PinnedRecord;
-use crate::state::value_reads::ReadMode;
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::checkpoint::frozen_state::FrozenState;
-use crate::storage::hash_check::HashChecks;
-use crate::storage::log::LogStore;
-use crate::storage::quarantine::Quarantine;
-use crate::threads::background;
-use crate::threads::blocking::in_place;
-use crate::threads::throttle::Activity;
-use crate::types::raft::{Entry, StoredMembership, TypeConfig};
-use crate::types::write_outcome::CommittedWrite;
-use crate::value_log::ValueLog;
-use crate::value_log::writer::BackgroundWriter;
-use crate::watch::Watches;
 
 /// Size of the changes after which a batch ends early. Small commands can make large changes, which
 /// stay in memory until the value log is written.
@@ -625,5 +625,7 @@ pub(crate) fn committed_membership(raft: &Raft) -> Arc<StoredMembership> {
     Arc::clone(&raft.server_metrics().borrow_watched().committed_membership_config)
 }
 
+#[cfg(test)]
+mod storage_tests;
 #[cfg(test)]
 mod tests;

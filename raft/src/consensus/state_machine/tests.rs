@@ -1,16 +1,15 @@
 use std::path::Path;
 
+use hearth_state::command::op::{Attachment, Op, TxnOp};
+use hearth_state::types::raft::{Entry, LogId, SnapshotMeta};
+use hearth_storage::quarantine::Divergence;
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
 
 use super::*;
-
-use crate::command::op::{Attachment, Op, TxnOp};
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::write_cost;
-use crate::state::tests::{apply, plain, put, put_with_ttl, txn_of};
-use crate::storage::quarantine::Divergence;
-use crate::types::raft::{Entry, LogId, SnapshotMeta};
+use crate::testing::fixtures::{apply, plain, put, put_with_ttl, txn_of};
 
 /// Updates the state the same way as an applied batch.
 fn apply_put(handle: &StateHandle, index: u64) {

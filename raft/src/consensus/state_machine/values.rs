@@ -1,5 +1,5 @@
 //! Reads the stored values of transactions outside the state lock, before and after they are
-//! applied. See [`crate::state::value_reads`].
+//! applied. See [`hearth_state::state::value_reads`].
 
 use std::collections::HashMap;
 use std::io;
@@ -8,16 +8,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_state::mvcc::values::read_values;
+use hearth_state::state::record::PinnedRecord;
+use hearth_state::state::value_reads::DeferredReply;
+use hearth_state::types::raft::TypeConfig;
+use hearth_state::types::write_outcome::{ProposeError, ProposeResult};
+use hearth_state::value_log::ValueDirectory;
 use openraft::EntryPayload;
 use openraft::storage::EntryResponder;
 
 use crate::consensus::state_machine::StateHandle;
-use crate::mvcc::values::read_values;
-use crate::state::record::PinnedRecord;
-use crate::state::value_reads::DeferredReply;
-use crate::types::raft::TypeConfig;
-use crate::types::write_outcome::{ProposeError, ProposeResult};
-use crate::value_log::ValueDirectory;
 
 /// Maximum size of the values that are held for one batch. The others are left to the cache.
 const PREFETCHED_BYTES_MAX: usize = 32 << 20;

@@ -12,9 +12,10 @@
 
 use std::collections::BTreeSet;
 
+use hearth_state::types::member::Role;
+use hearth_state::types::member_change::quorum;
+
 use crate::membership::plan::{Members, MembershipView};
-use crate::types::member::Role;
-use crate::types::member_change::quorum;
 
 /// Maximum number of voters for automatic promotion. Every write waits for a majority of them.
 const VOTERS_MAX: usize = 7;

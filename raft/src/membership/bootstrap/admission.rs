@@ -6,6 +6,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::types::member::Member;
+use hearth_state::types::member_change::quorum;
+use hearth_state::types::raft::StoredMembership;
+use hearth_storage::disk::data_dir::{DataDir, Identity};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -13,11 +17,7 @@ use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::policy::{
     WAIT_LOG_INTERVAL, feature_level_for_version, format_members, members_to_wire,
 };
-use crate::storage::disk::data_dir::{DataDir, Identity};
 use crate::transport::rpc::message::{BootstrapRequestV1, BootstrapResponseV1};
-use crate::types::member::Member;
-use crate::types::member_change::quorum;
-use crate::types::raft::StoredMembership;
 
 /// Delay before retrying to start the first term.
 const INITIALIZE_RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -58,16 +58,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hearth_state::codec;
+use hearth_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
+use hearth_state::types::member::Member;
+use hearth_state::types::member_change::quorum;
+use hearth_storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::codec;
-use crate::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use crate::membership::bootstrap::policy::{
     BootstrapError, BootstrapPolicy, WAIT_LOG_INTERVAL, feature_level_for_version, format_members,
     members_to_wire, required_denials,
 };
-use crate::storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity};
 use crate::transport::frame;
 use crate::transport::handshake::message::{
     Channel, HANDSHAKE_TIMEOUT, HandshakeV1, LocalIdentity,
@@ -82,8 +84,6 @@ use crate::transport::rpc::message::{
 };
 use crate::transport::rpc::single_call;
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
-use crate::types::member::Member;
-use crate::types::member_change::quorum;
 
 /// Interval at which an empty node polls its peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

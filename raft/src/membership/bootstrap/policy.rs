@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::command::level::{LEVEL_8, LEVEL_9, LEVEL_OLDEST};
-use crate::storage::disk::data_dir::DataDirError;
+use hearth_state::command::level::{LEVEL_8, LEVEL_9, LEVEL_OLDEST};
+use hearth_state::types::member::Member;
+use hearth_state::types::membership_codec::MemberAddressV1;
+use hearth_storage::disk::data_dir::DataDirError;
+
 use crate::transport::handshake::message;
-use crate::types::member::Member;
-use crate::types::membership_codec::MemberAddressV1;
 
 /// Interval between log messages while a node is waiting.
 pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -16,7 +17,7 @@ pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootstrapPolicy {
     /// Whether to wait for
-    /// [`request_bootstrap`](crate::storage::disk::data_dir::request_bootstrap).
+    /// [`request_bootstrap`](hearth_storage::disk::data_dir::request_bootstrap).
     pub is_manual: bool,
     /// Whether the caller automatically restores a backup into an empty node.
     pub restores_backup: bool,

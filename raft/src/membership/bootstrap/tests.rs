@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use hearth_state::types::raft::{LogId, Membership, StoredMembership};
 use tempfile::TempDir;
 
 use super::*;
@@ -10,7 +11,6 @@ use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::bootstrap::policy::assign_ids;
 use crate::transport::handshake::message;
 use crate::transport::socket::stream::PeerWriter;
-use crate::types::raft::{LogId, Membership, StoredMembership};
 
 /// The latest peer protocol version.
 const VERSION: u16 = *message::PROTOCOL_VERSIONS.end();

@@ -20,13 +20,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use hearth_state::command::level::LEVEL_OLDEST;
+use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
+use hearth_state::types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
+use hearth_state::types::member_change::cluster_feature_level;
+use hearth_state::types::member_change_error::ChangeError;
+use hearth_storage::disk::data_dir::{DataDir, Identity};
 use tokio::time::Instant;
 
-use crate::command::level::LEVEL_OLDEST;
 use crate::membership::bootstrap::policy::{BootstrapError, WAIT_LOG_INTERVAL};
 use crate::membership::plan::{Members, MembershipView};
 use crate::membership::reconfiguration::MembershipManager;
-use crate::storage::disk::data_dir::{DataDir, Identity};
 use crate::transport::handshake::client::is_same_cluster;
 use crate::transport::handshake::message::{Channel, HandshakeV1, LocalIdentity};
 use crate::transport::handshake::registry::PeerRegistry;
@@ -35,10 +39,6 @@ use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 use crate::transport::rpc::single_call;
 use crate::transport::socket::tcp::TcpListener;
-use crate::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
-use crate::types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
-use crate::types::member_change::cluster_feature_level;
-use crate::types::member_change_error::ChangeError;
 
 /// Delay before contacting the next member.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -351,7 +351,7 @@ impl JoinClient {
                 Ok(JoinResponse::Claimed(granted))
                     if reservation
                         .as_ref()
-                        .is_some_and(|reservation| reservation.matches_reservation(&granted)) =>
+                        .is_some_and(|identity| matches_reservation(identity, &granted)) =>
                 {
                     let identity = self.persist_identity(granted, Vec::new()).await?;
                     let cluster_id = format!("{:032x}", identity.cluster_id);
@@ -509,10 +509,8 @@ impl JoinClient {
     }
 }
 
-impl Identity {
-    fn matches_reservation(&self, reservation: &ReservationV1) -> bool {
-        (self.cluster_id, self.node_id) == (reservation.cluster_id, reservation.id)
-    }
+fn matches_reservation(identity: &Identity, reservation: &ReservationV1) -> bool {
+    (identity.cluster_id, identity.node_id) == (reservation.cluster_id, reservation.id)
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Tests of member ID reservation and claiming.
 
+use hearth_state::command::level::LEVEL_LATEST;
+
 use super::*;
-use crate::command::level::LEVEL_LATEST;
 use crate::membership::plan::tests::make_view;
 
 fn three_voters() -> MembershipView {

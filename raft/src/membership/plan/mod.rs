@@ -9,14 +9,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::level::LEVEL_LATEST;
-use crate::transport::handshake::registry::NodeAddresses;
-use crate::types::member::{Member, Role};
-use crate::types::member_change::{
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::types::member::{Member, Role};
+use hearth_state::types::member_change::{
     Change, ChangeRequest, MemberSummary, cluster_feature_level, quorum,
 };
-use crate::types::member_change_error::{ChangeError, Risk};
-use crate::types::raft::{LogId, Membership};
+use hearth_state::types::member_change_error::{ChangeError, Risk};
+use hearth_state::types::raft::{LogId, Membership};
+
+use crate::transport::handshake::registry::NodeAddresses;
 
 /// Maximum number of members, including learners and reserved members.
 const MEMBERS_MAX: usize = 64;

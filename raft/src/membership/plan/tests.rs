@@ -22,7 +22,11 @@ pub(in crate::membership) fn make_view(members: u64, voters: u64, down: &[u64]) 
 }
 
 fn request(change: Change) -> ChangeRequest {
-    ChangeRequest { change, accepted: None, mode: crate::types::member_change::ChangeMode::Apply }
+    ChangeRequest {
+        change,
+        accepted: None,
+        mode: hearth_state::types::member_change::ChangeMode::Apply,
+    }
 }
 
 /// Plans `change` and describes the resulting voters or the rejection.

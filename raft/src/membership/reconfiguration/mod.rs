@@ -4,6 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::types::member::{Member, Role};
+use hearth_state::types::member_change::{Change, ChangeMode, ChangeOutcome, ChangeRequest};
+use hearth_state::types::member_change_error::ChangeError;
+use hearth_state::types::raft::{Membership, TypeConfig};
+use hearth_storage::disk::data_dir::ADDED_MEMBER_ID_MIN;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::metrics::RaftMetrics;
@@ -11,19 +17,13 @@ use openraft::{ChangeMembers, Instant as _, Precondition, ServerState};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::command::level::LEVEL_LATEST;
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::{Raft, committed_membership, latest_membership};
 use crate::membership::autopilot::Autopilot;
 use crate::membership::plan::{AddressConflict, ChangePlan, Members, MembershipView};
-use crate::storage::disk::data_dir::ADDED_MEMBER_ID_MIN;
 use crate::transport::handshake::message::Channel;
 use crate::transport::handshake::registry::NodeAddresses;
 use crate::transport::peers::Peers;
-use crate::types::member::{Member, Role};
-use crate::types::member_change::{Change, ChangeMode, ChangeOutcome, ChangeRequest};
-use crate::types::member_change_error::ChangeError;
-use crate::types::raft::{Membership, TypeConfig};
 
 /// Interval at which the leader checks for automatic membership changes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);

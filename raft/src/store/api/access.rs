@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use hearth_state::command::accounts::Accounts;
+use hearth_state::command::context::Fence;
+use hearth_state::command::level::LEVEL_9;
+use hearth_state::command::op::Op;
+use hearth_state::command::principal::{Principal, Submitter};
+use hearth_state::command::reply::Rejection;
+use hearth_state::state::policy::{Action, Policy};
 use tokio::sync::watch;
 
-use crate::command::accounts::Accounts;
-use crate::command::context::Fence;
-use crate::command::level::LEVEL_9;
-use crate::command::op::Op;
-use crate::command::principal::{Principal, Submitter};
-use crate::command::reply::Rejection;
-use crate::state::policy::{Action, Policy};
 use crate::store::Store;
 use crate::store::errors::ReadError;
 

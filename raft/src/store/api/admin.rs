@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_state::command::level::LEVEL_8;
+use hearth_state::command::op::{LARGE_TXN_READ_BYTES_MAX, TXN_READ_BYTES_MAX};
+use hearth_state::types::member::Member;
+use hearth_state::types::member_change::cluster_feature_level;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::oneshot;
 
-use crate::command::level::LEVEL_8;
-use crate::command::op::{LARGE_TXN_READ_BYTES_MAX, TXN_READ_BYTES_MAX};
 use crate::consensus::state_machine::latest_membership;
 use crate::store::Store;
 use crate::store::status::{MemberReport, QuotaUsage};
-use crate::types::member::Member;
-use crate::types::member_change::cluster_feature_level;
 
 impl Store {
     /// Registers the handler for the queries that any member sends with [`Store::query_member`].

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::command::Command;
-use crate::command::context::WriteContext;
-use crate::command::op::{IdempotencyKey, Op};
+use hearth_state::command::Command;
+use hearth_state::command::context::WriteContext;
+use hearth_state::command::op::{IdempotencyKey, Op};
+use hearth_state::types::write_outcome::CommittedWrite;
+
 use crate::store::errors::WriteError;
 use crate::store::{Delivery, Store};
-use crate::types::write_outcome::CommittedWrite;
 
 impl Store {
     /// Performs an idempotent write through the leader. Repeated calls with the same `key` and

@@ -1,15 +1,15 @@
 //! Internal node state that the simulation inspects between steps. Not exposed to clients.
 
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::types::id_codec::LogIdV1;
+use hearth_state::types::join_message::{JoinRequest, JoinResponse};
+use hearth_state::types::member::Member;
+use hearth_state::types::raft::StoredMembership;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
 
-use crate::command::level::LEVEL_LATEST;
 use crate::consensus::state_machine::{committed_membership, latest_membership};
 use crate::store::Store;
-use crate::types::id_codec::LogIdV1;
-use crate::types::join_message::{JoinRequest, JoinResponse};
-use crate::types::member::Member;
-use crate::types::raft::StoredMembership;
 
 /// A node's current internal state. A log index is 0 if there is no such entry.
 #[derive(Debug, Clone, Copy, Default)]

@@ -3,15 +3,15 @@
 use std::io;
 
 use bytes::Bytes;
+use hearth_state::command::op::Txn;
+use hearth_state::command::query::RangeQuery;
+use hearth_state::command::reply::Reply;
+use hearth_state::mvcc::range::{self, RangePage, RangeRequest};
+use hearth_state::mvcc::values::read_values;
+use hearth_state::state::contents::View;
+use hearth_state::state::record::PinnedRecord;
+use hearth_state::state::txn_budget::TxnBudget;
 
-use crate::command::op::Txn;
-use crate::command::query::RangeQuery;
-use crate::command::reply::Reply;
-use crate::mvcc::range::{self, RangePage, RangeRequest};
-use crate::mvcc::values::read_values;
-use crate::state::contents::View;
-use crate::state::record::PinnedRecord;
-use crate::state::txn_budget::TxnBudget;
 use crate::store::Store;
 use crate::store::errors::ReadError;
 

@@ -1,12 +1,13 @@
 //! The store's watch API.
 
-use crate::command::key::KeyRange;
-use crate::mvcc::range::was_quiet;
-use crate::state::contents::{State, View};
-use crate::state::event::EventId;
+use hearth_state::command::key::KeyRange;
+use hearth_state::mvcc::range::was_quiet;
+use hearth_state::state::contents::{State, View};
+use hearth_state::state::event::EventId;
+use hearth_state::watch::watcher::Watcher;
+
 use crate::store::Store;
 use crate::store::errors::{ReadError, WatchError};
-use crate::watch::watcher::Watcher;
 
 impl Store {
     /// Watches the keys in `range`. Every change that follows the event ID `after` is
@@ -76,7 +77,7 @@ impl Store {
     }
 
     /// Stops all current and future watchers with
-    /// [`WatchOutcome::Stopped`](crate::watch::watcher::WatchOutcome::Stopped).
+    /// [`WatchOutcome::Stopped`](hearth_state::watch::watcher::WatchOutcome::Stopped).
     pub fn stop_watchers(&self) {
         self.watches.stop();
     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use hearth_state::types::member::Member;
 use openraft::async_runtime::WatchReceiver;
 use prometheus::IntCounter;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -25,7 +26,6 @@ use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{CapacityV1, RequestV1, ResponseV1};
-use crate::types::member::Member;
 
 /// Interval between checks, and between the reports of a member while entries are applied.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hearth_state::threads::blocking::blocking;
+use hearth_state::types::member::Member;
+use hearth_storage::disk::data_dir::{BOOT_CLOCK_FILE, CLOCK_FILE};
 use openraft::async_runtime::WatchReceiver;
 
 use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::{BootTime, Clock, ClockSample, wall_clock_ms};
 use crate::consensus::state_machine::StateHandle;
-use crate::storage::disk::data_dir::{BOOT_CLOCK_FILE, CLOCK_FILE};
 use crate::store::leader_router::LeaderRouter;
-use crate::threads::blocking::blocking;
 use crate::transport::handshake::message::Channel;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 use crate::transport::rpc::single_call;
-use crate::types::member::Member;
 
 /// Timeout for a clock request, which takes three round trips including connection setup. If a node
 /// is unresponsive, the cluster's first writes are delayed by this long.

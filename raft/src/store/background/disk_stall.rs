@@ -17,11 +17,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_storage::log::in_flight_sync::StallDetector;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::Raft;
-use crate::storage::log::in_flight_sync::StallDetector;
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::metrics::RaftGauges;
 

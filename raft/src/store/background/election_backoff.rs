@@ -8,6 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::types::id_codec::LogIdV1;
+use hearth_state::types::raft::TypeConfig;
 use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::AsyncRuntimeOf;
@@ -16,8 +18,6 @@ use tokio::time::Instant;
 
 use crate::consensus::election_gate::ElectionGate;
 use crate::store::leader_router::LeaderRouter;
-use crate::types::id_codec::LogIdV1;
-use crate::types::raft::TypeConfig;
 
 /// Maximum number of times that the backoff doubles.
 const DOUBLINGS_MAX: u32 = 4;

@@ -31,6 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use hearth_state::types::member::Member;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
@@ -47,7 +48,6 @@ use crate::transport::frame::KEEPALIVE;
 use crate::transport::handshake::client::{ConnectError, Connection};
 use crate::transport::handshake::message::{Channel, ProcessV1};
 use crate::transport::rpc::message::RequestV1;
-use crate::types::member::Member;
 
 /// The topic of the requests that voters send each other about a dead leader.
 pub(crate) const LEADER_FAILURE_TOPIC: &str = "raft/leader-died";

@@ -5,12 +5,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::threads::background;
+use hearth_state::threads::throttle::{Throttle, ThrottleControl};
+use hearth_storage::checkpoint::Checkpoints;
+use hearth_storage::log::LogStore;
+use hearth_storage::spare::SpareFiles;
+
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::log::LogStore;
-use crate::storage::spare::SpareFiles;
-use crate::threads::background;
-use crate::threads::throttle::{Throttle, ThrottleControl};
 
 /// Interval between requests for the checkpoint that replaces a corrupt log segment.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -6,31 +6,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_state::command::Command;
+use hearth_state::command::level::LEVEL_8;
+use hearth_state::command::op::Op;
+use hearth_state::state::contents::State;
+use hearth_state::state::deletion_summary::DeletionSummaryV1;
+use hearth_state::state::history::History;
+use hearth_state::state::memory::history_allowance_bytes;
+use hearth_state::sys::is_disk_full_error;
+use hearth_state::threads::background::{Priority, run_with_priority};
+use hearth_state::threads::blocking::blocking;
+use hearth_state::value_log::Segment;
+use hearth_state::value_log::collection::Rewrite;
+use hearth_state::watch::Watches;
+use hearth_storage::checkpoint::Checkpoints;
+use hearth_storage::disk::space::DiskMonitor;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinError;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::clock::cluster_clock::Clock;
-use crate::command::Command;
-use crate::command::level::LEVEL_8;
-use crate::command::op::Op;
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::StateHandle;
-use crate::state::contents::State;
-use crate::state::deletion_summary::DeletionSummaryV1;
-use crate::state::history::History;
-use crate::state::memory::history_allowance_bytes;
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::disk::space::DiskMonitor;
 use crate::store::leader_router::Leadership;
-use crate::sys::is_disk_full_error;
-use crate::threads::background::{Priority, run_with_priority};
-use crate::threads::blocking::blocking;
-use crate::value_log::Segment;
-use crate::value_log::collection::Rewrite;
-use crate::watch::Watches;
 
 /// Interval between checks for work.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -371,11 +371,12 @@ impl GarbageCollector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::tests::{put, state_after};
+    use crate::testing::fixtures::{put, state_after};
 
     #[test]
     fn compaction_by_size_returns_below_the_limit() {
-        let mut history = state_after((0..200).map(|_| put("k", &[7; 1000]))).history;
+        // The history is large compared with the distance between its marks.
+        let mut history = state_after((0..200).map(|_| put("k", &[7; 16_000]))).history;
         let bytes = history.bytes();
         assert_eq!(revision_by_size(&history, bytes), 0);
         history.compacted_revision = revision_by_size(&history, bytes / 2);

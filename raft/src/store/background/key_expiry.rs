@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::command::Command;
+use hearth_state::command::op::{EXPIRE_KEYS_MAX, Op};
 use tokio::sync::watch;
 
 use crate::clock::cluster_clock::Clock;
-use crate::command::Command;
-use crate::command::op::{EXPIRE_KEYS_MAX, Op};
 use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::StateHandle;
 use crate::store::leader_router::Leadership;

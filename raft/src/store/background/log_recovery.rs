@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::threads::blocking::blocking;
+use hearth_storage::checkpoint::Checkpoints;
+use hearth_storage::log::LogStore;
+use hearth_storage::spare::SpareFiles;
 use tokio::time::{Instant, sleep};
 
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::StateHandle;
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::log::LogStore;
-use crate::storage::spare::SpareFiles;
 use crate::store::background::log_regression::allow_downgrade;
-use crate::threads::blocking::blocking;
 
 /// Interval between syncs of the metadata, and so its maximum age after a power loss.
 const METADATA_SYNC_INTERVAL: Duration = Duration::from_secs(1);

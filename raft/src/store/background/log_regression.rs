@@ -10,12 +10,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_state::threads::blocking::blocking;
+use hearth_storage::disk::data_dir::LOG_REGRESSION_FILE;
+use hearth_storage::disk::marker;
 use tokio::sync::watch;
 
-use crate::storage::disk::data_dir::LOG_REGRESSION_FILE;
-use crate::storage::disk::marker;
 use crate::store::errors::{OpenError, marker_read_error};
-use crate::threads::blocking::blocking;
 use crate::transport::handshake::registry::PeerRegistry;
 
 const MAGIC: &[u8; 8] = b"HEARTHL\x01";

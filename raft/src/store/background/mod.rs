@@ -22,6 +22,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use hearth_state::types::raft::TypeConfig;
+use hearth_storage::checkpoint::Checkpoints;
+use hearth_storage::disk::space::DiskMonitor;
+use hearth_storage::log::LogStore;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
@@ -32,13 +36,9 @@ use tokio::time::Instant;
 
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::disk::space::DiskMonitor;
-use crate::storage::log::LogStore;
 use crate::store::leader_router::READ_INDEX_TIMEOUT;
 use crate::store::options::StoreOptions;
 use crate::transport::peers::Peers;
-use crate::types::raft::TypeConfig;
 
 /// Interval between checks for a Raft failure. The check is not urgent, because a failed Raft
 /// instance immediately stops serving requests.
@@ -369,11 +369,11 @@ impl CheckpointSchedule {
 
 #[cfg(test)]
 mod tests {
+    use hearth_state::types::raft::LogId;
     use openraft::async_runtime::WatchSender;
     use openraft::type_config::TypeConfigExt;
 
     use super::*;
-    use crate::types::raft::LogId;
 
     #[test]
     fn catch_up_requires_only_initial_log_to_be_committed() {

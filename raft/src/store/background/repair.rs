@@ -6,7 +6,7 @@
 //! to supply it. The bytes of a lost value are kept, and it is requested again from time to time.
 //!
 //! A value that no member supplies may still be in the log or in the
-//! [spare files](crate::storage::spare).
+//! [spare files](hearth_storage::spare).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -15,27 +15,27 @@ use std::time::Duration;
 use std::{fs, io};
 
 use bytes::Bytes;
+use hearth_state::command::key::{Key, KeyRange};
+use hearth_state::mvcc::changes::ChangeReader;
+use hearth_state::state::contents::State;
+use hearth_state::state::event::EventId;
+use hearth_state::state::prefetch::Prefetch;
+use hearth_state::state::record::PinnedRecord;
+use hearth_state::sys::remove_if_exists;
+use hearth_state::threads::background::{Priority, run_with_priority};
+use hearth_state::threads::blocking::blocking;
+use hearth_state::value_log::collection::Rewrite;
+use hearth_state::value_log::replicas::both_failed;
+use hearth_state::value_log::segment::OpenFile;
+use hearth_state::value_log::{Deletion, Segment, ValueRef};
+use hearth_storage::log::LogStore;
+use hearth_storage::spare::{SpareFiles, ValueSearch};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::command::key::{Key, KeyRange};
-use crate::mvcc::changes::ChangeReader;
-use crate::state::contents::State;
-use crate::state::event::EventId;
-use crate::state::prefetch::Prefetch;
-use crate::state::record::PinnedRecord;
-use crate::storage::log::LogStore;
-use crate::storage::spare::{SpareFiles, ValueSearch};
 use crate::store::background::history::GarbageCollector;
 use crate::store::metrics::RepairMetrics;
-use crate::sys::remove_if_exists;
-use crate::threads::background::{Priority, run_with_priority};
-use crate::threads::blocking::blocking;
-use crate::value_log::collection::Rewrite;
-use crate::value_log::replicas::both_failed;
-use crate::value_log::segment::OpenFile;
-use crate::value_log::{Deletion, Segment, ValueRef};
 
 /// Minimum pause between passes over the suspect files.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,15 +4,15 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use hearth_state::threads::background;
+use hearth_state::threads::throttle::{Throttle, ThrottleControl};
+use hearth_state::value_log::Segment;
+use hearth_state::value_log::segment::OpenFile;
 use tokio::sync::Notify;
 
 use crate::store::background::file_scrub::FileScrubber;
 use crate::store::background::history::GarbageCollector;
 use crate::store::background::repair::live_values;
-use crate::threads::background;
-use crate::threads::throttle::{Throttle, ThrottleControl};
-use crate::value_log::Segment;
-use crate::value_log::segment::OpenFile;
 
 /// Maximum delay of the first pass, so that a node that restarts often is still scrubbed.
 pub(super) const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(600);

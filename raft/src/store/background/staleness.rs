@@ -8,10 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::watch::Watches;
+
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::leader_router::LeaderRouter;
 use crate::store::read_barrier::ReadBarrier;
-use crate::watch::Watches;
 
 /// Maximum duration of a staleness check, in election timeouts. Replacing an unresponsive leader
 /// takes two, and a split vote two more, so watchers survive an ordinary failover.

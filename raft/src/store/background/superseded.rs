@@ -9,14 +9,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_state::threads::blocking::blocking;
+use hearth_storage::disk::data_dir::{Identity, SUPERSEDED_FILE};
+use hearth_storage::disk::marker;
 use tokio::sync::watch;
 
 use crate::consensus::state_machine::StateHandle;
 use crate::membership::bootstrap::policy::BootstrapPolicy;
-use crate::storage::disk::data_dir::{Identity, SUPERSEDED_FILE};
-use crate::storage::disk::marker;
 use crate::store::errors::OpenError;
-use crate::threads::blocking::blocking;
 use crate::transport::handshake::registry::PeerRegistry;
 
 /// Rejects a data directory that was marked as superseded.

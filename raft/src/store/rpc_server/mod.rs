@@ -21,6 +21,18 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use hearth_monitoring::traces::TraceContext;
+use hearth_state::codec;
+use hearth_state::command::Command;
+use hearth_state::command::check::InvalidCommand;
+use hearth_state::threads::blocking::blocking;
+use hearth_state::types::id_codec::VoteV1;
+use hearth_state::types::member::Member;
+use hearth_state::types::raft::LogId;
+use hearth_state::types::write_outcome::ProposeResult;
+use hearth_state::watch::Watches;
+use hearth_storage::checkpoint::Checkpoints;
+use hearth_storage::disk::data_dir::Identity;
+use hearth_storage::spare::SpareFiles;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -28,27 +40,20 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::Clock;
-use crate::codec;
-use crate::command::Command;
-use crate::command::check::InvalidCommand;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::{Raft, StateHandle, committed_membership, latest_membership};
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::reconfiguration::MembershipManager;
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::disk::data_dir::Identity;
-use crate::storage::spare::SpareFiles;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::status::StatusReporter;
 use crate::store::verification::local::{quarantine_if_diverged, state_hash};
-use crate::threads::blocking::blocking;
 use crate::transport::frame;
 use crate::transport::frame::{Frame, invalid_data};
 use crate::transport::handshake::message::{
-    AdmissionV1, Channel, HANDSHAKE_TIMEOUT, HandshakeRejection, HandshakeV1,
+    AdmissionV1, Channel, HANDSHAKE_TIMEOUT, HandshakeRejection, HandshakeV1, LocalIdentity,
 };
 use crate::transport::handshake::registry;
 use crate::transport::handshake::registry::ConnectionPermit;
@@ -64,11 +69,6 @@ use crate::transport::rpc::message::{
 };
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
 use crate::transport::socket::tls::PeerSecurity;
-use crate::types::id_codec::VoteV1;
-use crate::types::member::Member;
-use crate::types::raft::LogId;
-use crate::types::write_outcome::ProposeResult;
-use crate::watch::Watches;
 
 /// Maximum total size of in-flight requests per connection, in bytes. Reading pauses at this limit.
 const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -165,7 +165,7 @@ impl RpcServer {
     ) -> io::Result<()> {
         let registry = &self.peers.registry;
         let accepted =
-            accept_handshake(stream, &self.identity.handshake_identity(), registry).await?;
+            accept_handshake(stream, &LocalIdentity::from(&self.identity), registry).await?;
         let Some(mut caller) = accepted else {
             return Ok(());
         };

@@ -15,29 +15,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_state::codec;
+use hearth_state::state::contents::State;
+use hearth_state::sys::is_disk_full_error;
+use hearth_state::threads::blocking::blocking;
+use hearth_state::types::id_codec::{LogIdV1, VoteV1};
+use hearth_state::types::raft::{SnapshotMeta, TypeConfig, Vote};
+use hearth_state::value_log::ValueRef;
+use hearth_state::value_log::segment::OpenFile;
+use hearth_storage::checkpoint::incoming::IncomingSnapshot;
 use openraft::raft::SnapshotResponse;
 
-use crate::codec;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::snapshot_sender::with_keepalives;
-use crate::state::contents::State;
-use crate::storage::checkpoint::incoming::IncomingSnapshot;
 use crate::store::replicas::{check_values_exist, last_copy_error};
 use crate::store::rpc_server::RpcServer;
 use crate::store::snapshot_stream::{
     Reader, error_response, read_manifest, receive_chunks, respond, respond_and_close,
     unless_superseded,
 };
-use crate::sys::is_disk_full_error;
-use crate::threads::blocking::blocking;
 use crate::transport::frame::{READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::server::InboundConnection;
 use crate::transport::rpc::message::{RequestV1, ResponseV1, StreamAppendV1, snapshot_meta};
 use crate::transport::socket::stream::PeerWriter;
-use crate::types::id_codec::{LogIdV1, VoteV1};
-use crate::types::raft::{SnapshotMeta, TypeConfig, Vote};
-use crate::value_log::ValueRef;
-use crate::value_log::segment::OpenFile;
 
 /// Delay before log entries are refused, because the leader sends them again at once.
 const REFUSAL_DELAY: Duration = Duration::from_millis(500);

@@ -2,9 +2,8 @@
 
 use std::future::Future;
 
+use hearth_state::types::id_codec::VoteV1;
 use tokio::sync::watch;
-
-use crate::types::id_codec::VoteV1;
 
 /// Allows one incoming snapshot transfer at a time, preferring the newest.
 pub(crate) struct SnapshotSlot {

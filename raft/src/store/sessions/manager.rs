@@ -4,23 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hearth_state::command::Command;
+use hearth_state::command::op::Op;
+use hearth_state::command::reply::Reply;
+use hearth_state::state::sessions::Session;
+use hearth_state::types::id_codec::VoteV1;
+use hearth_storage::log::in_flight_sync::StallDetector;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::command::Command;
-use crate::command::op::Op;
-use crate::command::reply::Reply;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::state::sessions::Session;
-use crate::storage::log::in_flight_sync::StallDetector;
 use crate::store::leader_router::Leadership;
 use crate::store::sessions::metrics::SessionMetrics;
 use crate::store::sessions::tracker::{SessionTracker, TICK_INTERVAL};
-use crate::types::id_codec::VoteV1;
 
 /// Maximum number of sessions whose expiry is proposed in one batch.
 const EXPIRY_BATCH_SESSIONS_MAX: usize = 512;

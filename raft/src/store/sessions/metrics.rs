@@ -1,8 +1,7 @@
 //! Metrics for sessions.
 
+use hearth_monitoring::metrics::{counter, gauge};
 use prometheus::{IntCounter, IntGauge, Registry};
-
-use crate::telemetry::metrics::{counter, gauge};
 
 /// Metrics that the leader reports for sessions.
 pub(crate) struct SessionMetrics {

@@ -3,7 +3,7 @@
 //! **Safety.** The node keeps its ID, its vote and its log, and Raft does not run until the repair
 //! is complete. The copy must reach the start of the log, so that the node again has every entry
 //! that it acknowledged. The old key index is deleted when the copy is durable and loads. The old
-//! value files become [spare files](crate::storage::spare), because the copy may lack values. They
+//! value files become [spare files](hearth_storage::spare), because the copy may lack values. They
 //! are deleted here only if they cannot be rebuilt, and a leader that has read all of its values
 //! offers a copy that would not fit beside them.
 //!
@@ -22,29 +22,29 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fs, io};
 
+use hearth_state::codec;
+use hearth_state::state::contents::View;
+use hearth_state::sys::remove_if_exists;
+use hearth_state::threads::blocking::blocking;
+use hearth_storage::checkpoint::{Checkpoints, load, verify};
+use hearth_storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
+use hearth_storage::log::LogStore;
+use hearth_storage::spare::SpareFiles;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, Registry};
 use tokio::time::Instant;
 
-use crate::codec;
 use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::state::contents::View;
-use crate::storage::checkpoint::{Checkpoints, load, verify};
-use crate::storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
-use crate::storage::log::LogStore;
-use crate::storage::spare::SpareFiles;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::snapshot_stream::{
     error_response, read_manifest, receive_chunks, respond, respond_and_close,
 };
 use crate::store::startup::storage::{self, INSPECTION_CACHE_BYTES, run_blocking};
-use crate::sys::remove_if_exists;
-use crate::threads::blocking::blocking;
 use crate::transport::frame::{self, READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::client::Connection;
-use crate::transport::handshake::message::{Channel, HandshakeV1};
+use crate::transport::handshake::message::{Channel, HandshakeV1, LocalIdentity};
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::handshake::server::{InboundConnection, serve_handshakes_with};
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
@@ -145,7 +145,7 @@ impl CheckpointLoader<'_> {
             first_contact: OnceLock::new(),
         };
         let record_caller = |caller| record_caller(caller, &others);
-        let own = self.identity.handshake_identity();
+        let own = LocalIdentity::from(self.identity);
         let repair = tokio::select! {
             repaired = self.repair(&others, &damage) => repaired.map_err(OpenError::Storage)?,
             never = serve_handshakes_with(self.listener, &own, self.registry, record_caller) => {

@@ -3,15 +3,16 @@
 
 use std::sync::Arc;
 
-use crate::storage::disk::data_dir::{DataDir, Identity};
+use hearth_state::types::member_change::quorum;
+use hearth_state::types::raft::StoredMembership;
+use hearth_storage::disk::data_dir::{DataDir, Identity};
+
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage;
 use crate::transport::handshake::client::{ConnectError, is_same_cluster};
 use crate::transport::handshake::message::{Channel, HandshakeRejection, HandshakeV1};
 use crate::transport::handshake::registry::PeerRegistry;
-use crate::types::member_change::quorum;
-use crate::types::raft::StoredMembership;
 
 /// A summary of the peers' handshake responses.
 #[derive(Debug, Default)]

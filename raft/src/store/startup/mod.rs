@@ -9,13 +9,27 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::state::contents::View;
+use hearth_state::threads::blocking::BlockingPool;
+use hearth_state::types::join_message::JoinRequest;
+use hearth_state::watch::Watches;
+use hearth_storage::checkpoint::Checkpoints;
+use hearth_storage::disk::data_dir::{
+    BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, Identity,
+    LOG_DIR, QUARANTINE_FILE,
+};
+use hearth_storage::disk::space::DiskMonitor;
+use hearth_storage::disk::staging_dir;
+use hearth_storage::log::LogStore;
+use hearth_storage::log::in_flight_sync::StallDetector;
+use hearth_storage::quarantine;
 use parking_lot::Mutex;
 use prometheus::Registry;
 use tokio::sync::watch;
 
 use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::Clock;
-use crate::command::level::LEVEL_LATEST;
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::idempotency_quota::IdempotencyLimits;
@@ -29,17 +43,6 @@ use crate::membership::bootstrap::policy::{BootstrapError, BootstrapPolicy, assi
 use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::JoinClient;
 use crate::membership::reconfiguration::MembershipManager;
-use crate::state::contents::View;
-use crate::storage::checkpoint::Checkpoints;
-use crate::storage::disk::data_dir::{
-    BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, Identity,
-    LOG_DIR, QUARANTINE_FILE,
-};
-use crate::storage::disk::space::DiskMonitor;
-use crate::storage::disk::staging_dir;
-use crate::storage::log::LogStore;
-use crate::storage::log::in_flight_sync::StallDetector;
-use crate::storage::quarantine;
 use crate::store::api::read::SCANS_MAX;
 use crate::store::background::{log_regression, superseded};
 use crate::store::errors::{OpenError, marker_read_error};
@@ -55,14 +58,12 @@ use crate::store::startup::tasks::TaskContext;
 use crate::store::status::StatusReporter;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::{Store, leader_router, verification};
-use crate::threads::blocking::BlockingPool;
+use crate::transport::handshake::message::LocalIdentity;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::transport::handshake::server::serve_handshakes;
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::peers::Peers;
 use crate::transport::socket::tcp::TcpListener;
-use crate::types::join_message::JoinRequest;
-use crate::watch::Watches;
 
 impl Store {
     /// Opens the data directory, bootstraps or joins a cluster if the directory is empty, loads the
@@ -361,7 +362,7 @@ async fn establish_identity(
     if let Some(identity) = &identity {
         log_regression::check_marker(data_dir.path())?;
         superseded::check_marker(data_dir.path())?;
-        let own = identity.handshake_identity();
+        let own = LocalIdentity::from(identity);
         // Serve handshakes meanwhile, because the other nodes may be starting too and running
         // the same check.
         let check = cluster_id_check::check(options, identity, &data_dir, &peer_registry);

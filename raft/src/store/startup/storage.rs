@@ -5,19 +5,19 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use hearth_state::state::contents::{State, View};
+use hearth_state::threads;
+use hearth_state::types::raft::{LogId, StoredMembership};
+use hearth_storage::checkpoint::{Checkpoints, load, verify};
+use hearth_storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_DIR};
+use hearth_storage::disk::files::corrupt_file_error;
+use hearth_storage::log::salvage::CheckpointEnd;
+use hearth_storage::log::{LogOptions, LogStore};
 use prometheus::Registry;
 
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::state::contents::{State, View};
-use crate::storage::checkpoint::{Checkpoints, load, verify};
-use crate::storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_DIR};
-use crate::storage::disk::files::corrupt_file_error;
-use crate::storage::log::salvage::CheckpointEnd;
-use crate::storage::log::{LogOptions, LogStore};
 use crate::store::background::log_regression::forbid_downgrade;
 use crate::store::errors::OpenError;
-use crate::threads;
-use crate::types::raft::{LogId, StoredMembership};
 
 /// Size of the value cache for a state that is only inspected.
 pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;

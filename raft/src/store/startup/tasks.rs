@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hearth_state::threads::blocking::BlockingPool;
+use hearth_state::value_log::replicas::ReplicaCall;
+use hearth_storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
+use hearth_storage::spare::SpareFiles;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::election_gate::ElectionGate;
 use crate::membership::bootstrap::admission::BootstrapAdmission;
-use crate::storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
-use crate::storage::spare::SpareFiles;
 use crate::store::background::capacity::CapacityMonitor;
 use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
@@ -27,10 +29,8 @@ use crate::store::startup::checkpoint_repair::{VERIFY_TOPIC, verify_values};
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
 use crate::store::{Store, background, replicas, rpc_server, verification};
-use crate::threads::blocking::BlockingPool;
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::socket::tcp::TcpListener;
-use crate::value_log::replicas::ReplicaCall;
 
 /// The components that the tasks need and the store does not keep.
 pub(super) struct TaskContext {

@@ -1,8 +1,9 @@
 //! The local part of a hash check, regardless of which node coordinates it.
 
+use hearth_storage::hash_check::{HashStatus, StateDigest};
+use hearth_storage::quarantine::Divergence;
+
 use crate::consensus::state_machine::StateHandle;
-use crate::storage::hash_check::{HashStatus, StateDigest};
-use crate::storage::quarantine::Divergence;
 use crate::transport::rpc::message::StateHashV1;
 
 /// Returns this node's state hash, or its progress, for the hash-check entry at `index`.

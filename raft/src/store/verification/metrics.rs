@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use hearth_monitoring::metrics::{counter_vec, gauge, histogram};
 use prometheus::{Histogram, IntCounterVec, IntGauge, Registry};
 
 use crate::store::verification::verdict::{Finding, Verification};
-use crate::telemetry::metrics::{counter_vec, gauge, histogram};
 
 /// Metrics for the verifications run by this node, and for its own quarantine status.
 #[derive(Clone)]

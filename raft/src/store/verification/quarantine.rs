@@ -1,5 +1,5 @@
 //! The behaviour of a node that learns that its state is wrong. See
-//! [`crate::storage::quarantine`].
+//! [`hearth_storage::quarantine`].
 //!
 //! The node does not campaign as long as another node can become leader. If no election succeeds,
 //! this node may hold the only remaining copy of the latest committed entries, and it does not vote
@@ -11,18 +11,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::threads::blocking::blocking;
+use hearth_state::watch::Watches;
+use hearth_storage::quarantine;
+use hearth_storage::quarantine::Divergence;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::storage::quarantine;
-use crate::storage::quarantine::Divergence;
 use crate::store::background::disk_stall::CORE_PROBE_TIMEOUT;
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::verification::metrics::VerifyMetrics;
-use crate::threads::blocking::blocking;
-use crate::watch::Watches;
 
 /// Interval between attempts to transfer leadership or write the quarantine marker, and between
 /// checks for a leader.

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hearth_state::types::raft::StoredMembership;
+use hearth_storage::hash_check::StateDigest;
+
 use crate::consensus::read_index::is_quorum;
-use crate::storage::hash_check::StateDigest;
 use crate::transport::rpc::message::StateHashV1;
-use crate::types::raft::StoredMembership;
 
 /// Minimum number of agreeing members needed to declare another one wrong. With only two members, a
 /// mismatch is undecidable.
@@ -130,9 +131,10 @@ fn not_compared_reason(response: &StateHashV1, index: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use hearth_state::types::member::Member;
+    use hearth_state::types::raft::Membership;
+
     use super::*;
-    use crate::types::member::Member;
-    use crate::types::raft::Membership;
 
     /// Returns the findings for the responses in `held`, one character per member: `a` to `c` are
     /// states, an uppercase letter is a corrupt state, `q` is quarantined, `-` is unresponsive and

@@ -5,10 +5,10 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
+use hearth_state::codec;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
-use crate::codec;
 use crate::transport::frame;
 use crate::transport::frame::{FRAME_BYTES_MAX, FrameReader, READ_TIMEOUT};
 use crate::transport::handshake::message::{

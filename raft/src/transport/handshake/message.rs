@@ -14,11 +14,11 @@
 use std::fmt;
 use std::time::Duration;
 
+use hearth_state::codec::MIGRATION_ADVICE;
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_storage::disk::data_dir::Identity;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::MIGRATION_ADVICE;
-use crate::command::level::LEVEL_LATEST;
-use crate::storage::disk::data_dir::Identity;
 use crate::transport::frame::FRAME_BYTES_MAX;
 
 /// The oldest supported peer protocol version. Versions 1 to 9 belonged to unreleased builds and
@@ -157,10 +157,9 @@ pub(crate) struct LocalIdentity<'a> {
     pub(crate) name: &'a str,
 }
 
-impl Identity {
-    /// Returns the identity that this node presents in a peer handshake.
-    pub(crate) fn handshake_identity(&self) -> LocalIdentity<'_> {
-        LocalIdentity { cluster_id: self.cluster_id, node_id: self.node_id, name: &self.name }
+impl<'a> From<&'a Identity> for LocalIdentity<'a> {
+    fn from(identity: &'a Identity) -> Self {
+        Self { cluster_id: identity.cluster_id, node_id: identity.node_id, name: &identity.name }
     }
 }
 
@@ -325,8 +324,9 @@ pub(crate) enum AdmissionV1 {
 
 #[cfg(test)]
 mod tests {
+    use hearth_state::codec;
+
     use super::*;
-    use crate::codec;
 
     #[test]
     fn accepts_only_valid_handshakes() {

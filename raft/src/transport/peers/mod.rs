@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use hearth_state::types::member::Member;
+use hearth_state::types::raft::TypeConfig;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 
@@ -22,8 +24,6 @@ use crate::transport::peers::match_index::MatchPositions;
 use crate::transport::peers::reachability::Reachability;
 use crate::transport::rpc::link::{CallError, Link};
 use crate::transport::rpc::message::{RequestV1, ResponseV1, StateHashV1};
-use crate::types::member::Member;
-use crate::types::raft::TypeConfig;
 
 /// Number of round trips of a request that first has to connect with TLS.
 const ROUND_TRIPS_PER_REQUEST: u32 = 5;

@@ -13,12 +13,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use hearth_state::codec;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
-use crate::codec;
 use crate::transport::frame;
 use crate::transport::frame::{KEEPALIVE, READ_TIMEOUT};
 use crate::transport::handshake::client::{ConnectError, Connection};

@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
+use hearth_state::sys;
 use socket2::{SockRef, TcpKeepalive};
 
-use crate::sys;
 use crate::transport::socket::tcp::TcpStream;
 
 /// Time after which unacknowledged data closes the connection. A host that has disappeared sends no

@@ -6,4 +6,4 @@ pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 pub use tokio::net::{TcpListener, TcpStream};
 
 #[cfg(test)]
-pub use crate::testing::simulation::net::{OwnedReadHalf, OwnedWriteHalf, TcpListener, TcpStream};
+pub use crate::simulation::net::{OwnedReadHalf, OwnedWriteHalf, TcpListener, TcpStream};

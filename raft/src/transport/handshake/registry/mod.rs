@@ -50,11 +50,14 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use hearth_state::command::level::LEVEL_OLDEST;
+use hearth_state::types::id_codec::VoteV1;
+use hearth_state::types::member::Member;
+use hearth_state::types::raft::StoredMembership;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::command::level::LEVEL_OLDEST;
 use crate::transport::frame::{READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::client::{
     ConnectError, Connection, connect, handshake_timeout, request_admission,
@@ -65,9 +68,6 @@ use crate::transport::handshake::message::{
 use crate::transport::log_throttle::LogThrottle;
 use crate::transport::socket::endpoint::Endpoint;
 use crate::transport::socket::tls::PeerSecurity;
-use crate::types::id_codec::VoteV1;
-use crate::types::member::Member;
-use crate::types::raft::StoredMembership;
 
 /// Maximum number of remembered endpoints. Only members that keep changing their addresses reach it.
 const ENDPOINTS_MAX: usize = 1024;

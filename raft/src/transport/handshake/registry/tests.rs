@@ -1,10 +1,11 @@
 //! Tests of peer admission, in particular when two processes claim to be the same member.
 
+use hearth_state::types::raft::{LogId, Membership};
+
 use super::*;
 use crate::transport::handshake::message::{LocalIdentity, ProcessV1};
 use crate::transport::handshake::server;
 use crate::transport::socket::tcp::TcpListener;
-use crate::types::raft::{LogId, Membership};
 
 fn process(incarnation: u64) -> ProcessV1 {
     ProcessV1 { incarnation, level_max: LEVEL_OLDEST }

@@ -4,6 +4,17 @@ use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
+use hearth_state::codec::CodecError;
+use hearth_state::command::reply::Reply;
+use hearth_state::types::id_codec::{LogIdV1, VoteV1};
+use hearth_state::types::join_message::{JoinRequest, JoinResponse};
+use hearth_state::types::member_change::{ChangeOutcome, ChangeRequest};
+use hearth_state::types::member_change_error::ChangeError;
+use hearth_state::types::membership_codec::{MemberAddressV1, StoredMembershipV2};
+use hearth_state::types::payload_codec::{payload_from_parts, payload_parts};
+use hearth_state::types::raft::{Entry, SnapshotMeta, TypeConfig};
+use hearth_state::types::write_outcome::{CommittedWrite, ProposeError};
+use hearth_storage::hash_check::StateDigest;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
     VoteResponse,
@@ -11,18 +22,7 @@ use openraft::raft::{
 use serde::{Deserialize, Serialize};
 
 use crate::clock::cluster_clock::ClockV1;
-use crate::codec::CodecError;
-use crate::command::reply::Reply;
-use crate::storage::hash_check::StateDigest;
 use crate::transport::handshake::message::PROTOCOL_VERSION_MIN;
-use crate::types::id_codec::{LogIdV1, VoteV1};
-use crate::types::join_message::{JoinRequest, JoinResponse};
-use crate::types::member_change::{ChangeOutcome, ChangeRequest};
-use crate::types::member_change_error::ChangeError;
-use crate::types::membership_codec::{MemberAddressV1, StoredMembershipV2};
-use crate::types::payload_codec::{payload_from_parts, payload_parts};
-use crate::types::raft::{Entry, SnapshotMeta, TypeConfig};
-use crate::types::write_outcome::{CommittedWrite, ProposeError};
 
 /// The field with which [`ProposeError::Unreadable`] is sent as [`WriteRejectionV1::Invalid`], which
 /// every protocol version understands.

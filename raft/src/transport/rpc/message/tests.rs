@@ -4,30 +4,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use bytes::Bytes;
+use hearth_state::codec;
+use hearth_state::command::Command;
+use hearth_state::command::batch::CommandBatch;
+use hearth_state::command::op::Op;
+use hearth_state::command::query::{KeyValue, RangeResult};
+use hearth_state::command::reply::{
+    Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
+};
+use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
+use hearth_state::types::member::{Member, Role};
+use hearth_state::types::member_change::{Change, ChangeMode, ChangeOutcome, MemberSummary};
+use hearth_state::types::member_change_error::{ChangeError, Risk};
+use hearth_state::types::raft::{LogId, Membership, Vote};
 use openraft::EntryPayload;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
 use super::*;
-use crate::codec;
-use crate::command::Command;
-use crate::command::batch::CommandBatch;
-use crate::command::op::Op;
-use crate::command::query::{KeyValue, RangeResult};
-use crate::command::reply::{
-    Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
-};
 use crate::testing::golden;
 use crate::testing::seed::seed;
 use crate::transport::handshake::message::{
     AdmissionV1, Channel, HandshakeRejection, HandshakeResponseV1, HandshakeV1, NodeInfoV1,
     ProcessV1,
 };
-use crate::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
-use crate::types::member::{Member, Role};
-use crate::types::member_change::{Change, ChangeMode, ChangeOutcome, MemberSummary};
-use crate::types::member_change_error::{ChangeError, Risk};
-use crate::types::raft::{LogId, Membership, Vote};
 
 const VOTE: VoteV1 = VoteV1 { term: 3, node_id: 2, committed: true };
 const DIGEST: DigestV1 = DigestV1 { recomputed: 1, incremental: 2 };

@@ -1,0 +1,23 @@
+//! The nodes bootstrap exactly one cluster, despite any faults.
+
+use crate::simulation::invariants::Invariant;
+use crate::store::api::introspection::NodeInternals;
+
+#[derive(Default)]
+pub(super) struct SingleCluster {
+    cluster_id: Option<u128>,
+}
+
+impl Invariant for SingleCluster {
+    fn inspect_node(
+        &mut self,
+        node: &'static str,
+        internals: &NodeInternals,
+    ) -> Result<(), String> {
+        if *self.cluster_id.get_or_insert(internals.cluster_id) == internals.cluster_id {
+            Ok(())
+        } else {
+            Err(format!("single cluster: {node} belongs to a second cluster"))
+        }
+    }
+}

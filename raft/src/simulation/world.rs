@@ -1,0 +1,117 @@
+//! State shared by the nodes, their clients and the invariants.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::LocalBoxFuture;
+use hearth_state::state::contents::View;
+
+use crate::simulation::history::{CounterProgress, HistoryEntry, Lease};
+use crate::simulation::invariants;
+use crate::simulation::invariants::Invariant;
+use crate::store::Store;
+
+pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+/// A task that a script runs against a node's store.
+pub(super) type StoreTask = Box<dyn FnOnce(Arc<Store>) -> LocalBoxFuture<'static, ()>>;
+
+/// State shared by the nodes, their clients and the invariants.
+#[derive(Default)]
+pub(super) struct World {
+    pub(super) stores: RefCell<BTreeMap<&'static str, Weak<Store>>>,
+    pub(super) invariants: RefCell<Vec<Box<dyn Invariant>>>,
+    /// Highest revision acknowledged to any client.
+    pub(super) acknowledged_revision: Cell<u64>,
+    /// Counters of the clients, by name. They survive restarts of the client's node.
+    pub(super) counters: RefCell<BTreeMap<String, CounterProgress>>,
+    /// Sessions of the clients, by name.
+    pub(super) leases: RefCell<BTreeMap<String, Lease>>,
+    /// Keys that have a TTL.
+    pub(super) expiring_keys: RefCell<Vec<String>>,
+    /// The ID of the newest token.
+    pub(super) token_id: RefCell<String>,
+    pub(super) faults_ended: Cell<bool>,
+    /// Whether a script drives the nodes, through `script_tasks`, instead of random clients.
+    pub(super) is_scripted: bool,
+    pub(super) script_tasks: RefCell<BTreeMap<&'static str, Vec<StoreTask>>>,
+    /// Final state of each node.
+    pub(super) final_views: RefCell<BTreeMap<&'static str, View>>,
+    pub(super) trace: RefCell<Vec<String>>,
+    pub(super) violation: RefCell<Option<String>>,
+}
+
+impl World {
+    pub(super) fn new() -> Self {
+        Self { invariants: RefCell::new(invariants::all()), ..Self::default() }
+    }
+
+    pub(super) fn record_event(&self, at: Duration, event: impl std::fmt::Display) {
+        self.trace.borrow_mut().push(format!("{:>6} {event}", at.as_millis()));
+    }
+
+    pub(super) fn report_violation(&self, violation: String) {
+        self.violation.borrow_mut().get_or_insert(violation);
+    }
+
+    pub(super) fn check_invariants(
+        &self,
+        mut check: impl FnMut(&mut dyn Invariant) -> Result<(), String>,
+    ) {
+        for invariant in self.invariants.borrow_mut().iter_mut() {
+            if let Err(violation) = check(&mut **invariant) {
+                self.report_violation(violation);
+            }
+        }
+    }
+
+    /// Records a completed client operation and checks the invariants against it.
+    pub(super) fn record_operation(&self, client: &str, entry: &HistoryEntry) {
+        self.record_event(entry.ended, format_args!("{client} {:?}", entry.op));
+        self.check_invariants(|invariant| invariant.check_operation(entry));
+        self.acknowledged_revision.set(self.acknowledged_revision.get().max(entry.op.revision()));
+    }
+
+    /// Checks the invariants against the internal state of every running node.
+    pub(super) fn inspect_nodes(&self) {
+        for (name, store) in self.stores.borrow().iter() {
+            if let Some(store) = store.upgrade() {
+                let state = store.internals();
+                self.check_invariants(|invariant| invariant.inspect_node(name, &state));
+            }
+        }
+        self.check_invariants(|invariant| invariant.after_step());
+    }
+}
+
+/// Seeds all randomness, and creates a simulation without nodes.
+pub(super) fn empty_simulation<'a>(seed: u64, tick: Duration) -> turmoil::Sim<'a> {
+    hearth_state::simulation::start(seed);
+    turmoil::Builder::new()
+        .rng_seed(seed)
+        .tick_duration(tick)
+        .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000))
+        .simulation_duration(Duration::from_secs(600))
+        .min_message_latency(Duration::ZERO)
+        .max_message_latency(Duration::from_millis(5))
+        .tcp_capacity(4096)
+        .build()
+}
+
+/// Runs the tasks that a script submits to this node.
+pub(super) async fn run_script_tasks(
+    name: &'static str,
+    store: &Arc<Store>,
+    world: &World,
+) -> Infallible {
+    loop {
+        let task = world.script_tasks.borrow_mut().get_mut(name).and_then(Vec::pop);
+        match task {
+            Some(task) => task(Arc::clone(store)).await,
+            None => tokio::time::sleep(Duration::from_millis(1)).await,
+        }
+    }
+}

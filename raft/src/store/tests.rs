@@ -1,0 +1,68 @@
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::types::raft::{LogId, Membership, StoredMembership};
+use hearth_storage::checkpoint;
+use hearth_storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR};
+use prometheus::Registry;
+
+use crate::recovery::new_cluster::{StagedCluster, TokenPolicy};
+use crate::simulation;
+use crate::transport::socket::tcp::TcpListener;
+use crate::{ChangeMode, ChangeRequest, Member, MemberChange, Risk, State, Store, StoreOptions};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upgrade_raises_feature_level_durably() {
+    // Create a single-node cluster that is one feature level behind this build.
+    let dir = tempfile::TempDir::new().unwrap();
+    let data_dir = Arc::new(DataDir::lock(dir.path()).unwrap());
+    let created = StagedCluster::create(data_dir, 0, 0).unwrap().commit(
+        Member::new("n1", "h:1"),
+        State::default(),
+        TokenPolicy::Drop,
+    );
+    let revision = created.await.unwrap().revision;
+    let id = ADDED_MEMBER_ID_MIN + revision;
+    let member = Member { level: LEVEL_LATEST - 1, ..Member::new("n1", "h:1") };
+    let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).unwrap();
+    let last_applied = Some(LogId::new_term_index(0, revision));
+    let membership = Arc::new(StoredMembership::new(last_applied, membership));
+    checkpoint::write_initial(
+        &dir.path().join(STATE_DIR),
+        &State { last_applied, membership, ..State::default() },
+    )
+    .unwrap();
+    let open = async || {
+        let options = StoreOptions {
+            initial_cluster: Vec::new(),
+            peer_advertise: "h:1".into(),
+            http_advertise: String::new(),
+            request_timeout: TIMEOUT,
+            stall_timeout: TIMEOUT,
+            ..simulation::node::options("n1", dir.path())
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let store = Store::open(options, listener, &Registry::new()).await.unwrap();
+        store.linearizable_view().await.unwrap();
+        store
+    };
+
+    let store = open().await;
+    assert_eq!(store.cluster_status().await.feature_level, LEVEL_LATEST - 1);
+    let upgrade = ChangeRequest {
+        change: MemberChange::Upgrade,
+        accepted: Some(Risk::Downgrade),
+        mode: ChangeMode::Apply,
+    };
+    store.change_membership(&upgrade).await.unwrap();
+    store.close(TIMEOUT).await.unwrap();
+    drop(store);
+
+    let store = open().await;
+    assert_eq!(store.cluster_status().await.feature_level, LEVEL_LATEST);
+    store.close(TIMEOUT).await.unwrap();
+}

@@ -1,3 +1,0 @@
-//! Helpers for metrics.
-
-pub(crate) mod metrics;

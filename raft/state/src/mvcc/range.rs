@@ -1,0 +1,522 @@
+//! Lists and counts the keys in a range, at the current or a past revision.
+//!
+//! With a [`Rollup`], a listing consists of entries: keys, and common prefixes that each stand for
+//! all keys that begin with them. Entries are ordered by name, and the keys of a common prefix are
+//! skipped with one seek.
+
+use std::cmp::Ordering;
+use std::io;
+use std::ops::Bound;
+
+use crate::command::key::{Key, KeyRange};
+use crate::command::query::RangeQuery;
+use crate::mvcc::changes::{ChangeReader, fetch_record};
+use crate::state::contents::State;
+use crate::state::deletion_summary::DeletionSummaryV1;
+use crate::state::query::Selection;
+use crate::state::record::{PinnedRecord, Record};
+
+/// A request for one page of keys. Internal keys are never listed or counted.
+#[derive(Debug, Clone)]
+pub struct RangeRequest {
+    /// The keys to list and count.
+    pub range: KeyRange,
+    /// How to group the keys into common prefixes, or `None` to list every key.
+    pub rollup: Option<Rollup>,
+    /// The last key or common prefix of the previous page. It does not affect any count.
+    pub after: Option<Key>,
+    /// The revision to read, or `None` for that of the view.
+    pub revision: Option<u64>,
+    /// Maximum number of keys and common prefixes in the page.
+    pub limit: usize,
+    /// The page ends with the entry at which its names and content types reach this size.
+    pub bytes_max: usize,
+    /// Whether values also count towards `bytes_max`.
+    pub count_values: bool,
+    /// Whether to list in descending order.
+    pub reverse: bool,
+    /// Whether to count all keys in the range and in each listed common prefix.
+    pub count: bool,
+}
+
+impl RangeRequest {
+    /// Returns a request for all current keys in `range`, in ascending order.
+    pub fn new(range: KeyRange) -> Self {
+        Self {
+            range,
+            rollup: None,
+            after: None,
+            revision: None,
+            limit: usize::MAX,
+            bytes_max: usize::MAX,
+            count_values: false,
+            reverse: false,
+            count: false,
+        }
+    }
+
+    /// Returns the part of the range that holds the keys of the entries after `after`.
+    fn remaining_range(&self) -> KeyRange {
+        let Some(after) = &self.after else {
+            return self.range.clone();
+        };
+        let prefix = self.rollup.as_ref().and_then(|r| r.common_prefix(after));
+        match (prefix, self.reverse) {
+            (None, false) => self.range.after(after),
+            (None, true) => self.range.before(after),
+            // In descending order, a common prefix follows the longer names that begin with it.
+            (Some(prefix), true) if prefix.len() < after.len() => self
+                .range
+                .intersect(&KeyRange { start: Key::default(), end: KeyRange::prefix(prefix).end }),
+            (Some(prefix), reverse) => past_prefix(&self.range, prefix, reverse),
+        }
+    }
+}
+
+/// A rule that groups keys into common prefixes, like files into folders.
+#[derive(Debug, Clone)]
+pub struct Rollup {
+    prefix_bytes: usize,
+    delimiter: Key,
+}
+
+impl Rollup {
+    /// Groups the keys that begin with `prefix` by their part up to and including the next
+    /// `delimiter`. Returns `None` if `delimiter` is empty.
+    pub fn new(prefix: &[u8], delimiter: &[u8]) -> Option<Self> {
+        (!delimiter.is_empty())
+            .then(|| Self { prefix_bytes: prefix.len(), delimiter: delimiter.into() })
+    }
+
+    /// Returns the common prefix that stands for `key`, or `None` if the key is listed itself.
+    fn common_prefix<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
+        let delimiter = &*self.delimiter;
+        let mut windows = key.get(self.prefix_bytes..)?.windows(delimiter.len());
+        let position = windows.position(|window| window == delimiter)?;
+        Some(&key[..self.prefix_bytes + position + delimiter.len()])
+    }
+}
+
+/// An entry that stands for all keys that begin with it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommonPrefix {
+    /// The prefix, which ends with the delimiter.
+    pub prefix: Key,
+    /// The number of keys in the range that begin with the prefix, if requested.
+    pub count: Option<u64>,
+}
+
+/// One page of keys.
+#[derive(Debug, Clone)]
+pub struct RangePage {
+    /// The revision that was read.
+    pub revision: u64,
+    /// The keys and their records at that revision.
+    pub records: Vec<(Key, PinnedRecord)>,
+    /// The common prefixes, in the same order. Empty without a [`Rollup`].
+    pub prefixes: Vec<CommonPrefix>,
+    /// Whether more entries follow this page.
+    pub has_more: bool,
+    /// The number of keys in the whole range, if requested.
+    pub count: Option<u64>,
+}
+
+/// The place to find a key's record at the requested revision.
+enum Source<'a> {
+    Current(&'a Record),
+    /// The key changed later. Its chain of changes starts at this address.
+    History(u64),
+}
+
+type Keys<'a> = Box<dyn Iterator<Item = (&'a Key, Source<'a>)> + 'a>;
+
+/// Reads one page. The revision must lie between the compacted and the current revision.
+///
+/// # Errors
+/// See [`ChangeReader`]. A read at the current revision does not fail.
+pub fn read_page(state: &State, request: &RangeRequest) -> io::Result<RangePage> {
+    let revision = request.revision.unwrap_or(state.revision());
+    assert!((state.compacted_revision()..=state.revision()).contains(&revision));
+    let (rest, rollup) = (request.remaining_range(), request.rollup.as_ref());
+    let mut keys = keys_at(state, &rest, revision, request.reverse, rollup);
+    let count = |range: &KeyRange| count_at(state, range, revision);
+    let mut record_of = record_reader(state, revision);
+    let (mut records, mut prefixes, mut bytes) = (Vec::new(), Vec::new(), 0);
+    while records.len() + prefixes.len() < request.limit
+        && (records.len() + prefixes.len() == 0 || bytes < request.bytes_max)
+        && let Some((key, source)) = keys.next()
+    {
+        if let Some(prefix) = rollup.and_then(|rollup| rollup.common_prefix(key)) {
+            let range = request.range.intersect(&KeyRange::prefix(prefix));
+            bytes += prefix.len();
+            prefixes.push(CommonPrefix {
+                prefix: prefix.into(),
+                count: request.count.then(|| count(&range)),
+            });
+            continue;
+        }
+        let record = record_of(key, source)?;
+        bytes += key.len() + record.content_type.len();
+        bytes += usize::from(request.count_values) * record.value_bytes();
+        records.push((key.clone(), PinnedRecord::new(key, record, &state.history.log)));
+    }
+    Ok(RangePage {
+        revision,
+        records,
+        prefixes,
+        has_more: keys.next().is_some(),
+        count: request.count.then(|| count(&request.range)),
+    })
+}
+
+/// Reads the first page of `query`, and counts its range. See [`read_page`].
+pub fn read_query(state: &State, query: &RangeQuery, bytes_max: usize) -> io::Result<RangePage> {
+    let revision = query.revision.unwrap_or(state.revision());
+    assert!((state.compacted_revision()..=state.revision()).contains(&revision));
+    let mut selection = Selection::new(query, bytes_max);
+    let mut record_of = record_reader(state, revision);
+    let mut keys = keys_at(state, &query.range, revision, selection.is_descending(), None);
+    while !selection.is_complete()
+        && let Some((key, source)) = keys.next()
+    {
+        match source {
+            Source::Current(record) => selection.offer(key, record),
+            source => selection.offer(key, &record_of(key, source)?),
+        }
+    }
+    let pin = |(key, record)| {
+        let pinned = PinnedRecord::new(&key, record, &state.history.log);
+        (key, pinned)
+    };
+    Ok(RangePage {
+        revision,
+        has_more: selection.has_more(),
+        records: selection.into_entries().map(pin).collect(),
+        prefixes: Vec::new(),
+        count: Some(count_at(state, &query.range, revision)),
+    })
+}
+
+/// Counts the keys that [`keys_at`] would return without a rollup.
+fn count_at(state: &State, range: &KeyRange, revision: u64) -> u64 {
+    if range.is_single() {
+        return keys_at(state, range, revision, false, None).count() as u64;
+    }
+    let (created_max, deleted) = match revision == state.revision() {
+        true => (u64::MAX, 0),
+        false => (revision, deleted_keys(state, range, revision, false).count()),
+    };
+    let surviving = |part| state.keys.count_created(&part, created_max);
+    let [low, high] = range.without_internal_keys().map(surviving);
+    (low + high + deleted) as u64
+}
+
+/// Returns the sum of the hashes of all keys at `revision`, which must be readable.
+pub fn hash_keys(state: &State, revision: u64) -> io::Result<u64> {
+    let mut record_of = record_reader(state, revision);
+    keys_at(state, &KeyRange::all(), revision, false, None)
+        .try_fold(0, |sum: u64, (key, source)| {
+            Ok(sum.wrapping_add(record_of(key, source)?.hash(key)))
+        })
+}
+
+/// Returns whether it is certain that no key in `range` changed between revision `after` and the
+/// compacted revision.
+pub fn was_quiet(state: &State, range: &KeyRange, after: u64) -> io::Result<bool> {
+    let (summary, revision) = (DeletionSummaryV1::of(state)?, state.compacted_revision());
+    if !summary.covers(after) || state.history.log.lost_revision() > revision {
+        return Ok(false);
+    }
+    let (mut record_of, mut has_key) = (record_reader(state, revision), false);
+    for (key, source) in keys_at(state, range, revision, false, None) {
+        if record_of(key, source)?.revision > after {
+            return Ok(false);
+        }
+        has_key = true;
+    }
+    Ok(has_key && range.is_single() || !summary.may_have_deletion(range, after))
+}
+
+/// Returns a function that reads the record that a key had at `revision`.
+fn record_reader(
+    state: &State,
+    revision: u64,
+) -> impl FnMut(&Key, Source<'_>) -> io::Result<Record> {
+    let (mut reader, mut boundary) = (ChangeReader::new(&state.history.log), None);
+    move |key, source| match source {
+        Source::Current(record) => Ok(record.clone()),
+        Source::History(address) => {
+            // The boundary only enables shortcuts.
+            let find_boundary = || reader.address_after(revision).unwrap_or(u64::MAX);
+            let boundary = *boundary.get_or_insert_with(find_boundary);
+            let read = reader.record_at(key, revision, boundary, address);
+            read.or_else(|error| fetch_record(&state.history.log, key, revision, error))
+        }
+    }
+}
+
+/// Returns the record that `key` had at the retained `revision`, without asking other members.
+pub(super) fn local_record(state: &State, key: &Key, revision: u64) -> io::Result<Option<Record>> {
+    match keys_at(state, &KeyRange::single(key), revision, false, None).next() {
+        None => Ok(None),
+        Some((_, Source::Current(record))) => Ok(Some(record.clone())),
+        Some((_, Source::History(address))) => {
+            let mut reader = ChangeReader::new(&state.history.log);
+            let boundary = reader.address_after(revision).unwrap_or(u64::MAX);
+            reader.record_at(key, revision, boundary, address).map(Some)
+        }
+    }
+}
+
+/// Returns the keys in `range` that existed at `revision`, without the internal ones. With a
+/// `rollup`, returns only one key of each common prefix.
+fn keys_at<'a>(
+    state: &'a State,
+    range: &KeyRange,
+    revision: u64,
+    reverse: bool,
+    rollup: Option<&'a Rollup>,
+) -> Keys<'a> {
+    // Each sequence seeks by itself. Restarting both at every common prefix would rescan the
+    // entries that the other one has already filtered out.
+    let surviving = one_key_per_prefix(range, reverse, rollup, move |range| {
+        surviving_keys(state, range, revision, reverse)
+    });
+    if revision == state.revision() {
+        return surviving;
+    }
+    let deleted = one_key_per_prefix(range, reverse, rollup, move |range| {
+        deleted_keys(state, range, revision, reverse)
+    });
+    let name = move |key: &'a Key| rollup.and_then(|r| r.common_prefix(key)).unwrap_or(key);
+    let (mut surviving, mut deleted) = (surviving.peekable(), deleted.peekable());
+    Box::new(std::iter::from_fn(move || {
+        let order = match (surviving.peek(), deleted.peek()) {
+            (Some(&(a, _)), Some(&(b, _))) if reverse => name(b).cmp(name(a)),
+            (Some(&(a, _)), Some(&(b, _))) => name(a).cmp(name(b)),
+            (None, _) => Ordering::Greater,
+            (_, None) => Ordering::Less,
+        };
+        match order {
+            Ordering::Less => surviving.next(),
+            Ordering::Greater => deleted.next(),
+            // The lifetimes of a key do not overlap, so this is a common prefix.
+            Ordering::Equal => deleted.next().and(surviving.next()),
+        }
+    }))
+}
+
+/// Returns the keys in `range` that existed at `revision` and have not been deleted since.
+fn surviving_keys<'a>(
+    state: &'a State,
+    range: &KeyRange,
+    revision: u64,
+    reverse: bool,
+) -> Keys<'a> {
+    let current = state.client_keys(range);
+    if revision == state.revision() {
+        return ordered(current.map(|(key, record)| (key, Source::Current(record))), reverse);
+    }
+    let surviving = current.filter(move |(_, record)| record.created_revision <= revision).map(
+        move |(key, record)| {
+            if record.revision <= revision {
+                (key, Source::Current(record))
+            } else {
+                (key, Source::History(record.address))
+            }
+        },
+    );
+    ordered(surviving, reverse)
+}
+
+/// Returns the keys in `range` that existed at `revision` and have been deleted since.
+fn deleted_keys<'a>(state: &'a State, range: &KeyRange, revision: u64, reverse: bool) -> Keys<'a> {
+    let deletions = |range: KeyRange| {
+        let (start, end) = range.bounds();
+        let first = |bound: Bound<Key>| bound.map(|key| (key, 0));
+        state.history.deletions.range((first(start), first(end)))
+    };
+    let [low, high] = range.without_internal_keys();
+    let deleted = deletions(low)
+        .chain(deletions(high))
+        .filter(move |((_, deleted_at), tombstone)| {
+            (tombstone.created_revision..*deleted_at).contains(&revision)
+        })
+        .map(|((key, _), tombstone)| (key, Source::History(tombstone.address)));
+    ordered(deleted, reverse)
+}
+
+/// Returns the keys that `scan` finds in `range`, skipping all but the first of each common prefix.
+fn one_key_per_prefix<'a>(
+    range: &KeyRange,
+    reverse: bool,
+    rollup: Option<&'a Rollup>,
+    scan: impl Fn(&KeyRange) -> Keys<'a> + 'a,
+) -> Keys<'a> {
+    let mut keys = scan(range);
+    let Some(rollup) = rollup else {
+        return keys;
+    };
+    let range = range.clone();
+    Box::new(std::iter::from_fn(move || {
+        let (key, source) = keys.next()?;
+        if let Some(prefix) = rollup.common_prefix(key) {
+            keys = scan(&past_prefix(&range, prefix, reverse));
+        }
+        Some((key, source))
+    }))
+}
+
+/// Returns the part of `range` that follows, in list order, all keys that begin with `prefix`.
+fn past_prefix(range: &KeyRange, prefix: &[u8], reverse: bool) -> KeyRange {
+    if reverse {
+        return range.before(prefix);
+    }
+    match KeyRange::prefix(prefix).end {
+        Some(start) => range.intersect(&KeyRange { start, end: None }),
+        // The prefix consists of 0xff bytes, so the result is empty.
+        None => range.before(Key::default()),
+    }
+}
+
+fn ordered<'a>(
+    keys: impl DoubleEndedIterator<Item = (&'a Key, Source<'a>)> + 'a,
+    reverse: bool,
+) -> Keys<'a> {
+    if reverse { Box::new(keys.rev()) } else { Box::new(keys) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use rand::rngs::StdRng;
+    use rand::seq::IndexedRandom;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::command::op::TxnOp;
+    use crate::testing::fixtures::{apply_next, put, state_after, txn_of, txn_put};
+    use crate::testing::seed::seed;
+
+    /// The name of an entry, and its number of keys if it is a common prefix.
+    type Entry = (Key, Option<u64>);
+
+    /// The alphabet is small, so that delimiters overlap and keys often equal a prefix.
+    fn random_name(rng: &mut StdRng, len_min: usize, len_max: usize) -> Key {
+        let len = rng.random_range(len_min..=len_max);
+        let bytes = (0..len).map(|_| *b"\0/a\xff".choose(rng).unwrap());
+        bytes.collect::<Vec<u8>>().into()
+    }
+
+    /// Returns the entries for `keys`, in ascending order, by visiting every key.
+    fn naive_entries(keys: &[&Key], prefix: &[u8], delimiter: &[u8]) -> Vec<Entry> {
+        let mut entries: BTreeMap<Key, Option<u64>> = BTreeMap::new();
+        for &key in keys {
+            let mut ends = prefix.len()..=key.len();
+            match ends.find(|end| key[prefix.len()..*end].ends_with(delimiter)) {
+                Some(end) => {
+                    let count = entries.entry(Key::from(&key[..end])).or_default();
+                    *count = Some(count.unwrap_or(0) + 1);
+                }
+                None => assert_eq!(entries.insert(key.clone(), None), None),
+            }
+        }
+        entries.into_iter().collect()
+    }
+
+    /// Pages through a random listing at `revision`, at which `keys` existed.
+    fn check_listing(rng: &mut StdRng, state: &State, revision: u64, keys: &BTreeSet<Key>) {
+        let (prefix, delimiter) = (random_name(rng, 0, 2), random_name(rng, 1, 2));
+        let mut request = RangeRequest {
+            rollup: Rollup::new(&prefix, &delimiter),
+            after: rng.random_ratio(1, 3).then(|| random_name(rng, 0, 5)),
+            revision: Some(revision),
+            limit: *[1, 2, 5, usize::MAX].choose(rng).unwrap(),
+            bytes_max: *[0, 9, usize::MAX].choose(rng).unwrap(),
+            reverse: rng.random(),
+            count: rng.random(),
+            ..RangeRequest::new(KeyRange::prefix(&prefix))
+        };
+        let keys: Vec<&Key> = keys.iter().filter(|key| key.starts_with(&prefix)).collect();
+        let mut expected = naive_entries(&keys, &prefix, &delimiter);
+        if request.reverse {
+            expected.reverse();
+        }
+        if let Some(after) = &request.after {
+            expected.retain(|(name, _)| name != after && (name < after) == request.reverse);
+        }
+        loop {
+            let mut bytes = 0;
+            let fitting = expected.iter().take(request.limit).take_while(|(name, _)| {
+                let fits = bytes == 0 || bytes < request.bytes_max;
+                bytes += name.len();
+                fits
+            });
+            let rest = expected.split_off(fitting.count());
+            let (mut items, mut prefixes) = (Vec::new(), Vec::new());
+            for (name, count) in &expected {
+                match count {
+                    None => items.push(name),
+                    Some(count) => prefixes.push(CommonPrefix {
+                        prefix: name.clone(),
+                        count: request.count.then_some(*count),
+                    }),
+                }
+            }
+            let page = read_page(state, &request).unwrap();
+            let listed: Vec<&Key> = page.records.iter().map(|(key, _)| key).collect();
+            assert_eq!((listed, &page.prefixes), (items, &prefixes), "{request:?}");
+            assert_eq!(
+                (page.count, page.has_more),
+                (request.count.then_some(keys.len() as u64), !rest.is_empty()),
+                "{request:?}"
+            );
+            if rest.is_empty() {
+                return;
+            }
+            request.after = expected.pop().map(|(name, _)| name);
+            expected = rest;
+        }
+    }
+
+    #[test]
+    fn rollup_matches_naive_model() {
+        let rng = &mut StdRng::seed_from_u64(seed());
+        let (mut state, mut keys) = (State::default(), BTreeSet::new());
+        let mut revisions = vec![(0, keys.clone())];
+        for _ in 0..400 {
+            let key = random_name(rng, 1, 5);
+            let op = if keys.remove(&key) && rng.random_ratio(3, 4) {
+                TxnOp::Delete { key }
+            } else {
+                keys.insert(key.clone());
+                txn_put(key, b"")
+            };
+            apply_next(&mut state, txn_of([op]));
+            revisions.push((state.revision(), keys.clone()));
+            check_listing(rng, &state, state.revision(), &keys);
+            for _ in 0..3 {
+                let (revision, keys) = revisions.choose(rng).unwrap();
+                check_listing(rng, &state, *revision, keys);
+            }
+        }
+    }
+
+    #[test]
+    fn rollup_visits_one_key_per_prefix() {
+        let puts = (0..300).map(|index| put(&format!("{}/{index}", index % 3), b""));
+        let (state, rollup) = (&state_after(puts), Rollup::new(b"", b"/"));
+        for reverse in [false, true] {
+            let visited = &Cell::new(0);
+            let keys =
+                one_key_per_prefix(&KeyRange::all(), reverse, rollup.as_ref(), move |range| {
+                    let keys = surviving_keys(state, range, state.revision(), reverse);
+                    Box::new(keys.inspect(move |_| visited.set(visited.get() + 1)))
+                });
+            assert_eq!(keys.count(), 3);
+            assert_eq!(visited.get(), 3);
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The replicated state at one log index.
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use imbl::{OrdMap, OrdSet};
+use smol_str::SmolStr;
+
+use crate::command::key::{Key, KeyRange};
+use crate::command::level::LEVEL_8;
+use crate::state::ages::AgeList;
+use crate::state::dirty_set::DirtySet;
+use crate::state::history::History;
+use crate::state::idempotency_table::IdempotencyTable;
+use crate::state::key_index::KeyIndex;
+use crate::state::policy::Policy;
+use crate::state::record::{INLINE_VALUE_BYTES_MAX, inline_bytes_max};
+use crate::state::usage::SessionIndex;
+use crate::types::member_change::cluster_feature_level;
+use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
+
+/// The internal key that holds the [deletion summary](crate::state::deletion_summary).
+pub(super) const SUMMARY_KEY: &str = "\u{0}hearth/deletions";
+/// The prefix of the internal keys that hold login tokens, by user.
+pub const LOGIN_PREFIX: &str = "\u{0}hearth/logins/";
+
+/// An immutable view of the state. Cheap to clone and safe to retain.
+pub type View = Arc<State>;
+
+/// The complete replicated state at one log index.
+#[derive(Debug, Clone, Default)]
+pub struct State {
+    /// Keys in byte order.
+    pub keys: KeyIndex,
+    /// The changes of keys since the compacted revision, and the large values.
+    pub history: History,
+    /// Age lists by name, in byte order. Each list is in insertion order.
+    pub ages: OrdMap<SmolStr, AgeList>,
+    /// Keys that have a TTL, ordered by expiry time. Derived from `keys`.
+    pub expiries: OrdSet<(NonZeroU64, Key)>,
+    /// Sessions by owner and age, and their key counts. Derived from `keys`.
+    pub sessions: SessionIndex,
+    /// The users, roles and API tokens. Derived from `keys`.
+    pub policy: Arc<Policy>,
+    /// Responses cached under idempotency keys.
+    pub cached_responses: IdempotencyTable,
+    /// Total size in bytes of keys, values, content types and age lists. Limited by
+    /// `storage.data_bytes_max`.
+    pub data_bytes: u64,
+    /// The part of `data_bytes` that is in the value log instead of memory. Derived from `keys`.
+    pub stored_bytes: u64,
+    /// Estimated memory of the keys, sessions, locks, tokens and age lists, in bytes. Limited by
+    /// `storage.memory_bytes_max`. Derived from `keys` and `ages`.
+    pub memory_bytes: u64,
+    /// See [`State::revision`].
+    pub revision: u64,
+    /// A hash of all keys, ages and cached responses. It is identical on every replica at the same
+    /// log index.
+    pub hash: u64,
+    /// The cluster clock: the leader's timestamp on the latest command, in milliseconds since the
+    /// Unix epoch. It never decreases, even if a leader's clock goes backwards.
+    pub clock_ms: u64,
+    /// The last entry applied.
+    pub last_applied: Option<LogId>,
+    /// The last membership applied.
+    pub membership: Arc<StoredMembership>,
+    /// Whether this is a [placeholder](State::placeholder).
+    pub is_discarded: bool,
+    /// Changes that the next checkpoint must write. Empty in a view.
+    pub dirty: DirtySet,
+}
+
+impl State {
+    /// Returns the store's revision. A new cluster is at 1, and each command that changes data adds
+    /// 1.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the oldest revision that can be read, and that a watch can resume after.
+    pub fn compacted_revision(&self) -> u64 {
+        self.history.compacted_revision
+    }
+
+    /// Returns the oldest revision that can be read together with its own events, or 0 if nothing
+    /// was compacted. It never exceeds the store's revision. This is etcd's compacted revision.
+    pub fn oldest_complete_revision(&self) -> u64 {
+        match self.compacted_revision() {
+            0 => 0,
+            compacted => (compacted + 1).min(self.revision),
+        }
+    }
+
+    /// Returns the feature level of the last membership that was applied.
+    pub fn feature_level(&self) -> u16 {
+        cluster_feature_level(self.membership.nodes().map(|(_, member)| member))
+    }
+
+    /// Returns the maximum size of a new value that is kept in memory.
+    pub fn inline_bytes_max(&self) -> usize {
+        match inline_bytes_max(self.keys.len()) {
+            lower @ ..INLINE_VALUE_BYTES_MAX if self.feature_level() >= LEVEL_8 => lower,
+            _ => INLINE_VALUE_BYTES_MAX,
+        }
+    }
+
+    /// Returns the number of keys, sessions, lock entries and tokens.
+    pub fn key_count(&self) -> u64 {
+        let has_summary = self.get(SUMMARY_KEY).is_some();
+        let has_accounts = self.policy.accounts.revision > 0;
+        let logins = self.keys.count_created(&KeyRange::prefix(LOGIN_PREFIX), u64::MAX);
+        (self.keys.len() - logins) as u64 - u64::from(has_summary) - u64::from(has_accounts)
+    }
+
+    /// Returns the log index of the last applied entry, or 0 if there is none.
+    pub fn applied_index(&self) -> u64 {
+        self.last_applied.map_or(0, |id| id.index)
+    }
+
+    /// Returns the approximate size of the keys and age lists in a checkpoint's bases, in bytes.
+    pub fn index_bytes(&self) -> u64 {
+        /// Typical size of the revisions, addresses and lengths of one record.
+        const RECORD_OVERHEAD_BYTES: u64 = 32;
+        self.data_bytes - self.stored_bytes + RECORD_OVERHEAD_BYTES * self.keys.len() as u64
+    }
+
+    /// Returns the metadata for a snapshot of this state.
+    pub fn snapshot_meta(&self) -> SnapshotMeta {
+        SnapshotMeta { last_log_id: self.last_applied, last_membership: (*self.membership).clone() }
+    }
+
+    /// Creates the stand-in for a state that was discarded to make room for a snapshot. It has only
+    /// a log position and a membership, applies no commands, and is never read, written or sent.
+    pub fn placeholder(last_applied: Option<LogId>, membership: Arc<StoredMembership>) -> Self {
+        Self { last_applied, membership, is_discarded: true, ..Self::default() }
+    }
+
+    /// Creates a mutable state from `view`, which must already be fully checkpointed.
+    pub fn from_checkpointed(view: &Self) -> Self {
+        Self { dirty: DirtySet::tracking_since(view.last_applied, view.revision), ..view.clone() }
+    }
+}

@@ -1,0 +1,382 @@
+//! The index of the current keys: a copy-on-write B+ tree that knows the size of each subtree (an
+//! order-statistic tree; Cormen et al., *Introduction to Algorithms*, 3rd edition, 14.1).
+//!
+//! Every page of an etcd list reports the number of keys in its range, which takes logarithmic time
+//! here. Nodes have no spare capacity, so the memory per key does not depend on how full they are.
+//!
+//! **Invariants.**
+//! - All leaves have the same depth. Every node but the root has at least [`WIDTH_MIN`] entries.
+//! - The key of a branch's entry is above all keys of the previous child, and above none of its
+//!   own. That of the first entry is the branch's own key in its parent, and is never compared.
+
+use std::ops::Range;
+use std::{fmt, slice};
+
+use triomphe::Arc;
+
+use crate::command::key::{Key, KeyRange};
+use crate::state::record::Record;
+
+/// Maximum number of entries in a node. A write copies the nodes that it shares with a view.
+const WIDTH_MAX: usize = if cfg!(test) { 8 } else { 19 };
+const WIDTH_MIN: usize = WIDTH_MAX / 3;
+
+/// Keys and their records, in byte order. Cheap to clone.
+#[derive(Clone)]
+pub struct KeyIndex {
+    node: Arc<Node>,
+    len: usize,
+    /// No key was created after this revision. Removals do not lower it.
+    created_max: u64,
+}
+
+#[derive(Clone)]
+enum Node {
+    Leaf(Vec<(Key, Record)>),
+    Branch(Vec<(Key, KeyIndex)>),
+}
+
+fn search(entries: &[(Key, Record)], key: &[u8]) -> Result<usize, usize> {
+    entries.binary_search_by(|(other, _)| (**other).cmp(key))
+}
+
+fn child_index(children: &[(Key, KeyIndex)], key: &[u8]) -> usize {
+    children[1..].partition_point(|(first, _)| **first <= *key)
+}
+
+fn insert_exact<T>(entries: &mut Vec<T>, index: usize, entry: T) {
+    entries.reserve_exact(1);
+    entries.insert(index, entry);
+}
+
+fn remove_exact<T>(entries: &mut Vec<T>, index: usize) -> T {
+    let removed = entries.remove(index);
+    entries.shrink_to_fit();
+    removed
+}
+
+/// Splits the child at `index` if it is too wide.
+fn split_child(children: &mut Vec<(Key, KeyIndex)>, index: usize) {
+    fn halve<T>(left: &mut Vec<(Key, T)>, node: fn(Vec<(Key, T)>) -> Node) -> (Key, KeyIndex) {
+        let right = left.split_off(left.len() / 2);
+        left.shrink_to_fit();
+        (right[0].0.clone(), KeyIndex::new(node(right)))
+    }
+    let left = &mut children[index].1;
+    if left.width() > WIDTH_MAX {
+        let right = match Arc::make_mut(&mut left.node) {
+            Node::Leaf(entries) => halve(entries, Node::Leaf),
+            Node::Branch(entries) => halve(entries, Node::Branch),
+        };
+        left.len -= right.1.len;
+        insert_exact(children, index + 1, right);
+    }
+}
+
+impl KeyIndex {
+    fn new(node: Node) -> Self {
+        let (len, created_max) = match &node {
+            Node::Leaf(all) => (all.len(), all.iter().map(|it| it.1.created_revision).max()),
+            Node::Branch(all) => {
+                (all.iter().map(|it| it.1.len).sum(), all.iter().map(|it| it.1.created_max).max())
+            }
+        };
+        Self { node: Arc::new(node), len, created_max: created_max.unwrap_or(0) }
+    }
+
+    fn width(&self) -> usize {
+        match &*self.node {
+            Node::Leaf(entries) => entries.len(),
+            Node::Branch(children) => children.len(),
+        }
+    }
+
+    /// Returns the number of keys, including internal ones.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns whether there is no key.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Returns the record of `key`.
+    pub fn get(&self, key: &[u8]) -> Option<&Record> {
+        self.get_key_value(key).map(|(_, record)| record)
+    }
+
+    pub(crate) fn get_key_value(&self, key: &[u8]) -> Option<(&Key, &Record)> {
+        match &*self.node {
+            Node::Leaf(all) => search(all, key).ok().map(|index| (&all[index].0, &all[index].1)),
+            Node::Branch(children) => children[child_index(children, key)].1.get_key_value(key),
+        }
+    }
+
+    /// Sets the record of `key`, and returns the previous one.
+    pub fn insert(&mut self, key: Key, record: Record) -> Option<Record> {
+        self.upsert(&key, |_| record).1
+    }
+
+    /// Inserts `entries`. An empty index takes them in linear time if they are in ascending order.
+    pub fn extend(&mut self, entries: Vec<(Key, Record)>) {
+        fn pack<T>(all: Vec<(Key, T)>, node: fn(Vec<(Key, T)>) -> Node) -> Vec<(Key, KeyIndex)> {
+            let mut rest = all.into_iter();
+            let nodes = (1..=rest.len().div_ceil(WIDTH_MAX)).rev().map(|nodes_left| {
+                let width = rest.len() / nodes_left;
+                let entries: Vec<_> = rest.by_ref().take(width).collect();
+                (entries[0].0.clone(), KeyIndex::new(node(entries)))
+            });
+            nodes.collect()
+        }
+        if !self.is_empty() || !entries.is_sorted_by(|a, b| a.0 < b.0) {
+            return entries.into_iter().for_each(|(key, record)| drop(self.insert(key, record)));
+        }
+        let mut level = pack(entries, Node::Leaf);
+        while level.len() > 1 {
+            level = pack(level, Node::Branch);
+        }
+        *self = level.pop().unwrap_or_default().1;
+    }
+
+    /// Sets `key` to what `new` makes of its record. Returns the new and the previous record.
+    pub(crate) fn upsert(
+        &mut self,
+        key: &Key,
+        new: impl FnOnce(Option<&Record>) -> Record,
+    ) -> (Record, Option<Record>) {
+        let records = self.upsert_below(key, new);
+        if self.width() > WIDTH_MAX {
+            let mut children = vec![(Key::default(), std::mem::take(self))];
+            split_child(&mut children, 0);
+            *self = Self::new(Node::Branch(children));
+        }
+        records
+    }
+
+    fn upsert_below(
+        &mut self,
+        key: &Key,
+        new: impl FnOnce(Option<&Record>) -> Record,
+    ) -> (Record, Option<Record>) {
+        let (record, old) = match Arc::make_mut(&mut self.node) {
+            Node::Leaf(entries) => match search(entries, key) {
+                Ok(index) => {
+                    let record = new(Some(&entries[index].1));
+                    (record.clone(), Some(std::mem::replace(&mut entries[index].1, record)))
+                }
+                Err(index) => {
+                    insert_exact(entries, index, (key.clone(), new(None)));
+                    (entries[index].1.clone(), None)
+                }
+            },
+            Node::Branch(children) => {
+                let index = child_index(children, key);
+                let records = children[index].1.upsert_below(key, new);
+                split_child(children, index);
+                records
+            }
+        };
+        self.len += usize::from(old.is_none());
+        self.created_max = self.created_max.max(record.created_revision);
+        (record, old)
+    }
+
+    /// Removes `key`, and returns it with its record.
+    pub fn remove(&mut self, key: &[u8]) -> Option<(Key, Record)> {
+        let removed = self.remove_below(key);
+        if let Node::Branch(children) = &*self.node
+            && let [(_, only)] = &children[..]
+        {
+            *self = only.clone();
+        }
+        removed
+    }
+
+    fn remove_below(&mut self, key: &[u8]) -> Option<(Key, Record)> {
+        let removed = match Arc::make_mut(&mut self.node) {
+            Node::Leaf(entries) => {
+                let index = search(entries, key).ok()?;
+                remove_exact(entries, index)
+            }
+            Node::Branch(children) => {
+                let index = child_index(children, key);
+                let removed = children[index].1.remove_below(key)?;
+                if children[index].1.width() < WIDTH_MIN {
+                    let left = index.saturating_sub(1);
+                    let (_, right) = remove_exact(children, left + 1);
+                    children[left].1 = Self::new(match (&*children[left].1.node, &*right.node) {
+                        (Node::Leaf(a), Node::Leaf(b)) => Node::Leaf([&a[..], b].concat()),
+                        (Node::Branch(a), Node::Branch(b)) => Node::Branch([&a[..], b].concat()),
+                        _ => unreachable!("all leaves have the same depth"),
+                    });
+                    split_child(children, left);
+                }
+                removed
+            }
+        };
+        self.len -= 1;
+        Some(removed)
+    }
+
+    /// Returns all keys and their records.
+    pub fn iter(&self) -> KeyIter<'_> {
+        KeyIter { index: self, front: [].iter(), ranks: 0..self.len, back: [].iter() }
+    }
+
+    pub fn range(&self, range: &KeyRange) -> KeyIter<'_> {
+        KeyIter { ranks: self.ranks(range), ..self.iter() }
+    }
+
+    /// Counts the keys in `range` that were created at or before `revision`. It visits only the
+    /// subtrees that have received a key since.
+    pub fn count_created(&self, range: &KeyRange, revision: u64) -> usize {
+        self.count_ranks(self.ranks(range), revision)
+    }
+
+    fn count_ranks(&self, Range { mut start, mut end }: Range<usize>, revision: u64) -> usize {
+        match &*self.node {
+            _ if start == end || self.created_max <= revision => end - start,
+            Node::Leaf(entries) => {
+                entries[start..end].iter().filter(|it| it.1.created_revision <= revision).count()
+            }
+            Node::Branch(children) => children.iter().fold(0, |count, (_, child)| {
+                let ranks = start.min(child.len)..end.min(child.len);
+                (start, end) = (start - ranks.start, end - ranks.end);
+                count + child.count_ranks(ranks, revision)
+            }),
+        }
+    }
+
+    fn ranks(&self, range: &KeyRange) -> Range<usize> {
+        let start = self.rank(&range.start);
+        start..range.end.as_ref().map_or(self.len, |end| self.rank(end).max(start))
+    }
+
+    /// Returns the number of keys below `key`.
+    fn rank(&self, key: &[u8]) -> usize {
+        match &*self.node {
+            Node::Leaf(entries) => search(entries, key).unwrap_or_else(|index| index),
+            Node::Branch(children) => {
+                let (before, rest) = children.split_at(child_index(children, key));
+                before.iter().map(|it| it.1.len).sum::<usize>() + rest[0].1.rank(key)
+            }
+        }
+    }
+
+    /// Returns the leaf with the key of this `rank`, and the key's index in it.
+    fn leaf_at(&self, mut rank: usize) -> (&[(Key, Record)], usize) {
+        match &*self.node {
+            Node::Leaf(entries) => (entries, rank),
+            Node::Branch(children) => {
+                let mut index = 0;
+                while let Some(rest) = rank.checked_sub(children[index].1.len) {
+                    (rank, index) = (rest, index + 1);
+                }
+                children[index].1.leaf_at(rank)
+            }
+        }
+    }
+}
+
+impl Default for KeyIndex {
+    fn default() -> Self {
+        Self::new(Node::Leaf(Vec::new()))
+    }
+}
+
+impl PartialEq for KeyIndex {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl fmt::Debug for KeyIndex {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
+/// An iterator over a range of a [`KeyIndex`].
+pub struct KeyIter<'a> {
+    index: &'a KeyIndex,
+    front: slice::Iter<'a, (Key, Record)>,
+    /// The keys between `front` and `back`.
+    ranks: Range<usize>,
+    back: slice::Iter<'a, (Key, Record)>,
+}
+
+impl<'a> Iterator for KeyIter<'a> {
+    type Item = (&'a Key, &'a Record);
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.front.len() == 0 && !self.ranks.is_empty() {
+            let (leaf, first) = self.index.leaf_at(self.ranks.start);
+            self.front = leaf[first..leaf.len().min(first + self.ranks.len())].iter();
+            self.ranks.start += self.front.len();
+        }
+        self.front.next().or_else(|| self.back.next()).map(|(key, record)| (key, record))
+    }
+}
+
+impl DoubleEndedIterator for KeyIter<'_> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        if self.back.len() == 0 && !self.ranks.is_empty() {
+            let (leaf, last) = self.index.leaf_at(self.ranks.end - 1);
+            self.back = leaf[(last + 1).saturating_sub(self.ranks.len())..=last].iter();
+            self.ranks.end -= self.back.len();
+        }
+        self.back.next_back().or_else(|| self.front.next_back()).map(|(key, record)| (key, record))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::state::record::{Metadata, ValueV1};
+
+    #[test]
+    fn index_and_its_clones_match_a_sorted_map() {
+        let mut rng = StdRng::seed_from_u64(crate::testing::seed::seed());
+        let random_key = |rng: &mut StdRng| Key::from(rng.random_range(0..900).to_string());
+        let (mut index, mut model, mut views) = (KeyIndex::default(), BTreeMap::new(), Vec::new());
+        for step in 0..24_000_u64 {
+            let key = random_key(&mut rng);
+            // The tree grows, churns and vanishes.
+            if rng.random_bool([0.9, 0.5, 0.0, 0.0][(step / 3000 % 4) as usize]) {
+                let metadata = Metadata::new("".into(), step, step, 1, None);
+                let record = Record::new(metadata, ValueV1::Inline(b""));
+                assert_eq!(index.insert(key.clone(), record.clone()), model.insert(key, record));
+            } else {
+                assert_eq!(index.remove(&key), model.remove_entry(&key));
+            }
+            if step % 1700 == 0 {
+                index = KeyIndex::default();
+                index.extend(model.clone().into_iter().collect());
+            }
+            if step % 50 == 0 {
+                views.push((index.clone(), model.clone(), rng.random_range(step / 2..=step)));
+            }
+        }
+        for (index, model, revision) in views {
+            assert!(index.len() == model.len() && index.iter().eq(&model));
+            let range = KeyRange { start: random_key(&mut rng), end: Some(random_key(&mut rng)) };
+            assert_eq!(index.get(&range.start), model.get(&range.start));
+            let (mut found, mut expected) = (index.range(&range), model.range(range.bounds()));
+            let old = expected.clone().filter(|(_, record)| record.created_revision <= revision);
+            assert_eq!(index.count_created(&range, revision), old.count());
+            for _ in 0..=model.len() {
+                match rng.random() {
+                    true => assert_eq!(found.next(), expected.next()),
+                    false => assert_eq!(found.next_back(), expected.next_back()),
+                }
+            }
+        }
+    }
+}

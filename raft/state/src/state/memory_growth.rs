@@ -1,0 +1,111 @@
+//! The memory that an operation would add to the state, by the sizes in [`crate::state::memory`].
+
+use crate::command::op::{Attachment, Expiry, Op, TxnOp};
+use crate::state::contents::State;
+use crate::state::memory::{age_list_bytes, key_bytes, record_bytes};
+use crate::state::record::{INLINE_VALUE_BYTES_MAX, Record};
+
+/// Maximum size of a session, lock entry or token without its value, for typical names.
+const INTERNAL_RECORD_BYTES: u64 = 1024;
+/// Maximum length of a counter's value and content type.
+const COUNTER_BYTES_MAX: usize = 20;
+
+/// Returns the maximum number of bytes by which `op` raises [`State::memory_bytes`] of `state`.
+/// Without a state, every key counts as new, which needs no lookup.
+///
+/// All branches of a transaction count, because its conditions may change before it is applied.
+pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
+    let old = |key: &[u8]| state.and_then(|state| state.get(key));
+    let inline_bytes_max = state.map_or(INLINE_VALUE_BYTES_MAX, State::inline_bytes_max);
+    // `None` keeps the key's value or expiry.
+    let put = |key: &[u8], value: Option<usize>, content_type: usize, expires: Option<bool>| {
+        let old = old(key);
+        let value = value.unwrap_or_else(|| old.map_or(0, Record::value_bytes));
+        let expires = expires.unwrap_or_else(|| old.is_none_or(|old| old.expires_at_ms.is_some()));
+        key_bytes(key.len(), (value <= inline_bytes_max).then_some(value), content_type, expires)
+            .saturating_sub(old.map_or(0, |old| record_bytes(key, old)))
+    };
+    let add = |key: &[u8]| match old(key) {
+        Some(_) => 0,
+        None => key_bytes(key.len(), Some(COUNTER_BYTES_MAX), COUNTER_BYTES_MAX, false),
+    };
+    match op {
+        Op::Put { key, value, content_type, expiry, .. } => {
+            let expires = (*expiry != Expiry::Keep).then_some(*expiry != Expiry::Never);
+            put(key, Some(value.len()), content_type.len(), expires)
+        }
+        Op::Add { key, .. } => add(key),
+        Op::AgeAppend { name, .. } => {
+            let list = state.and_then(|state| state.ages.get(name.as_str()));
+            let ages = list.map_or(0, |list| list.len());
+            // An append within a chunk is free, but a full store accepts none.
+            (age_list_bytes(name, ages + 1) - age_list_bytes(name, ages)).max(1)
+        }
+        Op::Txn(txn) => {
+            let growth = txn.all_ops().into_iter().map(|op| match op {
+                TxnOp::Put { key, value, content_type, ttl_ms, session } => {
+                    let expires = ttl_ms.is_some() || session.is_some();
+                    put(key, Some(value.len()), content_type.len(), Some(expires))
+                }
+                TxnOp::Set { key, value, session, .. } => {
+                    let kept = old(key).filter(|_| value.is_none());
+                    let content_type = kept.map_or(0, |old| old.content_type.len());
+                    let expires = match session {
+                        Attachment::Unchanged => None,
+                        Attachment::Detached => Some(false),
+                        Attachment::Session(_) => Some(true),
+                    };
+                    put(key, value.as_ref().map(|value| value.len()), content_type, expires)
+                }
+                TxnOp::Add { key, .. } => add(key),
+                TxnOp::Delete { .. }
+                | TxnOp::DeleteRange { .. }
+                | TxnOp::Get { .. }
+                | TxnOp::Range(_)
+                | TxnOp::Txn(_) => 0,
+            });
+            growth.sum()
+        }
+        Op::Import { puts, .. } => puts
+            .iter()
+            .map(|it| put(&it.key, Some(it.value.len()), 0, Some(it.session.is_some())))
+            .sum(),
+        _ => {
+            internal_value_bytes(op, state).map_or(0, |bytes| INTERNAL_RECORD_BYTES + bytes as u64)
+        }
+    }
+}
+
+/// Returns the size of the value in the session, lock entry or token that `op` adds to `state`.
+pub(super) fn internal_value_bytes(op: &Op, state: Option<&State>) -> Option<usize> {
+    // No wildcard, so that a new operation is not left out of the quotas.
+    match op {
+        // A retry must be able to learn that the lock was granted.
+        Op::AcquireLock { lock, session, .. }
+            if state.is_some_and(|state| state.lock_entry_of(lock, *session).is_some()) =>
+        {
+            None
+        }
+        Op::OpenSession { metadata: value, .. }
+        | Op::AcquireLock { value, .. }
+        | Op::CreateToken { data: value, .. } => Some(value.len()),
+        // The callers count these.
+        Op::Put { .. } | Op::Add { .. } | Op::AgeAppend { .. } | Op::Txn(_) | Op::Import { .. } => {
+            None
+        }
+        Op::Delete { .. }
+        | Op::DeletePrefix { .. }
+        | Op::AgeDelete { .. }
+        | Op::EndSession { .. }
+        | Op::ExpireSession { .. }
+        | Op::ReleaseLock { .. }
+        | Op::CancelWait { .. }
+        | Op::RevokeToken { .. }
+        // Bounded, and a full store must still be able to revoke access.
+        | Op::SetAccounts(_)
+        | Op::CreateLogin { .. }
+        | Op::Compact { .. }
+        | Op::Expire { .. }
+        | Op::HashCheck => None,
+    }
+}

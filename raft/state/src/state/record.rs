@@ -1,0 +1,446 @@
+//! The record stored under a key.
+
+use std::cell::RefCell;
+use std::io;
+use std::num::NonZeroU64;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use triomphe::ThinArc;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
+use crate::state::hash::splitmix64;
+use crate::value_log::builder::ValueImporter;
+use crate::value_log::replicas::ReplicaRequestV1;
+use crate::value_log::segment::OpenFile;
+use crate::value_log::{Segment, ValueLog, ValueRef};
+
+/// Maximum size of a value that is kept in memory. Larger values are only in the value log.
+pub const INLINE_VALUE_BYTES_MAX: usize = 512;
+/// The same for a value that is written while there are at least [`SMALL_STORE_KEYS_MAX`] keys.
+const TINY_VALUE_BYTES_MAX: usize = 64;
+/// The small values of this many keys take at most 20 MiB.
+const SMALL_STORE_KEYS_MAX: usize = 40_000;
+/// Size of a [`ValueRef`] in a record: the digest, the length and the address.
+pub(super) const VALUE_REF_BYTES: usize = 20;
+/// Size of the part of a [`ValueRef`] that is the same on every node.
+const VALUE_IDENTITY_BYTES: usize = 12;
+
+/// Returns the maximum size of a new value that a store with this number of `keys` keeps in memory.
+///
+/// The state hash covers inline values and the digests of the others, so a change to this rule
+/// needs a feature level.
+pub fn inline_bytes_max(keys: usize) -> usize {
+    if keys < SMALL_STORE_KEYS_MAX { INLINE_VALUE_BYTES_MAX } else { TINY_VALUE_BYTES_MAX }
+}
+
+/// A key's [`Metadata`], and either its value or a reference to the value. There may be millions of
+/// records, so each is a single allocation. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Record(ThinArc<Metadata, u8>);
+
+/// The metadata of a value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Metadata {
+    /// The value's media type, or empty if none was specified.
+    pub content_type: ContentType,
+    /// The revision that last wrote the key.
+    pub revision: u64,
+    /// The revision that created the key.
+    pub created_revision: u64,
+    /// Number of times the key was written since it was created, starting at 1.
+    pub version: u64,
+    /// Either the expiry time, measured by
+    /// [`State::clock_ms`](crate::state::contents::State::clock_ms), or the encoded session that
+    /// the key is attached to. `None` if the key never expires. See [`Metadata::expires_at_ms`] and
+    /// [`Metadata::session`].
+    pub expires_at_ms: Option<NonZeroU64>,
+    /// The address of the change that wrote this record, or 0 if it is not in the value log.
+    pub address: u64,
+    /// The address of an earlier change of the same key, or 0. See [`crate::mvcc`].
+    pub(crate) skip_address: u64,
+}
+
+/// Size of the reference count, the value length, the metadata, and the first byte of the slice,
+/// which is 1 if a [`ValueRef`] follows and 0 if the value does.
+pub(super) const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>() + 1;
+const _: () = assert!(HEADER_BYTES + VALUE_REF_BYTES <= 96, "the next size class is 112");
+
+impl Metadata {
+    pub fn new(
+        content_type: ContentType,
+        revision: u64,
+        created_revision: u64,
+        version: u64,
+        expires_at_ms: Option<NonZeroU64>,
+    ) -> Self {
+        Self {
+            content_type,
+            revision,
+            created_revision,
+            version,
+            expires_at_ms,
+            address: 0,
+            skip_address: 0,
+        }
+    }
+}
+
+/// Frozen layout of a value or its reference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ValueV1<'a> {
+    Inline(#[serde(with = "serde_bytes")] &'a [u8]),
+    Stored(ValueRef),
+}
+
+impl<'a> ValueV1<'a> {
+    /// Returns the form in which `key` holds `value`. A stored value has address 0.
+    pub fn new(key: &[u8], value: &'a [u8], inline_bytes_max: usize) -> Self {
+        if is_inline(key, value, inline_bytes_max) {
+            Self::Inline(value)
+        } else {
+            Self::Stored(ValueRef::new(0, value))
+        }
+    }
+}
+
+/// Internal keys are always inline, because applying commands decodes them.
+fn is_inline(key: &[u8], value: &[u8], bytes_max: usize) -> bool {
+    value.len() <= bytes_max || key.starts_with(INTERNAL_KEY_PREFIX.as_bytes())
+}
+
+/// Frozen layout of a record in bases, journals and the value log. See [`Metadata`] for the fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordV1<'a> {
+    pub revision: u64,
+    pub created_revision: u64,
+    pub version: u64,
+    pub expires_at_ms: Option<NonZeroU64>,
+    pub address: u64,
+    pub(crate) skip_address: u64,
+    pub content_type: &'a str,
+    #[serde(borrow)]
+    pub value: ValueV1<'a>,
+}
+
+impl<'a> RecordV1<'a> {
+    pub fn new(metadata: &'a Metadata, value: ValueV1<'a>) -> Self {
+        Self {
+            revision: metadata.revision,
+            created_revision: metadata.created_revision,
+            version: metadata.version,
+            expires_at_ms: metadata.expires_at_ms,
+            address: metadata.address,
+            skip_address: metadata.skip_address,
+            content_type: &metadata.content_type,
+            value,
+        }
+    }
+
+    pub(crate) fn to_record(self) -> Record {
+        let metadata = Metadata {
+            address: self.address,
+            skip_address: self.skip_address,
+            ..Metadata::new(
+                self.content_type.into(),
+                self.revision,
+                self.created_revision,
+                self.version,
+                self.expires_at_ms,
+            )
+        };
+        Record::new(metadata, self.value)
+    }
+}
+
+impl<'a> From<&'a Record> for RecordV1<'a> {
+    fn from(record: &'a Record) -> Self {
+        let inline = || ValueV1::Inline(record.payload());
+        Self::new(record, record.stored_value().map_or_else(inline, ValueV1::Stored))
+    }
+}
+
+impl Record {
+    /// Creates a record. An inline value is copied.
+    pub fn new(metadata: Metadata, value: ValueV1<'_>) -> Self {
+        Self(match value {
+            ValueV1::Inline(bytes) => {
+                ThinArc::from_header_and_slice(metadata, &[&[0], bytes].concat())
+            }
+            ValueV1::Stored(value) => {
+                let mut slice = [1; 1 + VALUE_REF_BYTES];
+                let mut out = &mut slice[1..];
+                out.put_u64_le(value.digest);
+                out.put_u32_le(value.bytes);
+                out.put_u64_le(value.address);
+                ThinArc::from_header_and_slice(metadata, &slice)
+            }
+        })
+    }
+
+    fn is_stored(&self) -> bool {
+        self.0.slice[0] == 1
+    }
+
+    fn payload(&self) -> &[u8] {
+        &self.0.slice[1..]
+    }
+
+    /// Creates a record without history. A value above `inline_bytes_max` goes to `importer`.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub fn import(
+        key: &[u8],
+        mut metadata: Metadata,
+        value: &[u8],
+        inline_bytes_max: usize,
+        importer: &mut ValueImporter,
+    ) -> io::Result<Self> {
+        (metadata.address, metadata.skip_address) = (0, 0);
+        let value = if is_inline(key, value, inline_bytes_max) {
+            ValueV1::Inline(value)
+        } else {
+            ValueV1::Stored(importer.add(value)?)
+        };
+        Ok(Self::new(metadata, value))
+    }
+
+    /// Returns the length of the value.
+    pub fn value_bytes(&self) -> usize {
+        self.stored_value().map_or(self.payload().len(), |value| value.bytes as usize)
+    }
+
+    /// Returns the value if it is in memory. Otherwise, use
+    /// [`State::pin`](crate::state::contents::State::pin) and `Store::read_value`.
+    pub fn inline_value(&self) -> Option<&[u8]> {
+        (!self.is_stored()).then(|| self.payload())
+    }
+
+    /// Returns whether the value is in the value log only because the store is large.
+    pub fn is_small_but_stored(&self) -> bool {
+        self.is_stored() && self.value_bytes() <= INLINE_VALUE_BYTES_MAX
+    }
+
+    /// Returns the reference to the value if the value is in the value log.
+    pub fn stored_value(&self) -> Option<ValueRef> {
+        let mut reference = self.payload();
+        self.is_stored().then(|| ValueRef {
+            digest: reference.get_u64_le(),
+            bytes: reference.get_u32_le(),
+            address: reference.get_u64_le(),
+        })
+    }
+
+    /// Computes the record's contribution to the state hash, without reading a stored value.
+    pub fn hash(&self, key: &[u8]) -> u64 {
+        let seed = xxh3_64_with_seed(key, self.revision) ^ self.created_revision.rotate_left(32);
+        let mut hash = xxh3_64_with_seed(self.content_type.as_bytes(), seed);
+        hash = splitmix64(hash ^ self.version);
+        if let Some(expires_at_ms) = self.expires_at_ms {
+            hash = splitmix64(hash ^ expires_at_ms.get());
+        }
+        match self.is_stored() {
+            true => xxh3_64_with_seed(&self.payload()[..VALUE_IDENTITY_BYTES], !hash),
+            false => xxh3_64_with_seed(self.payload(), hash),
+        }
+    }
+
+    /// Returns the reference count.
+    pub fn ref_count(&self) -> usize {
+        ThinArc::strong_count(&self.0)
+    }
+}
+
+/// Compares the replicated contents, and ignores addresses.
+impl PartialEq for Record {
+    fn eq(&self, other: &Self) -> bool {
+        let replicated = |record| {
+            let mut fields = RecordV1::from(record);
+            (fields.address, fields.skip_address) = (0, 0);
+            if let ValueV1::Stored(value) = &mut fields.value {
+                value.address = 0;
+            }
+            fields
+        };
+        replicated(self) == replicated(other)
+    }
+}
+
+impl Eq for Record {}
+
+impl Deref for Record {
+    type Target = Metadata;
+
+    fn deref(&self) -> &Metadata {
+        &self.0.header.header
+    }
+}
+
+/// A record whose value stays readable even after garbage collection has discarded it. It keeps one
+/// file from being deleted, and holds no large value in memory. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct PinnedRecord {
+    record: Record,
+    /// `None` if the value is inline.
+    location: Option<ValueLocation>,
+}
+
+/// The places in which a stored value can be found.
+#[derive(Debug, Clone)]
+struct ValueLocation {
+    /// Identifies the value to other members.
+    key: Key,
+    /// `None` if the record came from another member.
+    segment: Option<Arc<Segment>>,
+}
+
+impl PinnedRecord {
+    /// Pins a record of `key` that is current in `log` or was replaced after its compacted
+    /// revision.
+    pub fn new(key: &Key, record: Record, log: &ValueLog) -> Self {
+        let location = record.stored_value().map(|value| {
+            let segment = log.segment_at(value.address);
+            let segment = segment.filter(|_| value.address < log.end()).cloned();
+            let key = key.clone();
+            ValueLocation { key, segment }
+        });
+        Self { record, location }
+    }
+
+    /// Returns the key if the value is stored.
+    pub fn stored_key(&self) -> Option<&Key> {
+        self.location.as_ref().map(|location| &location.key)
+    }
+
+    /// Returns the segment with the value, if this node has one.
+    pub fn segment(&self) -> Option<&Segment> {
+        self.location.as_ref()?.segment.as_deref()
+    }
+
+    /// Returns the value if it is inline, cached or not yet written to disk.
+    pub fn try_read(&self) -> Option<Bytes> {
+        match self.stored_value() {
+            None => self.inline_value().map(Bytes::copy_from_slice),
+            Some(value) => self.segment()?.try_read_value(value),
+        }
+    }
+
+    /// Reads and verifies this node's copy of the value, through the cache. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns `InvalidData`, naming the file, if the value is corrupt. Other errors come from the
+    /// file system.
+    pub fn read_blocking(&self) -> io::Result<Bytes> {
+        self.read_with(Segment::read_value)
+    }
+
+    /// Like [`PinnedRecord::read_blocking`], but leaves the cache alone. Use it to scan all values.
+    pub fn read_uncached(&self) -> io::Result<Bytes> {
+        self.read_with(|segment, value| {
+            segment.read_value_uncached(value, &mut OpenFile::default())
+        })
+    }
+
+    /// Like [`PinnedRecord::read_uncached`], but then turns to the other members of `log`'s node.
+    ///
+    /// # Errors
+    /// Names the key. See [`ValueLog::fetch_blocking`].
+    pub fn read_or_fetch(&self, log: &ValueLog) -> io::Result<Bytes> {
+        let read = self.try_read().map_or_else(|| self.read_uncached(), Ok);
+        read.or_else(|local| {
+            let Some(request) = self.replica_request() else {
+                return Err(local);
+            };
+            let fetched = log.fetch_blocking(request, local);
+            fetched.map_err(|error| self.unreadable(&error))
+        })
+    }
+
+    /// Returns the request for another member's copy of the value, or `None` if it is inline.
+    pub fn replica_request(&self) -> Option<ReplicaRequestV1> {
+        let ValueRef { bytes, digest, .. } = self.stored_value()?;
+        Some(ReplicaRequestV1::Value {
+            key: self.stored_key()?.clone(),
+            revision: self.revision,
+            bytes,
+            digest,
+        })
+    }
+
+    /// Adds the verified `bytes` of the value to the cache.
+    pub(crate) fn cache(&self, bytes: &Bytes) {
+        if let (Some(segment), Some(value)) = (self.segment(), self.stored_value()) {
+            segment.cache(value, bytes);
+        }
+    }
+
+    /// Returns an error that names the key.
+    pub(crate) fn unreadable(&self, cause: &io::Error) -> io::Error {
+        let key = self.stored_key().map(Key::to_string_lossy);
+        let key = key.unwrap_or_default();
+        io::Error::new(cause.kind(), format!("cannot read the value of {key:?}: {cause}"))
+    }
+
+    fn read_with(
+        &self,
+        read: impl FnOnce(&Segment, ValueRef) -> io::Result<Bytes>,
+    ) -> io::Result<Bytes> {
+        match (self.stored_value(), self.segment()) {
+            (None, _) => Ok(Bytes::copy_from_slice(self.payload())),
+            (Some(value), Some(segment)) => read(segment, value),
+            (Some(ValueRef { address, .. }), None) => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("no value file covers address {address}"),
+            )),
+        }
+    }
+}
+
+impl PartialEq for PinnedRecord {
+    fn eq(&self, other: &Self) -> bool {
+        self.record == other.record
+    }
+}
+
+impl Eq for PinnedRecord {}
+
+impl Deref for PinnedRecord {
+    type Target = Record;
+
+    fn deref(&self) -> &Record {
+        &self.record
+    }
+}
+
+/// A media type, which may be empty. Cheap to clone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContentType(Option<triomphe::Arc<SmolStr>>);
+
+/// Shares the allocation of the previous call if it can, because most keys have the same type.
+impl From<&str> for ContentType {
+    fn from(text: &str) -> Self {
+        thread_local!(static LAST: RefCell<ContentType> = RefCell::default());
+        if text.is_empty() {
+            return Self(None);
+        }
+        LAST.with_borrow_mut(|last| {
+            if **last != *text {
+                *last = Self(Some(triomphe::Arc::new(text.into())));
+            }
+            last.clone()
+        })
+    }
+}
+
+impl Deref for ContentType {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        self.0.as_ref().map_or("", |text| text)
+    }
+}

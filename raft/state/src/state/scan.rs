@@ -1,0 +1,133 @@
+//! Lookups and ordered scans of the current keys.
+
+use std::io;
+
+use crate::command::key::{Key, KeyRange};
+use crate::command::op::PREFIX_KEYS_MAX;
+use crate::state::contents::State;
+use crate::state::prefetch::Prefetch;
+use crate::state::record::{PinnedRecord, Record};
+use crate::value_log::ValueRef;
+use crate::value_log::segment::OpenFile;
+
+/// Maximum size of the values that are read before one command: twice as much as it may use,
+/// because they cover all of its branches.
+const DECIDING_BYTES_MAX: usize = 48 << 20;
+
+impl State {
+    /// Returns the record of `key`.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&Record> {
+        self.keys.get(key.as_ref())
+    }
+
+    /// Returns the record of `key`, in a form whose value can be read after this view is dropped.
+    pub fn pin(&self, key: impl AsRef<[u8]>) -> Option<PinnedRecord> {
+        let (key, record) = self.keys.get_key_value(key.as_ref())?;
+        Some(self.pin_record(key, record))
+    }
+
+    /// Like [`State::pin`], for a record that comes from this view.
+    pub fn pin_record(&self, key: &Key, record: &Record) -> PinnedRecord {
+        PinnedRecord::new(key, record.clone(), &self.history.log)
+    }
+
+    /// Returns a function that appends the value of a key in this view to a buffer. It blocks on
+    /// I/O, leaves the cache alone, and fails only if no member can read the value.
+    pub fn value_reader(&self) -> impl FnMut(&Key, &Record, &mut Vec<u8>) -> io::Result<()> {
+        let mut file = OpenFile::default();
+        move |key, record, out| {
+            let Some(value) = record.stored_value() else {
+                out.extend_from_slice(record.inline_value().unwrap_or_default());
+                return Ok(());
+            };
+            let pinned = self.pin_record(key, record);
+            out.extend_from_slice(&match pinned
+                .segment()
+                .map(|it| it.read_value_uncached(value, &mut file))
+            {
+                Some(Ok(bytes)) => bytes,
+                _ => {
+                    let next = self.range(&KeyRange { start: key.clone(), end: None });
+                    Prefetch::run(
+                        &self.history.log,
+                        next.map(|(key, it)| self.pin_record(key, it)),
+                    );
+                    pinned.read_or_fetch(&self.history.log)?
+                }
+            });
+            Ok(())
+        }
+    }
+
+    /// Returns the keys that the current revision deleted, unless it is compacted.
+    pub fn last_deleted_keys(&self) -> impl Iterator<Item = &Key> {
+        let deleted = self.history.deletions.keys().filter(|(_, at)| *at == self.revision);
+        deleted.map(|(key, _)| key).filter(|key| !key.is_internal() && self.get(key).is_none())
+    }
+
+    /// Returns the current values that are in the value log.
+    pub fn stored_values(&self) -> impl Iterator<Item = ValueRef> {
+        self.keys.iter().filter_map(|(_, record)| record.stored_value())
+    }
+
+    /// Returns the keys in `range`, including internal ones, in byte order.
+    pub fn range<'a>(
+        &'a self,
+        range: &KeyRange,
+    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> + use<'a> {
+        self.keys.range(range)
+    }
+
+    /// Returns the keys in `range`, without the internal ones, in byte order.
+    pub fn client_keys<'a>(
+        &'a self,
+        range: &KeyRange,
+    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> + use<'a> {
+        // A lookup is several times faster than a scan.
+        let (single, parts) = if range.is_single() && !range.start.is_internal() {
+            (self.keys.get_key_value(&range.start), None)
+        } else {
+            (None, Some(range.without_internal_keys()))
+        };
+        let parts = parts.into_iter().flatten().filter(|part| !part.is_empty());
+        single.into_iter().chain(parts.flat_map(|part| self.range(&part)))
+    }
+
+    /// Returns the keys that begin with `prefix`, in byte order.
+    pub fn scan_prefix<'a, P: AsRef<[u8]>>(
+        &'a self,
+        prefix: P,
+    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> + use<'a, P> {
+        self.range(&KeyRange::prefix(prefix))
+    }
+
+    /// Counts the keys that begin with `prefix`.
+    pub fn count_prefix(&self, prefix: impl AsRef<[u8]>) -> usize {
+        self.keys.count_created(&KeyRange::prefix(prefix), u64::MAX)
+    }
+
+    /// Removes `keys` without a revision or history, from a copy that is saved without them.
+    pub fn omit(&mut self, keys: &[Key]) {
+        for key in keys {
+            if let Some((_, record)) = self.keys.remove(key) {
+                self.untrack_record(key, &record);
+            }
+        }
+    }
+
+    /// Returns the records with stored values in the
+    /// [deciding ranges](crate::command::Command::deciding_ranges) of one command.
+    pub fn deciding_values(&self, ranges: &[KeyRange]) -> Vec<PinnedRecord> {
+        let mut bytes = 0;
+        let records = ranges.iter().flat_map(|range| self.client_keys(range));
+        records
+            .take(PREFIX_KEYS_MAX)
+            .filter(|(_, record)| record.stored_value().is_some())
+            .take_while(|(_, record)| {
+                bytes += record.value_bytes();
+                bytes <= DECIDING_BYTES_MAX
+            })
+            .map(|(key, record)| self.pin_record(key, record))
+            .collect()
+    }
+}

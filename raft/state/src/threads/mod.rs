@@ -1,0 +1,7 @@
+//! Scheduling utilities that keep background work from delaying requests.
+
+pub mod background;
+pub mod blocking;
+pub mod coalesce;
+pub mod throttle;
+pub mod yielding;

@@ -1,0 +1,45 @@
+//! Messages between a joining node and the leader. See `hearth_raft::membership::join`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::member::Role;
+use crate::types::member_change_error::ChangeError;
+use crate::types::membership_codec::MemberAddressV1;
+
+/// A request to join the cluster. Like all peer messages, its encoding is frozen.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinRequest {
+    pub name: String,
+    pub peer: String,
+    pub http: String,
+    pub role: Role,
+    /// Name or ID of the member to replace.
+    pub replaces: Option<String>,
+    /// The reserved member ID that the node has persisted, if any.
+    pub reserved_id: Option<u64>,
+    /// The highest feature level that the node supports.
+    pub level: u16,
+}
+
+/// The response to a join request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinResponse {
+    /// Retry at the leader, which has this address.
+    Redirect(String),
+    /// The request cannot be decided now, for the given reason.
+    RetryLater(String),
+    /// A member ID is reserved for the node, which must persist it.
+    Reserved(ReservationV1),
+    /// The node has claimed its reserved ID and is now a member.
+    Claimed(ReservationV1),
+    /// The node cannot join.
+    Rejected(ChangeError),
+}
+
+/// A reserved member ID, with the cluster's ID and current members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReservationV1 {
+    pub cluster_id: u128,
+    pub id: u64,
+    pub members: Vec<(u64, MemberAddressV1)>,
+}

@@ -1,0 +1,200 @@
+//! The directory that holds the value files, and the state that all of them share.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fmt, io};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
+use tokio::sync::Notify;
+
+use crate::sys::{free_disk_bytes, remove_if_exists};
+use crate::threads::blocking::BlockingPool;
+use crate::value_log::replicas::Replicas;
+
+const FILE_PREFIX: &str = "values-";
+/// Maximum number of concurrent reads of values.
+const READS_MAX: usize = 16;
+/// Maximum number of files that stay open between reads.
+const OPEN_FILES_MAX: usize = 32;
+/// A value must fit in one shard. With four, the smallest allowed cache holds the largest value.
+const CACHE_SHARDS: usize = 4;
+/// Memory that a cached value needs in addition to its bytes.
+const CACHE_ENTRY_OVERHEAD_BYTES: u64 = 128;
+/// Assumed size of a cached value. It only sizes the cache's record of evicted keys.
+const CACHE_ENTRY_TYPICAL_BYTES: u64 = 4096;
+
+/// The number of a file and the address of a value in it.
+pub(super) type CacheKey = (u64, u64);
+
+/// The location of the value files, their read cache and their health.
+pub struct ValueDirectory {
+    path: PathBuf,
+    next_number: AtomicU64,
+    /// Verified values that were read from files.
+    pub(super) cache: Cache<CacheKey, Bytes, ValueWeighter>,
+    /// Recently read files, by number. Opening one may block.
+    pub(super) open_files: Cache<u64, Arc<File>>,
+    pub counters: ValueCounters,
+    /// The threads on which async tasks read values.
+    pub reads: BlockingPool,
+    pub replicas: Replicas,
+    /// Notified when a file becomes suspect.
+    pub suspicion: Notify,
+    /// The obsolete files that could not be removed.
+    pending_removals: Mutex<Vec<PathBuf>>,
+    /// Read-locked during every change to the directory.
+    is_closed: RwLock<bool>,
+}
+
+/// Counts since the metrics were last read.
+#[derive(Debug, Default)]
+pub struct ValueCounters {
+    pub cache_hits: AtomicU64,
+    pub cache_misses: AtomicU64,
+    pub collected_bytes: AtomicU64,
+    pub scrubbed_bytes: AtomicU64,
+}
+
+#[derive(Clone)]
+pub(super) struct ValueWeighter;
+
+impl Weighter<CacheKey, Bytes> for ValueWeighter {
+    fn weight(&self, _: &CacheKey, value: &Bytes) -> u64 {
+        value.len() as u64 + CACHE_ENTRY_OVERHEAD_BYTES
+    }
+}
+
+/// Returns the name of the value file with this number.
+pub fn file_name(number: u64) -> String {
+    format!("{FILE_PREFIX}{number:08}")
+}
+
+/// Parses the number of a value file from its name.
+pub fn parse_file_number(name: &str) -> Option<u64> {
+    name.strip_prefix(FILE_PREFIX)?.parse().ok()
+}
+
+impl ValueDirectory {
+    /// Uses the existing directory `path`, with a cache of at most `cache_bytes`.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be listed.
+    pub fn new(path: &Path, cache_bytes: u64) -> io::Result<Arc<Self>> {
+        let mut last_number = 0;
+        for entry in fs::read_dir(path)? {
+            let number = entry?.file_name().to_str().and_then(parse_file_number);
+            last_number = last_number.max(number.unwrap_or(0));
+        }
+        let entries = usize::try_from(cache_bytes / CACHE_ENTRY_TYPICAL_BYTES);
+        let options = OptionsBuilder::new()
+            .shards(CACHE_SHARDS)
+            .weight_capacity(cache_bytes)
+            .estimated_items_capacity(entries.unwrap_or(usize::MAX).max(1))
+            .build()
+            .map_err(io::Error::other)?;
+        let (hasher, lifecycle) = (DefaultHashBuilder::default(), DefaultLifecycle::default());
+        Ok(Arc::new(Self {
+            path: path.to_owned(),
+            next_number: AtomicU64::new(last_number + 1),
+            cache: Cache::with_options(options, ValueWeighter, hasher, lifecycle),
+            open_files: Cache::new(OPEN_FILES_MAX),
+            counters: ValueCounters::default(),
+            reads: BlockingPool::new(READS_MAX),
+            replicas: Replicas::default(),
+            suspicion: Notify::new(),
+            pending_removals: Mutex::default(),
+            is_closed: RwLock::new(false),
+        }))
+    }
+
+    /// Returns an unused file number.
+    pub fn allocate(&self) -> u64 {
+        self.next_number.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns the path of the directory, which also holds the rest of the checkpoint.
+    pub fn root(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the path of the file with this number.
+    pub fn path(&self, number: u64) -> PathBuf {
+        self.path.join(file_name(number))
+    }
+
+    /// Fails with `StorageFull` if fewer than `bytes` are free. Blocks on disk I/O.
+    pub fn check_space(&self, bytes: u64) -> io::Result<()> {
+        match free_disk_bytes(&self.path) {
+            Ok(free) if free < bytes => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                format!("{bytes} bytes are needed, but only {free} are free"),
+            )),
+            // If the free space is unknown, the write itself shows whether it fits.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Returns the memory that the cache uses, in bytes.
+    pub fn cache_bytes(&self) -> u64 {
+        self.cache.weight()
+    }
+
+    /// Removes an obsolete file or directory, whose name must never be used again. If that fails,
+    /// [`ValueDirectory::retry_removals`] tries again. Blocks on disk I/O.
+    pub fn remove(&self, path: PathBuf) {
+        if let Err(error) = self.try_remove(&path) {
+            let name = path.display();
+            tracing::warn!(%error, path = %name, "failed to remove an obsolete file; will retry");
+            self.pending_removals.lock().push(path);
+        }
+    }
+
+    fn try_remove(&self, path: &Path) -> io::Result<()> {
+        // The next startup removes whatever is left behind.
+        let Ok(_guard) = self.begin_change() else {
+            return Ok(());
+        };
+        remove_if_exists(path)
+    }
+
+    /// Returns whether [`ValueDirectory::retry_removals`] has anything to do.
+    pub fn has_pending_removals(&self) -> bool {
+        !self.pending_removals.lock().is_empty()
+    }
+
+    /// Repeats the removals that have failed. Blocks on disk I/O.
+    pub fn retry_removals(&self) {
+        let mut paths = std::mem::take(&mut *self.pending_removals.lock());
+        paths.retain(|path| self.try_remove(path).is_err());
+        self.pending_removals.lock().append(&mut paths);
+    }
+
+    /// Makes the names of new files durable.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        File::open(&self.path)?.sync_all()
+    }
+
+    /// Returns a guard that delays [`ValueDirectory::close`]. Fails if the directory is closed.
+    pub(super) fn begin_change(&self) -> io::Result<RwLockReadGuard<'_, bool>> {
+        match self.is_closed.read() {
+            is_closed if *is_closed => Err(io::Error::other("the store is closed")),
+            guard => Ok(guard),
+        }
+    }
+
+    /// Waits for changes in progress and rejects all further ones. Reads still work.
+    pub fn close(&self) {
+        *self.is_closed.write() = true;
+    }
+}
+
+impl fmt::Debug for ValueDirectory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ValueDirectory({})", self.path.display())
+    }
+}

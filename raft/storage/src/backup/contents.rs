@@ -1,0 +1,136 @@
+//! The body of a backup: the items of a complete state with all values inline, and without the
+//! cluster membership or the history.
+
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::time::Instant;
+
+use hearth_state::snapshot::items::{
+    self, ItemKindV1, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, StreamKind,
+};
+use hearth_state::snapshot::restore::StateBuilder;
+use hearth_state::state::contents::State;
+use hearth_state::state::history::History;
+use hearth_state::state::record::{INLINE_VALUE_BYTES_MAX, Metadata, Record};
+use hearth_state::threads::throttle::{Activity, Throttle, ThrottleControl};
+
+/// Size of the chunks in which items are written. Throttling applies after each chunk.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Writes `state` to `out`, throttled to a 50 % duty cycle while there is `activity`.
+///
+/// # Errors
+/// Returns any error from `out`, and fails if a value cannot be read or is corrupt.
+pub(super) fn write(state: &State, activity: &Activity, out: &mut impl Write) -> io::Result<()> {
+    let throttle_control = ThrottleControl::default();
+    let buffered = io::BufWriter::with_capacity(
+        CHUNK_BYTES,
+        ThrottledWriter {
+            out,
+            throttle: Throttle::new(&throttle_control),
+            is_busy: activity.observer(),
+        },
+    );
+    let mut writer = ItemWriter::new(buffered, StreamKind::Backup)?;
+    writer.put(&ItemV2::meta(&State {
+        membership: Arc::default(),
+        history: History::default(),
+        ..state.clone()
+    }))?;
+    let (mut read_value, mut value) = (state.value_reader(), Vec::new());
+    for (key, record) in state.keys.iter() {
+        value.clear();
+        read_value(key, record, &mut value)?;
+        if record.is_small_but_stored() {
+            writer.put(&ItemV2::StoredValue)?;
+        }
+        writer.put(&ItemV2::KeyWithValue {
+            key,
+            revision: record.revision,
+            created_revision: record.created_revision,
+            version: record.version,
+            expires_at_ms: record.expires_at_ms,
+            content_type: &record.content_type,
+            value: &value,
+        })?;
+    }
+    for entry in items::entries(state, (ItemKindV1::Ages, b"".as_slice())) {
+        entry.write_to(&mut writer)?;
+    }
+    writer.finish()?.flush()
+}
+
+/// Passes each item of a body to `visit`, holding one in memory at a time. Returns the metadata.
+///
+/// # Errors
+/// Returns `InvalidData` with the offset if the data is corrupt or truncated, or any error from
+/// `input` or `visit`.
+pub(super) fn read_items(
+    input: impl Read,
+    mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+) -> io::Result<MetaV3> {
+    let mut reader = ItemReader::new(input, StreamKind::Backup)?;
+    let meta = reader.read_meta()?;
+    while let Some(item) = reader.next_item()? {
+        visit(item)?;
+    }
+    Ok(meta)
+}
+
+/// Reads the state from a body. `import` creates each record, usually with
+/// [`Record::import`]. The state has no history, so it cannot read large values until it receives
+/// the log that holds them.
+///
+/// # Errors
+/// See [`read_items`]. Also returns `InvalidData` if the state does not match its metadata.
+pub(super) fn read_state(
+    input: impl Read,
+    mut import: impl FnMut(&[u8], Metadata, &[u8], usize) -> io::Result<Record>,
+) -> io::Result<State> {
+    let (mut builder, mut inline_bytes_max) = (StateBuilder::default(), INLINE_VALUE_BYTES_MAX);
+    let meta = read_items(input, |item| {
+        if let ItemV2::StoredValue = item {
+            inline_bytes_max = 0;
+            return Ok(());
+        }
+        let ItemV2::KeyWithValue {
+            key,
+            revision,
+            created_revision,
+            version,
+            expires_at_ms,
+            content_type,
+            value,
+        } = item
+        else {
+            return builder.add_list_or_response(item);
+        };
+        let metadata =
+            Metadata::new(content_type.into(), revision, created_revision, version, expires_at_ms);
+        builder.add_key(key, import(key, metadata, value, inline_bytes_max)?);
+        inline_bytes_max = INLINE_VALUE_BYTES_MAX;
+        Ok(())
+    })?;
+    builder.finish(&meta, History::default())
+}
+
+/// A writer that applies throttling after each write, unless the node is idle.
+struct ThrottledWriter<'a, W, F> {
+    out: &'a mut W,
+    throttle: Throttle<'a>,
+    is_busy: F,
+}
+
+impl<W: Write, F: FnMut(Instant) -> bool> Write for ThrottledWriter<'_, W, F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.out.write(bytes)?;
+        if (self.is_busy)(Instant::now()) {
+            self.throttle.pause();
+        }
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}

@@ -1,0 +1,595 @@
+//! Backups: a copy of the entire store in one file.
+//!
+//! **Design.** A backup takes a view of the state, which copies nothing, and writes it item by item
+//! on a low-priority thread, which is throttled to a 50 % duty cycle while the node serves
+//! requests. Large values are read from their files, bypassing the cache. It needs extra memory and
+//! disk space only for data that is overwritten in the meantime, and it blocks no request.
+//!
+//! **Layout.** Two lines of text, so that `head -2` identifies the file, followed by the items of
+//! the state (see `contents`) and a checksum line.
+//!
+//! ```text
+//! hearth-backup 2                             format version
+//! {"hearth":"0.1.0","cluster_id":"…",…}       see [`BackupHeader`]
+//! …                                           items
+//! xxh3 2d06800538d394c20000000000000000       128-bit XXH3 of the data before the preceding LF
+//! ```
+//!
+//! The first and last lines have the same form in every format version, so any release can check
+//! that a file is intact. `hearth` does so without this crate (`client-cli/client/src/backup.rs`).
+//!
+//! **Contents.** Keys with their values, revisions, versions and TTLs, age lists, and the cached
+//! responses for idempotency keys. The membership and the history are not included, because a
+//! restored cluster is a new cluster.
+
+mod contents;
+
+use std::fs::{self, File};
+use std::future::Future;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_state::codec::invalid_data;
+use hearth_state::state::contents::{State, View};
+use hearth_state::state::record::Record;
+use hearth_state::threads::background;
+use hearth_state::threads::throttle::Activity;
+use hearth_state::types::id_codec::LogIdV1;
+use hearth_state::value_log::builder::ValueImporter;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::disk::files::sync_directory;
+
+/// Prefix of the first line, which is followed by the format version.
+const MAGIC: &str = "hearth-backup ";
+/// The newest format. It adds one kind of item to format 2, and is written only if that occurs.
+/// Format 1 belonged to unreleased builds.
+const FORMAT: u32 = 3;
+/// Maximum length of each of the first two lines.
+const LINE_BYTES_MAX: u64 = 4096;
+/// The part of the second line that lists omitted keys.
+const OMITTED_LIST_BYTES_MAX: usize = 2048;
+/// The interval and the maximum number of the spaces that precede a delayed header.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVES_MAX: u32 = 1024;
+/// Prefix of the last line, including the preceding newline.
+const CHECKSUM_PREFIX: &str = "\nxxh3 ";
+/// Length of the last line, including both newlines.
+const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 32 + 1;
+
+/// Metadata that identifies the cluster and the state in a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupHeader {
+    /// Version of Hearth that wrote the backup.
+    pub hearth: String,
+    /// Cluster ID in hexadecimal.
+    pub cluster_id: String,
+    /// Name of the node that wrote the backup.
+    pub node: String,
+    /// Revision of the state.
+    pub revision: u64,
+    /// Term of the last log entry included.
+    pub term: u64,
+    /// Cluster clock at the start of the backup, in milliseconds since the Unix epoch.
+    pub clock_ms: u64,
+    /// Number of keys.
+    pub keys: u64,
+    /// Number of age lists.
+    pub names: u64,
+    /// Number of cached responses for idempotency keys.
+    pub answers: u64,
+    /// Total size of keys, values, content types and age lists, in bytes.
+    pub data_bytes: u64,
+    /// State hash in hexadecimal. It is the same on every node at the same log index.
+    pub state_hash: String,
+    /// Number of keys that were left out because no member could read their values.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub omitted_keys: u64,
+    /// The first of those keys, as many as fit in the header.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
+/// An error reading or writing a backup. Each message is a single line that names the file.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// An I/O operation failed.
+    #[error("{path}: {source}")]
+    Io {
+        /// Path of the file.
+        path: String,
+        /// Underlying error.
+        source: io::Error,
+    },
+    /// The file is not a Hearth backup.
+    #[error("{path} is not a Hearth backup")]
+    NotABackup {
+        /// Path of the file.
+        path: String,
+    },
+    /// The backup was written by a newer release.
+    #[error(
+        "{path} has backup format {found}, but this release supports only formats up to {FORMAT}. \
+         Use a newer Hearth"
+    )]
+    UnsupportedFormat {
+        /// Path of the file.
+        path: String,
+        /// Format version of the backup.
+        found: u32,
+    },
+    /// The backup was written by a build that predates the first release.
+    #[error(
+        "{path} has backup format 1, which is no longer supported. Restore it with Hearth 0.2.0 \
+         and save a new backup"
+    )]
+    RetiredFormat {
+        /// Path of the file.
+        path: String,
+    },
+    /// The end of the backup is missing.
+    #[error(
+        "{path} is truncated: the final checksum is missing. Use another copy or an older backup"
+    )]
+    Truncated {
+        /// Path of the file.
+        path: String,
+    },
+    /// The values of the backup cannot be written to the data directory.
+    #[error("cannot write the values of {path} to data_dir: {source}")]
+    Import {
+        /// Path of the file.
+        path: String,
+        /// Underlying error.
+        source: io::Error,
+    },
+    /// The backup is corrupt.
+    #[error("{path} is damaged: {reason}. Use another copy or an older backup")]
+    Damaged {
+        /// Path of the file.
+        path: String,
+        /// Description and location of the corruption.
+        reason: String,
+    },
+}
+
+/// A frozen view of the state, ready to be written as a backup.
+#[derive(Debug)]
+pub struct Backup {
+    /// Metadata of the backup.
+    pub header: BackupHeader,
+    view: View,
+    activity: Arc<Activity>,
+    omits_damaged: bool,
+}
+
+impl Backup {
+    /// Creates a backup of `view`, taken on `node` of the cluster `cluster_id` at the cluster clock
+    /// time `clock_ms`. Writing it yields to `activity`.
+    pub fn new(
+        view: View,
+        cluster_id: u128,
+        node: &str,
+        clock_ms: u64,
+        activity: Arc<Activity>,
+    ) -> Self {
+        let header = BackupHeader {
+            hearth: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_id: format!("{cluster_id:032x}"),
+            node: node.to_owned(),
+            revision: view.revision(),
+            term: view.last_applied.map_or(0, |id| LogIdV1::from(id).term),
+            clock_ms,
+            keys: view.keys.len() as u64,
+            names: view.ages.len() as u64,
+            answers: view.cached_responses.len() as u64,
+            data_bytes: view.data_bytes,
+            state_hash: format!("{:016x}", view.hash),
+            omitted_keys: 0,
+            omitted: Vec::new(),
+        };
+        Self { header, view, activity, omits_damaged: false }
+    }
+
+    /// Makes [`Backup::write`] leave out the keys whose values no member can read, instead of
+    /// failing. It then reads all values twice. The keys are logged and listed in the written header.
+    #[must_use]
+    pub fn omitting_damaged(self, omits_damaged: bool) -> Self {
+        Self { omits_damaged, ..self }
+    }
+
+    /// Returns the header and the state without the keys whose values are unreadable. Meanwhile
+    /// writes spaces, which may precede the header, so that a download does not time out.
+    fn without_damaged_keys(&self, out: &mut impl Write) -> io::Result<(BackupHeader, State)> {
+        let (mut damaged, mut spaces, started) = (Vec::new(), 0, Instant::now());
+        for (key, record) in self.view.keys.iter() {
+            let record = self.view.pin_record(key, record);
+            if let Err(error) = record.read_or_fetch(&self.view.history.log) {
+                tracing::warn!(%error, "omitting a key from a backup");
+                damaged.push(key.clone());
+            }
+            if spaces < KEEPALIVES_MAX && started.elapsed() > KEEPALIVE_INTERVAL * (spaces + 1) {
+                out.write_all(b" ")?;
+                spaces += 1;
+            }
+        }
+        let (mut state, mut listed_bytes) = (State::clone(&self.view), 0);
+        state.omit(&damaged);
+        let names = damaged.iter().map(|key| key.to_string_lossy().into_owned());
+        let listed = names.take_while(|name| {
+            listed_bytes += serde_json::Value::from(name.as_str()).to_string().len() + 1;
+            listed_bytes <= OMITTED_LIST_BYTES_MAX
+        });
+        let header = BackupHeader {
+            keys: state.keys.len() as u64,
+            data_bytes: state.data_bytes,
+            state_hash: format!("{:016x}", state.hash),
+            omitted_keys: damaged.len() as u64,
+            omitted: listed.collect(),
+            ..self.header.clone()
+        };
+        Ok((header, state))
+    }
+
+    /// Writes the backup to `out` on a low-priority thread. The future resolves once everything is
+    /// written.
+    ///
+    /// # Errors
+    /// Returns the first error from `out`, and fails if a value cannot be read or is corrupt.
+    pub fn write(
+        self,
+        mut out: impl Write + Send + 'static,
+    ) -> impl Future<Output = io::Result<()>> + Send {
+        background::run("backup", move || self.write_blocking(&mut out))
+    }
+
+    /// Durably saves the backup to `path`. It is written to a temporary file, verified and only
+    /// then renamed. Like [`Backup::write`], this runs on a low-priority thread.
+    ///
+    /// # Errors
+    /// Returns a [`BackupError`] if any step fails. The temporary file is then removed.
+    pub async fn save(self, path: PathBuf) -> Result<(), BackupError> {
+        let error_path = path.clone();
+        let saved = background::run("backup", move || {
+            let temp_path = with_suffix(&path, ".part");
+            let saved = self.save_blocking(&temp_path, &path);
+            if saved.is_err() {
+                // The partial file is useless and may have filled the disk.
+                drop(fs::remove_file(&temp_path));
+            }
+            Ok(saved)
+        });
+        saved.await.map_err(io_error_for(&error_path))?
+    }
+
+    fn save_blocking(&self, temp_path: &Path, path: &Path) -> Result<(), BackupError> {
+        let written = File::create(temp_path).and_then(|mut file| {
+            self.write_blocking(&mut file)?;
+            file.sync_all()
+        });
+        written.map_err(io_error_for(temp_path))?;
+        BackupReader::open(temp_path)?.verify()?;
+        let renamed = fs::rename(temp_path, path).and_then(|()| match path.parent() {
+            Some(dir) if !dir.as_os_str().is_empty() => sync_directory(dir),
+            _ => sync_directory(Path::new(".")),
+        });
+        renamed.map_err(io_error_for(path))
+    }
+
+    fn write_blocking(&self, out: &mut impl Write) -> io::Result<()> {
+        let mut out = ChecksumStream::new(out);
+        let needs_newest = self.view.keys.iter().any(|(_, it)| it.is_small_but_stored());
+        let format = if needs_newest { FORMAT } else { 2 };
+        out.write_all(format!("{MAGIC}{format}\n").as_bytes())?;
+        let (header, state) = if self.omits_damaged {
+            self.without_damaged_keys(&mut out)?
+        } else {
+            (self.header.clone(), State::clone(&self.view))
+        };
+        out.write_all(format!("{}\n", serde_json::to_string(&header)?).as_bytes())?;
+        contents::write(&state, &self.activity, &mut out)?;
+        let ChecksumStream { inner: out, hasher, .. } = out;
+        out.write_all(checksum_line(&hasher).as_bytes())?;
+        out.flush()
+    }
+}
+
+/// Reads and verifies a backup in one pass, so the input may be a pipe or a download.
+pub struct BackupReader<R> {
+    /// The path or URL, for errors.
+    source: String,
+    /// Metadata of the backup. It is not verified until the rest has been read.
+    pub header: BackupHeader,
+    input: ChecksumStream<BufReader<R>>,
+}
+
+impl BackupReader<File> {
+    /// Opens the file at `path` and reads its header.
+    ///
+    /// # Errors
+    /// See [`BackupReader::new`].
+    pub fn open(path: &Path) -> Result<Self, BackupError> {
+        Self::new(File::open(path).map_err(io_error_for(path))?, path.display().to_string())
+    }
+}
+
+impl<R: Read> BackupReader<R> {
+    /// Reads the header from `input`. `source` identifies the backup in errors.
+    ///
+    /// # Errors
+    /// Fails if the input cannot be read, is not a backup, or has another format.
+    pub fn new(input: R, source: String) -> Result<Self, BackupError> {
+        let mut input = ChecksumStream::new(BufReader::with_capacity(1 << 18, input));
+        let first_line = input.read_line().map_err(|error| input.classify_error(&source, error))?;
+        let format = str::from_utf8(&first_line)
+            .ok()
+            .and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
+        match format {
+            Some(2..=FORMAT) => {}
+            Some(1) => return Err(BackupError::RetiredFormat { path: source }),
+            Some(found) => {
+                return Err(BackupError::UnsupportedFormat { path: source, found });
+            }
+            None => return Err(BackupError::NotABackup { path: source }),
+        }
+        let header = input.read_line().and_then(|line| Ok(serde_json::from_slice(&line)?));
+        let header = header.map_err(|error| input.classify_error(&source, error))?;
+        Ok(Self { source, header, input })
+    }
+
+    /// Returns whether the source is a regular file, as opposed to a pipe or a download.
+    pub fn is_file(&self) -> bool {
+        Path::new(&self.source).is_file()
+    }
+
+    /// Verifies the rest of the backup, holding one item in memory at a time.
+    ///
+    /// # Errors
+    /// Fails if the input cannot be read, or if the backup is truncated or corrupt.
+    pub fn verify(self) -> Result<(), BackupError> {
+        self.read_with(|input| contents::read_items(input, |_| Ok(())).map(drop))
+    }
+
+    /// Reads the state and passes its large values to `importer`. The state has an empty membership
+    /// and no history.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`BackupReader::verify`], and if `importer` fails.
+    pub fn read_state(self, importer: &mut ValueImporter) -> Result<State, BackupError> {
+        let (path, mut import_error) = (self.source.clone(), None);
+        let state = self.read_with(|input| {
+            contents::read_state(input, |key, metadata, value, inline_bytes_max| {
+                // Keep the error aside, so that it is not attributed to the backup.
+                Record::import(key, metadata, value, inline_bytes_max, importer)
+                    .map_err(|error| import_error.insert(error).kind().into())
+            })
+        });
+        match import_error {
+            Some(source) => Err(BackupError::Import { path, source }),
+            None => state,
+        }
+    }
+
+    fn read_with<T>(
+        self,
+        read_items: impl FnOnce(&mut ChecksumStream<BufReader<R>>) -> io::Result<T>,
+    ) -> Result<T, BackupError> {
+        let Self { source, mut input, .. } = self;
+        let result = read_items(&mut input).and_then(|items| {
+            let (expected, mut found) = (checksum_line(&input.hasher), [0; CHECKSUM_LINE_BYTES]);
+            input.read_exact(&mut found)?;
+            if found != expected.as_bytes() || !input.inner.fill_buf()?.is_empty() {
+                return Err(invalid_data("its checksum does not match"));
+            }
+            Ok(items)
+        });
+        result.map_err(|error| input.classify_error(&source, error))
+    }
+}
+
+/// A reader or writer that computes a checksum of all data passing through it.
+struct ChecksumStream<T> {
+    inner: T,
+    hasher: Xxh3,
+    /// Whether a read reached the end of the input.
+    is_at_end: bool,
+}
+
+impl<T> ChecksumStream<T> {
+    fn new(inner: T) -> Self {
+        Self { inner, hasher: Xxh3::new(), is_at_end: false }
+    }
+}
+
+impl<R: BufRead> ChecksumStream<R> {
+    fn read_line(&mut self) -> io::Result<Vec<u8>> {
+        let mut line = Vec::new();
+        (&mut self.inner).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
+        self.hasher.update(&line);
+        self.is_at_end = !line.ends_with(b"\n") && (line.len() as u64) < LINE_BYTES_MAX;
+        Ok(line)
+    }
+
+    /// Classifies an error that occurred while reading `source`.
+    fn classify_error(&self, source: &str, error: io::Error) -> BackupError {
+        let path = source.to_owned();
+        match error.kind() {
+            _ if self.is_at_end => BackupError::Truncated { path },
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                BackupError::Damaged { path, reason: error.to_string() }
+            }
+            _ => BackupError::Io { path, source: error },
+        }
+    }
+}
+
+impl<W: Write> Write for ChecksumStream<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.inner.write(bytes)?;
+        self.hasher.update(&bytes[..written]);
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+impl<R: Read> Read for ChecksumStream<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(buffer)?;
+        self.hasher.update(&buffer[..read]);
+        self.is_at_end = read == 0 && !buffer.is_empty();
+        Ok(read)
+    }
+}
+
+/// Formats the checksum line, including the preceding newline.
+fn checksum_line(hasher: &Xxh3) -> String {
+    format!("{CHECKSUM_PREFIX}{:032x}\n", hasher.digest128())
+}
+
+/// Appends `suffix` to the file name of `path`.
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+fn io_error_for(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+    let path = path.display().to_string();
+    move |source| BackupError::Io { path, source }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_state::command::key::Key;
+    use hearth_state::state::history::History;
+    use hearth_state::value_log::ValueDirectory;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::testing::fixtures::{apply_next, put};
+
+    /// Returns a state with every kind of item, and a value that is not inline.
+    fn sample_state() -> State {
+        let mut state = crate::testing::fixtures::sample_state();
+        for value in [[1; 600], [2; 600]] {
+            apply_next(&mut state, put("stored", &value));
+        }
+        state
+    }
+
+    fn sample() -> Backup {
+        Backup::new(Arc::new(sample_state()), 0xabc, "n1", 1_700_000_000_000, Arc::default())
+    }
+
+    fn sample_file() -> (TempDir, PathBuf, Vec<u8>) {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("b");
+        let mut bytes = Vec::new();
+        sample().write_blocking(&mut bytes).unwrap();
+        (dir, path, bytes)
+    }
+
+    fn read(path: &Path, bytes: &[u8]) -> Result<(State, BackupHeader), BackupError> {
+        fs::write(path, bytes).unwrap();
+        let reader = BackupReader::open(path)?;
+        let header = reader.header.clone();
+        let values = path.with_file_name("values");
+        fs::create_dir_all(&values).unwrap();
+        let mut importer = ValueImporter::new(&ValueDirectory::new(&values, 1 << 20).unwrap());
+        let mut state = reader.read_state(&mut importer)?;
+        state.history = History::open(importer.finish().unwrap(), state.revision, Vec::new());
+        Ok((state, header))
+    }
+
+    #[test]
+    fn round_trips_state() {
+        let (_dir, path, bytes) = sample_file();
+        let (state, header) = read(&path, &bytes).unwrap();
+        let original = sample_state();
+        assert_eq!(header, sample().header);
+        assert_eq!((state.hash, state.last_applied), (original.hash, original.last_applied));
+        assert_eq!(state.revision(), original.revision());
+        let records = |state: &State| -> Vec<_> {
+            let describe = |(key, record): (&Key, &Record)| {
+                let value = state.pin_record(key, record).read_uncached().unwrap();
+                (key.clone(), record.revision, record.version, value)
+            };
+            state.keys.iter().map(describe).collect()
+        };
+        assert_eq!(records(&state), records(&original));
+        assert_eq!(state.cached_responses.len(), original.cached_responses.len());
+        BackupReader::open(&path).unwrap().verify().unwrap();
+    }
+
+    #[test]
+    fn detects_bit_flips_and_truncation() {
+        let (_dir, path, good) = sample_file();
+        // Test all of the framing but only a sample of the item bytes, which are verified as in any
+        // item stream.
+        let is_tested = |offset: &usize| {
+            *offset < 400 || *offset + 200 > good.len() || offset.is_multiple_of(61)
+        };
+        for offset in (0..good.len()).filter(is_tested) {
+            assert!(
+                read(&path, &good[..offset]).is_err(),
+                "truncation at {offset} was not detected"
+            );
+            let mut damaged = good.clone();
+            damaged[offset] ^= 1 << (offset % 7);
+            assert!(
+                read(&path, &damaged).is_err(),
+                "bit flip at {offset} was not detected by read"
+            );
+            assert!(
+                BackupReader::open(&path).and_then(BackupReader::verify).is_err(),
+                "bit flip at {offset} was not detected by check"
+            );
+        }
+    }
+
+    #[test]
+    fn errors_describe_the_problem() {
+        let (_dir, path, good) = sample_file();
+        let newer = [b"hearth-backup 7\n", &good[16..]].concat();
+        let older = [b"hearth-backup 1\n", &good[16..]].concat();
+        let mut flipped = good.clone();
+        flipped[good.len() / 2] ^= 1;
+        for (bytes, fragment) in [
+            (&b""[..], "is not a Hearth backup"),
+            (b"\xff\x00\x12", "is not a Hearth backup"),
+            (&newer, "has backup format 7, but this release supports only formats up to 3"),
+            (&older, "Restore it with Hearth 0.2.0"),
+            (&good[..good.len() - 1], "is truncated"),
+            (&good[..good.len() / 2], "is truncated"),
+            (&good[..40], "is truncated"),
+            (&flipped, "is damaged: offset "),
+            (&[&good[..], b"x"].concat(), "is damaged: its checksum"),
+        ] {
+            let error = read(&path, bytes).unwrap_err().to_string();
+            assert!(error.contains(fragment) && error.contains(path.to_str().unwrap()), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn file_is_renamed_only_when_complete() {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("b");
+        sample().save(path.clone()).await.unwrap();
+        let reader = BackupReader::open(&path).unwrap();
+        assert_eq!(reader.header, sample().header);
+        reader.verify().unwrap();
+        let invalid_path = dir.path().join("b").join("c");
+        assert!(sample().save(invalid_path).await.unwrap_err().to_string().contains("b/c.part"));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}

@@ -1,0 +1,185 @@
+//! Loads a checkpoint: reads every base, replays the journals that the bases do not include, and
+//! opens the value log.
+//!
+//! Reading the bases takes nearly all of the time. They are read in parallel, with one thread per
+//! CPU, because the node is unavailable until loading completes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::{io, thread};
+
+use hearth_state::snapshot::restore::{RestoredRange, StateBuilder};
+use hearth_state::state::contents::State;
+use hearth_state::state::history::History;
+use hearth_state::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
+
+use crate::checkpoint::manifest::{self, BaseV1, ManifestV3};
+use crate::checkpoint::{base, discard, journal};
+use crate::disk::files::with_path;
+use crate::spare::SpareFiles;
+
+/// Loads the state in `dir` even if value files are damaged, in order to copy its current values.
+/// Also returns whether a node would refuse to start from these files. Modifies nothing.
+///
+/// # Errors
+/// Returns `InvalidData`, naming the file, if the manifest, a base or a journal is corrupt or
+/// missing. Other errors come from the file system.
+pub fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)> {
+    use io::ErrorKind::{OutOfMemory, PermissionDenied, Unsupported};
+    if let Some((_, placeholder)) = discard::load(dir)? {
+        return Ok((placeholder, false));
+    }
+    let (manifest, mut is_damaged) = (ManifestV3::read(dir)?, false);
+    let is_damage =
+        |it: &io::Error| !matches!(it.kind(), OutOfMemory | PermissionDenied | Unsupported);
+    let values = ValueDirectory::new(dir, cache_bytes)?;
+    let state = load(dir, dir, &values, &manifest, |values, files, end, compacted| {
+        let open = || ValueLog::open(values, files, end, compacted);
+        // One failed read is not damage.
+        let opened = open().or_else(|_| open());
+        is_damaged = opened.as_ref().is_err_and(is_damage);
+        if is_damaged {
+            ValueLog::salvage(values, files, end, compacted, is_damage)
+        } else {
+            opened
+        }
+    })?;
+    Ok((state, is_damaged))
+}
+
+/// Durably replaces the corrupt and missing value files of the checkpoint in `dir`, which is not
+/// open; see [`ValueLog::rebuild`]. The corrupt ones become `spares`. Returns the numbers of the
+/// new files.
+///
+/// # Errors
+/// See [`salvage`]. A failed read is an error here, because the file would be replaced.
+pub fn rebuild(dir: &Path, spares: &SpareFiles, cache_bytes: u64) -> io::Result<BTreeSet<u64>> {
+    let (mut manifest, values) = (ManifestV3::read(dir)?, ValueDirectory::new(dir, cache_bytes)?);
+    // A new file must not take the name of a missing one.
+    let old: BTreeSet<u64> = manifest.value_files.iter().map(|it| it.number).collect();
+    while old.last().is_some_and(|last| values.allocate() < *last) {}
+    let is_damage = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
+    let state = load(dir, dir, &values, &manifest, |values, files, end, compacted| {
+        ValueLog::salvage(values, files, end, compacted, is_damage)
+    })?;
+    let revisions = (state.compacted_revision(), state.revision());
+    let log = &state.history.log;
+    manifest.value_files = log.rebuild(&values, revisions, state.stored_values())?;
+    let new = manifest.value_files.iter().map(|file| file.number).collect();
+    // This comes first, because a start deletes the files that the manifest does not list.
+    spares.adopt(dir, &new)?;
+    manifest.write(dir)?;
+    Ok(&new - &old)
+}
+
+/// If the manifest in `dir` ends before log index `index_min`, it is an old version, and the value
+/// files that it does not list are not leftovers. Moves them to `spares` before a start deletes them.
+///
+/// # Errors
+/// Returns any error from moving the files. An unreadable manifest is left for the start to report.
+pub fn keep_unlisted_if_outdated(
+    dir: &Path,
+    index_min: u64,
+    spares: &SpareFiles,
+) -> io::Result<()> {
+    match ManifestV3::read(dir) {
+        Ok(manifest) if manifest.meta.last_applied.map_or(0, |id| id.index) < index_min => {
+            spares.adopt(dir, &manifest.value_files.iter().map(|file| file.number).collect())
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Loads the state that `manifest` describes. Its bases are in `dir`, its journals in
+/// `journal_dir` and its value files in `values`.
+///
+/// # Errors
+/// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come from
+/// the file system.
+pub(super) fn load(
+    dir: &Path,
+    journal_dir: &Path,
+    values: &Arc<ValueDirectory>,
+    manifest: &ManifestV3,
+    open_value_log: impl FnOnce(
+        &Arc<ValueDirectory>,
+        &[ValueFileV1],
+        u64,
+        u64,
+    ) -> io::Result<(ValueLog, Vec<Deletion>)>,
+) -> io::Result<State> {
+    let mut builder = load_bases(dir, &manifest.bases)?;
+    for journal in &manifest.journals {
+        let replayed = journal::read(journal_dir, journal, |item| {
+            let base = item.position().and_then(|position| manifest.base_containing(position));
+            if base.is_some_and(|base| base.journal < journal.number) {
+                builder.apply_change(item)
+            } else {
+                Ok(())
+            }
+        });
+        replayed.map_err(|error| with_path(&journal::path(journal_dir, journal.number), error))?;
+    }
+    let meta = &manifest.meta;
+    let (log, deletions) =
+        open_value_log(values, &manifest.value_files, meta.value_log_end, meta.compacted_revision)?;
+    builder
+        .finish(meta, History::open(log, meta.compacted_revision, deletions))
+        .map_err(|error| with_path(&manifest::path(dir), error))
+}
+
+fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<StateBuilder> {
+    let threads = thread::available_parallelism().map_or(1, NonZero::get).min(bases.len());
+    // Keep the channel small, because loaded bases take memory while they wait to be merged.
+    let (next, (sender, receiver)) = (AtomicUsize::new(0), mpsc::sync_channel(1));
+    let worker = |sender: mpsc::SyncSender<_>| {
+        loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(base) = bases.get(index) else { return };
+            let result = load_base(dir, base, bases.get(index + 1));
+            let result = result.map_err(|error| with_path(&base::path(dir, base.number), error));
+            // The receiver is dropped after an error.
+            if sender.send((index, result)).is_err() {
+                return;
+            }
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..threads {
+            let (load, sender) = (&worker, sender.clone());
+            thread::Builder::new()
+                .name("load".to_owned())
+                .spawn_scoped(scope, move || load(sender))?;
+        }
+        drop(sender);
+        // Merge the bases in range order, regardless of the order in which they finish loading.
+        let (mut merged, mut appended, mut pending) = (StateBuilder::default(), 0, BTreeMap::new());
+        for (index, result) in receiver {
+            pending.insert(index, result?);
+            while let Some(next) = pending.remove(&appended) {
+                merged.append(next);
+                appended += 1;
+            }
+        }
+        Ok(merged)
+    })
+}
+
+/// Loads the items of `base` that precede the range of `until`, the next base.
+fn load_base(dir: &Path, base: &BaseV1, until: Option<&BaseV1>) -> io::Result<RestoredRange> {
+    let mut range = RestoredRange::default();
+    if base.files.is_empty() {
+        return Ok(range);
+    }
+    base::read(&base::path(dir, base.number), &base.files, |item| {
+        let in_range = item.position().is_some_and(|position| {
+            position >= base.range_start()
+                && until.is_none_or(|until| position < until.range_start())
+        });
+        if in_range { range.add(item) } else { Ok(()) }
+    })?;
+    Ok(range)
+}

@@ -1,0 +1,142 @@
+//! A checkpoint holds exactly the state, whatever changed since the previous one.
+
+use hearth_state::command::op::Op;
+use hearth_state::state::contents::State;
+use proptest::collection::vec;
+use proptest::prelude::proptest;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tempfile::TempDir;
+
+use super::open_checkpoints;
+use crate::checkpoint::Checkpoints;
+use crate::testing::fixtures::*;
+use crate::testing::model::{config, run_steps, step};
+use crate::testing::seed::seed;
+
+/// Every change is persisted, even if an item changes several times between two checkpoints.
+#[test]
+fn checkpoint_captures_all_changes() {
+    let mut rng = StdRng::seed_from_u64(seed());
+    let dir = TempDir::new().unwrap();
+    let (mut checkpoints, _) = open_checkpoints(dir.path());
+    let mut state = State::default();
+    let mut index = 0;
+    for round in 0..40 {
+        for _ in 0..rng.random_range(0..60) {
+            index += 1;
+            let (key, name) = (format!("k{}", rng.random_range(0..20)), format!("n{}", index % 3));
+            let value = vec![7; [0, 10, 512, 513, 9000, 20_000][rng.random_range(0..6)]];
+            let op = match rng.random_range(0..20) {
+                0..8 => put(&key, &value),
+                8..12 => Op::delete(key),
+                12 => Op::DeletePrefix { prefix: "k1".into() },
+                13..18 => age(&name, 9),
+                18 => Op::age_delete(name),
+                _ => {
+                    for _ in 0..1100 {
+                        apply(&mut state, index, age(&name, 5));
+                        index += 1;
+                    }
+                    age(&name, 6)
+                }
+            };
+            let command = match rng.random_range(0..3) {
+                // Use few keys and a short window, so that responses are constantly replaced and
+                // evicted.
+                0 => idempotent(&op, &format!("i{}", rng.random_range(0..8)), 20),
+                _ => plain(&op),
+            };
+            apply_at(&mut state, index, 1000 + index, command);
+        }
+        let frozen = state.freeze();
+        assert!(
+            frozen.tracks_all_changes_since(checkpoints.last_position().last_applied),
+            "round {round}"
+        );
+        checkpoints.write_blocking(frozen).unwrap();
+        if round % 8 == 7 {
+            checkpoints.compact_all(&state);
+        }
+        drop(checkpoints);
+        let (reopened, loaded) = open_checkpoints(dir.path());
+        assert_eq!(dump_state(&loaded), dump_state(&state), "round {round}");
+        checkpoints = reopened;
+        if round % 4 == 0 {
+            state = State::from_checkpointed(&loaded);
+        }
+    }
+}
+
+/// A dirty set that was abandoned, or that does not start at the last checkpoint, is ignored and
+/// the full state is written.
+#[test]
+fn writes_full_state_without_valid_dirty_set() {
+    let dir = TempDir::new().unwrap();
+    let reopen = |checkpoints: Checkpoints| {
+        drop(checkpoints);
+        open_checkpoints(dir.path())
+    };
+    let (checkpoints, _) = open_checkpoints(dir.path());
+    let mut state = sample_state();
+    checkpoints.write_blocking(state.freeze()).unwrap();
+
+    apply(&mut state, 8, put("large", b"small now"));
+    // This checkpoint is requested but never written.
+    drop(state.freeze());
+    apply(&mut state, 9, put("b", b"2"));
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    let (checkpoints, loaded) = reopen(checkpoints);
+    assert_eq!(dump_state(&loaded), dump_state(&state));
+
+    apply(&mut state, 10, Op::delete("a"));
+    state.dirty.abandoned = true;
+    apply(&mut state, 11, put("c", b"3"));
+    checkpoints.write_blocking(state.freeze()).unwrap();
+    let (checkpoints, loaded) = reopen(checkpoints);
+    assert_eq!(dump_state(&loaded), dump_state(&state));
+
+    // The next checkpoint is incremental again.
+    apply(&mut state, 12, put("d", b"4"));
+    let frozen = state.freeze();
+    assert!(frozen.tracks_all_changes_since(checkpoints.last_position().last_applied));
+    checkpoints.write_blocking(frozen).unwrap();
+    assert_eq!(dump_state(&reopen(checkpoints).1), dump_state(&state));
+}
+
+proptest! {
+    #![proptest_config(config(12))]
+    #[test]
+    fn checkpoints_preserve_state(steps in vec(step(), 20..60)) {
+        let dir = TempDir::new().unwrap();
+        let mut checkpoints = Some(open_checkpoints(dir.path()).0);
+        let mut number = 0;
+        run_steps(steps, |mut state| {
+            let Some(current) = checkpoints.take() else {
+                unreachable!("every path restores the handle")
+            };
+            // There is nothing to write.
+            if state.last_applied == current.last_position().last_applied {
+                checkpoints = Some(current);
+                return state;
+            }
+            // Every checkpoint is incremental.
+            let frozen = state.freeze();
+            assert!(frozen.tracks_all_changes_since(current.last_position().last_applied));
+            number += 1;
+            current.write_blocking(frozen).unwrap();
+            if number % 3 == 0 {
+                current.compact_all(&state);
+            }
+            // Without a restart, the next checkpoint builds on the state frozen here.
+            if number % 2 == 0 {
+                checkpoints = Some(current);
+                return state;
+            }
+            drop(current);
+            let (reopened, loaded) = open_checkpoints(dir.path());
+            checkpoints = Some(reopened);
+            State::from_checkpointed(&loaded)
+        });
+    }
+}

@@ -1,0 +1,10 @@
+//! The data directory: ownership, locking and free space.
+
+pub mod access;
+pub mod data_dir;
+pub mod files;
+pub(crate) mod lock;
+pub mod marker;
+pub mod metrics;
+pub mod space;
+pub mod staging_dir;
