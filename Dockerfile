@@ -15,7 +15,7 @@ FROM rust:1.95-slim-trixie AS skeleton
 WORKDIR /src
 COPY . .
 RUN mkdir /skeleton \
- && find . -regex '.*/\(src/lib\|src/bin/[^/]*\|src/bin/[^/]*/main\|benches/[^/]*\)\.rs' \
+ && find . -regex '.*/\(src/lib\|src/bin/[^/]*\|src/bin/[^/]*/main\)\.rs' \
   | while read -r root; do \
       mkdir -p "/skeleton/$(dirname "$root")"; \
       echo '#![allow(warnings)] fn main() {}' >"/skeleton/$root"; \

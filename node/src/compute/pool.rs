@@ -55,7 +55,8 @@ pub struct PoolConfig {
 
 impl PoolConfig {
     /// A disabled pool.
-    pub const OFF: Self = Self { size: 0, age_max: Duration::from_secs(1), cpu_percent: 1 };
+    #[cfg(test)]
+    pub(crate) const OFF: Self = Self { size: 0, age_max: Duration::from_secs(1), cpu_percent: 1 };
 
     /// Returns the time a producer must sleep after using `cpu_time` to stay within its CPU share.
     pub(super) fn pause_after(&self, cpu_time: Duration) -> Duration {

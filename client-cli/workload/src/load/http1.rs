@@ -22,10 +22,10 @@ pub fn get(path: &str) -> Vec<u8> {
 }
 
 /// Encodes a `PUT` request with `body`.
-pub fn put(path: &str, body: &str) -> Vec<u8> {
-    let length = body.len();
-    format!("PUT {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n\r\n{body}")
-        .into_bytes()
+pub fn put(path: &str, body: impl AsRef<[u8]>) -> Vec<u8> {
+    let (body, length) = (body.as_ref(), body.as_ref().len());
+    let head = format!("PUT {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n\r\n");
+    [head.as_bytes(), body].concat()
 }
 
 enum Stream {

@@ -17,7 +17,7 @@ pub const KEYS_MAX: u32 = 100_000_000;
 
 /// A serialized request with placeholders for the key.
 #[derive(Clone, Debug)]
-pub struct Template {
+struct Template {
     bytes: Vec<u8>,
     /// Offset of the first digit of each occurrence of the key.
     digit_offsets: Vec<usize>,
@@ -26,7 +26,7 @@ pub struct Template {
 impl Template {
     /// Creates a template that substitutes the key for every [`KEY_PLACEHOLDER`] in `bytes`. There
     /// may be none.
-    pub fn new(bytes: Vec<u8>) -> Self {
+    fn new(bytes: Vec<u8>) -> Self {
         let placeholders = bytes.windows(KEY_PLACEHOLDER.len()).enumerate();
         let placeholders = placeholders.filter(|(_, window)| *window == KEY_PLACEHOLDER.as_bytes());
         let digit_offsets = placeholders.map(|(offset, _)| offset + 1).collect();
@@ -34,7 +34,7 @@ impl Template {
     }
 
     /// Returns the request for key number `key`, which must be less than [`KEYS_MAX`].
-    pub fn for_key(&mut self, key: u32) -> &[u8] {
+    fn for_key(&mut self, key: u32) -> &[u8] {
         for offset in &self.digit_offsets {
             let mut rest = key;
             for digit in self.bytes[*offset..offset + KEY_DIGITS].iter_mut().rev() {

@@ -129,28 +129,16 @@ impl<R: Requester + Send> Requester for StoppableClient<'_, R> {
     }
 }
 
-/// Results of a load over one or more time intervals.
+/// Results of a load over a time interval.
 #[derive(Clone, Debug)]
 pub struct Window {
-    /// Total length of the intervals.
+    /// Length of the interval.
     pub elapsed: Duration,
     /// Latencies of successful requests, and failures by reason.
     pub results: Samples,
 }
 
-impl Default for Window {
-    fn default() -> Self {
-        Self { elapsed: Duration::ZERO, results: Samples::new(1) }
-    }
-}
-
 impl Window {
-    /// Adds another interval.
-    pub fn add(&mut self, other: &Self) {
-        self.elapsed += other.elapsed;
-        self.results.merge(&other.results);
-    }
-
     /// Returns the number of successful requests per second.
     #[must_use]
     pub fn rate(&self) -> f64 {
@@ -190,14 +178,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_and_rates_over_intervals() {
+    fn quantiles_and_rates() {
         let (recorder, ms) = (Recorder::new(1), Duration::from_millis);
-        let mut window = Window::default();
-        assert!(window.quantile_ms(0.5).is_nan());
-        for latencies_ms in [51..=100, 1..=50] {
-            latencies_ms.for_each(|latency_ms| recorder.record_success(0, ms(latency_ms), false));
-            window.add(&Window { elapsed: ms(500), results: recorder.take() });
-        }
+        let take_window = || Window { elapsed: ms(1000), results: recorder.take() };
+        assert!(take_window().quantile_ms(0.5).is_nan());
+        (1..=100).for_each(|latency_ms| recorder.record_success(0, ms(latency_ms), false));
+        let window = take_window();
         assert_eq!(window.rate(), 100.0);
         assert_eq!(
             [0.0, 0.5, 0.99, 1.0].map(|q| window.quantile_ms(q).round()),

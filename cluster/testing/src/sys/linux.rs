@@ -10,7 +10,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use procfs::net::TcpState;
 use procfs::process::{MountInfo, Process};
-use procfs::{CurrentSI, KernelStats};
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getpid, getppid, prlimit, set_parent_process_death_signal,
 };
@@ -103,20 +102,6 @@ pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
     Ok(Duration::new(time.tv_sec.try_into()?, time.tv_nsec.try_into()?))
 }
 
-/// Returns the CPU time that the whole machine has used since boot. Interrupt time is excluded, as
-/// it is from per-process CPU time.
-///
-/// # Errors
-/// `/proc/stat` cannot be read or parsed.
-pub fn machine_cpu_time() -> Result<Duration> {
-    let total = KernelStats::current()?.total;
-    Ok(from_ticks(total.user + total.nice + total.system + total.steal.unwrap_or(0)))
-}
-
-fn from_ticks(ticks: u64) -> Duration {
-    Duration::from_millis(ticks * 1000 / procfs::ticks_per_second())
-}
-
 /// Counts the connections to the IPv4 `address` with data that the server has not read.
 ///
 /// # Errors
@@ -152,11 +137,6 @@ fn file_system(mounts: &str, path: &Path) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn reads_machine_cpu_time() {
-        assert!(machine_cpu_time().unwrap() > Duration::ZERO);
-    }
 
     #[test]
     fn selects_longest_matching_mount_point() {

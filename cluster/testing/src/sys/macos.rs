@@ -77,14 +77,6 @@ pub(crate) fn anonymous_bytes(pid: Pid) -> Result<u64> {
     resident_bytes(pid)
 }
 
-/// Returns the CPU time that the whole machine has used since boot.
-///
-/// # Errors
-/// Always: this measurement needs Linux.
-pub fn machine_cpu_time() -> Result<Duration> {
-    bail!("measuring the CPU time of the machine needs Linux")
-}
-
 /// Counts the connections to `address` with data that the server has not read.
 ///
 /// # Errors

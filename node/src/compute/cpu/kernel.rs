@@ -47,11 +47,6 @@ impl Kernel {
         *FASTEST.get_or_init(choose)
     }
 
-    /// Returns `AVX-512`, `AVX2` or `portable`.
-    pub fn name(self) -> &'static str {
-        self.name
-    }
-
     /// Runs up to [`STEPS_MAX`] steps.
     pub(super) fn run_block(self, lanes: &mut Lanes, steps: u32) -> Block {
         debug_assert!(steps <= STEPS_MAX);

@@ -7,9 +7,9 @@
 //! then wait on the workers, which leaves the async threads free for consensus. For the same
 //! reason, precomputed results also go through the workers in that case.
 
-pub mod kernel;
-pub mod lanes;
-pub mod sampler;
+mod kernel;
+mod lanes;
+mod sampler;
 #[cfg(target_arch = "x86_64")]
 mod vector;
 

@@ -45,8 +45,9 @@ impl Sampler {
         Ok(Self { lanes, kernel: Kernel::fastest() })
     }
 
-    /// Creates a deterministic sampler on the given kernel, for tests and benchmarks.
-    pub fn from_seed(seed: u64, kernel: Kernel) -> Self {
+    /// Creates a deterministic sampler on the given kernel.
+    #[cfg(test)]
+    pub(crate) fn from_seed(seed: u64, kernel: Kernel) -> Self {
         Self { lanes: Lanes::from_seed(seed), kernel }
     }
 

@@ -103,15 +103,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     recovery_times.sort_unstable();
     let (median, worst) =
         (recovery_times[recovery_times.len() / 2], recovery_times[recovery_times.len() - 1]);
-    println!(
-        "median {:.0} ms, worst {:.0} ms; target: median at most 1500 ms",
-        ms(median),
-        ms(worst)
-    );
+    println!("median {:.0} ms, worst {:.0} ms", ms(median), ms(worst));
     if arguments.etcd.is_some() {
-        let medians = [ms(median), output::median(etcd_times_ms)];
-        let row = ("first write, ms".to_owned(), medians, 0.35);
-        println!("{}", output::targets_table([row]));
+        println!("etcd: median {:.0} ms", output::median(etcd_times_ms));
     }
 
     cluster.wait_converged().await?;

@@ -4,12 +4,9 @@
 //! cargo run --release -p hearth-testing -F programs --bin bench -- --help
 //! ```
 
-mod compute;
 mod elections;
 mod failover;
 mod growth;
-mod isolation;
-mod kubernetes;
 mod output;
 mod overload;
 mod requests;
@@ -17,7 +14,6 @@ mod setup;
 mod storage;
 mod versus;
 
-use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -36,20 +32,12 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    Versus(versus::options::Arguments),
-    Kubernetes(kubernetes::Arguments),
-    Compute(compute::Arguments),
+    Versus(versus::Arguments),
     Growth(growth::Arguments),
     Failover(failover::Arguments),
     Elections(elections::Arguments),
     Overload(overload::Arguments),
-    Isolation(isolation::Arguments),
     Storage(storage::Arguments),
-    /// Run the server that `versus --no-op` starts.
-    #[command(hide = true)]
-    NoOp {
-        address: SocketAddr,
-    },
 }
 
 fn main() -> ExitCode {
@@ -71,14 +59,10 @@ fn main() -> ExitCode {
 async fn run(command: Command) -> Result<()> {
     match command {
         Command::Versus(arguments) => versus::run(arguments).await,
-        Command::Kubernetes(arguments) => kubernetes::run(arguments).await,
-        Command::Compute(arguments) => compute::run(arguments).await,
         Command::Growth(arguments) => growth::run(arguments).await,
         Command::Failover(arguments) => failover::run(arguments).await,
         Command::Elections(arguments) => elections::run(arguments).await,
         Command::Overload(arguments) => overload::run(arguments).await,
-        Command::Isolation(arguments) => isolation::run(arguments).await,
         Command::Storage(arguments) => storage::run(arguments).await,
-        Command::NoOp { address } => versus::etcd_api::no_op::serve(address).await,
     }
 }

@@ -13,24 +13,6 @@ pub fn table(label_columns: usize, header: impl Into<Row>) -> Table {
     table
 }
 
-/// Creates a table of measurements, each with the results of Hearth and etcd and the upper bound
-/// on their ratio.
-pub fn targets_table(rows: impl IntoIterator<Item = (String, [f64; 2], f64)>) -> Table {
-    let mut table = table(1, ["", "hearth", "etcd", "ratio", "target", "result"]);
-    for (name, [hearth, etcd], bound) in rows {
-        let ratio = hearth / etcd;
-        table.add_row([
-            name,
-            format!("{hearth:.1}"),
-            format!("{etcd:.1}"),
-            format!("{ratio:.2}"),
-            format!("≤ {bound}"),
-            if ratio <= bound { "met" } else { "MISSED" }.to_owned(),
-        ]);
-    }
-    table
-}
-
 /// Returns the median, or NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);

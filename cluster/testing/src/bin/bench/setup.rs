@@ -1,11 +1,10 @@
 //! Starting the cluster of a benchmark and observing its processes.
 
 use std::net::SocketAddr;
-use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use hearth_testing::{Cluster, Options, machine};
+use anyhow::{Result, ensure};
+use hearth_testing::{Cluster, Options, machine, wait};
 
 /// Configuration of the servers under test.
 #[derive(clap::Args)]
@@ -37,14 +36,6 @@ pub fn print_machine() -> Result<()> {
     Ok(())
 }
 
-/// Writes a peer secret into `directory` and returns the flag that enables peer TLS with it.
-pub fn peer_secret_flag(directory: &Path) -> Result<String> {
-    let path = directory.join("secret");
-    std::fs::write(&path, "a secret that is only for a measurement")
-        .context("write the peer secret")?;
-    Ok(format!("--security-peer-secret={}", path.display()))
-}
-
 /// Returns the client addresses of all nodes.
 pub fn client_addresses(cluster: &Cluster) -> Vec<SocketAddr> {
     cluster.nodes().iter().map(|node| node.http).collect()
@@ -53,4 +44,21 @@ pub fn client_addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 /// Returns the total CPU time of all nodes since they started.
 pub fn cpu_time(cluster: &Cluster) -> Result<Duration> {
     cluster.nodes().iter().map(|node| node.process()?.cpu_time()).sum()
+}
+
+/// Waits until `cpu_time` grows by at most `cores_max` cores over one `window`.
+pub async fn wait_idle(
+    cpu_time: impl Fn() -> Result<Duration>,
+    cores_max: f64,
+    window: Duration,
+    timeout: Duration,
+) -> Result<()> {
+    wait::until(timeout, "the servers are idle", async || {
+        let (started, before) = (Instant::now(), cpu_time()?);
+        tokio::time::sleep(window).await;
+        let cores = cpu_time()?.saturating_sub(before).div_duration_f64(started.elapsed());
+        ensure!(cores <= cores_max, "they use {cores:.2} cores");
+        Ok(())
+    })
+    .await
 }

@@ -7,17 +7,17 @@ use hearth_client::batch;
 use hearth_client::client::Client;
 use hearth_client::kv::Consistency;
 use hearth_client::options::Options;
+use hearth_testing::Cluster;
 use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::events::EventStream;
 use hearth_testing::load::Load;
-use hearth_testing::{Cluster, wait};
 use hearth_workload::load::http1;
 use hearth_workload::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
 use tokio::time::timeout;
 
 use super::Costs;
 use crate::output::median;
-use crate::requests::{self, BATCH_PUTS, Operation};
+use crate::requests::{self, BATCH_PUTS};
 use crate::setup::{self, ServerArguments};
 
 /// Number of connections used for loading data and for measuring.
@@ -72,12 +72,12 @@ impl PopulatedCluster {
         let key_numbers =
             if is_batched { size.keys.div_ceil(u32::try_from(BATCH_PUTS)?) } else { size.keys };
         let populated = Self { cluster, size, key_numbers, window };
-        let writers = if is_batched {
-            populated.connect_batch_writers().await?
+        let request = if is_batched {
+            requests::put_batch(size.value_bytes)
         } else {
-            populated.connect_requesters(&populated.put_request()).await?
+            requests::put(size.value_bytes)
         };
-        requests::send_each(writers, 0..key_numbers).await?;
+        requests::send_each(populated.connect(&request).await?, 0..key_numbers).await?;
         populated.wait_idle().await?;
         Ok(populated)
     }
@@ -93,14 +93,10 @@ impl PopulatedCluster {
 
     /// Measures the CPU time per request of each type, summed over all nodes, in microseconds.
     pub async fn request_costs(&self) -> Result<Costs> {
-        let get = http1::get(&format!("/v1/kv/{KEY_PLACEHOLDER}/0"));
         let page = http1::get(&format!("/v1/kv?after={KEY_PLACEHOLDER}&limit={PAGE_KEYS}"));
         Ok(vec![
-            ("put µs", self.cpu_per_request(&self.put_request()).await?),
-            (
-                "get µs",
-                self.cpu_per_request(&Request::new(get, Some(self.size.value_bytes))).await?,
-            ),
+            ("put µs", self.cpu_per_request(&requests::put(self.size.value_bytes)).await?),
+            ("get µs", self.cpu_per_request(&requests::get(self.size.value_bytes)).await?),
             ("page of 100 µs", self.cpu_per_request(&Request::new(page, None)).await?),
         ])
     }
@@ -149,7 +145,8 @@ impl PopulatedCluster {
         checkpoints.wait_checkpointed(SETTLE_TIMEOUT).await?;
         let before = checkpoints.completed().len();
         let batches = self.key_numbers.min(CHANGED_BATCHES);
-        requests::send_each(self.connect_batch_writers().await?, 0..batches).await?;
+        let writers = self.connect(&requests::put_batch(self.size.value_bytes)).await?;
+        requests::send_each(writers, 0..batches).await?;
         checkpoints.wait_checkpointed(SETTLE_TIMEOUT).await?;
         // Give the monitor time to observe the last checkpoint.
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -172,32 +169,15 @@ impl PopulatedCluster {
         Ok(micros(started.elapsed()))
     }
 
-    fn put_request(&self) -> Request {
-        Request::new(
-            http1::put(&format!("/v1/kv/{KEY_PLACEHOLDER}/0"), &"v".repeat(self.size.value_bytes)),
-            None,
-        )
-    }
-
-    async fn connect_batch_writers(&self) -> Result<Vec<PreparedRequester>> {
-        requests::connect(
-            &setup::client_addresses(&self.cluster),
-            CONNECTIONS,
-            Operation::Batch,
-            self.size.value_bytes,
-        )
-        .await
-    }
-
     /// Opens connections that send `request`.
-    async fn connect_requesters(&self, request: &Request) -> Result<Vec<PreparedRequester>> {
-        requests::connect_with(&setup::client_addresses(&self.cluster), CONNECTIONS, request).await
+    async fn connect(&self, request: &Request) -> Result<Vec<PreparedRequester>> {
+        requests::connect(&setup::client_addresses(&self.cluster), CONNECTIONS, request).await
     }
 
     /// Measures the CPU time per request, summed over all nodes, in microseconds.
     async fn cpu_per_request(&self, request: &Request) -> Result<f64> {
         self.wait_idle().await?;
-        let mut load = Load::start(self.connect_requesters(request).await?, self.key_numbers);
+        let mut load = Load::start(self.connect(request).await?, self.key_numbers);
         let before = setup::cpu_time(&self.cluster)?;
         tokio::time::sleep(self.window).await;
         load.stop().await?;
@@ -208,15 +188,9 @@ impl PopulatedCluster {
 
     /// Waits until the nodes have finished the background work caused by earlier writes.
     async fn wait_idle(&self) -> Result<()> {
-        wait::until(SETTLE_TIMEOUT, "the nodes are idle", async || {
-            let cpu_time = || setup::cpu_time(&self.cluster);
-            let (started, before) = (Instant::now(), cpu_time()?);
-            tokio::time::sleep(IDLE_WINDOW).await;
-            let busy = (cpu_time()? - before).as_secs_f64() / started.elapsed().as_secs_f64();
-            ensure!(busy <= IDLE_CPU_MAX * self.size.nodes as f64, "{busy:.2} CPUs busy");
-            Ok(())
-        })
-        .await
+        let cores_max = IDLE_CPU_MAX * self.size.nodes as f64;
+        let cpu_time = || setup::cpu_time(&self.cluster);
+        setup::wait_idle(cpu_time, cores_max, IDLE_WINDOW, SETTLE_TIMEOUT).await
     }
 }
 
@@ -227,18 +201,11 @@ pub async fn age_append_costs(populated: &PopulatedCluster, ages: u32) -> Result
     if ages > 0 {
         let appends: Vec<_> =
             (0..AGES_PER_REQUEST).map(|_| batch::Operation::append_age(name, 40)).collect();
-        let request = requests::encode_with_body(
-            "POST /v1/batch",
-            "application/cbor",
-            &batch::to_cbor(&appends)?,
-        );
-        let writers = populated
-            .connect_requesters(&Request::new(request, None).with_forbidden_text(Some("dcode")))
-            .await?;
+        let writers = populated.connect(&requests::batch(&appends)).await?;
         requests::send_each(writers, 0..ages / AGES_PER_REQUEST).await?;
     }
     let body = format!(r#"{{"name": "{name}", "age": 40}}"#);
-    let append = requests::encode_with_body("PUT /age", "application/json", body.as_bytes());
+    let append = http1::put("/age", body);
     Ok(vec![("append µs", populated.cpu_per_request(&Request::new(append, None)).await?)])
 }
 

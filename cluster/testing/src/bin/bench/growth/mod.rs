@@ -29,8 +29,6 @@ const VALUE_BYTES: usize = 64;
 const KEYS: u32 = 10_000;
 /// Maximum total size of all values while the value size is scaled, in bytes.
 const TOTAL_VALUE_BYTES_MAX: usize = 64 << 20;
-/// Maximum cost of a put or a get at the largest key count, as a multiple of the cost at [`KEYS`].
-const RATIO_MAX: f64 = 1.5;
 
 /// Measure how costs scale with keys, value size, nodes, watchers and list length.
 #[derive(clap::Args)]
@@ -203,6 +201,6 @@ fn scaling_summary(series: &Series) -> Option<String> {
     let (put, get) = (ratio(0)?, ratio(1)?);
     Some(format!(
         "with {keys_max} keys, a put costs {put:.2} times and a get {get:.2} times as much as \
-         with {KEYS}; target: at most {RATIO_MAX:.2}"
+         with {KEYS}"
     ))
 }

@@ -11,7 +11,7 @@ use hearth_testing::load::Load;
 
 use super::{Arguments, FILL_CONNECTIONS};
 use crate::output::{self, median, mib};
-use crate::requests::{self, Operation};
+use crate::requests;
 
 const VALUE_BYTES: usize = 4096;
 const KEYS_PER_MIB: u32 = 256;
@@ -24,10 +24,10 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     let history_flag = format!("--history-bytes-max={data_mib}MiB");
     let cluster = arguments.servers.start(1, &[&history_flag]).await?;
     let (node, keys) = (cluster.node(0), data_mib * KEYS_PER_MIB);
-    let connections = FILL_CONNECTIONS as usize;
-    requests::put_keys(&[node.http], connections, 0..keys, VALUE_BYTES).await?;
-    let writers = requests::connect(&[node.http], connections, Operation::Put, VALUE_BYTES).await?;
-    let mut writes = Load::start(writers, keys);
+    let (nodes, put) = ([node.http], requests::put(VALUE_BYTES));
+    let connect = || requests::connect(&nodes, FILL_CONNECTIONS, &put);
+    requests::send_each(connect().await?, 0..keys).await?;
+    let mut writes = Load::start(connect().await?, keys);
 
     let header = ["puts/s", "live MiB", "history MiB", "state MiB", "log MiB", "ratio"];
     let (mut table, mut ratios) = (output::table(0, header), Vec::new());
@@ -51,8 +51,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     }
     let peak_ratio = ratios.iter().copied().fold(0.0, f64::max);
     println!(
-        "{table}\nstate/ relative to live data plus history: median {:.2}, peak {peak_ratio:.2}; \
-         target: at most 2.00",
+        "{table}\nstate/ relative to live data plus history: median {:.2}, peak {peak_ratio:.2}",
         median(ratios)
     );
     Ok(())

@@ -15,7 +15,7 @@ use rand::RngExt;
 
 use super::{Arguments, FILL_CONNECTIONS, backup_command, time_command};
 use crate::output::{median, mib};
-use crate::requests::{self, Operation};
+use crate::requests;
 
 const VALUE_BYTES: usize = 16 << 10;
 const KEYS_PER_MIB: u32 = 64;
@@ -37,7 +37,9 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     let (address, keys) = (cluster.node(0).http, arguments.large_mib * KEYS_PER_MIB);
 
     let started = Instant::now();
-    requests::put_keys(&[address], FILL_CONNECTIONS as usize, 0..keys, VALUE_BYTES).await?;
+    let writers =
+        requests::connect(&[address], FILL_CONNECTIONS, &requests::put(VALUE_BYTES)).await?;
+    requests::send_each(writers, 0..keys).await?;
     print_step(&cluster, "load", started.elapsed().as_secs_f64())?;
 
     cluster.kill(0)?;
@@ -46,7 +48,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     print_step(&cluster, "restart", started.elapsed().as_secs_f64())?;
 
     let get_p50_ms = async |keys| {
-        let reader = requests::connect(&[address], 1, Operation::Get, VALUE_BYTES).await?;
+        let reader = requests::connect(&[address], 1, &requests::get(VALUE_BYTES)).await?;
         let window = Load::start(reader, keys).run_for(READ_TIME).await;
         anyhow::Ok(window.ensure_no_errors()?.quantile_ms(0.5))
     };
@@ -54,7 +56,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     let raw = raw_read_p50_ms(&cluster.node(0).data_dir)?;
     println!(
         "p50: cold get {cold:.3} ms, cached get {cached:.3} ms, pread {raw:.3} ms; cold relative \
-         to cached plus pread: {:.2}; target: at most 2.00",
+         to cached plus pread: {:.2}",
         cold / (cached + raw)
     );
 

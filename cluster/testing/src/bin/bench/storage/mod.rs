@@ -20,15 +20,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{ValueEnum, value_parser};
-use hearth_testing::{cli, process};
+use hearth_testing::{Options, cli, process};
 
 use crate::output::{self, median};
 use crate::setup::{self, ServerArguments};
-use crate::versus::options::System;
-use crate::versus::target::TargetCluster;
+use crate::versus::client::Api;
+use crate::versus::target::{System, TargetCluster};
 
 /// Number of connections used to load data.
-const FILL_CONNECTIONS: u32 = 64;
+const FILL_CONNECTIONS: usize = 64;
 /// Number of times that a restart or a restore is repeated on the same data.
 const REPEATS: usize = 3;
 
@@ -97,26 +97,23 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// A row of a comparison: its name, including the unit, and the maximum ratio of Hearth's result to
-/// that of the reference system, if there is a target.
-type Quantity = (&'static str, Option<f64>);
-
 /// Runs `measure` on new clusters of each of `systems` in alternation, and prints the medians. Only
 /// one cluster runs at a time. A second system serves as the reference for the first.
 async fn compare<const N: usize>(
     systems: &[(System, &Path)],
-    servers: &ServerArguments,
+    options: Options,
     rounds: u32,
-    quantities: [Quantity; N],
+    quantities: [&str; N],
     measure: impl AsyncFn(&mut TargetCluster, &Path) -> Result<[f64; N]>,
 ) -> Result<()> {
     let mut results = vec![Vec::new(); systems.len()];
     for _ in 0..rounds {
         for (&(system, program), results) in systems.iter().zip(&mut results) {
             let directory = tempfile::TempDir::with_prefix("hearth-storage-")?;
-            let mut target = TargetCluster::start(system, program, directory.path(), servers)
-                .await
-                .with_context(|| format!("cannot start {}", program.display()))?;
+            let mut target =
+                TargetCluster::start(system, Api::Http, program, directory.path(), options.clone())
+                    .await
+                    .with_context(|| format!("cannot start {}", program.display()))?;
             let measured = measure(&mut target, directory.path()).await;
             let measured = measured.with_context(|| target.log_tails())?;
             eprintln!("{system}, {}: {measured:.2?}", target.version);
@@ -125,9 +122,9 @@ async fn compare<const N: usize>(
     }
     let mut header = vec![String::new()];
     header.extend(systems.iter().map(|(system, _)| system.to_string()));
-    header.extend(["ratio", "target"].map(str::to_owned));
+    header.push("ratio".to_owned());
     let mut table = output::table(1, header);
-    for (i, (name, ratio_max)) in quantities.iter().enumerate() {
+    for (i, name) in quantities.iter().enumerate() {
         let medians: Vec<f64> = results
             .iter()
             .map(|rounds| median(rounds.iter().map(|round| round[i]).collect()))
@@ -136,7 +133,6 @@ async fn compare<const N: usize>(
         row.extend(medians.iter().map(|median| format!("{median:.2}")));
         if let [hearth, reference] = medians[..] {
             row.push(format!("{:.2}", hearth / reference));
-            row.extend(ratio_max.map(|max| format!("at most {max:.2}")));
         }
         table.add_row(row);
     }

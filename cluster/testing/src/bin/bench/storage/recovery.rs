@@ -18,9 +18,10 @@ use super::{
     time_command,
 };
 use crate::output::median;
-use crate::requests::{self, Operation};
-use crate::versus::options::System;
-use crate::versus::target::{TargetClient, TargetCluster};
+use crate::requests;
+use crate::versus::client::Client;
+use crate::versus::target::{System, TargetCluster};
+use crate::versus::workloads::Keys;
 
 const VALUE_BYTES: usize = 4096;
 const KEYS_PER_MIB: u32 = 256;
@@ -37,22 +38,19 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
         systems.push((System::Etcd, &arguments.etcd));
     }
     let quantities = [
-        ("load, s", None),
-        ("catch-up, s", Some(0.5)),
-        ("puts/s during catch-up", None),
-        ("put p99 during catch-up, ms", None),
-        ("restart after kill -9, s", Some(0.25)),
-        ("anonymous memory after restart, MiB", Some(1.0)),
-        ("backup, s", None),
-        ("restore, s", Some(0.8)),
+        "load, s",
+        "catch-up, s",
+        "puts/s during catch-up",
+        "put p99 during catch-up, ms",
+        "restart after kill -9, s",
+        "anonymous memory after restart, MiB",
+        "backup, s",
+        "restore, s",
     ];
-    compare(
-        &systems,
-        &arguments.servers,
-        arguments.rounds,
-        quantities,
-        async |target, directory| measure(arguments, target, directory).await,
-    )
+    let options = arguments.servers.options(3, &[]);
+    compare(&systems, options, arguments.rounds, quantities, async |target, directory| {
+        measure(arguments, target, directory).await
+    })
     .await
 }
 
@@ -65,22 +63,24 @@ async fn measure(
     let leader = target.leader().await?;
     let (lagging, follower) = ((leader + 1) % 3, (leader + 2) % 3);
     target.kill(lagging)?;
-    let running = [leader, follower];
-    let connect = |count| target.connect_to(&running, Operation::Put, count, VALUE_BYTES);
+    let (api, running) = (target.api, [leader, follower].map(|i| target.address(i)));
+    let connect = async |count: usize| {
+        let clients = Client::connect(api, &running, count, count).await?;
+        let keys = Keys::new("/data", keys as usize, VALUE_BYTES);
+        let writers = clients.into_iter().map(|client| Writer { client, keys, schedule: None });
+        anyhow::Ok(Vec::from_iter(writers))
+    };
     let started = Instant::now();
     requests::send_each(connect(FILL_CONNECTIONS).await?, 0..keys).await?;
     let load_seconds = started.elapsed().as_secs_f64();
 
     let period = Duration::from_secs(WRITERS.into()) / arguments.rate;
-    let writers = connect(WRITERS).await?.into_iter().zip(0..);
-    let writers = writers.map(|(client, number)| PacedClient {
-        client,
-        schedule: tokio::time::interval_at(
-            (Instant::now() + period * number / WRITERS).into(),
-            period,
-        ),
-    });
-    let mut writes = Load::start(writers.collect(), keys);
+    let mut writers = connect(WRITERS as usize).await?;
+    for (writer, number) in writers.iter_mut().zip(0..) {
+        let first = Instant::now() + period * number / WRITERS;
+        writer.schedule = Some(tokio::time::interval_at(first.into(), period));
+    }
+    let mut writes = Load::start(writers, keys);
     writes.run_for(Duration::from_secs(2)).await;
     let catch_up = target.restart(lagging).await?;
     let during_catch_up = writes.finish().await?;
@@ -125,19 +125,24 @@ fn measure_restore(
     Ok((backup_seconds, median(restore_seconds)))
 }
 
-/// A connection that sends at a fixed rate. Latency counts from the time that a request was due, so
-/// it includes any backlog.
-struct PacedClient {
-    client: TargetClient,
-    schedule: Interval,
+/// A connection that puts `keys`.
+struct Writer {
+    client: Client,
+    keys: Keys,
+    /// With a fixed rate, latency counts from the time that a request was due, so it includes any
+    /// backlog.
+    schedule: Option<Interval>,
 }
 
-impl Requester for PacedClient {
-    async fn ready(&mut self, _: Instant) -> Option<Instant> {
-        Some(self.schedule.tick().await.into_std())
+impl Requester for Writer {
+    async fn ready(&mut self, due: Instant) -> Option<Instant> {
+        match &mut self.schedule {
+            Some(schedule) => Some(schedule.tick().await.into_std()),
+            None => Some(due),
+        }
     }
 
-    async fn send_request(&mut self, operation: usize, key: u32) -> Result<(), String> {
-        self.client.send_request(operation, key).await
+    async fn send_request(&mut self, _: usize, key: u32) -> Result<(), String> {
+        self.client.write(self.keys, key as usize).await.map_err(|error| error.to_string())
     }
 }

@@ -9,11 +9,10 @@ use hearth_testing::binary;
 use hearth_testing::checkpoints::CheckpointMonitor;
 
 use super::{Arguments, FILL_CONNECTIONS, compare, measure_restarts};
-use crate::requests::{self, BATCH_PUTS, Operation};
-use crate::setup::ServerArguments;
-use crate::versus::options::System;
-use crate::versus::target::TargetCluster;
+use crate::requests::{self, BATCH_PUTS};
+use crate::versus::target::{System, TargetCluster};
 
+const VALUE_BYTES: usize = 256;
 const CHECKPOINT_FLAG: &str = "--storage-checkpoint-interval=10s";
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -21,17 +20,17 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     println!("\n{} keys with 256-byte values", arguments.keys);
     let mut systems = vec![(System::Hearth, binary::hearthd()?)];
     systems.extend(arguments.before.as_deref().map(|before| (System::Baseline, before)));
-    let servers = ServerArguments { flags: arguments.servers.options(3, &[CHECKPOINT_FLAG]).flags };
-    let quantities =
-        [("restart after kill -9, s", Some(1.5)), ("anonymous memory after restart, MiB", None)];
-    compare(&systems, &servers, arguments.rounds, quantities, async |target, _| {
+    let options = arguments.servers.options(3, &[CHECKPOINT_FLAG]);
+    let quantities = ["restart after kill -9, s", "anonymous memory after restart, MiB"];
+    compare(&systems, options, arguments.rounds, quantities, async |target, _| {
         measure(arguments.keys, target).await
     })
     .await
 }
 
 async fn measure(keys: u32, target: &mut TargetCluster) -> Result<[f64; 2]> {
-    let writers = target.connect(Operation::Batch, FILL_CONNECTIONS).await?;
+    let batch = requests::put_batch(VALUE_BYTES);
+    let writers = requests::connect(&target.addresses().await?, FILL_CONNECTIONS, &batch).await?;
     requests::send_each(writers, 0..keys / u32::try_from(BATCH_PUTS)?).await?;
     let cluster = target.hearth().context("the system is not Hearth")?;
     CheckpointMonitor::start(&cluster.clients()).wait_checkpointed(CHECKPOINT_TIMEOUT).await?;

@@ -5,12 +5,12 @@
 //! cost the client 24 µs of CPU time instead of 13 µs at 64 connections, which would be taken from
 //! the servers on the same CPUs.
 
-use std::fmt;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use bytes::{Buf, BufMut, Bytes};
+use futures_util::future::try_join_all;
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
 use http::uri::{Authority, PathAndQuery, Scheme};
@@ -23,49 +23,19 @@ use tokio::net::TcpStream;
 /// Size of the message prefix, which holds the compression flag and the length.
 const FRAME_HEADER_BYTES: usize = 5;
 /// HTTP/2 flow-control window. It is large so that window updates are rare.
-pub const WINDOW_BYTES: u32 = 16 << 20;
+const WINDOW_BYTES: u32 = 16 << 20;
 /// Without a buffer, `h2` makes a system call for each frame of 16 KiB.
 const READ_BUFFER_BYTES: usize = 128 << 10;
-pub static CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
-
-/// The reason why a call failed.
-#[derive(Debug)]
-pub enum CallError {
-    /// The server returned an error or an unexpected response. The connection is still usable.
-    Rejected(String),
-    /// The connection is no longer usable.
-    ConnectionLost(String),
-}
-
-impl fmt::Display for CallError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Rejected(text) | Self::ConnectionLost(text)) = self;
-        out.write_str(text)
-    }
-}
-
-impl std::error::Error for CallError {}
-
-impl From<h2::Error> for CallError {
-    fn from(error: h2::Error) -> Self {
-        Self::ConnectionLost(error.to_string())
-    }
-}
-
-impl From<prost::DecodeError> for CallError {
-    fn from(error: prost::DecodeError) -> Self {
-        Self::Rejected(error.to_string())
-    }
-}
+static CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Encodes a message with its gRPC prefix.
-pub fn encode_frame(message: &impl Message) -> Vec<u8> {
+pub fn encode_frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + length);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     message.encode_raw(&mut bytes);
-    bytes
+    bytes.into()
 }
 
 /// An HTTP/2 connection. Clones share it.
@@ -76,7 +46,7 @@ pub struct Channel {
 }
 
 impl Channel {
-    pub async fn open(address: SocketAddr) -> Result<Self> {
+    async fn open(address: SocketAddr) -> Result<Self> {
         let stream =
             TcpStream::connect(address).await.with_context(|| format!("connect to {address}"))?;
         stream.set_nodelay(true).context("set TCP_NODELAY")?;
@@ -90,8 +60,13 @@ impl Channel {
         Ok(Self { requests, authority: address.to_string().parse()? })
     }
 
+    /// Opens `count` connections, round-robin over `addresses`.
+    pub async fn open_many(addresses: &[SocketAddr], count: usize) -> Result<Vec<Self>> {
+        try_join_all(addresses.iter().copied().cycle().take(count).map(Self::open)).await
+    }
+
     /// Performs a unary call: sends a framed message and returns the response message.
-    pub async fn call(&mut self, path: &'static str, message: Bytes) -> Result<Bytes, CallError> {
+    pub async fn call(&mut self, path: &'static str, message: Bytes) -> Result<Bytes> {
         let mut stream = self.start(path, message, true).await?;
         let response = stream.receive().await?;
         stream.finish().await?;
@@ -112,20 +87,11 @@ impl Channel {
     }
 
     /// Starts a bidirectional call with a first framed message.
-    pub async fn stream(
-        &mut self,
-        path: &'static str,
-        message: Bytes,
-    ) -> Result<Stream, CallError> {
+    pub async fn stream(&mut self, path: &'static str, message: Bytes) -> Result<Stream> {
         self.start(path, message, false).await
     }
 
-    async fn start(
-        &mut self,
-        path: &'static str,
-        message: Bytes,
-        is_last: bool,
-    ) -> Result<Stream, CallError> {
+    async fn start(&mut self, path: &'static str, message: Bytes, is_last: bool) -> Result<Stream> {
         let uri = Uri::builder().scheme(Scheme::HTTP).authority(self.authority.clone());
         let head = uri.path_and_query(PathAndQuery::from_static(path)).build().and_then(|uri| {
             Request::post(uri)
@@ -133,8 +99,7 @@ impl Channel {
                 .header(header::CONTENT_TYPE, &CONTENT_TYPE)
                 .header(header::TE, HeaderValue::from_static("trailers"))
                 .body(())
-        });
-        let head = head.map_err(|error| CallError::Rejected(error.to_string()))?;
+        })?;
         poll_fn(|context| self.requests.poll_ready(context)).await?;
         let (response, mut requests) = self.requests.send_request(head, false)?;
         requests.send_data(message, is_last)?;
@@ -168,12 +133,12 @@ pub struct Stream {
 
 impl Stream {
     /// Sends a framed message.
-    pub fn send(&mut self, message: Bytes) -> Result<(), CallError> {
+    pub fn send(&mut self, message: Bytes) -> Result<()> {
         Ok(self.requests.send_data(message, false)?)
     }
 
     /// Waits for the next message.
-    pub async fn receive(&mut self) -> Result<Bytes, CallError> {
+    pub async fn receive(&mut self) -> Result<Bytes> {
         let length = self.read_prefix().await?;
         if length <= self.chunk.len() {
             return Ok(self.chunk.split_to(length));
@@ -214,7 +179,7 @@ impl Stream {
     }
 
     /// Checks that the call succeeds without another message.
-    async fn finish(&mut self) -> Result<(), CallError> {
+    async fn finish(&mut self) -> Result<()> {
         while self.chunk.is_empty() {
             let Some(chunk) = self.responses.data().await else {
                 let trailers = self.responses.trailers().await?.unwrap_or_default();
@@ -223,7 +188,7 @@ impl Stream {
             };
             self.chunk = chunk?;
         }
-        Err(CallError::Rejected("data after the response message".to_owned()))
+        bail!("data after the response message")
     }
 
     fn position(&self) -> usize {
@@ -231,13 +196,13 @@ impl Stream {
     }
 
     /// Returns the length of the next message.
-    async fn read_prefix(&mut self) -> Result<usize, CallError> {
+    async fn read_prefix(&mut self) -> Result<usize> {
         let mut prefix = [0; FRAME_HEADER_BYTES];
         let mut unfilled = &mut prefix[..];
         self.read(FRAME_HEADER_BYTES, |part| unfilled.put_slice(part)).await?;
         match prefix {
             [0, length @ ..] => Ok(u32::from_be_bytes(length) as usize),
-            _ => Err(CallError::Rejected("unsupported compression".to_owned())),
+            _ => bail!("unsupported compression"),
         }
     }
 
@@ -257,11 +222,7 @@ impl Stream {
     }
 
     /// Passes the next `length` bytes to `consume`, in parts.
-    async fn read(
-        &mut self,
-        mut length: usize,
-        mut consume: impl FnMut(&[u8]),
-    ) -> Result<(), CallError> {
+    async fn read(&mut self, mut length: usize, mut consume: impl FnMut(&[u8])) -> Result<()> {
         while length > self.chunk.len() {
             consume(&self.chunk);
             length -= self.chunk.len();
@@ -272,7 +233,7 @@ impl Stream {
         Ok(())
     }
 
-    async fn next_chunk(&mut self) -> Result<(), CallError> {
+    async fn next_chunk(&mut self) -> Result<()> {
         // Releasing the frame lets `h2` reuse its buffer.
         self.chunk = Bytes::new();
         let Some(chunk) = self.responses.data().await.transpose()? else {
@@ -286,14 +247,14 @@ impl Stream {
     }
 }
 
-fn status_failure(status: StatusCode, headers: &HeaderMap) -> CallError {
+fn status_failure(status: StatusCode, headers: &HeaderMap) -> Error {
     let text = |name| {
         headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
     };
     let (code, message) = (text("grpc-status"), text("grpc-message"));
-    CallError::Rejected(format!(
+    anyhow!(
         "HTTP {status}, gRPC {}: {}",
         code.as_deref().unwrap_or("none"),
         message.as_deref().unwrap_or("no message")
-    ))
+    )
 }

@@ -1,135 +1,157 @@
-//! `bench versus`: compares three-node clusters of Hearth and etcd on this machine's loopback
-//! interface and disk.
+//! `bench versus`: compares three-node clusters of Hearth, of an earlier build and of etcd, on this
+//! machine's loopback interface and disk.
 //!
 //! ```text
-//! bench versus --only put,get --connections 64 --rounds 5
-//! bench versus --etcd-api
-//! bench versus --skip-etcd --seconds 30 -- --log-level warn
-//! bench versus --skip-etcd --tls --rounds 15 --seconds 1
-//! bench versus --skip-etcd --before old/hearthd --rounds 15 --seconds 1
+//! bench versus --rounds 5 --svg docs/images/benchmark.svg
+//! bench versus --skip-etcd --workloads 'get-64,pods-list*' --rounds 1 --seconds 20
+//! bench versus --skip-etcd --before old/hearthd --seconds 0.5
+//! bench versus --http --workloads put-64,get-64 -- --log-level warn
 //! ```
 //!
-//! Both clusters run throughout the benchmark with their default durability (every write is fsynced
-//! on a majority), and each holds the same 100,000 keys with 256-byte values. A closed loop loads
-//! one cluster at a time over N TCP connections with one request in flight each. Connection i goes
-//! to node i % 3, where node 0 is the current leader. For every operation and connection count, the
-//! systems alternate in each round, so that background activity on the machine affects both
-//! equally. The table shows medians over the rounds.
+//! All systems run the same [`workloads`] with the same client, and sync every write on a majority.
+//! Each round starts new clusters, so that rounds are independent and disk use is bounded. Within a
+//! round, the systems take turns at each workload, so that background activity on the machine
+//! affects them equally. The tables show medians over the rounds.
 //!
-//! | operation | Hearth, HTTP/1.1 | etcd, gRPC over HTTP/2 |
-//! |---|---|---|
-//! | `put` | `PUT /v1/kv/{key}` | `KV/Put` |
-//! | `get` | `GET /v1/kv/{key}` | `KV/Range` |
-//! | `get-local` | the same with `?consistency=local` | the same with `serializable` |
-//! | `batch` | `POST /v1/batch` with 32 puts, in CBOR | `KV/Txn` with 32 puts |
-//! | `empty` | `GET /livez` | no equivalent |
-//!
-//! With `--etcd-api`, both systems run the gRPC workloads of [`etcd_api`] instead.
-//!
-//! The load generator shares the CPUs with the servers, so it is kept cheap: it uses one thread,
-//! pre-encoded requests and no HTTP or gRPC library above the connection. The table shows its cost
-//! next to that of the servers.
+//! The client shares the CPUs with the servers, so it is kept cheap: it uses one thread, and no HTTP
+//! or gRPC library above the connection. The tables show its cost next to that of the servers.
 //!
 //! Known limitations:
-//! - The client and the servers share the CPUs, so throughput differs from that on dedicated
-//!   machines.
-//! - The single client thread can be the bottleneck. The report says when it is.
-//! - etcd's revision history is never compacted, which is its default.
+//! - The single client thread can be the bottleneck.
+//! - Work that a server defers until after the measurement is not counted.
 //! - Work that happens once in many thousands of writes, such as a checkpoint, occurs in only some
 //!   rounds at low throughput, so the median hides it, but in every round at high throughput.
 
 mod channel;
-mod cpu;
-pub mod etcd_api;
-mod grpc;
-pub mod options;
+pub mod client;
 mod report;
-mod round;
+mod store;
 pub mod target;
+pub mod workloads;
 
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use hearth_testing::binary;
-use hearth_testing::load::Load;
 
-use self::options::{Arguments, System, is_supported_by};
-use self::report::Report;
-use self::round::Round;
-use self::target::TargetCluster;
-use crate::requests::{self, Operation};
-use crate::setup;
+use self::client::Api;
+use self::report::{Report, describe};
+use self::store::Store;
+use self::target::{System, TargetCluster};
+use crate::setup::{self, ServerArguments};
 
-const PRELOAD_CONNECTIONS: u32 = 64;
+/// Maximum total CPU usage of idle servers: enough for heartbeats, but not for a checkpoint.
+const IDLE_CORES_MAX: f64 = 0.15;
+const IDLE_WINDOW: Duration = Duration::from_millis(50);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Compare throughput, latency and CPU cost with etcd or another Hearth build, on three nodes each.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Run puts and gets on 100,000 keys through Hearth's HTTP API, instead of the workloads of the
+    /// etcd API. etcd still gets them through gRPC.
+    #[arg(long)]
+    http: bool,
+    /// Run only these workloads. A name that ends in `*` is a prefix.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    workloads: Vec<String>,
+    /// Measurement time per workload and round, in seconds.
+    #[arg(long, default_value = "3", value_parser = parse_seconds)]
+    seconds: Duration,
+    /// Warm-up time before each measurement, in seconds.
+    #[arg(long, default_value = "0.1", value_parser = parse_seconds)]
+    warmup: Duration,
+    /// Number of rounds.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Write a chart of the rates relative to etcd's.
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["http", "skip_etcd"])]
+    svg: Option<PathBuf>,
+    /// Do not measure etcd.
+    #[arg(long)]
+    skip_etcd: bool,
+    /// Baseline hearthd executable, measured in alternation with the current one.
+    #[arg(long, value_name = "PATH")]
+    before: Option<PathBuf>,
+    /// etcd executable, as a path or a name on PATH.
+    #[arg(long, value_name = "PATH", default_value = "etcd")]
+    etcd: PathBuf,
+    #[command(flatten)]
+    servers: ServerArguments,
+}
+
+fn parse_seconds(text: &str) -> Result<Duration> {
+    let seconds = text.parse()?;
+    ensure!((0.0..=3600.0).contains(&seconds), "must be between 0 and 3600");
+    Ok(Duration::from_secs_f64(seconds))
+}
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     setup::print_machine()?;
-    if arguments.etcd_api {
-        return etcd_api::run(&arguments).await;
-    }
-    let directory =
-        tempfile::TempDir::with_prefix("hearth-versus-").context("create the data directory")?;
-    let targets = start(&arguments, directory.path()).await?;
-    for target in &targets {
-        preload(target, arguments.keys).await.with_context(|| target.log_tails())?;
-    }
-    let programs = targets.iter().map(|target| target.version.clone()).collect();
-    let report = Report { programs, rounds: measure(&arguments, &targets).await? };
-    println!("{report}");
-    Ok(())
-}
-
-async fn start(arguments: &Arguments, directory: &Path) -> Result<Vec<TargetCluster>> {
-    let start =
-        |system, program| TargetCluster::start(system, program, directory, &arguments.servers);
-    let hearthd = binary::hearthd()?;
-    let mut targets = vec![start(System::Hearth, hearthd).await?];
-    if let Some(before) = &arguments.before {
-        targets.push(start(System::Baseline, before).await?);
-    }
-    if arguments.tls {
-        targets.push(start(System::PeerTls, hearthd).await?);
-        targets.push(start(System::Https, hearthd).await?);
-    }
-    if !arguments.skip_etcd {
-        let etcd = start(System::Etcd, &arguments.etcd).await;
-        targets.push(
-            etcd.context("cannot start etcd. Install it, or pass --etcd PATH or --skip-etcd")?,
-        );
-    }
-    Ok(targets)
-}
-
-async fn preload(target: &TargetCluster, keys: u32) -> Result<()> {
-    let start = Instant::now();
-    requests::send_each(target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?, 0..keys)
-        .await?;
-    eprintln!("{}: {keys} keys written in {:.1} s", target.version, start.elapsed().as_secs_f64());
-    // etcd takes a snapshot at about 100,000 writes. Trigger it now, or the first round would pay
-    // for it.
-    let mut load = Load::start(target.connect(Operation::Put, PRELOAD_CONNECTIONS).await?, keys);
-    load.run_for(Duration::from_secs(1)).await;
-    load.stop().await.map(drop)
-}
-
-/// Alternates between the systems, so that noise on the machine affects all of them equally.
-async fn measure(arguments: &Arguments, targets: &[TargetCluster]) -> Result<Vec<Round>> {
-    let mut rounds = Vec::new();
-    for &operation in &arguments.only {
-        for &connections in &arguments.connections {
-            for number in 1..=arguments.rounds {
-                for target in
-                    targets.iter().filter(|target| is_supported_by(operation, target.system))
-                {
-                    let round =
-                        Round::measure(arguments, operation, connections, number, target, targets);
-                    let round = round.await.with_context(|| target.log_tails())?;
-                    eprintln!("{round}");
-                    rounds.push(round);
+    let api = if arguments.http { Api::Http } else { Api::Grpc };
+    let workloads = workloads::select(api, &arguments.workloads)?;
+    let mut report = Report { workloads: workloads.clone(), ..Report::default() };
+    let mut failures = 0;
+    for round in 1..=arguments.rounds {
+        let directory = tempfile::TempDir::with_prefix("hearth-versus-")?;
+        let mut stores = start(&arguments, api, directory.path()).await?;
+        for Store { cluster, .. } in &stores {
+            report.versions.insert(cluster.system, cluster.version.replace(" Version:", ""));
+        }
+        if round % 2 == 0 {
+            stores.reverse();
+        }
+        for &workload in &workloads {
+            try_join_all(stores.iter_mut().map(|store| store.prepare(workload.action))).await?;
+            for store in &stores {
+                wait_idle(&stores).await;
+                let system = store.cluster.system;
+                eprint!("round {round}, {:<24} {system:<6}  ", workload.name);
+                match store.measure(workload, &arguments).await {
+                    Ok(metrics) => {
+                        eprintln!("{}", describe(metrics));
+                        report.rounds.entry((workload.name, system)).or_default().push(metrics);
+                    }
+                    // One failure should not discard the other results of a long run.
+                    Err(error) => {
+                        eprintln!("FAILED: {error:#}");
+                        failures += 1;
+                    }
                 }
             }
         }
     }
-    Ok(rounds)
+    print!("{report}");
+    ensure!(failures == 0, "{failures} measurements failed and are missing from the medians");
+    if let Some(path) = &arguments.svg {
+        std::fs::write(path, report.chart()?)
+            .with_context(|| format!("write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+async fn start(arguments: &Arguments, api: Api, directory: &Path) -> Result<Vec<Store>> {
+    let mut programs = vec![(System::Hearth, binary::hearthd()?)];
+    programs.extend(arguments.before.as_deref().map(|path| (System::Baseline, path)));
+    if !arguments.skip_etcd {
+        programs.push((System::Etcd, arguments.etcd.as_path()));
+    }
+    // A new node fills this pool in the background, which would count as the cost of requests.
+    let options = arguments.servers.options(3, &["--compute-cpu-pool=2"]);
+    let clusters = programs.into_iter().map(|(system, program)| {
+        TargetCluster::start(system, api, program, directory, options.clone())
+    });
+    Ok(try_join_all(clusters).await?.into_iter().map(Store::new).collect())
+}
+
+/// Waits for the background work of the previous measurement to finish. On timeout, prints a warning
+/// and continues.
+async fn wait_idle(stores: &[Store]) {
+    let cpu_time = || stores.iter().map(|store| store.cluster.cpu_time()).sum();
+    if let Err(error) = setup::wait_idle(cpu_time, IDLE_CORES_MAX, IDLE_WINDOW, IDLE_TIMEOUT).await
+    {
+        eprintln!("warning: {error:#}");
+    }
 }

@@ -1,231 +1,174 @@
-//! Summarizes the rounds in a table of medians and of ratios between Hearth and the other systems.
+//! Markdown tables of the medians and their ratios, and the README's chart.
 
-use std::fmt;
+use std::array;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
 
+use comfy_table::Table;
 use comfy_table::presets::ASCII_MARKDOWN;
-use comfy_table::{CellAlignment, Table};
 
-use super::options::System;
-use super::round::{METRICS, Round};
-use crate::output::median;
-use crate::requests::Operation;
+use super::target::System;
+use super::workloads::{Action, Workload};
+use crate::output::{self, median};
 
-/// Maximum fraction of failed requests for a result to be valid.
-const ERROR_RATIO_MAX: f64 = 0.001;
-/// Utilization of the client thread above which the client, not the servers, is the bottleneck.
-const CLIENT_UTILIZATION_MAX: f64 = 0.9;
-/// CPU usage, in cores, above which idle servers or unrelated processes are reported as
-/// interference.
-const NOISE_CORES_MAX: f64 = 0.1;
+const METRICS: [&str; 4] = ["op/s", "p99 ms", "server CPU µs/op", "client CPU µs/op"];
+const RATE: usize = 0;
+const SERVER_CPU: usize = 2;
+const SYSTEMS: [System; 3] = [System::Hearth, System::Baseline, System::Etcd];
 
-/// The results of a benchmark run.
-#[derive(Debug)]
+/// Measured values, in the order of [`METRICS`].
+pub type Metrics = [f64; METRICS.len()];
+
+#[derive(Default)]
 pub struct Report {
-    /// Names and versions of the servers under test.
-    pub programs: Vec<String>,
-    /// Rounds in execution order.
-    pub rounds: Vec<Round>,
+    pub workloads: Vec<Workload>,
+    /// Versions by system.
+    pub versions: BTreeMap<System, String>,
+    /// Results by workload and system.
+    pub rounds: BTreeMap<(&'static str, System), Vec<Metrics>>,
 }
 
 impl Report {
-    fn matching_rounds(
-        &self,
-        operation: Operation,
-        connections: u32,
-        system: System,
-    ) -> Vec<&Round> {
-        let is_match = |round: &&Round| {
-            round.operation == operation
-                && round.connections == connections
-                && round.system == system
-        };
-        self.rounds.iter().filter(is_match).collect()
+    fn medians(&self, workload: &'static str, system: System) -> Option<Metrics> {
+        let rounds = self.rounds.get(&(workload, system))?;
+        Some(array::from_fn(|i| median(rounds.iter().map(|round| round[i]).collect())))
     }
 
-    fn table(&self) -> Table {
-        let mut table = Table::new();
+    /// Divides Hearth's medians by those of `other`, for the workloads that count in the mean.
+    fn ratios(&self, other: System) -> Vec<(&'static str, Metrics)> {
+        self.workloads
+            .iter()
+            .filter(|workload| !matches!(workload.action, Action::Resume(_)))
+            .filter_map(|&Workload { name, .. }| {
+                let (ours, theirs) =
+                    (self.medians(name, System::Hearth)?, self.medians(name, other)?);
+                Some((name, array::from_fn(|i| ours[i] / theirs[i])))
+            })
+            .collect()
+    }
+
+    fn medians_table(&self) -> Table {
+        let mut table = output::table(2, [&["workload", "system"][..], &METRICS[..]].concat());
         table.load_style(ASCII_MARKDOWN);
-        let mut header = vec!["operation", "conn", "system", "op/s", "min..max"];
-        header.extend(METRICS.iter().skip(1).map(|(name, ..)| *name));
-        header.push("errors");
-        table.set_header(header);
-        let mut seen_cells = Vec::new();
-        for round in &self.rounds {
-            let cell = (round.operation, round.connections);
-            if seen_cells.contains(&cell) {
-                continue;
-            }
-            seen_cells.push(cell);
-            let hearth = self.matching_rounds(cell.0, cell.1, System::Hearth);
-            let others = [System::Baseline, System::PeerTls, System::Https, System::Etcd]
-                .map(|system| self.matching_rounds(cell.0, cell.1, system));
-            for rounds in std::iter::once(&hearth).chain(&others) {
-                if let Some(first) = rounds.first() {
-                    table.add_row(measured_row(first, rounds));
-                }
-            }
-            for other in &others {
-                if let (Some(_), Some(first)) = (hearth.first(), other.first()) {
-                    table.add_row(ratio_row(cell, first.system, &hearth, other));
+        for workload in &self.workloads {
+            for system in SYSTEMS {
+                if let Some(medians) = self.medians(workload.name, system) {
+                    let labels = [workload.name.to_owned(), system.to_string()];
+                    table.add_row(labels.into_iter().chain(medians.map(format_value)));
                 }
             }
         }
-        for column in table.column_iter_mut().skip(3) {
-            column.set_cell_alignment(CellAlignment::Right);
+        for system in SYSTEMS {
+            if let [Some(one), Some(many)] =
+                ["resume-1", "resume-200"].map(|name| self.medians(name, system))
+            {
+                let ratio = format!("{:.1} ×", many[SERVER_CPU] / one[SERVER_CPU]);
+                let system = system.to_string();
+                table.add_row([
+                    "resume-200 ÷ resume-1",
+                    system.as_str(),
+                    "",
+                    "",
+                    ratio.as_str(),
+                    "",
+                ]);
+            }
         }
         table
     }
 
-    /// Returns warnings about conditions that may have distorted the results.
-    fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        for round in &self.rounds {
-            let Round { operation, connections, system, number, .. } = round;
-            let mut warn = |text: String| {
-                warnings
-                    .push(format!("{operation} {connections} {system}, round {number}: {text}"));
-            };
-            if let Some(error) = &round.first_error {
-                warn(format!("{} errors, first: {error}", round.errors));
-            }
-            if round.client_utilization > CLIENT_UTILIZATION_MAX {
-                warn(format!(
-                    "the client was the bottleneck: its thread was {:.0}% busy",
-                    round.client_utilization * 100.0
-                ));
-            }
-            if round.idle_servers_cores > NOISE_CORES_MAX {
-                warn(format!("idle servers used {:.2} cores", round.idle_servers_cores));
-            }
-            if round.unrelated_cores > NOISE_CORES_MAX {
-                warn(format!("unrelated processes used {:.2} cores", round.unrelated_cores));
-            }
-            if round.leader_changed {
-                warn("the leader changed".to_owned());
-            }
+    /// Draws each workload's rate relative to etcd's as a bar, in SVG.
+    pub fn chart(&self) -> Result<String, fmt::Error> {
+        const TOP: usize = 82;
+        const ROW_HEIGHT: usize = 22;
+        const LEFT: f64 = 200.0;
+        const BAR_WIDTH_MAX: f64 = 400.0;
+        let mut ratios = self.ratios(System::Etcd);
+        ratios.sort_by(|a, b| b.1[RATE].total_cmp(&a.1[RATE]));
+        let [mean, _, highest] = summarize(&ratios).map(|(_, metrics)| metrics[RATE]);
+        let scale = BAR_WIDTH_MAX / highest.max(1.0);
+        let etcd = self.versions.get(&System::Etcd).map_or("etcd", String::as_str);
+        let bottom = TOP + ROW_HEIGHT * ratios.len();
+        let height = bottom + 32;
+        let mut svg = format!(
+            r##"<svg xmlns="http://www.w3.org/2000/svg" width="740" height="{height}" role="img"
+     viewBox="0 0 740 {height}" font-family="Helvetica, Arial, sans-serif" font-size="13"
+     fill="#1f2328">
+<title>Throughput of Hearth relative to {etcd}</title>
+<rect width="740" height="{height}" rx="6" fill="#fff"/>
+<g font-weight="bold" font-size="16">
+<text x="20" y="28">Throughput relative to {etcd}: geometric mean {mean:.1}×</text>
+</g>
+<g fill="#59636e">
+<text x="20" y="48">Three nodes and the same gRPC client on one machine, over loopback.</text>
+<text x="20" y="65">Closed loop, fsync before every acknowledgement. Medians.</text>
+</g>
+"##
+        );
+        for ((name, [ratio, ..]), y) in ratios.into_iter().zip((TOP..).step_by(ROW_HEIGHT)) {
+            let rate = format_value(self.medians(name, System::Hearth).ok_or(fmt::Error)?[RATE]);
+            let (width, line) = (ratio * scale, y + 13);
+            let x = LEFT + width.max(scale) + 8.0;
+            writeln!(
+                svg,
+                r##"<text x="{LEFT}" dx="-10" y="{line}" text-anchor="end">{name}</text>
+<rect x="{LEFT}" y="{y}" width="{width:.0}" height="16" fill="#e8833a"/>
+<text x="{x:.0}" y="{line}"><tspan font-weight="bold">{ratio:.1}×</tspan> ({rate}/s)</text>"##
+            )?;
         }
-        warnings
+        let x = LEFT + scale;
+        writeln!(
+            svg,
+            r##"<path d="M{x:.0} {TOP}V{bottom}" stroke="#1f2328" stroke-dasharray="4 3"/>
+<text x="{x:.0}" y="{bottom}" dy="17" text-anchor="middle" font-weight="bold">etcd = 1×</text>
+</svg>"##
+        )?;
+        Ok(svg)
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(out, "{}\n\n{}", self.programs.join(", "), self.table())?;
-        for warning in self.warnings() {
-            writeln!(out, "- {warning}")?;
+        for (system, version) in &self.versions {
+            writeln!(out, "{system}: {version}")?;
+        }
+        writeln!(out, "\n{}", self.medians_table())?;
+        for other in [System::Baseline, System::Etcd] {
+            let ratios = self.ratios(other);
+            if ratios.is_empty() {
+                continue;
+            }
+            let title = format!("hearth ÷ {other}");
+            let mut table =
+                output::table(1, [title.as_str(), "rate", "p99", "server CPU", "client CPU"]);
+            table.load_style(ASCII_MARKDOWN);
+            for &(name, metrics) in ratios.iter().chain(&summarize(&ratios)) {
+                let cells = metrics.map(|ratio| format!("{ratio:.2}"));
+                table.add_row(std::iter::once(name.to_owned()).chain(cells));
+            }
+            writeln!(out, "\n{table}")?;
         }
         Ok(())
     }
 }
 
-fn measured_row(first: &Round, rounds: &[&Round]) -> Vec<String> {
-    let throughputs = || rounds.iter().map(|round| round.metrics[0]);
-    let (min, max) =
-        (throughputs().fold(f64::INFINITY, f64::min), throughputs().fold(0.0_f64, f64::max));
-    let mut row =
-        vec![first.operation.to_string(), first.connections.to_string(), first.system.to_string()];
-    let mut medians = METRICS
-        .iter()
-        .zip(medians(rounds))
-        .map(|((.., decimals), value)| format!("{value:.decimals$}"));
-    row.extend(medians.next());
-    row.push(format!("{min:.0}..{max:.0}"));
-    row.extend(medians);
-    row.push(format_errors(rounds));
-    row
+/// Formats the results of one round.
+pub fn describe(metrics: Metrics) -> String {
+    let values = metrics.map(format_value).into_iter().zip(METRICS);
+    values.map(|(value, name)| format!("{value} {name}")).collect::<Vec<_>>().join("  ")
 }
 
-fn ratio_row(
-    cell: (Operation, u32),
-    other_system: System,
-    hearth: &[&Round],
-    other: &[&Round],
-) -> Vec<String> {
-    let mut row = vec![cell.0.to_string(), cell.1.to_string(), format!("hearth/{other_system}")];
-    let mut ratios = medians(hearth)
-        .into_iter()
-        .zip(medians(other))
-        .map(|(ours, theirs)| format_ratio(ours, theirs));
-    row.extend(ratios.next());
-    row.push(String::new());
-    row.extend(ratios);
-    row.push(String::new());
-    row
+fn format_value(value: f64) -> String {
+    let decimals = [1.0, 10.0, 100.0].into_iter().filter(|&bound| value < bound).count();
+    format!("{value:.decimals$}")
 }
 
-fn medians(rounds: &[&Round]) -> [f64; METRICS.len()] {
-    std::array::from_fn(|measure| {
-        median(rounds.iter().map(|round| round.metrics[measure]).collect())
-    })
-}
-
-fn format_ratio(ours: f64, theirs: f64) -> String {
-    let ratio = ours / theirs;
-    if ratio.is_finite() { format!("{ratio:.2}") } else { "-".to_owned() }
-}
-
-/// Formats the total number of errors in all rounds, marking the result as invalid if there are too
-/// many.
-fn format_errors(rounds: &[&Round]) -> String {
-    let errors: u64 = rounds.iter().map(|round| round.errors).sum();
-    let operations: u64 = rounds.iter().map(|round| round.operations).sum();
-    let is_valid =
-        operations > 0 && errors as f64 <= (operations + errors) as f64 * ERROR_RATIO_MAX;
-    if is_valid { errors.to_string() } else { format!("{errors} INVALID") }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn round(system: System, number: u32, throughput: f64, errors: u64) -> Round {
-        Round {
-            operation: Operation::Put,
-            connections: 64,
-            system,
-            number,
-            operations: 10_000,
-            errors,
-            first_error: (errors > 0).then(|| "refused".to_owned()),
-            metrics: [throughput, 1.0, 2.0, 4.0, 80.0, 10.0],
-            idle_servers_cores: 0.0,
-            unrelated_cores: 0.0,
-            client_utilization: 0.5,
-            leader_changed: false,
-        }
-    }
-
-    #[test]
-    fn medians_and_ratios() {
-        assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);
-        assert_eq!(median(vec![4.0, 1.0, 2.0, 3.0]), 2.5);
-        assert!(median(Vec::new()).is_nan());
-        assert_eq!(format_ratio(3.0, 2.0), "1.50");
-        assert_eq!(format_ratio(3.0, 0.0), "-");
-        assert_eq!(format_ratio(f64::NAN, 1.0), "-");
-    }
-
-    #[test]
-    fn too_many_errors_make_a_cell_invalid() {
-        let count = |count| format_errors(&[&round(System::Etcd, 1, 1.0, count)]);
-        assert_eq!((count(0), count(10)), ("0".to_owned(), "10".to_owned()));
-        assert_eq!(count(11), "11 INVALID");
-        let none = Round { operations: 0, ..round(System::Etcd, 1, 0.0, 0) };
-        assert_eq!(format_errors(&[&none]), "0 INVALID");
-    }
-
-    #[test]
-    fn rows_show_medians_range_and_ratio() {
-        let rounds = [(1, 300.0), (2, 100.0), (3, 200.0)].map(|(number, rate)| {
-            [round(System::Hearth, number, rate, 0), round(System::Etcd, number, rate / 2.0, 0)]
-        });
-        let report = Report { programs: Vec::new(), rounds: rounds.concat() };
-        let table = report.table().to_string();
-        let lines: Vec<Vec<&str>> =
-            table.lines().map(|line| line.split('|').map(str::trim).collect()).collect();
-        assert_eq!(lines.len(), 5, "{table}");
-        assert_eq!(lines[2][1..7], ["put", "64", "hearth", "200", "100..300", "1.000"], "{table}");
-        assert_eq!(lines[3][1..7], ["put", "64", "etcd", "100", "50..150", "1.000"], "{table}");
-        assert_eq!(lines[4][1..7], ["put", "64", "hearth/etcd", "2.00", "", "1.00"], "{table}");
-    }
+fn summarize(ratios: &[(&str, Metrics)]) -> [(&'static str, Metrics); 3] {
+    let column = |i: usize| ratios.iter().map(move |(_, metrics)| metrics[i]);
+    let root = 1.0 / ratios.len() as f64;
+    [
+        ("geometric mean", array::from_fn(|i| column(i).product::<f64>().powf(root))),
+        ("lowest", array::from_fn(|i| column(i).fold(f64::NAN, f64::min))),
+        ("highest", array::from_fn(|i| column(i).fold(f64::NAN, f64::max))),
+    ]
 }

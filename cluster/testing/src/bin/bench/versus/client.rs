@@ -1,10 +1,12 @@
 //! The requests of each action, and the checks of their responses.
 
+use std::net::SocketAddr;
 use std::sync::LazyLock;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use hearth_client::batch::Operation;
 use hearth_etcd::path;
 use hearth_etcd::proto::{
     Compare, CompareResult, CompareTarget, LeaseGrantRequest, LeaseGrantResponse,
@@ -13,25 +15,39 @@ use hearth_etcd::proto::{
     WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use hearth_testing::seed;
+use hearth_workload::load::http1;
 use prost::Message;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use super::channel::{Channel, Stream, encode_frame};
 use super::workloads::{Action, Keys, LEASED, PODS, QUIET, SMALL, TXN_PUTS, WATCHED};
-use crate::requests::random_value;
-use crate::versus::channel::{Channel, Stream, encode_frame};
-use crate::versus::grpc::{put, put_op};
+use crate::requests;
 
 /// Field numbers of `RangeResponse::kvs` and `WatchResponse::events`.
 const KVS_FIELD: u64 = 2;
 const EVENTS_FIELD: u64 = 11;
 
 /// Values are slices of these bytes, so that they differ but cost nothing to generate.
-static RANDOM: LazyLock<Vec<u8>> = LazyLock::new(|| random_value(0, 4 << 20));
+static RANDOM: LazyLock<Vec<u8>> = LazyLock::new(|| requests::random_value(4 << 20));
+
+/// The API that a client uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Api {
+    /// The etcd API.
+    Grpc,
+    /// Hearth's own API, which is used only for puts and gets.
+    Http,
+}
+
+enum Connection {
+    Grpc(Channel),
+    Http(http1::Connection),
+}
 
 /// A client with one operation in flight.
 pub struct Client {
-    channel: Channel,
+    connection: Connection,
     number: usize,
     clients: usize,
     rng: StdRng,
@@ -41,19 +57,33 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates `clients` clients, round-robin over `channels`.
-    pub fn spread(channels: &[Channel], clients: usize) -> Vec<Self> {
-        let numbered = channels.iter().cloned().cycle().zip(0..clients);
-        numbered
-            .map(|(channel, number)| Self {
-                channel,
-                number,
-                clients,
-                rng: seed::rng(number as u64),
-                random: RANDOM.as_slice(),
-                watchers: Vec::new(),
-            })
-            .collect()
+    /// Creates `clients` clients, round-robin over `addresses`. With gRPC, they share `channels`
+    /// connections.
+    pub async fn connect(
+        api: Api,
+        addresses: &[SocketAddr],
+        channels: usize,
+        clients: usize,
+    ) -> Result<Vec<Self>> {
+        let connections: Vec<_> = match api {
+            Api::Grpc => {
+                let channels = Channel::open_many(addresses, channels).await?;
+                channels.into_iter().cycle().take(clients).map(Connection::Grpc).collect()
+            }
+            Api::Http => {
+                let open = |address: &SocketAddr| http1::Connection::new((*address).into(), None);
+                addresses.iter().cycle().take(clients).map(open).map(Connection::Http).collect()
+            }
+        };
+        let new = |(number, connection)| Self {
+            connection,
+            number,
+            clients,
+            rng: seed::rng(number as u64),
+            random: RANDOM.as_slice(),
+            watchers: Vec::new(),
+        };
+        Ok(connections.into_iter().enumerate().map(new).collect())
     }
 
     /// Performs one operation. Actions that read the history start from the revision `past`.
@@ -61,11 +91,11 @@ impl Client {
         match action {
             Action::Put(keys) | Action::LargePut(keys) => {
                 let index = self.rng.random_range(0..keys.count);
-                self.put(keys, index, 0).await?;
+                self.write(keys, index).await?;
             }
             Action::Get(keys) => {
                 let index = self.rng.random_range(0..keys.count);
-                self.get(keys, index).await?;
+                self.read(keys, index).await?;
             }
             Action::Txn(keys) => {
                 let first = self.rng.random_range(0..keys.count);
@@ -80,7 +110,7 @@ impl Client {
                     .await?;
             }
             Action::OpenWatch => {
-                let (mut stream, watch_id) = watch_key(&self.channel, WATCHED.key(0), 0).await?;
+                let (mut stream, watch_id) = watch_key(self.channel()?, WATCHED.key(0), 0).await?;
                 stream.send(watch_frame(WatchCommand::Cancel(WatchCancelRequest { watch_id })))?;
                 let response = WatchResponse::decode(stream.receive().await?)?;
                 ensure!(response.canceled, "the watch was not cancelled");
@@ -96,7 +126,7 @@ impl Client {
             }
             Action::Update => self.update().await?,
             Action::Replay => {
-                let (mut stream, mut events) = (watch_pods(&self.channel, past + 1).await?, 0);
+                let (mut stream, mut events) = (watch_pods(self.channel()?, past + 1).await?, 0);
                 while events < PODS.count {
                     events += receive_pod_events(&mut stream).await?;
                 }
@@ -109,7 +139,7 @@ impl Client {
                 }
             }
             Action::Resume(watches) => {
-                let channel = &self.channel;
+                let channel = &*self.channel()?;
                 try_join_all((0..watches).map(|index| async move {
                     let (mut stream, _) = watch_key(channel, QUIET.key(index), past + 1).await?;
                     receive_event(&mut stream).await
@@ -128,6 +158,31 @@ impl Client {
         Ok(())
     }
 
+    /// Puts a key.
+    pub async fn write(&mut self, keys: Keys, index: usize) -> Result<()> {
+        let value = self.value(keys);
+        let Connection::Http(connection) = &mut self.connection else {
+            return self.put(keys, index, 0).await.map(drop);
+        };
+        let request = http1::put(&keys.path(index), value);
+        let status = connection.send(&request).await?.status;
+        ensure!(status == 200 || status == 201, "status {status}");
+        Ok(())
+    }
+
+    /// Gets a key.
+    async fn read(&mut self, keys: Keys, index: usize) -> Result<()> {
+        let Connection::Http(connection) = &mut self.connection else {
+            return self.get(keys, index).await.map(drop);
+        };
+        let head = connection.send(&http1::get(&keys.path(index))).await?;
+        ensure!(
+            head.status == 200 && head.body_bytes == keys.value_bytes,
+            "wrong or missing value"
+        );
+        Ok(())
+    }
+
     /// Returns the store's current revision.
     pub async fn revision(&mut self) -> Result<i64> {
         let response: RangeResponse = self.call(path::RANGE, get(SMALL.key(0))).await?;
@@ -139,8 +194,15 @@ impl Client {
         path: &'static str,
         request: impl Message,
     ) -> Result<R> {
-        let frame = encode_frame(&request).into();
-        Ok(R::decode(self.channel.call(path, frame).await?)?)
+        let frame = encode_frame(&request);
+        Ok(R::decode(self.channel()?.call(path, frame).await?)?)
+    }
+
+    fn channel(&mut self) -> Result<&mut Channel> {
+        match &mut self.connection {
+            Connection::Grpc(channel) => Ok(channel),
+            Connection::Http(_) => bail!("the action needs the etcd API"),
+        }
     }
 
     fn value(&mut self, keys: Keys) -> Bytes {
@@ -150,7 +212,7 @@ impl Client {
 
     /// Returns the revision of the put.
     async fn put(&mut self, keys: Keys, index: usize, lease: i64) -> Result<i64> {
-        let request = PutRequest { lease, ..put(keys.key(index), &self.value(keys)) };
+        let request = PutRequest { lease, ..put(keys.key(index), self.value(keys)) };
         let response: PutResponse = self.call(path::PUT, request).await?;
         Ok(response.header.context("no header")?.revision)
     }
@@ -163,8 +225,17 @@ impl Client {
     }
 
     async fn put_many(&mut self, keys: Keys, first: usize, count: usize) -> Result<()> {
-        let success =
-            (first..first + count).map(|i| put_op(keys.key(i), &self.value(keys))).collect();
+        let puts: Vec<_> =
+            (first..first + count).map(|i| (keys.key(i), self.value(keys))).collect();
+        if let Connection::Http(connection) = &mut self.connection {
+            // Drop the leading slash, as `Keys::path` does.
+            let put = |(key, value): (Bytes, Bytes)| {
+                Operation::put(String::from_utf8_lossy(&key[1..]), value)
+            };
+            let mut batch = requests::batch(&Vec::from_iter(puts.into_iter().map(put)));
+            return batch.send(connection, 0).await.map_err(anyhow::Error::msg);
+        }
+        let success = puts.into_iter().map(|(key, value)| put_op(key, value)).collect();
         self.txn(TxnRequest { success, ..TxnRequest::default() }).await
     }
 
@@ -188,7 +259,7 @@ impl Client {
                 range_end: Bytes::new(),
                 operand: Some(Operand::ModRevision(revision)),
             }],
-            success: vec![put_op(key.clone(), &self.value(PODS))],
+            success: vec![put_op(key.clone(), self.value(PODS))],
             failure: vec![RequestOp { request: Some(TxnRequestOp::Range(get(key))) }],
         };
         self.txn(request).await
@@ -206,7 +277,7 @@ impl Client {
                 ..get(PODS.key(first))
             };
             let found =
-                self.channel.skim(path::RANGE, encode_frame(&request).into(), KVS_FIELD).await?;
+                self.channel()?.skim(path::RANGE, encode_frame(&request), KVS_FIELD).await?;
             let RangeResponse { header, kvs, more, count } = RangeResponse::decode(found.message)?;
             if revision == 0 {
                 revision = header.context("no header")?.revision;
@@ -224,12 +295,20 @@ impl Client {
     }
 }
 
+fn put(key: Bytes, value: Bytes) -> PutRequest {
+    PutRequest { key, value, ..PutRequest::default() }
+}
+
+fn put_op(key: Bytes, value: Bytes) -> RequestOp {
+    RequestOp { request: Some(TxnRequestOp::Put(put(key, value))) }
+}
+
 fn get(key: Bytes) -> RangeRequest {
     RangeRequest { key, ..RangeRequest::default() }
 }
 
 fn watch_frame(command: WatchCommand) -> Bytes {
-    encode_frame(&WatchRequest { request: Some(command) }).into()
+    encode_frame(&WatchRequest { request: Some(command) })
 }
 
 async fn watch(channel: &Channel, request: WatchCreateRequest) -> Result<(Stream, i64)> {

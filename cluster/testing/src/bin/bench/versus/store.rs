@@ -1,24 +1,23 @@
 //! Preparation and measurement of one workload on one system.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use hearth_testing::load::Window;
-use hearth_testing::process::{self, Process};
+use hearth_testing::process;
 use hearth_workload::load::Recorder;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
+use super::Arguments;
+use super::channel::Channel;
 use super::client::{Client, receive_pod_events, watch_key, watch_pods};
 use super::report::Metrics;
-use super::workloads::{Action, BUSY, Keys, PODS, QUIET, SMALL, TXN_PUTS, WATCHED, Workload};
-use crate::versus::channel::Channel;
-use crate::versus::options::Arguments;
-use crate::versus::target::{NODES, TargetCluster};
+use super::target::{NODES, TargetCluster};
+use super::workloads::{Action, BUSY, Keys, MANY, PODS, QUIET, SMALL, TXN_PUTS, WATCHED, Workload};
 
 /// Maximum time for a preparation, and for a measurement beyond its nominal duration.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -27,45 +26,27 @@ const WRITTEN_BYTES_MAX: usize = 1 << 30;
 /// Number of changes that a resumed watch is behind.
 const BUSY_CHANGES: usize = 200_000;
 const SMALL_PUT_INTERVAL: Duration = Duration::from_millis(10);
-
-pub enum Servers {
-    Cluster(Box<TargetCluster>),
-    NoOp(Process, SocketAddr),
-}
+/// Number of connections that carry the streams of a fan-out.
+const FAN_OUT_CONNECTIONS: usize = 64;
 
 /// A system under test, and the data that it was given.
 pub struct Store {
-    pub name: &'static str,
-    pub servers: Servers,
+    pub cluster: TargetCluster,
     loaded: Vec<Keys>,
     /// The keys whose history was written last, and the revision before that history.
     history: Option<(Keys, i64)>,
 }
 
 impl Store {
-    pub fn new(name: &'static str, servers: Servers) -> Self {
-        Self { name, servers, loaded: Vec::new(), history: None }
-    }
-
-    pub fn supports(&self, action: Action) -> bool {
-        matches!(self.servers, Servers::Cluster(_))
-            || [Action::Put(SMALL), Action::Get(SMALL)].contains(&action)
-    }
-
-    pub fn cpu_time(&self) -> Result<Duration> {
-        match &self.servers {
-            Servers::Cluster(cluster) => cluster.cpu_time(),
-            Servers::NoOp(process, _) => process.cpu_time(),
-        }
+    pub fn new(cluster: TargetCluster) -> Self {
+        Self { cluster, loaded: Vec::new(), history: None }
     }
 
     /// Writes the data that `action` needs, unless an earlier workload needed it too.
     pub async fn prepare(&mut self, action: Action) -> Result<()> {
-        if matches!(self.servers, Servers::NoOp(..)) {
-            return Ok(());
-        }
         let keys = match action {
             Action::Get(keys) | Action::Txn(keys) => keys,
+            Action::Put(MANY) => MANY,
             Action::List(_)
             | Action::ListPast(_)
             | Action::ListKeys
@@ -103,14 +84,14 @@ impl Store {
 
     async fn run(&self, workload: Workload, arguments: &Arguments) -> Result<Metrics> {
         let action = workload.action;
-        let channels = self.connect(workload.connections).await?;
-        let mut clients = Client::spread(&channels, workload.clients);
+        let mut clients = self.clients(workload.connections, workload.clients).await?;
         // These tasks end only if they fail.
         let mut background = JoinSet::<Result<()>>::new();
         // Each watcher has a permit for every event that it has received.
         let mut deliveries = Vec::new();
         match action {
             Action::FanOut(streams) => {
+                let channels = self.channels(FAN_OUT_CONNECTIONS).await?;
                 let channels = channels.iter().cycle().take(streams);
                 let watches =
                     try_join_all(channels.map(|channel| watch_key(channel, WATCHED.key(0), 0)))
@@ -119,7 +100,7 @@ impl Store {
             }
             Action::Update => {
                 let revision = clients[0].revision().await?;
-                for channel in self.connect(NODES).await? {
+                for channel in self.channels(NODES).await? {
                     let mut stream = watch_pods(&channel, revision + 1).await?;
                     let events = Arc::new(Semaphore::new(0));
                     deliveries.push(Arc::clone(&events));
@@ -175,7 +156,8 @@ impl Store {
         };
         let past = self.history.map_or(0, |(_, revision)| revision);
         let (recorder, mut tasks) = (Arc::new(Recorder::new(1)), JoinSet::new());
-        let (servers_before, client_before) = (self.cpu_time()?, process::cpu_time("self")?);
+        let (servers_before, client_before) =
+            (self.cluster.cpu_time()?, process::cpu_time("self")?);
         let started = Instant::now();
         for mut client in clients.drain(..) {
             let recorder = Arc::clone(&recorder);
@@ -201,7 +183,7 @@ impl Store {
             ensure!(events.available_permits() == 0, "a watcher received too many events");
         }
         let window = Window { elapsed: started.elapsed(), results };
-        let servers = self.cpu_time()?.saturating_sub(servers_before);
+        let servers = self.cluster.cpu_time()?.saturating_sub(servers_before);
         let client = process::cpu_time("self")?.saturating_sub(client_before);
         Ok([
             window.rate(),
@@ -213,20 +195,23 @@ impl Store {
 
     async fn fill(&self, keys: Keys, puts: usize, batch: usize) -> Result<()> {
         // Writing to the leader avoids the cost of forwarding.
-        let clients = Client::spread(&self.connect(1).await?, if batch == 1 { 128 } else { 8 });
+        let clients = self.clients(1, if batch == 1 { 128 } else { 8 }).await?;
         let writes = try_join_all(clients.into_iter().map(|client| client.fill(keys, puts, batch)));
-        timeout(TIMEOUT, writes).await?.map(drop).with_context(|| format!("load {}", self.name))
+        let written = timeout(TIMEOUT, writes).await?;
+        written.map(drop).with_context(|| format!("load {}", self.cluster.log_tails()))
     }
 
     async fn client(&self) -> Result<Client> {
-        Ok(Client::spread(&self.connect(1).await?, 1).remove(0))
+        Ok(self.clients(1, 1).await?.remove(0))
     }
 
-    async fn connect(&self, count: usize) -> Result<Vec<Channel>> {
-        let addresses = match &self.servers {
-            Servers::Cluster(cluster) => cluster.addresses().await?,
-            Servers::NoOp(_, address) => vec![*address],
-        };
-        try_join_all(addresses.into_iter().cycle().take(count).map(Channel::open)).await
+    async fn clients(&self, connections: usize, clients: usize) -> Result<Vec<Client>> {
+        let mut addresses = self.cluster.addresses().await?;
+        addresses.truncate(connections);
+        Client::connect(self.cluster.api, &addresses, connections, clients).await
+    }
+
+    async fn channels(&self, count: usize) -> Result<Vec<Channel>> {
+        Channel::open_many(&self.cluster.addresses().await?, count).await
     }
 }

@@ -3,6 +3,8 @@
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 
+use super::client::Api;
+
 /// Numbered keys under one prefix.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Keys {
@@ -12,13 +14,18 @@ pub struct Keys {
 }
 
 impl Keys {
-    const fn new(prefix: &'static str, count: usize, value_bytes: usize) -> Self {
+    pub const fn new(prefix: &'static str, count: usize, value_bytes: usize) -> Self {
         Self { prefix, count, value_bytes }
     }
 
     /// Returns a key. Indexes wrap around.
     pub fn key(self, index: usize) -> Bytes {
         format!("{}/{:08}", self.prefix, index % self.count).into()
+    }
+
+    /// Returns the path of a key in the HTTP API, where it has no leading slash.
+    pub fn path(self, index: usize) -> String {
+        format!("/v1/kv{}/{:08}", self.prefix, index % self.count)
     }
 
     /// Returns the exclusive end of the range.
@@ -28,6 +35,8 @@ impl Keys {
 }
 
 pub const SMALL: Keys = Keys::new("/small", 4000, 256);
+/// With this many keys, Hearth no longer keeps values of this size in memory.
+pub const MANY: Keys = Keys::new("/many", 100_000, 256);
 pub const PODS: Keys = Keys::new("/registry/pods/default", 30_000, 4 << 10);
 pub const LEASED: Keys = Keys::new("/leased", 4000, 256);
 pub const WATCHED: Keys = Keys::new("/watched", 1, 256);
@@ -78,7 +87,7 @@ pub struct Workload {
 
 /// Name, action, clients and connections, in execution order. The replay needs the pods unchanged
 /// since they were overwritten. The large puts are last because they leave the most work behind.
-const WORKLOADS: [(&str, Action, usize, usize); 23] = [
+const GRPC_WORKLOADS: [(&str, Action, usize, usize); 23] = [
     ("put-256B-1", Action::Put(SMALL), 1, 1),
     ("put-256B-64", Action::Put(SMALL), 64, 64),
     ("put-256B-512-over-3", Action::Put(SMALL), 512, 3),
@@ -97,28 +106,47 @@ const WORKLOADS: [(&str, Action, usize, usize); 23] = [
     ("pods-update-3-watchers", Action::Update, 64, 3),
     ("pods-list-past-by-500", Action::ListPast(500), 2, 2),
     ("pods-replay-30000-events", Action::Replay, 1, 1),
-    ("fan-out-1000", Action::FanOut(1000), 1, 64),
+    ("fan-out-1000", Action::FanOut(1000), 1, 1),
     ("resume-1", Action::Resume(1), 1, 1),
     ("resume-200", Action::Resume(QUIET.count), 1, 1),
     ("put-100KiB-8", Action::LargePut(Keys::new("/100KiB", 64, 100 << 10)), 8, 8),
     ("put-1MiB-8", Action::LargePut(Keys::new("/1MiB", 64, 1 << 20)), 8, 8),
 ];
 
-/// Returns the workloads that match any of `patterns`, or all if there are no patterns.
-pub fn select(patterns: &[String]) -> Result<Vec<Workload>> {
+/// An HTTP/1.1 connection serves one client.
+const HTTP_WORKLOADS: [(&str, Action, usize, usize); 6] = [
+    ("put-1", Action::Put(MANY), 1, 1),
+    ("put-64", Action::Put(MANY), 64, 64),
+    ("put-256", Action::Put(MANY), 256, 256),
+    ("get-1", Action::Get(MANY), 1, 1),
+    ("get-64", Action::Get(MANY), 64, 64),
+    ("get-256", Action::Get(MANY), 256, 256),
+];
+
+/// Returns the workloads of `api` that match any of `patterns`, or all if there are no patterns.
+pub fn select(api: Api, patterns: &[String]) -> Result<Vec<Workload>> {
     let is_match = |pattern: &str, name: &str| {
         pattern.strip_suffix('*').map_or(name == pattern, |prefix| name.starts_with(prefix))
     };
-    let names = WORKLOADS.map(|(name, ..)| name);
+    let workloads = match api {
+        Api::Grpc => GRPC_WORKLOADS.as_slice(),
+        Api::Http => HTTP_WORKLOADS.as_slice(),
+    };
+    let names: Vec<&str> = workloads.iter().map(|(name, ..)| *name).collect();
     for pattern in patterns {
         let is_known = names.iter().any(|name| is_match(pattern, name));
         ensure!(is_known, "{pattern} matches none of the workloads: {}", names.join(", "));
     }
-    Ok(WORKLOADS
-        .into_iter()
+    Ok(workloads
+        .iter()
         .filter(|(name, ..)| {
             patterns.is_empty() || patterns.iter().any(|pattern| is_match(pattern, name))
         })
-        .map(|(name, action, clients, connections)| Workload { name, action, clients, connections })
+        .map(|&(name, action, clients, connections)| Workload {
+            name,
+            action,
+            clients,
+            connections,
+        })
         .collect())
 }
