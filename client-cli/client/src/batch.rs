@@ -155,7 +155,8 @@ fn with_unknown_outcome(mut result: BatchOpResult) -> BatchOpResult {
 
 impl Client {
     /// Executes up to [`OPERATIONS_MAX`] operations and returns their results in order. Operations
-    /// on the same key are applied in order.
+    /// on the same key are applied in order. The request must fit into [`BODY_BYTES_MAX`], with its
+    /// values in Base64.
     ///
     /// With an idempotency key, the request is retried until no operation can still succeed or the
     /// timeout elapses. Each operation is applied at most once.
@@ -173,7 +174,7 @@ impl Client {
         // Whether a response was lost, in which case its writes may have been applied.
         let mut is_response_lost = false;
         for attempt_number in 1.. {
-            let call = self.with_fences(build_request(operations, idempotency_key, false)?)?;
+            let call = self.with_fences(build_request(operations, idempotency_key)?)?;
             let mut call = Call {
                 kind: if idempotency_key.is_some() {
                     RequestKind::Batch
@@ -226,23 +227,12 @@ impl Client {
     }
 }
 
-/// Encodes `operations` as an `application/cbor` request body.
-///
-/// # Errors
-/// [`Error::Usage`] if encoding fails.
-pub fn to_cbor(operations: &[Operation]) -> Result<Vec<u8>, Error> {
-    cbor4ii::serde::to_vec(Vec::new(), &BatchRequest { operations })
-        .map_err(|error| Error::Usage(format!("cannot encode the batch as CBOR: {error}")))
-}
-
-/// Builds the request for `operations`, using JSON if `is_json` is set and CBOR otherwise.
+/// Builds the request for `operations`.
 pub fn build_request(
     operations: &[Operation],
     idempotency_key: Option<&IdempotencyKey>,
-    is_json: bool,
 ) -> Result<Call, Error> {
-    let call = Call::write(Method::POST, "/v1/batch", idempotency_key);
-    if is_json { call.json(&BatchRequest { operations }) } else { call.cbor(to_cbor(operations)?) }
+    Call::write(Method::POST, "/v1/batch", idempotency_key).json(&BatchRequest { operations })
 }
 
 fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<BatchOpResult>, Error> {
@@ -258,7 +248,7 @@ fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<Batch
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock_server::{MockServer, response};
+    use crate::mock_server::{MockServer, json};
 
     const WRITTEN: BatchOpResult =
         BatchOpResult::Written { status: 200, revision: 5, result: None, replayed: false };
@@ -279,18 +269,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sends_and_receives_cbor() {
-        let json =
-            serde_json::json!({"results": [{"status": 200, "revision": 5, "replayed": false}]});
-        let cbor = cbor4ii::serde::to_vec(Vec::new(), &json).unwrap();
-        let content_type = "content-type: application/cbor";
-        let server = MockServer::start(vec![response(200, cbor).with_header(content_type)]).await;
-        let client = server.client();
+    async fn sends_binary_values_as_base64() {
+        let written = json(r#"{"results":[{"status":200,"revision":5,"replayed":false}]}"#);
+        let server = MockServer::start(vec![written]).await;
         let operations = [Operation::put("a", vec![0, 255])];
-        assert_eq!(client.batch(&operations, None).await.unwrap(), [WRITTEN]);
-        let request = &server.requests()[0];
-        assert!(request.body.windows(2).any(|pair| pair == [0, 255]));
-        request.assert_header(content_type);
+        assert_eq!(server.client().batch(&operations, None).await.unwrap(), [WRITTEN]);
+        let body = &server.requests()[0].body;
+        assert_eq!(body, br#"{"operations":[{"op":"put","key":"a","value":"AP8="}]}"#);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::error::Outcome;
 
 /// Maximum number of operations in a batch.
 pub const OPERATIONS_MAX: usize = 1000;
-/// Maximum size of a JSON or CBOR request body, in bytes.
+/// Maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 4 << 20;
 
 /// The results of a batch.
@@ -60,7 +60,7 @@ pub enum BatchOpResult {
         content_type: Option<String>,
         /// Milliseconds until the key expires, or null if it has no TTL.
         expires_in_ms: Option<u64>,
-        /// The value: base64 in JSON, or a byte string in CBOR.
+        /// The value, in base64.
         #[cfg_attr(feature = "openapi", schema(value_type = String))]
         #[serde(with = "crate::encoding::base64_bytes")]
         value: Bytes,

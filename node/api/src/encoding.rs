@@ -1,4 +1,4 @@
-//! The encoding of binary values in JSON and CBOR.
+//! The encoding of binary values in JSON.
 
 use std::fmt;
 
@@ -8,25 +8,19 @@ use base64::prelude::BASE64_STANDARD;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Bytes that serialize as base64 (RFC 4648) in JSON, without an intermediate copy, and as a byte
-/// string in CBOR.
+/// Bytes that serialize as base64 (RFC 4648), without an intermediate copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Base64<T>(pub T);
 
 impl<T: AsRef<[u8]>> Serialize for Base64<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if !serializer.is_human_readable() {
-            return serializer.serialize_bytes(self.0.as_ref());
-        }
         serializer.collect_str(&Base64Display::new(self.0.as_ref(), &BASE64_STANDARD))
     }
 }
 
 impl<'de, T: From<Vec<u8>>> Deserialize<'de> for Base64<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Serde buffers untagged enums before deserializing them, which loses the information about
-        // the original format.
-        let bytes = deserializer.deserialize_any(BytesVisitor)?;
+        let bytes = deserializer.deserialize_str(BytesVisitor)?;
         Ok(Self(bytes.into()))
     }
 }
@@ -37,19 +31,11 @@ impl Visitor<'_> for BytesVisitor {
     type Value = Vec<u8>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("bytes or a base64 string")
+        formatter.write_str("a base64 string")
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Vec<u8>, E> {
         BASE64_STANDARD.decode(text).map_err(|error| E::custom(format!("not base64: {error}")))
-    }
-
-    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
-        Ok(bytes.to_vec())
-    }
-
-    fn visit_byte_buf<E: Error>(self, bytes: Vec<u8>) -> Result<Vec<u8>, E> {
-        Ok(bytes)
     }
 }
 

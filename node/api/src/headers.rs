@@ -2,8 +2,6 @@
 
 use http::HeaderName;
 
-/// Media type of CBOR (RFC 8949), which has the same fields as JSON but carries raw bytes.
-pub const CBOR: &str = "application/cbor";
 /// Media type of problem details (RFC 9457).
 pub const PROBLEM_JSON: &str = "application/problem+json";
 

@@ -38,7 +38,6 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, Secur
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponsesBuilder};
 
 use crate::http::endpoint::{Endpoint, is_mutating};
-use crate::http::format::CBOR;
 use crate::request::problem::{self, Code};
 
 /// Name of the security scheme in the document.
@@ -173,10 +172,6 @@ pub(super) fn render_json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow
         }
         if is_mutating(method, path) {
             merge_responses(&mut operation, problems(&[Code::ForeignOrigin]));
-        }
-        // openapi-python-client warns about CBOR requests, so only descriptions mention them.
-        if let Some(RefOr::T(body)) = &mut operation.request_body {
-            body.content.retain(|media_type, _| media_type != CBOR);
         }
         add_common_parts(&mut operation);
         let item = document.paths.paths.entry(path.clone()).or_default();

@@ -8,7 +8,6 @@ use hearth_api::headers::{HEARTH_LEADER, HEARTH_REVISION};
 use hearth_raft::{Record, Store};
 use serde::Serialize;
 
-use crate::http::format::{CBOR, Format};
 use crate::request::buffers::Reservation;
 use crate::request::problem::Problem;
 
@@ -31,28 +30,14 @@ pub(crate) const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) struct AuditObject(pub(crate) String);
 
 impl Reservation {
-    /// Encodes `value`, which must fit into the reservation, as a response.
-    pub(crate) fn into_response(
-        self,
-        value: &impl Serialize,
-        format: Format,
-    ) -> Result<Response, Problem> {
+    /// Encodes `value`, which must fit into the reservation, as a JSON response.
+    pub(crate) fn into_response(self, value: &impl Serialize) -> Result<Response, Problem> {
         let mut data = Vec::with_capacity(self.read_bytes());
-        let media_type = match format {
-            Format::Json => {
-                serde_json::to_writer(&mut data, value)
-                    .map_err(|error| Problem::serialization_failed(&error))?;
-                "application/json"
-            }
-            Format::Cbor => {
-                data = cbor4ii::serde::to_vec(data, value)
-                    .map_err(|error| Problem::serialization_failed(&error))?;
-                CBOR
-            }
-        };
+        serde_json::to_writer(&mut data, value)
+            .map_err(|error| Problem::serialization_failed(&error))?;
         data.shrink_to_fit();
         let body = Body::from(self.into_body(data.into()));
-        Ok(([(CONTENT_TYPE, HeaderValue::from_static(media_type))], body).into_response())
+        Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::body::HttpBody;
 use axum::extract::Request;
-use axum::http::header::{ALLOW, CONTENT_TYPE};
+use axum::http::header::ALLOW;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
@@ -12,7 +12,6 @@ use crate::http::endpoint::{Endpoint, HandlerFn};
 use crate::http::extract::Input;
 use crate::http::extract::body::{check_json_type, reject_body};
 use crate::http::extract::preconditions::reject_unsupported;
-use crate::http::format::Format;
 use crate::http::permissions::Permission;
 use crate::request::app::App;
 use crate::request::metrics::RouteMetrics;
@@ -77,11 +76,8 @@ impl Requirements {
             return problem.into_response();
         }
         let headers = request.headers();
-        let checked = reject_unsupported(self.inputs, request.method(), headers).and_then(|()| {
-            let is_cbor = takes(Input::CborBody)
-                && Format::from_header(headers, &CONTENT_TYPE) == Format::Cbor;
-            if takes(Input::JsonBody) && !is_cbor { check_json_type(headers) } else { Ok(()) }
-        });
+        let checked = reject_unsupported(self.inputs, request.method(), headers)
+            .and_then(|()| if takes(Input::JsonBody) { check_json_type(headers) } else { Ok(()) });
         match checked {
             Ok(()) => (self.handler)(request, Arc::clone(app)).await,
             Err(problem) => problem.into_response(),

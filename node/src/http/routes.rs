@@ -49,7 +49,7 @@ pub(crate) fn all() -> anyhow::Result<Vec<Endpoint>> {
         endpoint!(list::list, Keys(Read, Range)),
         endpoint!(list::delete, Keys(Write, Prefix), WriteHeaders),
         endpoint!(txn::apply, Only(Write), JsonBody, WriteHeaders),
-        endpoint!(batch::apply, Only(Write), JsonBody, CborBody, WriteHeaders),
+        endpoint!(batch::apply, Only(Write), JsonBody, WriteHeaders),
         endpoint!(kv::get, Keys(Read, Key), EntityTags),
         endpoint!(kv::put, Keys(Write, Key), RawBody, EntityTags, WriteHeaders),
         endpoint!(kv::delete, Keys(Write, Key), EntityTags, WriteHeaders),

@@ -67,8 +67,7 @@ impl Problem {
         Self::new(Code::OutcomeUnknown, "the store returned an unexpected response type")
     }
 
-    /// Returns the error for a response that cannot be serialized as JSON or CBOR, which indicates
-    /// a bug.
+    /// Returns the error for a response that cannot be serialized, which indicates a bug.
     pub(crate) fn serialization_failed(error: &dyn std::error::Error) -> Self {
         Self::new(Code::Internal, format!("cannot serialize the response: {error}"))
     }

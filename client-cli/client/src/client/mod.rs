@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearth_api::headers::{
-    CBOR, HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE,
+    HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE,
 };
 use http_body_util::Full;
 use hyper::header::{
-    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue, USER_AGENT,
+    AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue, USER_AGENT,
 };
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use serde::Serialize;
@@ -551,24 +551,13 @@ impl Call {
         self.body = bytes.into();
         self.header(CONTENT_TYPE, "application/json")
     }
-
-    /// Sets a CBOR-encoded body and requests a CBOR response.
-    pub(crate) fn cbor(mut self, body: Vec<u8>) -> Result<Self, Error> {
-        self.body = body.into();
-        self.header(CONTENT_TYPE, CBOR)?.header(ACCEPT, CBOR)
-    }
 }
 
 impl HttpResponse {
-    /// Decodes the body as JSON, or as CBOR if the content type says so. Returns
-    /// [`Error::Protocol`] if decoding fails.
+    /// Decodes the body as JSON. Returns [`Error::Protocol`] if decoding fails.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        let decoded = if self.content_type() == CBOR {
-            cbor4ii::serde::from_slice(&self.body).map_err(|error| error.to_string())
-        } else {
-            serde_json::from_slice(&self.body).map_err(|error| error.to_string())
-        };
-        decoded.map_err(|error| self.protocol_error(format!("invalid response body: {error}")))
+        serde_json::from_slice(&self.body)
+            .map_err(|error| self.protocol_error(format!("invalid response body: {error}")))
     }
 
     /// Returns the body if it is one short line of plain text. A server on the wrong port, such as

@@ -15,11 +15,10 @@ use indicatif::ProgressBar;
 use tokio::signal::ctrl_c;
 use tokio::time::{MissedTickBehavior, interval_at};
 
+use super::LoadArgs;
 use super::report::{IntervalStats, Measurements, Report, Settings};
 use super::workload::{RequestSpec, Workload};
-use super::{LoadArgs, html};
 use crate::support::failure::Failure;
-use crate::support::html::write_page;
 use crate::support::output::{Output, progress_style};
 use crate::support::scratch::{delete_prefix, reachable_endpoints};
 
@@ -44,9 +43,6 @@ pub(super) async fn run(
     let report = result?;
     report.write(output)?;
     cleanup_result?;
-    if let Some(path) = &load.html {
-        html::write(&report, path)?;
-    }
     report.ensure_success()
 }
 
@@ -56,10 +52,6 @@ async fn measure_workload(
     client: &Client,
     endpoints: &[Endpoint],
 ) -> Result<Report, Failure> {
-    // An invalid path must not waste a run.
-    if let Some(path) = &load.html {
-        write_page(path, "")?;
-    }
     prepare(workload, client, endpoints).await?;
 
     let requesters = create_requesters(client, endpoints, load.connections, &workload.requests)?;

@@ -3,7 +3,6 @@
 //! `workload` defines the requests, `measure` sends them, and `report` presents the results. Each
 //! run writes under its own key prefix, which is removed afterwards.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
@@ -16,7 +15,6 @@ use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
-mod html;
 mod measure;
 mod report;
 mod workload;
@@ -26,7 +24,7 @@ mod workload;
 #[command(
     after_help = "Unexpected responses count as errors and are excluded from the results. Exits \
         with code 1 if there were errors.\n\
-        Example: hearth bench mixed --reads 95 --rate 5000 --duration 1m --html run.html"
+        Example: hearth bench mixed --reads 95 --rate 5000 --duration 1m"
 )]
 pub enum Bench {
     /// Write keys
@@ -41,9 +39,6 @@ pub enum Bench {
         /// Number of keys per request
         #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1000))]
         operations: u16,
-        /// Send JSON instead of CBOR
-        #[arg(long)]
-        json: bool,
         #[command(flatten)]
         load: LoadArgs,
         #[command(flatten)]
@@ -131,9 +126,6 @@ pub struct LoadArgs {
     /// Random seed for key selection. The same seed selects the same keys [default: random]
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Write an HTML report with charts to this file
-    #[arg(long, value_name = "FILE")]
-    pub html: Option<PathBuf>,
 }
 
 /// Options for the data set.
@@ -167,9 +159,7 @@ impl Bench {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let (workload, load) = match self {
             Self::Put { load, data } => (workload::put(data), load),
-            Self::Batch { operations, json, load, data } => {
-                (workload::batch(data, operations, json), load)
-            }
+            Self::Batch { operations, load, data } => (workload::batch(data, operations), load),
             Self::Get { read_args, load, data } => {
                 (workload::get(data, read_args.consistency()), load)
             }

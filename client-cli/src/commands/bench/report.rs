@@ -35,24 +35,24 @@ pub(super) struct Measurements {
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     /// Workload name, such as `put` or `mixed`.
-    pub(super) workload: &'static str,
+    workload: &'static str,
     /// Version of the `hearth` executable.
-    pub(super) version: &'static str,
+    version: &'static str,
     /// Start time, in RFC 3339 format.
-    pub(super) began: String,
-    pub(super) settings: Settings,
+    began: String,
+    settings: Settings,
     /// Measured duration, in seconds.
-    pub(super) elapsed_s: f64,
+    elapsed_s: f64,
     /// Results per request type.
-    pub(super) requests: Vec<RequestStats>,
+    requests: Vec<RequestStats>,
     /// Number of failed requests, by reason.
-    pub(super) errors: BTreeMap<String, u64>,
+    errors: BTreeMap<String, u64>,
     /// Fraction of the time that the load generator was busy, if known. A value near 1 means that
     /// it was the bottleneck.
-    pub(super) load_busy: Option<f64>,
-    pub(super) seconds: Vec<IntervalStats>,
+    load_busy: Option<f64>,
+    seconds: Vec<IntervalStats>,
     /// Latency distribution across all request types.
-    pub(super) spread: Vec<QuantilePoint>,
+    spread: Vec<QuantilePoint>,
 }
 
 /// The settings of a run.
@@ -72,7 +72,7 @@ pub(super) struct Settings {
 
 /// The results for one request type.
 #[derive(Debug, Serialize)]
-pub(super) struct RequestStats {
+struct RequestStats {
     name: &'static str,
     /// Number of successful responses.
     answers: u64,
@@ -95,20 +95,20 @@ struct Latency {
 #[derive(Debug, Serialize)]
 pub(super) struct IntervalStats {
     /// End of the interval, in seconds since the start of the measurement.
-    pub(super) at_s: f64,
-    pub(super) per_second: f64,
-    pub(super) errors: u64,
-    pub(super) p50_ms: Option<f64>,
-    pub(super) p99_ms: Option<f64>,
-    pub(super) max_ms: Option<f64>,
+    at_s: f64,
+    per_second: f64,
+    errors: u64,
+    p50_ms: Option<f64>,
+    p99_ms: Option<f64>,
+    max_ms: Option<f64>,
 }
 
 /// One point of the latency distribution.
 #[derive(Debug, Serialize)]
-pub(super) struct QuantilePoint {
+struct QuantilePoint {
     /// Fraction of requests that took at most `ms`, such as 0.999.
-    pub(super) quantile: f64,
-    pub(super) ms: f64,
+    quantile: f64,
+    ms: f64,
 }
 
 impl Settings {
@@ -242,7 +242,7 @@ impl fmt::Display for Report {
 
 impl RequestStats {
     /// Returns the cells of this request type in the table of results.
-    pub(super) fn row(&self) -> [String; 9] {
+    fn row(&self) -> [String; 9] {
         let latency = &self.latency_ms;
         [
             self.name.to_owned(),

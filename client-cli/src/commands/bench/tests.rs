@@ -34,25 +34,16 @@ async fn sends_regular_client_requests_and_cleans_up() {
 }
 
 #[tokio::test]
-async fn rejected_request_or_unwritable_report_prevents_the_run() {
-    for (args, requests) in [("ping", 2), ("ping --html /nowhere/report", 1)] {
-        let run = bench(args, vec![json("{}"), rejection(401, "unauthenticated")]).await;
-        assert!(run.result.is_err() && run.stdout.is_empty(), "{args}");
-        assert_eq!(run.server.request_lines(), vec!["GET /livez"; requests]);
-    }
+async fn rejected_request_prevents_the_run() {
+    let run = bench("ping", vec![json("{}"), rejection(401, "unauthenticated")]).await;
+    assert!(run.result.is_err() && run.stdout.is_empty());
+    assert_eq!(run.server.request_lines(), vec!["GET /livez"; 2]);
 }
 
 #[tokio::test]
-async fn reports_run_as_json_and_html() {
-    let html = tempfile::NamedTempFile::new().unwrap();
-    let args = format!("ping --html {} -o json", html.path().display());
-    let run = bench(&args, vec![json("{}"); 100_000]).await;
+async fn reports_run_as_json() {
+    let run = bench("ping -o json", vec![json("{}"); 100_000]).await;
     run.result.unwrap();
     let report: serde_json::Value = serde_json::from_str(&run.stdout).unwrap();
     assert!(report["requests"][0]["answers"].as_u64() > Some(10), "{report}");
-    let page = std::fs::read_to_string(html).unwrap();
-    assert!(
-        page.matches("<svg").count() == 3 && page.contains("ping") && !page.contains("NaN"),
-        "{page}"
-    );
 }

@@ -89,17 +89,16 @@ pub(super) fn put(data: DataArgs) -> Result<Workload, Failure> {
     Workload::on_keys("put", vec![put], run_prefix, data)
 }
 
-/// Writes `operations` keys per request, encoded as CBOR unless `is_json` is set.
-pub(super) fn batch(data: DataArgs, operations: u16, is_json: bool) -> Result<Workload, Failure> {
+/// Writes `operations` keys per request.
+pub(super) fn batch(data: DataArgs, operations: u16) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
     let (value, key_prefix) = ("v".repeat(data.value_bytes), run_prefix.clone());
     let call: MakeCall = Box::new(move |key| {
         let put = |number| Operation::put(format!("{key_prefix}{key}/{number}"), value.clone());
-        batch::build_request(&(0..operations).map(put).collect::<Vec<_>>(), None, is_json)
+        batch::build_request(&(0..operations).map(put).collect::<Vec<_>>(), None)
     });
-    // The body reports each operation's result, and a failure has a `code` field. In CBOR, a
-    // four-byte string starts with 0x64 (`d`).
-    let forbidden_text = Some(if is_json { "\"code\":" } else { "dcode" });
+    // The body reports each operation's result, and a failure has a `code` field.
+    let forbidden_text = Some("\"code\":");
     let batch = RequestSpec { forbidden_text, ..RequestSpec::new("batch", call) };
     Workload::on_keys("batch", vec![batch], run_prefix, data)
 }

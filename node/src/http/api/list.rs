@@ -22,7 +22,6 @@ use crate::http::extract::consistency::{ReadQuery, RevisionQuery, read_view};
 use crate::http::extract::range::{RangeQuery, Selection};
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path};
-use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::response::{PAGE_BYTES_MAX, content_type, data_headers, json_string_bytes};
 use crate::request::admission::Work;
@@ -165,7 +164,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     };
     headers.insert(HEARTH_REVISION, page.revision.into());
     let body = to_key_page(request, &page, &values, store.now_ms());
-    Ok((headers, reservation.into_response(&body, Format::Json)?).into_response())
+    Ok((headers, reservation.into_response(&body)?).into_response())
 }
 
 /// Parses `delimiter`. A common prefix always begins with `prefix`, so it reveals nothing outside

@@ -18,7 +18,6 @@ use crate::http::api::list::key_json_bytes;
 use crate::http::extract::RequestHead;
 use crate::http::extract::session::{not_found, parse_id};
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
-use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::response::{data_headers, json_string_bytes, take_page};
 use crate::request::caller::Caller;
@@ -188,8 +187,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let principal = caller.check()?;
     let (view, reservation) =
         caller.reserve_response(view, |view| build_page(view, &principal, after, limit).1).await?;
-    let response =
-        reservation.into_response(&build_page(&view, &principal, after, limit).0, Format::Json)?;
+    let response = reservation.into_response(&build_page(&view, &principal, after, limit).0)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
@@ -228,7 +226,7 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
         }
         info.attached_keys = Some(keys);
     }
-    let response = reservation.into_response(&info, Format::Json)?;
+    let response = reservation.into_response(&info)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 

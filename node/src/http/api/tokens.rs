@@ -18,7 +18,6 @@ use crate::http::api::kv::validate_ttl;
 use crate::http::extract::RequestHead;
 use crate::http::extract::body::{invalid_body, receive_json};
 use crate::http::extract::write::WriteOptions;
-use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::response::AuditObject;
 use crate::request::app::App;
@@ -116,7 +115,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         });
     }
     items.sort_by(|a, b| a.name.cmp(&b.name));
-    reservation.into_response(&TokenList { revision: view.revision(), items }, Format::Json)
+    reservation.into_response(&TokenList { revision: view.revision(), items })
 }
 
 /// Revoke a token

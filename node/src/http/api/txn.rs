@@ -19,7 +19,7 @@ use crate::http::extract::body::{JsonInteger, ReceivedBody, invalid_body, receiv
 use crate::http::extract::operation::{Binary, BoundedList, OperationFields};
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path, session};
-use crate::http::format::{Format, read_json};
+use crate::http::format::read_json;
 use crate::http::openapi::errors;
 use crate::http::permissions::authorize_update;
 use crate::request::caller::Caller;
@@ -242,7 +242,7 @@ pub(crate) async fn apply(
                 .collect::<Result<_, _>>()?;
             let (succeeded, revision) = (reply.succeeded, written.revision);
             let response = TxnResponse { succeeded, revision, results };
-            Ok((headers, reservation.into_response(&response, Format::Json)?).into_response())
+            Ok((headers, reservation.into_response(&response)?).into_response())
         }
         Reply::TxnFailed { succeeded, operation, reason } => {
             let branch = if succeeded { "then" } else { "else" };

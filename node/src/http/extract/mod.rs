@@ -29,7 +29,6 @@ pub(crate) enum Input {
     /// A body of any media type.
     RawBody,
     JsonBody,
-    CborBody,
     /// `If-Match` and `If-None-Match`.
     EntityTags,
     /// `If-Fence` and the idempotency key.

@@ -155,7 +155,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedList<T,
     }
 }
 
-/// Binary data: a CBOR byte string, or base64 text.
+/// Binary data, decoded from base64 text.
 #[derive(Debug)]
 pub(crate) struct Binary(pub(crate) Result<Bytes, DecodeError>);
 
@@ -172,14 +172,6 @@ impl<'de> Deserialize<'de> for Binary {
 
             fn visit_str<E: Error>(self, text: &str) -> Result<Binary, E> {
                 Ok(Binary(BASE64_STANDARD.decode(text).map(Bytes::from)))
-            }
-
-            fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Binary, E> {
-                Ok(Binary(Ok(Bytes::copy_from_slice(bytes))))
-            }
-
-            fn visit_byte_buf<E: Error>(self, bytes: Vec<u8>) -> Result<Binary, E> {
-                Ok(Binary(Ok(bytes.into())))
             }
         }
 

@@ -28,8 +28,8 @@ mod json;
 mod lines;
 pub mod staging;
 
-/// Maximum size of an operation in CBOR, excluding its key and value.
-const OPERATION_OVERHEAD_BYTES: usize = 400;
+/// Maximum size of an operation in JSON, excluding its key and value.
+const OPERATION_OVERHEAD_BYTES: usize = 700;
 
 /// Writes the keys from `hearth kv export`, `etcdctl get -w json` or `consul kv export`.
 #[derive(Debug, clap::Args)]
@@ -120,7 +120,7 @@ impl Import {
         let mut batch = PendingBatch::default();
         for entry in bar.wrap_iter(staged.into_entries()) {
             let entry = entry.map_err(Failure::Failed)?;
-            let bytes = OPERATION_OVERHEAD_BYTES + entry.key.len() + entry.value.len();
+            let bytes = operation_bytes_max(&entry);
             if batch.keys.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {
                 std::mem::take(&mut batch).send(client, counts).await?;
             }
@@ -151,6 +151,12 @@ impl Import {
         }
         Some(operation)
     }
+}
+
+/// Returns an upper bound of the size of the put for `entry` in a request. JSON needs up to six bytes
+/// for each byte of the key, and the value is in Base64.
+fn operation_bytes_max(entry: &Entry) -> usize {
+    OPERATION_OVERHEAD_BYTES + 6 * entry.key.len() + 4 * entry.value.len().div_ceil(3)
 }
 
 impl PendingBatch {

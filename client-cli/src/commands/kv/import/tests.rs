@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Parser;
 use hearth_client::batch::Operation;
+use hearth_client::kv::Condition;
 use hearth_client::mock_server::problem;
 
 use super::staging::{InputArgs, Staged};
@@ -108,6 +109,19 @@ fn ttl_continues_instead_of_restarting() {
     let expected = Operation::put("k", "v").ttl(Duration::from_secs(15));
     assert_eq!(operation_at(45), Some(expected));
     assert_eq!((operation_at(60), operation_at(61)), (None, None));
+}
+
+#[test]
+fn operation_fits_its_estimated_size() {
+    let entry = entry(&"\u{1}".repeat(1000), &[0xff; 1000]);
+    let bytes_max = super::operation_bytes_max(&entry);
+    let operation = Operation::put(entry.key, entry.value)
+        .content_type("\"".repeat(256))
+        .ttl(Duration::from_secs(100 * 365 * 24 * 3600))
+        .only_if(Condition::Absent);
+    assert!(
+        serde_json::to_vec(&operation).unwrap().len() + r#"{"operations":[]}"#.len() < bytes_max
+    );
 }
 
 #[tokio::test]

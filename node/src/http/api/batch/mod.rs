@@ -15,7 +15,6 @@ mod results;
 use std::collections::BTreeSet;
 
 use axum::body::Body;
-use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -31,7 +30,7 @@ use crate::http::extract::body::{JsonInteger, ReceivedBody, invalid_body, receiv
 use crate::http::extract::operation::{Binary, BoundedList, OperationFields};
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path};
-use crate::http::format::{Format, read_cbor, read_json};
+use crate::http::format::read_json;
 use crate::http::openapi::errors;
 use crate::http::permissions::authorize_update;
 use crate::http::response::data_headers;
@@ -63,7 +62,7 @@ pub(crate) enum BatchOperation {
     Put {
         #[schema(min_length = 1, max_length = 16384)]
         key: String,
-        /// A binary value: base64 in JSON, or a byte string in CBOR.
+        /// A binary value, in base64.
         #[schema(inline, value_type = Option<Base64Text>)]
         value: Option<Binary>,
         text: Option<String>,
@@ -172,20 +171,17 @@ impl TryFrom<OperationFields> for BatchOperation {
 /// response status is 200 even if some operations fail. With an `Idempotency-Key` header, each
 /// write gets its own key, derived from the header and the operation's index, so the whole request
 /// can be retried safely.
-///
-/// The request and the response may each be CBOR (RFC 8949). The fields are the same, with byte
-/// strings in place of base64.
 #[utoipa::path(
     post, path = "/v1/batch", tag = "keys", operation_id = "batch_apply",
     params(WriteHeaders),
     request_body(
-        content((BatchRequest = "application/json"), (BatchRequest = "application/cbor")),
-        description = "At most 4 MiB of JSON, or of CBOR with the Content-Type application/cbor"
+        content((BatchRequest = "application/json")),
+        description = "At most 4 MiB of JSON"
     ),
     responses(
         (
             status = 200, description = "The result of each operation",
-            content((BatchResponse = "application/json"), (BatchResponse = "application/cbor"))
+            content((BatchResponse = "application/json"))
         ),
         ApplyErrors
     ),
@@ -200,11 +196,7 @@ pub(crate) async fn apply(
     let store = caller.store().await?;
     let ReceivedBody { bytes, mut reservation } =
         receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
-    let tasks = parse_batch(
-        Format::from_header(&head.headers, &CONTENT_TYPE),
-        &bytes,
-        options.idempotency_key.as_ref(),
-    )?;
+    let tasks = parse_batch(&bytes, options.idempotency_key.as_ref())?;
     for (index, task) in tasks.iter().enumerate() {
         authorize_update(&caller, &format!("operations[{index}]"), task.target.name()).await?;
     }
@@ -229,23 +221,14 @@ pub(crate) async fn apply(
     let _permit = caller.admit(Work::Batch { operations: tasks.len() }).await?;
     let executor = BatchExecutor::new(&caller, options, reservation, read_bytes);
     let results = BatchResponse { results: executor.run(&tasks).await };
-    let response = executor
-        .into_reservation()
-        .into_response(&results, Format::from_header(&head.headers, &ACCEPT))?;
+    let response = executor.into_reservation().into_response(&results)?;
     Ok((data_headers(store, store.revision()), response).into_response())
 }
 
 /// Parses the operations in `body`. Writes without their own idempotency key derive one from `key`.
-fn parse_batch(
-    format: Format,
-    body: &[u8],
-    key: Option<&IdempotencyKey>,
-) -> Result<Vec<ValidatedOp>, Problem> {
-    let request: Result<BatchRequest, String> = match format {
-        Format::Json => read_json(strip_bom(body)?),
-        Format::Cbor => read_cbor(body),
-    };
-    let request = request.map_err(|error| invalid_body(format!("body: invalid batch: {error}")))?;
+fn parse_batch(body: &[u8], key: Option<&IdempotencyKey>) -> Result<Vec<ValidatedOp>, Problem> {
+    let request: BatchRequest = read_json(strip_bom(body)?)
+        .map_err(|error| invalid_body(format!("body: invalid batch: {error}")))?;
     match request.operations.count {
         0 => return Err(invalid_body("operations: must not be empty")),
         1..=OPERATIONS_MAX => {}
@@ -390,7 +373,7 @@ mod tests {
             {"op":"get","key":"a"}
         ]}"#;
         let key: IdempotencyKey = "all".parse().unwrap();
-        let tasks = parse_batch(Format::Json, body.as_bytes(), Some(&key)).unwrap();
+        let tasks = parse_batch(body.as_bytes(), Some(&key)).unwrap();
         let keys: Vec<_> = tasks
             .iter()
             .map(|task| task.write.as_ref().map(|(_, key)| key.as_ref().unwrap().as_str()))
@@ -410,26 +393,6 @@ mod tests {
     }
 
     #[test]
-    fn cbor_and_json_parse_identically() {
-        use cbor4ii::core::Value::{Array, Bytes, Integer, Map, Text};
-
-        let text = |text: &str| Text(text.to_owned());
-        let put = [
-            ("op", text("put")),
-            ("key", text("b")),
-            ("value", Bytes(vec![0, 255])),
-            ("revision", Integer(7)),
-        ];
-        let put = Map(put.into_iter().map(|(name, value)| (text(name), value)).collect());
-        let cbor = Map(vec![(text("operations"), Array(vec![put]))]);
-        let cbor = cbor4ii::serde::to_vec(Vec::new(), &cbor).unwrap();
-        let json = br#"{"operations":[{"op":"put","key":"b","value":"AP8=","revision":7}]}"#;
-        let (cbor, json) =
-            (parse_batch(Format::Cbor, &cbor, None), parse_batch(Format::Json, json, None));
-        assert_eq!(format!("{:?}", cbor.unwrap()), format!("{:?}", json.unwrap()));
-    }
-
-    #[test]
     fn derives_valid_keys_from_longest_idempotency_key() {
         let key: IdempotencyKey = "k".repeat(128).parse().unwrap();
         let (first, last) =
@@ -442,7 +405,7 @@ mod tests {
         let many =
             format!(r#"{{"operations":[{}]}}"#, vec![r#"{"op":"get","key":"k"}"#; 1001].join(","));
         assert_fails(
-            parse_batch(Format::Json, many.as_bytes(), None),
+            parse_batch(many.as_bytes(), None),
             "operations: 1001 operations exceed the maximum of 1000",
         );
     }

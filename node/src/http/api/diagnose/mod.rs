@@ -17,7 +17,6 @@ use hearth_monitoring::logs::recent::LogQuery;
 use serde::Serialize;
 
 use crate::http::api::cluster;
-use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::request::app::App;
 use crate::request::caller::Caller;
@@ -70,7 +69,7 @@ pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Probl
     });
     let error = files.as_ref().err().cloned();
     let diagnosis = Diagnosis { node, files: files.unwrap_or_default(), error };
-    reservation.into_response(&diagnosis, Format::Json)
+    reservation.into_response(&diagnosis)
 }
 
 /// Collects this node's diagnostics in the format exchanged between peers: a JSON object that maps

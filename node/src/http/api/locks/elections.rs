@@ -20,7 +20,6 @@ use crate::http::api::locks::{AcquireErrors, ReleaseErrors, ReleaseQuery, reques
 use crate::http::extract::body::{ReceivedBody, receive};
 use crate::http::extract::write::WriteHeaders;
 use crate::http::extract::{RequestHead, path};
-use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::response::{
     EVENT_STREAM, X_ACCEL_BUFFERING, data_headers, json_line, json_string_bytes,
@@ -165,7 +164,7 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
                 let bytes =
                     128 + json_string_bytes(&leader.name) + json_string_bytes(&leader.value);
                 let reservation = caller.reserve(bytes).await?;
-                Ok((headers, reservation.into_response(&leader, Format::Json)?).into_response())
+                Ok((headers, reservation.into_response(&leader)?).into_response())
             }
             None => {
                 let problem = Problem::new(

@@ -28,7 +28,6 @@ use crate::http::api::locks::acquire::{AcquireRequest, QueueTicket, acquire, loc
 use crate::http::extract::session::parse_id;
 use crate::http::extract::write::{WriteHeaders, WriteOptions};
 use crate::http::extract::{RequestHead, path};
-use crate::http::format::Format;
 use crate::http::openapi::errors;
 use crate::http::response::{data_headers, json_string_bytes, take_page};
 use crate::request::caller::Caller;
@@ -217,7 +216,7 @@ pub(crate) async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let view = caller.linearizable_view().await?;
     let (view, reservation) =
         caller.reserve_response(view, |view| lock_size_bytes(&lock_info(view, &name))).await?;
-    let response = reservation.into_response(&lock_info(&view, &name), Format::Json)?;
+    let response = reservation.into_response(&lock_info(&view, &name))?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
@@ -272,8 +271,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let after = query.get("after");
     let (view, reservation) =
         caller.reserve_response(view, |view| build_page(view, prefix, after, limit).1).await?;
-    let response =
-        reservation.into_response(&build_page(&view, prefix, after, limit).0, Format::Json)?;
+    let response = reservation.into_response(&build_page(&view, prefix, after, limit).0)?;
     Ok((data_headers(store, view.revision()), response).into_response())
 }
 
