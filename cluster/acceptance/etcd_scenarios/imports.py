@@ -3,7 +3,6 @@
 import base64
 import http.server
 import json
-import os
 import random
 import signal
 import subprocess
@@ -16,7 +15,7 @@ import requests
 from .cluster import Cluster
 from .patroni import POSTGRES, create_home
 from .sandbox import (
-    TIMEOUT_SECONDS, TOOLS, Sandbox, beside_hearthd, ensure, ensure_equal, kill, run, wait_until,
+    TIMEOUT_SECONDS, Sandbox, beside_hearthd, ensure, ensure_equal, kill, run, wait_until,
 )
 
 VALUES = {
@@ -86,55 +85,6 @@ def ensure_refused(cluster, command, text, reason):
     error = hearth(cluster, command, "import", stdin=text, status=1)
     ensure(reason in error, f"expected '{reason}' in: {error}")
     ensure_equal("the contents after a refused import", before, contents())
-
-
-def from_etcd(sandbox, cluster):
-    address, peer = sandbox.address(), sandbox.address()
-    sandbox.start("etcd", "etcd", f"--listen-client-urls=http://{address}",
-                  f"--advertise-client-urls=http://{address}", f"--listen-peer-urls=http://{peer}")
-    etcdctl = ["etcdctl", "--endpoints", address, "--dial-timeout=30s", "--command-timeout=30s"]
-    wait_until("etcd", lambda: request("GET", address, "/health"))
-    for key, value in VALUES.items():
-        pair = {"key": f"etcd/{key}".encode(), "value": value}
-        pair = {field: base64.b64encode(data).decode() for field, data in pair.items()}
-        request("POST", address, "/v3/kv/put", json=pair)
-
-    def export(*flags):
-        return run(*etcdctl, "get", "--prefix", "etcd/", "-w", "json", *flags)
-
-    ensure_refused(cluster, "kv", export("--limit=2"), "without --limit")
-    ensure_refused(cluster, "kv", export("--keys-only"), "without --keys-only")
-    lease = run(*etcdctl, "lease", "grant", "3600").split()[1]
-    run(*etcdctl, "put", "etcd/web", "192.0.2.1", "--lease", lease)
-    ensure_refused(cluster, "kv", export(), "--skip-session-keys")
-    hearth(cluster, "kv", "import", "--skip-session-keys", stdin=export())
-    ensure_equal("the keys from etcd", VALUES, stored_values(cluster, "etcd/"))
-    sandbox.passed("etcdctl get -w json")
-
-
-def from_consul(sandbox, cluster):
-    consul, address = TOOLS / "conda/bin/consul", sandbox.address()
-    ports = [item.split(":")[1] for item in (address, sandbox.address(), sandbox.address())]
-    sandbox.start(
-        "consul", consul, "agent", "-dev", "-node=test", f"-bind={sandbox.host}",
-        f"-client={sandbox.host}", f"-http-port={ports[0]}", f"-server-port={ports[1]}",
-        f"-serf-lan-port={ports[2]}", "-serf-wan-port=-1", "-dns-port=-1", "-grpc-port=-1",
-        "-hcl=disable_update_check=true",
-    )
-    os.environ["CONSUL_HTTP_ADDR"] = address
-    # A session needs the node's health check, which is registered after the election.
-    wait_until("Consul", lambda: request("PUT", address, "/v1/session/create"))
-    for key, value in VALUES.items():
-        request("PUT", address, f"/v1/kv/consul/{urllib.parse.quote(key)}", data=value)
-    run(consul, "kv", "put", "-flags=42", "flagged", "x")
-    ensure_refused(cluster, "kv", run(consul, "kv", "export"), "the flags 42")
-    # Exports while a lock and a semaphore are held.
-    text = run(consul, "lock", "-shell=false", "consul/lock", consul, "lock", "-shell=false",
-               "-n=2", "consul/semaphore", consul, "kv", "export", "consul/")
-    ensure_refused(cluster, "kv", text, "--skip-session-keys")
-    hearth(cluster, "kv", "import", "--skip-session-keys", stdin=text)
-    ensure_equal("the keys from Consul", VALUES, stored_values(cluster, "consul/"))
-    sandbox.passed("consul kv export")
 
 
 def from_hearth(sandbox, cluster):
@@ -299,8 +249,7 @@ def main():
     with Sandbox("import", None) as sandbox:
         cluster = Cluster(sandbox, "hearth")
         finish_killed_import = kill_import(sandbox, cluster)
-        for test in from_etcd, from_consul, from_hearth:
-            test(sandbox, cluster)
+        from_hearth(sandbox, cluster)
         finish_killed_import()
         from_postgres(sandbox, cluster)
         kill_leader(sandbox, cluster)

@@ -87,7 +87,9 @@ impl Line {
         let key = self.key.ok_or("missing field `key`")?;
         let value = match (self.text, self.value_base64) {
             (Some(text), None) => text.into_bytes(),
-            (None, Some(base64)) => decode_base64("value_base64", &base64)?,
+            (None, Some(base64)) => BASE64_STANDARD
+                .decode(base64)
+                .map_err(|error| format!("`value_base64` is not Base64: {error}"))?,
             _ => return Err("expected exactly one of `text` and `value_base64`".to_owned()),
         };
         let expires_at = self.expires_at.map(|time| {
@@ -104,9 +106,4 @@ impl Line {
             has_session: self.session.is_some(),
         })
     }
-}
-
-/// Decodes the Base64 in the JSON field `field`.
-pub(super) fn decode_base64(field: &str, text: &str) -> Result<Vec<u8>, String> {
-    BASE64_STANDARD.decode(text).map_err(|error| format!("`{field}` is not Base64: {error}"))
 }

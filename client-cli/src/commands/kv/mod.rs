@@ -35,7 +35,7 @@ pub enum Kv {
     Txn(txn::Txn),
     /// Export keys and values as JSON lines
     Export(export::Export),
-    /// Import keys and values from Hearth, etcd or Consul
+    /// Import keys and values from JSON lines
     Import(import::Import),
     /// Stream changes to keys as they happen
     Watch(watch::Watch),

@@ -1,20 +1,20 @@
 //! Reads the output of `hearth kv export`, or key lines without its first and last line.
 
+use std::fmt;
 use std::io::Read;
 
-use serde::de::{DeserializeSeed, Error};
-use serde_json::Deserializer;
-use serde_json::de::IoRead;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 
-use super::json::{Callback, Object};
 use crate::commands::kv::export_format::{Entry, Line};
 use crate::commands::kv::format::format_key_count;
 
 /// Passes each key to `on_entry`. Fails if the input is an incomplete export.
 pub(super) fn read(
-    parser: &mut Deserializer<IoRead<impl Read>>,
-    on_entry: Callback<'_, Entry>,
-) -> serde_json::Result<()> {
+    input: impl Read,
+    mut on_entry: impl FnMut(Entry) -> Result<(), String>,
+) -> Result<(), String> {
     let (mut has_begun, mut has_ended, mut keys) = (false, false, 0);
     let mut on_line = |mut line: Line| {
         if has_ended {
@@ -43,14 +43,49 @@ pub(super) fn read(
         }
         Ok(())
     };
+    let mut parser = serde_json::Deserializer::from_reader(input);
     while parser.end().is_err() {
-        Object(&mut on_line).deserialize(&mut *parser)?;
+        parser.deserialize_map(LineVisitor(&mut on_line)).map_err(|error| describe(&error))?;
     }
     if has_begun && !has_ended {
-        return Err(Error::custom(format!(
+        return Err(format!(
             "the export is incomplete: it ends after {}, without `end_export`. Export it again",
             format_key_count(keys)
-        )));
+        ));
     }
     Ok(())
+}
+
+/// Passes a line to a callback from within the parser, which adds the position to its error.
+struct LineVisitor<F>(F);
+
+impl<'de, F: FnOnce(Line) -> Result<(), String>> Visitor<'de> for LineVisitor<F> {
+    type Value = ();
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
+        self.0(Line::deserialize(MapAccessDeserializer::new(map))?).map_err(A::Error::custom)
+    }
+}
+
+/// Formats a parser error with the position first, and adds a remedy to the parser's own messages.
+fn describe(error: &serde_json::Error) -> String {
+    let (line, column, text) = (error.line(), error.column(), error.to_string());
+    let Some(reason) = text.strip_suffix(&format!(" at line {line} column {column}")) else {
+        return text;
+    };
+    let remedy = if error.is_eof() {
+        ". The input is truncated: export it again"
+    } else if reason.starts_with("unknown field") || reason.starts_with("missing field") {
+        ". Pass the whole, unchanged output of `hearth kv export`, or lines with `key` and either \
+         `text` or `value_base64`"
+    } else if error.is_syntax() {
+        ". The input is not valid JSON: pass the output of `hearth kv export`"
+    } else {
+        ""
+    };
+    format!("line {line}, column {column}: {reason}{remedy}")
 }

@@ -12,7 +12,7 @@ use hearth_client::error::Code;
 use hearth_client::kv::Condition;
 use serde::Serialize;
 
-use self::staging::{InputArgs, Source, Staged};
+use self::staging::Staged;
 use super::export_format::Entry;
 use super::format::format_key_count;
 use crate::support::arguments::FenceArgs;
@@ -22,19 +22,15 @@ use crate::support::import::{
 };
 use crate::support::output::{Format, Output};
 
-mod consul;
-mod etcd;
-mod json;
 mod lines;
-pub mod staging;
+mod staging;
 
 /// Maximum size of an operation in JSON, excluding its key and value.
 const OPERATION_OVERHEAD_BYTES: usize = 700;
 
-/// Writes the keys from `hearth kv export`, `etcdctl get -w json` or `consul kv export`.
+/// Writes the keys from `hearth kv export`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "The format is detected. The input can also be JSON lines with \"key\", either \
+#[command(after_help = "The input can also be JSON lines with \"key\", either \
         \"text\" or \"value_base64\", and optionally \"content_type\" and \"expires_at\". Nothing \
         is written unless the whole input is valid and complete. Unknown fields and duplicate keys \
         are errors. The keys are held in memory, and the values in a temporary file in TMPDIR.\n\n\
@@ -42,8 +38,7 @@ const OPERATION_OVERHEAD_BYTES: usize = 700;
         and versions are not preserved. Existing keys are overwritten, and other keys are left \
         unchanged. The import is not atomic; if it is interrupted, repeat it. The input has no \
         users or roles, so protect this cluster before you import confidential keys.\n\n\
-        With -o json: {\"set\",\"kept\",\"expired\",\"session_keys\"}."
-)]
+        With -o json: {\"set\",\"kept\",\"expired\",\"session_keys\"}.")]
 pub struct Import {
     /// Input file; `-` reads from stdin
     #[arg(default_value = "-")]
@@ -51,8 +46,9 @@ pub struct Import {
     /// Do not overwrite existing keys
     #[arg(long)]
     pub skip_existing: bool,
-    #[command(flatten)]
-    input_args: InputArgs,
+    /// Skip keys that are attached to a session or an etcd lease, instead of failing
+    #[arg(long)]
+    pub skip_session_keys: bool,
     #[command(flatten)]
     fencing: FenceArgs,
 }
@@ -78,10 +74,7 @@ impl Import {
     /// Checks the input, writes its keys and prints their number.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
-        let staged = Input::parse(&self.file, |input| Staged::read(input, &self.input_args))?;
-        if staged.source == Source::Consul {
-            output.note(consul::SESSIONS_WARNING);
-        }
+        let staged = Input::parse(&self.file, |input| Staged::read(input, self.skip_session_keys))?;
         let mut counts =
             ImportOutput { session_keys: staged.session_keys, ..ImportOutput::default() };
         let total = staged.keys;

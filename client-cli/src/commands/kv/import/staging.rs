@@ -1,5 +1,5 @@
-//! The first phase of an import: detects the format, checks the whole input, and stages the keys in
-//! a temporary file. Only the keys, not the values, are held in memory.
+//! The first phase of an import: checks the whole input, and stages the keys in a temporary file.
+//! Only the keys, not the values, are held in memory.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -11,52 +11,16 @@ use hearth_client::limits::{
 };
 use serde_json::Deserializer;
 
-use super::{consul, etcd, json, lines};
+use super::lines;
 use crate::commands::kv::export_format::{Entry, Line};
 use crate::support::import::{Input, quote};
 
 /// The server's maximum TTL.
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
 
-/// Options that accept input which is otherwise rejected.
-#[derive(Debug, Default, clap::Args)]
-pub struct InputArgs {
-    /// Skip keys that are attached to a session or an etcd lease, instead of failing
-    #[arg(long)]
-    pub skip_session_keys: bool,
-    /// Accept etcd output in which every value is empty, although `etcdctl get --keys-only` looks
-    /// the same
-    #[arg(long)]
-    pub allow_empty_values: bool,
-}
-
-/// The program that wrote the input.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
-    Hearth,
-    Etcd,
-    Consul,
-}
-
-impl Source {
-    /// Chooses the parser. Each parser rejects the fields of the other formats, so a wrong choice
-    /// causes an error, never a wrong value.
-    fn detect(head: &[u8]) -> Self {
-        let first_field = head.split(|byte| *byte == b'"').nth(1).unwrap_or_default();
-        if head.trim_ascii_start().starts_with(b"[") {
-            Self::Consul
-        } else if etcd::FIELDS.iter().any(|name| name.as_bytes() == first_field) {
-            Self::Etcd
-        } else {
-            Self::Hearth
-        }
-    }
-}
-
 /// An input that has passed all checks.
 #[derive(Debug)]
 pub(super) struct Staged {
-    pub(super) source: Source,
     /// Number of keys in `file`.
     pub(super) keys: u64,
     /// Number of keys that were skipped because they are attached to a session.
@@ -67,14 +31,13 @@ pub(super) struct Staged {
 
 impl Staged {
     /// Reads all of `input`. The error describes the first problem and its position.
-    pub(super) fn read(input: Input, args: &InputArgs) -> Result<Self, String> {
-        let source = Source::detect(&input.head);
+    pub(super) fn read(input: Input, skip_session_keys: bool) -> Result<Self, String> {
+        reject_foreign_format(&input.head)?;
         let mut file = BufWriter::new(tempfile::tempfile().map_err(staging_error)?);
-        let (mut keys, mut session_keys, mut has_values) = (HashSet::new(), 0, false);
-        let mut on_entry = |entry: Entry| {
+        let (mut keys, mut session_keys) = (HashSet::new(), 0);
+        let on_entry = |entry: Entry| {
             input.position.end_entry();
-            has_values |= !entry.value.is_empty();
-            if entry.has_session && args.skip_session_keys {
+            if entry.has_session && skip_session_keys {
                 session_keys += 1;
                 return Ok(());
             }
@@ -89,27 +52,29 @@ impl Staged {
             serde_json::to_writer(&mut file, &Line::new(entry))
                 .map_err(|error| staging_error(error.into()))
         };
-        let mut parser = Deserializer::from_reader(input.reader);
-        match source {
-            Source::Hearth => lines::read(&mut parser, &mut on_entry),
-            Source::Etcd => etcd::read(&mut parser, &mut on_entry),
-            Source::Consul => consul::read(&mut parser, &mut on_entry),
-        }
-        .and_then(|()| parser.end())
-        .map_err(|error| json::describe(&error))?;
-        if source == Source::Etcd && !keys.is_empty() && !has_values && !args.allow_empty_values {
-            return Err("no key has a value. Run `etcdctl get` without --keys-only, or pass \
-                --allow-empty-values if all values are empty"
-                .to_owned());
-        }
+        lines::read(input.reader, on_entry)?;
         file.flush().and_then(|()| file.rewind()).map_err(staging_error)?;
-        Ok(Self { source, keys: keys.len() as u64, session_keys, file: file.into_parts().0 })
+        Ok(Self { keys: keys.len() as u64, session_keys, file: file.into_parts().0 })
     }
 
     /// Returns the keys in input order.
     pub(super) fn into_entries(self) -> impl Iterator<Item = Result<Entry, String>> {
         let lines = Deserializer::from_reader(BufReader::new(self.file)).into_iter::<Line>();
         lines.map(|line| line.map_err(|error| staging_error(error.into()))?.into_entry())
+    }
+}
+
+/// Names the remedy if `head` is the start of an export from etcd or Consul.
+fn reject_foreign_format(head: &[u8]) -> Result<(), &'static str> {
+    let first_field = head.split(|byte| *byte == b'"').nth(1).unwrap_or_default();
+    if head.trim_ascii_start().starts_with(b"[") {
+        Err("the input is an array, not JSON lines. Convert the output of `consul kv export` with \
+            `jq -c '.[] | {key, value_base64: .value}'`")
+    } else if first_field == b"header" || first_field == b"kvs" {
+        Err("the output of etcdctl cannot be imported. Use `hearth migrate etcd`, or restore an \
+            etcd snapshot with `hearth backup restore`")
+    } else {
+        Ok(())
     }
 }
 

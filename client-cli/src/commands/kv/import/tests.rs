@@ -1,5 +1,4 @@
-//! The fixtures are the output of etcdctl 3.5.16 and Consul 1.7.3. `.ci/checks/import` runs those
-//! programs against a cluster. `transcripts/scripts/kv_import.txt` shows the rejected inputs.
+//! `transcripts/scripts/kv_import.txt` shows the rejected inputs.
 
 use std::io::{Cursor, Read, repeat};
 use std::time::{Duration, SystemTime};
@@ -9,28 +8,26 @@ use hearth_client::batch::Operation;
 use hearth_client::kv::Condition;
 use hearth_client::mock_server::problem;
 
-use super::staging::{InputArgs, Staged};
+use super::staging::Staged;
 use crate::commands::kv::Kv;
 use crate::commands::kv::export_format::Entry;
 use crate::commands::tests::run;
 use crate::commands::{Cli, Command};
 use crate::support::import::Input;
 
-const ETCD: &str = include_str!("fixtures/etcd.json");
-const CONSUL: &str = include_str!("fixtures/consul.json");
 const EXPORT: &str = r#"{"begin_export":{"revision":7}}
 {"key":"a","text":"test","content_type":"a/b"}
 {"key":"b","value_base64":"AP8="}
 {"end_export":{"keys":2}}
 "#;
 
-fn read_with(source: impl Read + 'static, args: &InputArgs) -> Result<Vec<Entry>, String> {
+fn read_from(source: impl Read + 'static) -> Result<Vec<Entry>, String> {
     let input = Input::new(source).map_err(|error| error.to_string())?;
-    Staged::read(input, args)?.into_entries().collect()
+    Staged::read(input, false)?.into_entries().collect()
 }
 
 fn read(text: &str) -> Result<Vec<Entry>, String> {
-    read_with(Cursor::new(text.to_owned()), &InputArgs::default())
+    read_from(Cursor::new(text.to_owned()))
 }
 
 fn entry(key: &str, value: &[u8]) -> Entry {
@@ -38,32 +35,20 @@ fn entry(key: &str, value: &[u8]) -> Entry {
 }
 
 #[test]
-fn decodes_etcd_and_consul_output() {
-    let mut expected = vec![
-        entry("app/binary", b"\0\xff"),
-        entry("app/empty", b""),
-        entry("app/host", b"db.example"),
-        entry("app/é <&>", b"test"),
+fn decodes_an_export() {
+    let expected = [
+        Entry { content_type: Some("a/b".to_owned()), ..entry("a", b"test") },
+        entry("b", b"\0\xff"),
     ];
-    let value: serde_json::Value = serde_json::from_str(ETCD).unwrap();
-    for text in [ETCD, &format!("{value:#}"), &format!("\u{feff}{ETCD}")] {
+    for text in [EXPORT, &EXPORT.replace(',', ",\n  "), &format!("\u{feff}{EXPORT}")] {
         assert_eq!(read(text).unwrap(), expected, "{text}");
-    }
-    expected.insert(2, entry("app/folder/", b""));
-    assert_eq!(read(CONSUL).unwrap(), expected);
-    for empty in ["[]", r#"{"header":{"revision":1}}"#] {
-        assert_eq!(read(empty).unwrap(), []);
     }
 }
 
 #[test]
 fn rejects_every_truncation() {
-    for text in [ETCD, CONSUL, EXPORT] {
-        let whole = text.trim_end().as_bytes();
-        for length in 0..whole.len() {
-            let part = Cursor::new(whole[..length].to_vec());
-            assert!(read_with(part, &InputArgs::default()).is_err(), "{length} bytes of {text}");
-        }
+    for length in 0..EXPORT.trim_end().len() {
+        assert!(read(&EXPORT[..length]).is_err(), "{length} bytes");
     }
 }
 
@@ -78,21 +63,15 @@ fn rejects_oversized_entries() {
         assert!(reason.contains(expected), "{expected}: {reason}");
     }
     let endless = br#"{"key":""#.chain(repeat(b'k'));
-    let reason = read_with(endless, &InputArgs::default()).unwrap_err();
+    let reason = read_from(endless).unwrap_err();
     assert!(reason.contains("an entry exceeds the maximum"), "{reason}");
 }
 
 #[test]
-fn flags_accept_leases_and_empty_values() {
-    let pair = r#""create_revision":2,"mod_revision":2,"version":1"#;
-    let text = format!(
-        r#"{{"kvs":[{{"key":"YQ==",{pair}}},{{"key":"Yg==",{pair},"lease":7}}],"count":2}}"#
-    );
-    let mut args = InputArgs { skip_session_keys: true, allow_empty_values: false };
-    let reason = read_with(Cursor::new(text.clone()), &args).unwrap_err();
-    assert!(reason.contains("--keys-only"), "{reason}");
-    args.allow_empty_values = true;
-    assert_eq!(read_with(Cursor::new(text), &args).unwrap(), [entry("a", b"")]);
+fn skips_session_keys_on_request() {
+    let text = r#"{"key":"a","text":""} {"key":"b","text":"","session":7}"#;
+    let staged = Staged::read(Input::new(text.as_bytes()).unwrap(), true).unwrap();
+    assert_eq!((staged.keys, staged.session_keys), (1, 1));
 }
 
 #[test]
