@@ -19,9 +19,7 @@ use rustix::process::Signal;
 
 use crate::cluster::READY_TIMEOUT;
 use crate::http::Outcome;
-use crate::membership::{
-    change_membership, leaders_by_term, status_from, status_from_leader, voters,
-};
+use crate::membership::{change_membership, leaders_by_term, status_from_leader, voters};
 use crate::workload::{Workload, WriteHistory};
 use crate::{Cluster, Node, Options, wait};
 
@@ -334,7 +332,7 @@ async fn request_change(
 }
 
 async fn is_removed(node: &Node) -> bool {
-    status_from(node).await.is_ok_and(|status| status.removed.is_some())
+    node.client.cluster_status().await.is_ok_and(|status| status.removed.is_some())
 }
 
 /// Injects the fault after `delay_ms` and removes it `duration_ms` later. A killed node is not

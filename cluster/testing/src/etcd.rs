@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use http::Method;
+use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -116,7 +115,7 @@ impl EtcdCluster {
             let log = directory.join(format!("{name}.log"));
             members.push(EtcdMember {
                 address,
-                client: Client::new(address)?,
+                client: Client::new(address),
                 log,
                 process: None,
                 arguments,
@@ -224,8 +223,5 @@ async fn put(client: &Client) -> Result<()> {
 /// Calls `method`, for example `kv/put`, through etcd's JSON gateway. Keys and values are in
 /// base64.
 async fn call(client: &Client, method: &str, body: &Value) -> Result<Value> {
-    let reply =
-        client.request(Method::POST, &format!("v3/{method}"), &[], body.to_string()).await?;
-    ensure!(reply.status == 200, "etcd {method}: {reply}");
-    reply.json()
+    client.request_ok(&format!("POST /v3/{method}"), body.to_string()).await?.json()
 }

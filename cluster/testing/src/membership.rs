@@ -64,16 +64,6 @@ pub async fn remove_member(
     .await
 }
 
-/// Returns the cluster status as reported by `node`.
-///
-/// # Errors
-/// The node does not respond.
-pub async fn status_from(node: &Node) -> Result<ClusterStatus> {
-    let reply = node.client.get("v1/cluster").await?;
-    ensure!(reply.status == 200, "{}: {reply}", node.name);
-    serde_json::from_slice(&reply.body).with_context(|| format!("status of {}", node.name))
-}
-
 /// Waits for a leader and returns the cluster status that it reports.
 ///
 /// # Errors
@@ -82,7 +72,7 @@ pub async fn status_from_leader(cluster: &Cluster) -> Result<ClusterStatus> {
     wait::until(READY_TIMEOUT, "a leader", async || {
         let mut reports = Vec::new();
         for node in cluster.running_nodes() {
-            match status_from(node).await {
+            match node.client.cluster_status().await {
                 Ok(status) if status.leader.as_ref() == Some(&node.name) => return Ok(status),
                 Ok(status) => reports.push(format!("{}: leader {:?}", node.name, status.leader)),
                 Err(error) => reports.push(format!("{}: {error:#}", node.name)),
@@ -143,7 +133,7 @@ pub async fn wait_for_members(cluster: &Cluster, voters: &[&str], learners: &[&s
 /// The node does not reach this state within [`READY_TIMEOUT`].
 pub async fn wait_removed(node: &Node) -> Result<String> {
     wait::until(READY_TIMEOUT, "the node reports that it was removed", async || {
-        let status = status_from(node).await?;
+        let status = node.client.cluster_status().await?;
         let reason = status
             .removed
             .with_context(|| format!("{} still considers itself a member", node.name))?;

@@ -10,7 +10,6 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hearth_workload::load::Requester;
-use hyper::Method;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::Value;
@@ -241,16 +240,16 @@ impl Writer {
             key: format!("{PREFIX}{}/{index}", self.id),
             put: is_put.then(|| (number, self.random.random_range(VALUE_BYTES))),
         };
-        let method = if is_put { Method::PUT } else { Method::DELETE };
-        let (path, body) = (format!("v1/kv/{}", change.key), change.value().unwrap_or_default());
+        let line = format!("{} /v1/kv/{}", if is_put { "PUT" } else { "DELETE" }, change.key);
+        let body = change.value().unwrap_or_default();
         let idempotency_key = format!("overwrite-{}-{number}", self.id);
         let headers = [("idempotency-key", idempotency_key.as_str())];
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let reply = loop {
             let client = &self.clients[self.random.random_range(0..self.clients.len())];
-            match client.request(method.clone(), &path, &headers, body.clone()).await {
+            match client.request(&line, &headers, body.clone()).await {
                 Ok(reply) if reply.status < 500 && reply.status != 429 => break reply,
-                other => ensure!(Instant::now() < deadline, "{method} {path}: {other:?}"),
+                other => ensure!(Instant::now() < deadline, "{line}: {other:?}"),
             }
             tokio::time::sleep(RETRY_DELAY).await;
         };
@@ -259,7 +258,7 @@ impl Writer {
             (true, false) => 201,
             (false, _) => 204,
         };
-        ensure!(reply.status == expected, "{method} {path}: expected {expected}, got {reply}");
+        ensure!(reply.status == expected, "{line}: expected {expected}, got {reply}");
         change.revision = reply.header("hearth-revision").parse()?;
         self.exists[index] = is_put;
         self.changes.push(change);

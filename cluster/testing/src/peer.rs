@@ -106,9 +106,7 @@ async fn write_frame(
 /// # Errors
 /// The node does not report a valid cluster ID.
 pub async fn cluster_id(client: &Client) -> Result<u128> {
-    let status = client.get_json("v1/cluster").await?;
-    let id = status["cluster_id"].as_str().context("no cluster_id")?;
-    u128::from_str_radix(id, 16).context("cluster_id")
+    u128::from_str_radix(&client.cluster_status().await?.cluster_id, 16).context("cluster_id")
 }
 
 /// The first message of a connection. A member's ID is the 1-based rank of its name in sorted

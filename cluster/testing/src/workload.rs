@@ -21,7 +21,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinSet;
 
-use crate::http::{Client, Outcome};
+use crate::http::{Client, Outcome, Write};
 use crate::load::Load;
 use crate::{seed, wait};
 
@@ -151,13 +151,6 @@ impl Workload {
     }
 }
 
-/// A write that may be sent more than once.
-#[derive(Clone, Copy)]
-enum Write<'a> {
-    Key { key: &'a str, value: &'a str },
-    Age { name: &'a str, age: u8 },
-}
-
 /// A client that sends one write at a time and records the outcomes.
 #[derive(Debug)]
 struct Writer {
@@ -205,7 +198,7 @@ impl Writer {
             WriteMix::Small => format!("{key}:{}", "v".repeat(value_bytes)),
             WriteMix::Varied => key.bytes().cycle().take(value_bytes).map(char::from).collect(),
         };
-        let outcome = self.send(Write::Key { key: &key, value: &value }).await;
+        let outcome = self.send(Write::Put { key: &key, value: &value }).await;
         self.write_history.keys.push(KeyWrite { key, value, outcome, deletion: None });
         outcome
     }
@@ -216,7 +209,7 @@ impl Writer {
         let index = self.random.random_range(0..keys.len().max(1));
         match keys.get_mut(index) {
             Some(write) if write.outcome == Outcome::Acknowledged && write.deletion.is_none() => {
-                let outcome = self.client.delete_key(&write.key).await;
+                let outcome = self.client.write(Write::Delete { key: &write.key }, None).await;
                 write.deletion = Some(outcome);
                 outcome
             }
@@ -255,23 +248,13 @@ impl Writer {
     /// until they are acknowledged or the workload stops.
     async fn send(&mut self, write: Write<'_>) -> Outcome {
         if self.mix == WriteMix::Small || self.random.random_range(0..4) != 0 {
-            return match write {
-                Write::Key { key, value } => self.client.put_key(key, value).await,
-                Write::Age { name, age } => self.client.put_age(name, age).await,
-            };
+            return self.client.write(write, None).await;
         }
         let number = self.write_history.keys.len() + self.ages_sent;
         let idempotency_key = format!("{}-w{}-{number}", self.prefix, self.id);
         let mut maybe_applied = false;
         loop {
-            let outcome = match write {
-                Write::Key { key, value } => {
-                    self.client.put_key_idempotent(key, value, &idempotency_key).await
-                }
-                Write::Age { name, age } => {
-                    self.client.put_age_idempotent(name, age, &idempotency_key).await
-                }
-            };
+            let outcome = self.client.write(write, Some(&idempotency_key)).await;
             maybe_applied |= outcome == Outcome::Unknown;
             match outcome {
                 // A rejection of this attempt does not rule out that an earlier attempt was

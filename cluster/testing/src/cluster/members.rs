@@ -108,7 +108,7 @@ impl Cluster {
             is_retired: false,
             data_dir,
             log,
-            client: Client::new(http)?.with_token(self.token),
+            client: Client::new(http).with_token(self.token),
             arguments,
             environment: Vec::new(),
             program: None,
@@ -154,7 +154,7 @@ impl Cluster {
             let node = &mut self.nodes[*i];
             ensure!(!node.is_started(), "{} is running", node.name);
             (node.http, node.peer, node.client) =
-                (http, peer, Client::new(http)?.with_token(self.token));
+                (http, peer, Client::new(http).with_token(self.token));
             node.relay = self
                 .network
                 .as_ref()

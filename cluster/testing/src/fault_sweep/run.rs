@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hyper::Method;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -157,25 +156,14 @@ impl Run {
     }
 
     /// Sends a request to `node` until it succeeds, and returns the body of the response.
-    pub(super) async fn send(
-        &mut self,
-        node: usize,
-        method: Method,
-        path: &str,
-        body: &str,
-    ) -> Result<Vec<u8>> {
-        let step = async |client: &Client| {
-            let request = client.request(method.clone(), path, &[], body.to_owned());
-            let reply = request.await?;
-            ensure!(reply.status < 300, "{reply}");
-            Ok(reply.body)
-        };
-        self.retry(node, &format!("{method} {path}"), step).await
+    pub(super) async fn send(&mut self, node: usize, line: &str, body: &str) -> Result<Vec<u8>> {
+        let step = async |client: &Client| client.request_ok(line, body.to_owned()).await;
+        Ok(self.retry(node, line, step).await?.body)
     }
 
     /// Waits until `node` is ready.
     pub(super) async fn wait_ready(&mut self, node: usize) -> Result<()> {
-        self.send(node, Method::GET, "readyz", "").await.map(drop)
+        self.send(node, "GET /readyz", "").await.map(drop)
     }
 
     /// Waits until `node` has a checkpoint of its whole log.
@@ -207,15 +195,14 @@ impl Run {
             self.values.insert(key, text);
         }
         let body = json!({ "then": operations }).to_string();
-        self.send(LEADER, Method::POST, "v1/txn", &body).await?;
+        self.send(LEADER, "POST /v1/txn", &body).await?;
         Ok(())
     }
 
     /// Deletes the keys with `prefix`.
     pub(super) async fn delete(&mut self, prefix: &str) -> Result<()> {
         self.values.retain(|key, _| !key.starts_with(prefix));
-        let path = format!("v1/kv?prefix={prefix}");
-        self.send(LEADER, Method::DELETE, &path, "").await.map(drop)
+        self.send(LEADER, &format!("DELETE /v1/kv?prefix={prefix}"), "").await.map(drop)
     }
 
     /// Compacts the history.

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use hyper::Method;
 use tempfile::TempDir;
 
 use super::Outcome;
@@ -13,7 +12,7 @@ use super::injector::{Call, Fault};
 use super::run::{CHECKPOINT_FLAG, LEADER, Run, Values};
 use crate::cli;
 use crate::data_files::{FileType, copy_directory, files_of_type, list_files};
-use crate::http::Client;
+use crate::http::{Client, Write};
 
 /// The size of a value that is stored in a value file.
 const LARGE_BYTES: usize = 2048;
@@ -159,7 +158,7 @@ impl Scenario {
         run.cluster.restart(LEADER).await?;
         wait_collected(run).await?;
         run.put("logged/", 2, LARGE_BYTES).await?;
-        let backup = run.send(LEADER, Method::GET, "v1/backup", "").await?;
+        let backup = run.send(LEADER, "GET /v1/backup", "").await?;
         fs::write(path("backup"), backup)?;
         run.cluster.kill(LEADER)?;
         let all_file_types = SavedState::save(run, path("all-file-types"))?;
@@ -341,7 +340,7 @@ async fn write_base(run: &mut Run) -> Result<()> {
         let remaining = old.keys().find(|file| file.exists());
         if remaining.is_some() && injector.has_injected() {
             // A compaction that has failed is repeated after the next checkpoint.
-            client.delete_key("absent").await;
+            client.write(Write::Delete { key: "absent" }, None).await;
         }
         ensure!(remaining.is_none(), "{remaining:?} still exists");
         Ok(())
@@ -351,7 +350,7 @@ async fn write_base(run: &mut Run) -> Result<()> {
 
 async fn put_filler(run: &mut Run) -> Result<()> {
     let value = "f".repeat(FILLER_BYTES);
-    run.send(LEADER, Method::PUT, "v1/kv/filler", &value).await?;
+    run.send(LEADER, "PUT /v1/kv/filler", &value).await?;
     Ok(())
 }
 

@@ -1,6 +1,10 @@
 //! A minimal HTTP client for a single node, without retries, failover or redirects. A fault test
 //! must know which node sent each response, and a duplicated write would look like a server bug.
+//!
+//! A `line` argument is an HTTP method and a target, such as `GET /v1/kv/a`. The target is sent
+//! verbatim. The methods in this file report failures, and those in `checked` panic.
 
+mod checked;
 pub mod raw;
 
 use std::fmt;
@@ -11,10 +15,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use hearth_client::cluster::ClusterStatus;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::http::uri::Authority;
-use hyper::{HeaderMap, Method, Request, Response};
+use hyper::{HeaderMap, Request, Response};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{self};
 use hyper_util::rt::TokioExecutor;
@@ -22,15 +26,24 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use crate::cluster::READY_TIMEOUT;
 use crate::events::EventStream;
 
 /// Longer than the server's request timeout (5 s by default), so that the server times out first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const JSON: (&str, &str) = ("content-type", "application/json");
 const TEXT: (&str, &str) = ("content-type", "text/plain");
 /// Maximum wait for the headers of a watch stream, which may be opened on a paused node.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A write of a key or an age.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs, reason = "the names of the fields say it all")]
+pub enum Write<'a> {
+    Put { key: &'a str, value: &'a str },
+    Delete { key: &'a str },
+    Age { name: &'a str, age: u8 },
+}
 
 /// The outcome of a write as observed by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,34 +107,28 @@ impl fmt::Display for Reply {
 #[derive(Clone, Debug)]
 pub struct Client {
     pool: legacy::Client<HttpConnector, Full<Bytes>>,
-    authority: Authority,
+    address: SocketAddr,
     timeout: Duration,
     token: Option<String>,
 }
 
 impl Client {
     /// Creates a client for the node that listens on `address`.
-    ///
-    /// # Errors
-    /// `address` is not valid in a URL.
-    pub fn new(address: SocketAddr) -> Result<Self> {
-        Self::with_timeout(address, REQUEST_TIMEOUT)
-    }
-
-    /// Creates a client with a custom response timeout, for a node with a non-default request
-    /// timeout.
-    ///
-    /// # Errors
-    /// See [`Client::new`].
-    pub fn with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
+    #[must_use]
+    pub fn new(address: SocketAddr) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         // The pool retries a request only if an idle connection closed before any bytes were
         // written.
         let pool = legacy::Client::builder(TokioExecutor::new()).build(connector);
-        let authority =
-            address.to_string().parse().with_context(|| format!("use {address} in a URL"))?;
-        Ok(Self { pool, authority, timeout, token: None })
+        Self { pool, address, timeout: REQUEST_TIMEOUT, token: None }
+    }
+
+    /// Returns a client with its own connections that waits a minute for each response, for a node
+    /// with a long request timeout.
+    #[must_use]
+    pub fn patient(&self) -> Self {
+        Self { timeout: READY_TIMEOUT, token: self.token.clone(), ..Self::new(self.address) }
     }
 
     /// Returns a client of the same node that sends `token` as its bearer token.
@@ -136,50 +143,41 @@ impl Client {
         self.token.as_deref()
     }
 
-    /// Returns a URL relative to this node. Each of `segments` is percent-encoded into one path
-    /// segment.
-    #[must_use]
-    pub fn url(&self, segments: &[&str]) -> String {
-        segments
-            .iter()
-            .map(|segment| format!("/{}", utf8_percent_encode(segment, NON_ALPHANUMERIC)))
-            .collect()
-    }
-
-    /// Sends a request without a body.
-    ///
-    /// # Errors
-    /// No complete response was received.
-    pub async fn send(&self, method: Method, url: String) -> Result<Reply> {
-        self.request(method, &url, &[], "").await
-    }
-
-    /// Sends `{method} /{path}`. The path, headers and body are sent verbatim.
+    /// Sends a request and returns the response.
     ///
     /// # Errors
     /// No complete response was received.
     pub async fn request(
         &self,
-        method: Method,
-        path: &str,
+        line: &str,
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
     ) -> Result<Reply> {
         let body = body.into();
         let exchange = async {
-            let (parts, body) =
-                self.send_streaming(method.clone(), path, headers, body).await?.into_parts();
+            let (parts, body) = self.send_streaming(line, headers, body).await?.into_parts();
             let body = body.collect().await?.to_bytes().into();
             Ok(Reply { status: parts.status.as_u16(), headers: parts.headers, body })
         };
         let reply = timeout(self.timeout, exchange)
             .await
             .with_context(|| format!("no response within {:?}", self.timeout));
-        reply.flatten().with_context(|| format!("{method} {path} on {}", self.authority))
+        reply.flatten().with_context(|| format!("{line} on {}", self.address))
     }
 
-    fn request_builder(&self, method: Method, path: &str) -> http::request::Builder {
-        let url = format!("http://{}/{}", self.authority, path.strip_prefix('/').unwrap_or(path));
+    /// Sends a request that is expected to succeed.
+    ///
+    /// # Errors
+    /// The response is not a 2xx.
+    pub async fn request_ok(&self, line: &str, body: impl Into<Bytes>) -> Result<Reply> {
+        let reply = self.request(line, &[], body).await?;
+        ensure!(reply.status < 300, "{line}: {reply}");
+        Ok(reply)
+    }
+
+    fn request_builder(&self, line: &str) -> http::request::Builder {
+        let (method, target) = line.split_once(' ').unwrap_or_default();
+        let url = format!("http://{}/{}", self.address, target.strip_prefix('/').unwrap_or(target));
         let mut request = Request::builder().method(method).uri(url);
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
@@ -187,18 +185,14 @@ impl Client {
         request
     }
 
-    /// Sends a request and waits for the response headers.
-    ///
-    /// # Errors
-    /// The connection fails. There is no timeout.
-    pub async fn send_streaming(
+    /// Sends a request and waits for the response headers, without a timeout.
+    async fn send_streaming(
         &self,
-        method: Method,
-        path: &str,
+        line: &str,
         headers: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Response<Incoming>> {
-        let request = self.request_builder(method, path);
+        let request = self.request_builder(line);
         let request =
             headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         Ok(self.pool.request(request.body(Full::new(body))?).await?)
@@ -213,13 +207,12 @@ impl Client {
     /// The connection fails first.
     pub async fn send_and_disconnect(
         &self,
-        method: Method,
-        path: &str,
+        line: &str,
         until: impl Future<Output = ()>,
     ) -> Result<()> {
-        let socket = tokio::net::TcpStream::connect(self.authority.as_str()).await?;
+        let socket = tokio::net::TcpStream::connect(self.address).await?;
         let (mut sender, connection) = h2::client::handshake(socket).await?;
-        let _stream = sender.send_request(self.request_builder(method, path).body(())?, true)?;
+        let _stream = sender.send_request(self.request_builder(line).body(())?, true)?;
         tokio::select! {
             closed = connection => Ok(closed?),
             () = until => Ok(()),
@@ -231,7 +224,7 @@ impl Client {
     /// # Errors
     /// No complete response was received.
     pub async fn get(&self, path: &str) -> Result<Reply> {
-        self.request(Method::GET, path, &[], "").await
+        self.request(&format!("GET {path}"), &[], "").await
     }
 
     /// Sends `GET /{path}` and parses the response as JSON.
@@ -250,7 +243,7 @@ impl Client {
     /// # Errors
     /// The node is unreachable, or the status is not 200.
     pub async fn watch(&self, prefix: &str, last_id: &str) -> Result<EventStream> {
-        let path = format!("v1/watch?prefix={}", utf8_percent_encode(prefix, NON_ALPHANUMERIC));
+        let path = format!("v1/watch?prefix={}", encode(prefix));
         let resume = (!last_id.is_empty()).then_some(("last-event-id", last_id));
         self.open_event_stream(&path, resume.as_slice()).await
     }
@@ -264,25 +257,42 @@ impl Client {
         path: &str,
         headers: &[(&str, &str)],
     ) -> Result<EventStream> {
+        let line = format!("GET {path}");
         let response =
-            timeout(STREAM_TIMEOUT, self.send_streaming(Method::GET, path, headers, Bytes::new()));
-        EventStream::new(response.await?.with_context(|| format!("GET {path}"))?)
+            timeout(STREAM_TIMEOUT, self.send_streaming(&line, headers, Bytes::new())).await?;
+        EventStream::new(response.context(line)?)
     }
 
-    /// Appends an age to the age list of `name`.
-    pub async fn put_age(&self, name: &str, age: u8) -> Outcome {
-        let body = json!({ "name": name, "age": age }).to_string();
-        classify_write(self.request(Method::PUT, "age", &[JSON], body).await)
+    /// Sends a write once, and classifies the result. Any ambiguous result is `Unknown`. Retries with
+    /// the same `idempotency_key` are applied only once.
+    pub async fn write(&self, write: Write<'_>, idempotency_key: Option<&str>) -> Outcome {
+        let (line, content_type, body) = match write {
+            Write::Put { key, value } => {
+                (format!("PUT {}", key_path(key)), Some(TEXT), value.to_owned())
+            }
+            Write::Delete { key } => (format!("DELETE {}", key_path(key)), None, String::new()),
+            Write::Age { name, age } => {
+                ("PUT /age".to_owned(), Some(JSON), json!({ "name": name, "age": age }).to_string())
+            }
+        };
+        let idempotency_key = idempotency_key.map(|key| ("idempotency-key", key));
+        let headers = Vec::from_iter(content_type.into_iter().chain(idempotency_key));
+        match self.request(&line, &headers, body).await {
+            Ok(reply) if (200..300).contains(&reply.status) => Outcome::Acknowledged,
+            Ok(reply) => match reply.json() {
+                Ok(problem) if problem["outcome"] == "not_applied" => Outcome::NotApplied,
+                _ => Outcome::Unknown,
+            },
+            Err(error) if error.downcast_ref().is_some_and(legacy::Error::is_connect) => {
+                Outcome::NotApplied
+            }
+            Err(_) => Outcome::Unknown,
+        }
     }
 
-    /// Appends an age to the age list of `name`. Retries with the same idempotency key are applied
-    /// only once.
-    pub async fn put_age_idempotent(&self, name: &str, age: u8, idempotency_key: &str) -> Outcome {
-        let body = json!({ "name": name, "age": age }).to_string();
-        classify_write(
-            self.request(Method::PUT, "age", &[JSON, (IDEMPOTENCY_KEY, idempotency_key)], body)
-                .await,
-        )
+    /// Sets the value of a key.
+    pub async fn put_key(&self, key: &str, value: &str) -> Outcome {
+        self.write(Write::Put { key, value }, None).await
     }
 
     /// Returns the age list of `name` in insertion order, using a linearizable read.
@@ -290,10 +300,9 @@ impl Client {
     /// # Errors
     /// The response is not a 200 with a list of `[name, age]` pairs for this name.
     pub async fn get_ages(&self, name: &str) -> Result<Vec<u8>> {
-        let reply = self.send(Method::GET, self.url(&["age", name])).await?;
-        ensure!(reply.status == 200, "GET /age/{name}: {reply}");
+        let pairs = self.get_json(&format!("age/{}", encode(name))).await?;
         let pairs: Vec<(String, u8)> =
-            serde_json::from_slice(&reply.body).context("parse the list of pairs")?;
+            serde_json::from_value(pairs).context("parse the list of pairs")?;
         ensure!(
             pairs.iter().all(|(pair_name, _)| pair_name == name),
             "response contains ages for a different name: {pairs:?}"
@@ -301,64 +310,12 @@ impl Client {
         Ok(pairs.into_iter().map(|(_, age)| age).collect())
     }
 
-    /// Sets the value of a key. Slashes in the key are not percent-encoded.
-    pub async fn put_key(&self, key: &str, value: &str) -> Outcome {
-        classify_write(
-            self.request(Method::PUT, &self.key_url(key), &[TEXT], value.to_owned()).await,
-        )
-    }
-
-    /// Sets the value of a key, and panics unless the write is acknowledged.
-    pub async fn assert_put(&self, key: &str, value: &str) {
-        assert_eq!(self.put_key(key, value).await, Outcome::Acknowledged, "{key}");
-    }
-
-    /// Panics unless a linearizable read of `key` returns `value`.
-    pub async fn assert_value(&self, key: &str, value: &str) {
-        let found = self.get_key(key).await;
-        assert!(matches!(&found, Ok(Some(found)) if found == value), "{key}: {found:?}");
-    }
-
-    /// Sets the value of a key. Retries with the same idempotency key are applied only once.
-    pub async fn put_key_idempotent(
-        &self,
-        key: &str,
-        value: &str,
-        idempotency_key: &str,
-    ) -> Outcome {
-        let headers = [TEXT, (IDEMPOTENCY_KEY, idempotency_key)];
-        classify_write(
-            self.request(Method::PUT, &self.key_url(key), &headers, value.to_owned()).await,
-        )
-    }
-
-    /// Deletes a key and returns the outcome.
-    pub async fn delete_key(&self, key: &str) -> Outcome {
-        classify_write(self.send(Method::DELETE, self.key_url(key)).await)
-    }
-
-    /// Sets the value of a key and returns the full response.
-    ///
-    /// # Errors
-    /// No complete response was received.
-    pub async fn put_key_reply(&self, key: &str, value: &str) -> Result<Reply> {
-        self.request(Method::PUT, &self.key_url(key), &[], value.to_owned()).await
-    }
-
-    /// Deletes a key and returns the response status.
-    ///
-    /// # Errors
-    /// No complete response was received.
-    pub async fn delete_key_status(&self, key: &str) -> Result<u16> {
-        Ok(self.send(Method::DELETE, self.key_url(key)).await?.status)
-    }
-
     /// Returns the value of a key using a linearizable read, or `None` if the key does not exist.
     ///
     /// # Errors
     /// The status is neither 200 nor 404.
     pub async fn get_key(&self, key: &str) -> Result<Option<String>> {
-        self.get_value(self.key_url(key)).await
+        self.get_value(key_path(key)).await
     }
 
     /// Returns the value of a key from this node's local state (`consistency=local`), or `None` if
@@ -367,7 +324,7 @@ impl Client {
     /// # Errors
     /// The status is neither 200 nor 404.
     pub async fn get_key_local(&self, key: &str) -> Result<Option<String>> {
-        self.get_value(self.key_url(key) + "?consistency=local").await
+        self.get_value(key_path(key) + "?consistency=local").await
     }
 
     async fn get_value(&self, url: String) -> Result<Option<String>> {
@@ -395,9 +352,16 @@ impl Client {
     pub async fn compact(&self) -> Result<u64> {
         let revision = self.revision().await?;
         let body = json!({ "revision": revision }).to_string();
-        let reply = self.request(Method::POST, "v1/compact", &[JSON], body).await?;
-        ensure!(reply.status == 200, "POST /v1/compact: {reply}");
+        self.request_ok("POST /v1/compact", body).await?;
         Ok(revision)
+    }
+
+    /// Returns the cluster status as this node reports it.
+    ///
+    /// # Errors
+    /// The node does not respond with a status.
+    pub async fn cluster_status(&self) -> Result<ClusterStatus> {
+        Ok(serde_json::from_value(self.get_json("v1/cluster").await?)?)
     }
 
     /// Returns the node's applied index and its state hash at that index.
@@ -405,15 +369,10 @@ impl Client {
     /// # Errors
     /// The node does not respond, or does not know the membership yet.
     pub async fn applied_index_and_hash(&self) -> Result<(u64, String)> {
-        let status = self.get_json("v1/cluster").await?;
-        let name = status["node"].as_str().context("node")?;
-        let members = status["members"].as_array().context("members")?;
-        let local_member = members
-            .iter()
-            .find(|member| member["name"] == name)
-            .context("the node is not in the member list")?;
-        let index = local_member["applied_index"].as_u64().context("applied_index")?;
-        Ok((index, local_member["state_hash"].as_str().context("state_hash")?.to_owned()))
+        let status = self.cluster_status().await?;
+        let member = status.members.into_iter().find(|member| member.name == status.node);
+        let member = member.context("the node is not in the member list")?;
+        member.applied_index.zip(member.state_hash).context("no applied index or state hash")
     }
 
     /// Returns the value of an integer metric, summed over its label sets.
@@ -429,30 +388,19 @@ impl Client {
     /// # Errors
     /// `/metrics` does not return 200.
     pub async fn metrics(&self) -> Result<String> {
-        let reply = self.get("metrics").await?;
-        ensure!(reply.status == 200, "GET /metrics: {}", reply.status);
-        Ok(reply.text())
-    }
-
-    fn key_url(&self, key: &str) -> String {
-        let segments: Vec<&str> = ["v1", "kv"].into_iter().chain(key.split('/')).collect();
-        self.url(&segments)
+        Ok(self.request_ok("GET /metrics", "").await?.text())
     }
 }
 
-/// Classifies the response to a write. Any ambiguous result is `Unknown`.
-fn classify_write(response: Result<Reply>) -> Outcome {
-    match response {
-        Ok(reply) if (200..300).contains(&reply.status) => Outcome::Acknowledged,
-        Ok(reply) => match reply.json() {
-            Ok(problem) if problem["outcome"] == "not_applied" => Outcome::NotApplied,
-            _ => Outcome::Unknown,
-        },
-        Err(error) if error.downcast_ref().is_some_and(legacy::Error::is_connect) => {
-            Outcome::NotApplied
-        }
-        Err(_) => Outcome::Unknown,
-    }
+/// Percent-encodes `text` as one path segment or query value.
+#[must_use]
+pub fn encode(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// Slashes in the key are not percent-encoded.
+fn key_path(key: &str) -> String {
+    format!("/v1/kv/{}", encode(key).replace("%2F", "/"))
 }
 
 /// Sums a metric over its label sets in the output of [`Client::metrics`]. Returns `None` if no
@@ -485,23 +433,22 @@ mod tests {
 
     #[tokio::test]
     async fn write_without_response_is_unknown_unless_connection_refused() {
-        let refused = Client::new(SocketAddr::from(([127, 0, 0, 1], 1))).unwrap();
+        let refused = Client::new(SocketAddr::from(([127, 0, 0, 1], 1)));
         assert_eq!(refused.put_key("k", "v").await, Outcome::NotApplied);
 
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let close = async { listener.accept().await.unwrap().0.readable().await.unwrap() };
-        let closed = Client::new(address).unwrap();
+        let closed = Client::new(address);
         assert_eq!(tokio::join!(closed.put_key("k", "v"), close).0, Outcome::Unknown);
 
-        let silent = Client::with_timeout(address, Duration::from_millis(20)).unwrap();
+        let silent = Client { timeout: Duration::from_millis(20), ..closed };
         assert_eq!(silent.put_key("k", "v").await, Outcome::Unknown);
     }
 
     #[test]
-    fn url_encodes_each_segment_once() {
-        let client = Client::new(SocketAddr::from(([127, 0, 0, 1], 80))).unwrap();
-        assert_eq!(client.url(&["age", "a/b %'\t"]), "/age/a%2Fb%20%25%27%09");
-        assert_eq!(client.key_url("a/b c"), "/v1/kv/a/b%20c");
+    fn encodes_each_segment_once() {
+        assert_eq!(encode("a/b %'\t"), "a%2Fb%20%25%27%09");
+        assert_eq!(key_path("a/b c%2F"), "/v1/kv/a/b%20c%252F");
     }
 }

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hyper::Method;
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -106,20 +105,19 @@ impl Actor {
     /// status. The request may be applied more than once, even after this returns.
     pub(super) async fn request_with_retries(
         &self,
-        method: Method,
-        path: &str,
+        line: &str,
         body: &str,
         expected: &[u16],
     ) -> Result<Reply> {
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let request = self.node(attempt).request(method.clone(), path, &[], body.to_owned());
+            let request = self.node(attempt).request(line, &[], body.to_owned());
             // The timeout starts short to skip a faulty node, and grows to tolerate a slow machine.
             if let Ok(Ok(reply)) = timeout(Duration::from_secs(attempt as u64), request).await
                 && !matches!(reply.status, 408 | 429 | 503 | 504)
             {
-                ensure!(expected.contains(&reply.status), "{method} {path}: {reply}");
+                ensure!(expected.contains(&reply.status), "{line}: {reply}");
                 return Ok(reply);
             }
             sleep(RETRY_DELAY).await;

@@ -5,7 +5,6 @@
 //! be held at the end.
 
 use anyhow::{Context, Result, anyhow};
-use hyper::Method;
 use tokio::time::sleep;
 
 use super::actor::{Actor, Invariant};
@@ -38,26 +37,26 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
     while let Some(name) = actor.next_episode() {
         let path = format!("v1/locks/{name}");
         let holder_path = format!("{path}?session={holder}");
-        let waiter_path =
-            format!("{path}?session={waiter}&wait={}ms", actor.random_delay().as_millis());
+        let acquire =
+            format!("PUT {path}?session={waiter}&wait={}ms", actor.random_delay().as_millis());
         let (misbehave_after, held_for) = (actor.random_delay() / 2, actor.random_delay());
-        actor.request_with_retries(Method::PUT, &holder_path, "", &[200]).await?;
+        actor.request_with_retries(&format!("PUT {holder_path}"), "", &[200]).await?;
 
-        let first = actor.home_node().send(Method::PUT, waiter_path.clone());
+        let first = actor.home_node().request(&acquire, &[], "");
         let waits = async {
             match behavior {
                 Behavior::Wait => vec![first.await],
                 Behavior::Abandon => {
                     let sent = actor
                         .home_node()
-                        .send_and_disconnect(Method::PUT, &waiter_path, sleep(misbehave_after))
+                        .send_and_disconnect(&acquire, sleep(misbehave_after))
                         .await;
                     vec![sent.and(Err(anyhow!("abandoned")))]
                 }
                 Behavior::Duplicate => {
                     let second = async {
                         sleep(misbehave_after).await;
-                        actor.node(1).send(Method::PUT, waiter_path).await
+                        actor.node(1).request(&acquire, &[], "").await
                     };
                     let (first, second) = tokio::join!(first, second);
                     vec![first, second]
@@ -66,7 +65,7 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
         };
         let release = async {
             sleep(held_for).await;
-            actor.request_with_retries(Method::DELETE, &holder_path, "", &[204, 412]).await?;
+            actor.request_with_retries(&format!("DELETE {holder_path}"), "", &[204, 412]).await?;
             observe(&actor, &path, waiter).await
         };
         let (replies, observed) = tokio::join!(waits, release);
@@ -90,19 +89,14 @@ pub(super) async fn run(mut actor: Actor, behavior: Behavior) -> Result<()> {
     }
     for session in [holder, waiter] {
         actor
-            .request_with_retries(
-                Method::DELETE,
-                &format!("v1/sessions/{session}"),
-                "",
-                &[204, 404],
-            )
+            .request_with_retries(&format!("DELETE /v1/sessions/{session}"), "", &[204, 404])
             .await?;
     }
     Ok(())
 }
 
 async fn open_session(actor: &Actor) -> Result<u64> {
-    let reply = actor.request_with_retries(Method::POST, "v1/sessions?ttl=24h", "", &[201]).await?;
+    let reply = actor.request_with_retries("POST /v1/sessions?ttl=24h", "", &[201]).await?;
     reply.json()?["session"].as_u64().context("no session ID in the response")
 }
 
@@ -114,7 +108,7 @@ struct Observation {
 }
 
 async fn observe(actor: &Actor, path: &str, session: u64) -> Result<Observation> {
-    let lock = actor.request_with_retries(Method::GET, path, "", &[200]).await?.json()?;
+    let lock = actor.request_with_retries(&format!("GET {path}"), "", &[200]).await?.json()?;
     let token = |list: &str| {
         lock[list].as_array()?.iter().find(|entry| entry["session"] == session)?["token"].as_u64()
     };

@@ -8,7 +8,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use hyper::Method;
 use tokio::time::sleep;
 
 use super::actor::{Actor, Invariant, RETRY_DELAY};
@@ -29,7 +28,7 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
             continue;
         };
         sleep(actor.random_delay()).await;
-        actor.request_with_retries(Method::PUT, &format!("v1/kv/{key}"), "", &[200, 201]).await?;
+        actor.request_with_retries(&format!("PUT /v1/kv/{key}"), "", &[200, 201]).await?;
         let acknowledged_after = requested_at.elapsed();
         let next = stream.next_event().await;
         let staleness =

@@ -1,7 +1,6 @@
 //! A client that keeps using its token after the revocation was acknowledged.
 
 use anyhow::{Context, Result};
-use hyper::Method;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -10,17 +9,13 @@ use super::actor::{Actor, Invariant};
 pub(super) async fn run(mut actor: Actor) -> Result<()> {
     let mut forbidden_keys = Vec::new();
     while let Some(name) = actor.next_episode() {
-        let (token, secret, forbidden) = (
-            format!("v1/tokens/{name}"),
-            format!("v1/kv/{name}/secret"),
-            format!("v1/kv/{name}/forbidden"),
-        );
+        let revoke = format!("DELETE /v1/tokens/{name}");
+        let [secret, forbidden] = ["secret", "forbidden"].map(|key| format!("v1/kv/{name}/{key}"));
         let body = json!({ "name": name, "role": "write" }).to_string();
-        let created =
-            actor.request_with_retries(Method::POST, "v1/tokens", &body, &[201, 409]).await?;
+        let created = actor.request_with_retries("POST /v1/tokens", &body, &[201, 409]).await?;
         if created.status == 409 {
             // An earlier attempt created the token, and its response was lost.
-            actor.request_with_retries(Method::DELETE, &token, "", &[204, 404]).await?;
+            actor.request_with_retries(&revoke, "", &[204, 404]).await?;
             continue;
         }
         let client = actor.home_node().with_token(Some(
@@ -28,11 +23,11 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
         ));
         let stream = client.watch(&format!("{name}/"), "").await;
         sleep(actor.random_delay()).await;
-        actor.request_with_retries(Method::DELETE, &token, "", &[204, 404]).await?;
-        actor.request_with_retries(Method::PUT, &secret, "", &[200, 201]).await?;
+        actor.request_with_retries(&revoke, "", &[204, 404]).await?;
+        actor.request_with_retries(&format!("PUT {secret}"), "", &[200, 201]).await?;
 
-        let (write, read) =
-            tokio::join!(client.send(Method::PUT, forbidden.clone()), client.get(&secret));
+        let put = format!("PUT {forbidden}");
+        let (write, read) = tokio::join!(client.request(&put, &[], ""), client.get(&secret));
         for (request, reply) in [("write", write), ("read", read)] {
             let Ok(reply) = reply else { continue };
             let evidence = format!("token {name}: a {request} returned {}", reply.status);
@@ -55,7 +50,7 @@ pub(super) async fn run(mut actor: Actor) -> Result<()> {
     }
     // Writes with an unknown outcome must not have been applied either.
     for key in forbidden_keys {
-        let reply = actor.request_with_retries(Method::GET, &key, "", &[200, 404]).await?;
+        let reply = actor.request_with_retries(&format!("GET {key}"), "", &[200, 404]).await?;
         actor.record_check(
             Invariant::NoEffectAfterRevocation,
             reply.status == 404,

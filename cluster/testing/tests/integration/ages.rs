@@ -7,7 +7,7 @@ use crate::fixture::{assert_contains, start_single_node};
 #[tokio::test]
 async fn matches_names_exactly_and_rejects_invalid_types() {
     let (_cluster, admin) = start_single_node(&[]).await;
-    let ages = async |name: &str| admin.client.get_ages(name).await.unwrap();
+    let ages = async |name: &str| admin.get_ages(name).await.unwrap();
     let (longest, longest_multibyte) = ("n".repeat(256), "🦀".repeat(64));
     for name in [
         "Ada",

@@ -9,7 +9,7 @@ use crate::fixture::{read_log, start_single_node, wait_for};
 async fn administration_and_denials_are_logged_without_secrets_or_values() {
     let (cluster, admin) = start_single_node(&["--log-format=json", "--log-level=error"]).await;
     let app = admin.create_token(json!({ "name": "app", "role": "write" })).await;
-    let secret = app.client.token().unwrap();
+    let secret = app.token().unwrap();
     app.send_ok("PUT /v1/kv/a/1", "confidential").await;
     app.send_ok("DELETE /v1/kv?prefix=a/", "").await;
     assert_eq!(app.status("GET /v1/backup").await, 403);

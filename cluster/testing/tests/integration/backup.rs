@@ -5,14 +5,14 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{bail, ensure};
-use hearth_testing::http::Outcome;
+use hearth_testing::http::{Outcome, Write};
 use hearth_testing::workload::{Workload, WriteMix};
 use hearth_testing::{Cluster, Options, binary, wait};
 use serde_json::Value;
 
 use crate::fixture::{
-    ApiClient, Printed, WAIT_TIMEOUT, assert_contains, corrupt_memory, hearth, hearth_command,
-    start_cluster, wait_for, wait_for_failure, wait_for_voters, wait_until,
+    Printed, WAIT_TIMEOUT, assert_contains, corrupt_memory, hearth, hearth_command, start_cluster,
+    wait_for, wait_for_failure, wait_for_voters, wait_until,
 };
 
 /// Restores the backup that [`save_backup`] took of `source` into the first node of `target`, which
@@ -34,7 +34,7 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     before.wait_acknowledged(&[0, 1, 2], 40).await.unwrap();
     let before = before.stop().await.unwrap();
     assert_eq!(
-        clients[0].put_key_idempotent("once", "first", "a-key").await,
+        clients[0].write(Write::Put { key: "once", value: "first" }, Some("a-key")).await,
         Outcome::Acknowledged
     );
 
@@ -61,7 +61,10 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     );
     before.verify(client).await.unwrap();
     // The retry returns the old cluster's cached response instead of writing again.
-    assert_eq!(client.put_key_idempotent("once", "first", "a-key").await, Outcome::Acknowledged);
+    assert_eq!(
+        client.write(Write::Put { key: "once", value: "first" }, Some("a-key")).await,
+        Outcome::Acknowledged
+    );
     assert_eq!(client.applied_index_and_hash().await.unwrap().1, hash, "applied twice");
     client.assert_put("after", "value").await;
 
@@ -83,8 +86,8 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     assert_eq!(restored.wait_replicas_equal().await.unwrap().1, hash);
 }
 
-async fn cluster_id(cluster: &Cluster) -> Value {
-    cluster.node(0).client.get_json("v1/cluster").await.unwrap()["cluster_id"].clone()
+async fn cluster_id(cluster: &Cluster) -> String {
+    cluster.node(0).client.cluster_status().await.unwrap().cluster_id
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -213,7 +216,7 @@ async fn scheduled_backups_skip_quarantined_follower() {
 
     let damaged = cluster.node(writer);
     corrupt_memory(damaged, VALUE);
-    let response = ApiClient::admin(damaged).send("POST /v1/cluster/verify", &[], "").await;
+    let response = damaged.client.patient().send("POST /v1/cluster/verify", &[], "").await;
     assert_contains(&response.text(), ["\"differs\""]);
     // One backup may already have been in progress.
     let mut seen = backup_names(shared.path());

@@ -15,7 +15,6 @@ use hearth_testing::data_files::value_files;
 use hearth_testing::http::Client;
 use hearth_testing::workload::VALUE_BYTES_MAX;
 use hearth_testing::{Cluster, Options, seed};
-use hyper::Method;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -151,10 +150,7 @@ impl<'a> Corruptor<'a> {
 }
 
 async fn put(client: &Client, key: &str, value: &Bytes) {
-    let path = format!("v1/kv/{key}");
-    let reply = client.request(Method::PUT, &path, &[], value.clone());
-    let reply = reply.await.unwrap();
-    assert!(reply.status < 300, "PUT {key}: {reply}");
+    client.request_ok(&format!("PUT /v1/kv/{key}"), value.clone()).await.unwrap();
 }
 
 async fn assert_value(client: &Client, key: &str, value: &[u8]) {
@@ -166,12 +162,9 @@ async fn assert_value(client: &Client, key: &str, value: &[u8]) {
 /// Reads the value while the node applies a transaction.
 async fn assert_value_in_transaction(client: &Client, key: &str, value: &[u8]) {
     let operations = json!([{ "op": "get", "key": key }, { "op": "put", "key": "t", "text": "" }]);
-    let body = json!({ "then": operations }).to_string();
-    let reply = client.request(Method::POST, "v1/txn", &[], body);
-    let reply = reply.await.unwrap();
-    assert!(reply.status == 200, "txn on {key}: {reply}");
+    let reply = client.send_ok("POST /v1/txn", json!({ "then": operations })).await;
     let expected = BASE64_STANDARD.encode(value);
-    assert!(reply.text().contains(&expected), "{key} has changed");
+    assert!(reply["results"][0]["value"] == expected, "{key} has changed");
 }
 
 /// The state that the clients share.
@@ -216,8 +209,7 @@ async fn flipped_bytes_on_every_node_cause_no_error() {
         "--request-timeout=50s",
     ]))
     .await;
-    let patient = |node: &hearth_testing::Node| Client::with_timeout(node.http, WAIT_TIMEOUT);
-    let clients = cluster.nodes().iter().map(|node| patient(node).unwrap());
+    let clients = cluster.nodes().iter().map(|node| node.client.patient());
     let load = Arc::new(Load {
         clients: clients.collect(),
         values: real_files(&mut random),
@@ -276,7 +268,7 @@ async fn flipped_bytes_on_every_node_cause_no_error() {
     for node in 0..NODES {
         let others = || (0..NODES).filter(|other| *other != node);
         others().for_each(|other| cluster.pause(other).unwrap());
-        let client = patient(cluster.node(node)).unwrap();
+        let client = cluster.node(node).client.patient();
         for (key, value) in &expected {
             assert_value(&client, &format!("{key}?consistency=local"), value).await;
         }

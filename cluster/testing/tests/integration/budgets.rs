@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearth_testing::http::Client;
 use serde_json::json;
 use tokio::time::sleep;
 
 use crate::fixture::{
-    ApiClient, LONG_LOCK_WAIT, ThreeNodes, assert_error, read_status, start_single_node,
-    value_file_bytes, wait_reclaimed, wait_until,
+    LONG_LOCK_WAIT, ThreeNodes, assert_error, read_status, start_single_node, value_file_bytes,
+    wait_reclaimed, wait_until,
 };
 
 const ALLOCATED_BYTES_METRIC: &str = "hearth_allocator_allocated_bytes";
@@ -46,11 +47,8 @@ async fn failed_adds_do_not_copy_values_into_the_idempotency_table() {
         .send("POST /v1/batch", &[("idempotency-key", "adds")], json!({ "operations": adds }))
         .await;
     assert_eq!(reply.json().unwrap()["results"][9]["status"], 412, "{reply}");
-    wait_until("the responses are cached", async || {
-        admin.metric("hearth_store_idempotency_keys").await >= 10
-    })
-    .await;
-    let bytes = admin.metric("hearth_store_idempotency_bytes").await;
+    admin.wait_metric("hearth_store_idempotency_keys", |keys| keys >= 10).await;
+    let bytes = admin.metric("hearth_store_idempotency_bytes").await.unwrap();
     assert!(bytes < 16_000, "ten cached responses take {bytes} bytes");
 }
 
@@ -68,7 +66,7 @@ async fn an_election_stream_does_not_retain_deleted_values() {
 }
 
 /// A request that kept an old view of the state would keep that view's value files on disk.
-async fn assert_deleted_values_freed_during<T>(open: impl AsyncFnOnce(&ApiClient) -> T) {
+async fn assert_deleted_values_freed_during<T>(open: impl AsyncFnOnce(&Client) -> T) {
     let (cluster, admin) =
         start_single_node(&["--storage-checkpoint-interval=1s", "--watch-heartbeat-interval=10m"])
             .await;
@@ -79,7 +77,7 @@ async fn assert_deleted_values_freed_during<T>(open: impl AsyncFnOnce(&ApiClient
     wait_until("the values are on disk", async || value_file_bytes(node) > 16_000_000).await;
     admin.send_ok("DELETE /v1/kv?prefix=large/", "").await;
     wait_reclaimed(node, 1_000_000).await;
-    assert_eq!(admin.metric("hearth_watch_streams").await, 1, "the request has ended");
+    assert_eq!(admin.metric("hearth_watch_streams").await.unwrap(), 1, "the request has ended");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -92,13 +90,10 @@ async fn unread_lists_do_not_block_writes() {
     admin.put_megabytes("app/", 4).await;
     let _lists: Vec<_> =
         (0..6).map(|_| app.send_unread("GET /v1/kv?prefix=app/&values=true")).collect();
-    wait_until("a response is buffered", async || {
-        admin.metric(BUFFER_BYTES_METRIC).await > 4_000_000
-    })
-    .await;
+    admin.wait_metric(BUFFER_BYTES_METRIC, |bytes| bytes > 4_000_000).await;
     for _ in 0..20 {
         admin.send_ok("PUT /v1/kv/other", "x").await;
-        let buffered = admin.metric(BUFFER_BYTES_METRIC).await;
+        let buffered = admin.metric(BUFFER_BYTES_METRIC).await.unwrap();
         assert!(buffered <= 8 << 20, "reads hold {buffered} bytes, more than half of the budget");
     }
 }
@@ -113,17 +108,16 @@ async fn unread_transaction_responses_count_against_the_buffer_budget() {
     let body = json!({ "then": vec![json!({ "op": "get", "key": "large/0" }); 4] });
     let pending_requests: Vec<_> =
         (0..40).map(|_| follower.withhold_body("POST /v1/txn", body.to_string())).collect();
-    let before = follower.metric(ALLOCATED_BYTES_METRIC).await;
+    let before = follower.metric(ALLOCATED_BYTES_METRIC).await.unwrap();
     let mut unread = Vec::new();
     for send_body in pending_requests {
         unread.push(send_body());
         sleep(Duration::from_millis(100)).await;
-        let growth = follower.metric(ALLOCATED_BYTES_METRIC).await.saturating_sub(before);
+        let growth = follower.metric(ALLOCATED_BYTES_METRIC).await.unwrap().saturating_sub(before);
         assert!(growth < 48 << 20, "{} unread responses take {growth} bytes", unread.len());
     }
     drop(unread);
-    wait_until("the budget is released", async || follower.metric(BUFFER_BYTES_METRIC).await == 0)
-        .await;
+    follower.wait_metric(BUFFER_BYTES_METRIC, |bytes| bytes == 0).await;
     assert_eq!(follower.send("POST /v1/txn", &[], body).await.status, 200);
 }
 
@@ -135,16 +129,15 @@ async fn one_principal_cannot_open_all_streams() {
     let (greedy, other) = (admin.create_tenant("greedy").await, admin.create_tenant("other").await);
     let mut streams = Vec::new();
     for _ in 0..6 {
-        streams.push(greedy.client.watch("greedy/", "").await.unwrap());
+        streams.push(greedy.watch("greedy/", "").await.unwrap());
     }
     assert_eq!(
-        greedy.client.watch("greedy/", "").await.unwrap_err().to_string(),
+        greedy.watch("greedy/", "").await.unwrap_err().to_string(),
         "status 429 Too Many Requests"
     );
-    other.client.watch("other/", "").await.unwrap();
+    other.watch("other/", "").await.unwrap();
     streams.pop();
-    wait_until("the share is released", async || greedy.client.watch("greedy/", "").await.is_ok())
-        .await;
+    wait_until("the share is released", async || greedy.watch("greedy/", "").await.is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,12 +4,10 @@ use std::process::Command;
 
 use hearth_testing::http::Client;
 use hearth_testing::{Cluster, Options};
-use hyper::Method;
 use serde_json::json;
 
 use crate::fixture::{put_eventually, start_cluster, wait_until};
 
-const JSON: (&str, &str) = ("content-type", "application/json");
 /// No disk has this much space.
 const LOW_DISK_FLAG: &str = "--storage-disk-free-min=1EiB";
 
@@ -23,9 +21,8 @@ async fn make_leader(cluster: &Cluster, node: usize) {
     let node = cluster.node(node);
     wait_until("the node leads", async || {
         let body = json!({ "to": node.name }).to_string();
-        let client = &node.client;
-        let reply = client.request(Method::POST, "v1/cluster/leader", &[JSON], body);
-        reply.await.is_ok_and(|reply| reply.status == 200 || reply.has_code("pointless_change"))
+        let reply = node.client.request("POST /v1/cluster/leader", &[], body).await;
+        reply.is_ok_and(|reply| reply.status == 200 || reply.has_code("pointless_change"))
     })
     .await;
 }
@@ -35,7 +32,7 @@ async fn wait_rejected(client: &Client, value: &str, limit: &str) {
     let mut number = 0;
     wait_until("a put is rejected", async || {
         number += 1;
-        let reply = client.put_key_reply(&format!("new{number}"), value).await;
+        let reply = client.request(&format!("PUT /v1/kv/new{number}"), &[], value.to_owned()).await;
         reply.is_ok_and(|reply| reply.status == 507 && reply.text().contains(limit))
     })
     .await;
@@ -59,18 +56,14 @@ async fn low_disks_stop_writes_and_discard_history_only_on_a_majority() {
     assert_eq!(client.get(&old).await.unwrap().text(), "old");
 
     restart_with(&mut cluster, 1, LOW_DISK_FLAG);
-    wait_until("the node with space leads", async || {
-        client.metric("hearth_raft_is_leader").await.unwrap() == 1
-    })
-    .await;
+    client.wait_metric("hearth_raft_is_leader", |is_leader| is_leader == 1).await;
     wait_rejected(&client, "v", "storage.disk_free_min").await;
     wait_until("the history is compacted", async || {
         client.get(&old).await.unwrap().has_code("compacted")
     })
     .await;
     wait_until("a prefix delete succeeds", async || {
-        let deleted = client.request(Method::DELETE, "v1/kv?prefix=round", &[], "");
-        deleted.await.unwrap().status == 200
+        client.status("DELETE /v1/kv?prefix=round").await == 200
     })
     .await;
 }
@@ -83,7 +76,7 @@ async fn quota_is_what_a_quorum_can_hold() {
     restart_with(&mut cluster, 0, SMALL_QUOTA_FLAG);
     make_leader(&cluster, 0).await;
     wait_until("the leader exceeds its own quota", async || {
-        client.put_key_reply("k", &value).await.unwrap().status < 300
+        client.request("PUT /v1/kv/k", &[], value.clone()).await.unwrap().status < 300
     })
     .await;
     restart_with(&mut cluster, 1, SMALL_QUOTA_FLAG);

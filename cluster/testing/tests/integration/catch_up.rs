@@ -152,10 +152,9 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
 
 /// Returns the time since the leader last heard from a member.
 pub(crate) async fn last_contact(leader: &Client, name: &str) -> Result<Duration> {
-    let status = leader.get_json("v1/cluster").await?;
-    let mut members = status["members"].as_array().context("members")?.iter();
-    let member = members.find(|member| member["name"] == name).context("not a member")?;
-    Ok(member["last_contact_ms"].as_u64().map_or(Duration::MAX, Duration::from_millis))
+    let mut members = leader.cluster_status().await?.members.into_iter();
+    let member = members.find(|member| member.name == name).context("not a member")?;
+    Ok(member.last_contact_ms.map_or(Duration::MAX, Duration::from_millis))
 }
 
 async fn pause_receiver(cluster: &mut Cluster) -> Result<PauseObservation> {

@@ -13,7 +13,6 @@ use hearth_client::options::Options as ClientOptions;
 use hearth_client::sessions::{NewSession, Session};
 use hearth_testing::contention::{TTL, check_holds, contend};
 use hearth_testing::{Cluster, Options, binary};
-use hyper::Method;
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
@@ -142,7 +141,7 @@ async fn rejects_fenced_write_after_lock_is_lost() {
     let put = async |path: &str, fence: &AcquiredLock| {
         let fence = fence.if_fence_value();
         let headers = [("if-fence", fence.as_str())];
-        node.request(Method::PUT, path, &headers, "v".to_owned()).await.unwrap()
+        node.send(&format!("PUT {path}"), &headers, "v").await
     };
     assert_eq!(put("v1/kv/k", &old_lock).await.status, 201);
     // Simulate a hung holder by no longer renewing its session.

@@ -5,7 +5,6 @@ use hearth_client::client::Client;
 use hearth_client::logs::{LogEvent, LogLine, LogStream, LogsOptions};
 use hearth_client::options::Options as ClientOptions;
 use hearth_testing::{Cluster, Options};
-use hyper::Method;
 use serde_json::Value;
 
 use crate::fixture::{WAIT_TIMEOUT, retry, start_cluster, wait_for};
@@ -21,7 +20,7 @@ async fn start() -> Cluster {
 /// Makes node `i` log a line with the given request ID.
 async fn send_logged_request(cluster: &Cluster, i: usize, request_id: &str) -> Result<()> {
     let headers = [("x-request-id", request_id)];
-    let reply = cluster.node(i).client.request(Method::GET, "livez", &headers, "").await?;
+    let reply = cluster.node(i).client.request("GET /livez", &headers, "").await?;
     ensure!(reply.status == 200, "{}", reply.status);
     Ok(())
 }

@@ -250,7 +250,7 @@ async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
     hearth(&cluster, "backup save b").expect_code(0);
     admin.send_ok("DELETE /v1/tokens/app", "").await;
 
-    let mut latest_revision = admin.revision().await;
+    let mut latest_revision = admin.revision().await.unwrap();
     for keeps_tokens in [false, true, false] {
         lose_disk(&mut cluster, 0);
         let flag = if keeps_tokens { " --keep-tokens" } else { "" };
@@ -270,7 +270,7 @@ async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
             .await;
         let token = lock["token"].as_u64().unwrap();
         assert!(token > latest_revision, "{token} after {latest_revision}");
-        latest_revision = admin.revision().await;
+        latest_revision = admin.revision().await.unwrap();
     }
 }
 

@@ -4,7 +4,7 @@
 //!
 //! The typed client performs the retries.
 
-use std::io::Write;
+use std::io::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use hearth_client::client::Client;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::Consistency;
 use hearth_client::options::Options as ClientOptions;
-use hearth_testing::http::{Outcome, raw};
+use hearth_testing::http::{Outcome, Write, raw};
 use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
 use tokio::task::JoinSet;
@@ -97,8 +97,8 @@ async fn resumed_node_does_not_reapply_requests_buffered_in_sockets() {
         let client = cluster.client(other);
         let mut outcomes = Vec::new();
         for age in [2, 3] {
-            outcomes
-                .push(client.put_age_idempotent(&name, age, &idempotency_key(&name, age)).await);
+            let key = idempotency_key(&name, age);
+            outcomes.push(client.write(Write::Age { name: &name, age }, Some(&key)).await);
         }
         // Let the window pass on the cluster clock, which keeps advancing.
         tokio::time::sleep(WINDOW + Duration::from_secs(2)).await;

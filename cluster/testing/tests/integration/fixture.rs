@@ -1,9 +1,8 @@
-//! Clusters with authentication and long timeouts, and a terse client that panics on transport
-//! errors, with the waits and assertions that several test files need.
+//! Clusters with authentication and long timeouts, and the waits and
+//! assertions that several test files need.
 
 use std::fmt::Display;
-use std::io::Write;
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -17,17 +16,16 @@ use hearth_testing::http::{Client, Reply, raw};
 use hearth_testing::membership::wait_for_members;
 use hearth_testing::workload::{Workload, put_until_acknowledged};
 use hearth_testing::{Cluster, Node, Options, cli, data_files, wait};
-use serde_json::{Value, json};
-use tokio::task::JoinHandle;
+use serde_json::Value;
 
 /// Maximum wait for a response or a condition.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts one node, and returns it with an admin client.
-pub async fn start_single_node(flags: &[&str]) -> (Cluster, ApiClient) {
+pub async fn start_single_node(flags: &[&str]) -> (Cluster, Client) {
     let options = Options::new(1).flags(flags).flags(STABLE_LEADER_FLAGS);
     let cluster = start_authenticated(options.flags(["--request-timeout=50s"])).await;
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     (cluster, admin)
 }
 
@@ -39,8 +37,8 @@ pub async fn start_authenticated(options: Options) -> Cluster {
 /// Three voters, with admin clients of the leader and of one follower.
 pub struct ThreeNodes {
     pub cluster: Cluster,
-    pub leader: ApiClient,
-    pub follower: ApiClient,
+    pub leader: Client,
+    pub follower: Client,
     pub follower_index: usize,
 }
 
@@ -50,152 +48,8 @@ impl ThreeNodes {
         let mut cluster = start_authenticated(options).await;
         wait_for_three_voters(&cluster).await;
         let [leader, follower_index, _] = leader_and_followers(&mut cluster).await;
-        let [leader, follower] =
-            [leader, follower_index].map(|i| ApiClient::admin(cluster.node(i)));
+        let [leader, follower] = [leader, follower_index].map(|i| cluster.node(i).client.patient());
         Self { cluster, leader, follower, follower_index }
-    }
-}
-
-/// A client that sends one principal's requests to one node. A `line` argument is an HTTP method
-/// and a target, such as `GET /v1/kv/a`.
-#[derive(Clone)]
-pub struct ApiClient {
-    pub client: Client,
-    address: SocketAddr,
-}
-
-impl ApiClient {
-    pub fn admin(node: &Node) -> Self {
-        let client =
-            Client::with_timeout(node.http, WAIT_TIMEOUT).unwrap().with_token(node.client.token());
-        Self { client, address: node.http }
-    }
-
-    /// Creates a token, and returns a client that uses it.
-    pub async fn create_token(&self, token: Value) -> Self {
-        let created = self.send_ok("POST /v1/tokens", token).await;
-        Self { client: self.client.with_token(created["token"].as_str()), address: self.address }
-    }
-
-    /// Creates a token with write access to the prefix `name/`, and returns a client that uses it.
-    pub async fn create_tenant(&self, name: &str) -> Self {
-        self.create_token(
-            json!({ "name": name, "role": "write", "prefixes": [format!("{name}/")] }),
-        )
-        .await
-    }
-
-    pub async fn send(&self, line: &str, headers: &[(&str, &str)], body: impl ToString) -> Reply {
-        let (method, path) = line.split_once(' ').unwrap();
-        self.client.request(method.parse().unwrap(), path, headers, body.to_string()).await.unwrap()
-    }
-
-    /// Sends a request that must succeed, and returns its JSON body or null.
-    pub async fn send_ok(&self, line: &str, body: impl ToString) -> Value {
-        let reply = self.send(line, &[], body).await;
-        assert!(reply.status < 300, "{line}: {reply}");
-        if reply.body.is_empty() { Value::Null } else { reply.json().unwrap() }
-    }
-
-    /// Sends a request in the background.
-    pub fn spawn(&self, line: &str, body: &str) -> JoinHandle<Reply> {
-        let (api, line, body) = (self.clone(), line.to_owned(), body.to_owned());
-        tokio::spawn(async move { api.send(&line, &[], body).await })
-    }
-
-    /// Sends a request and leaves the response unread.
-    pub fn send_unread(&self, line: &str) -> TcpStream {
-        raw::send(self.address, raw::format_request(line, &[&self.authorization()], "")).unwrap()
-    }
-
-    /// Sends the headers and waits until the handler requests the body. The returned function sends
-    /// the body.
-    pub fn withhold_body(&self, line: &str, body: String) -> impl FnOnce() -> TcpStream + use<> {
-        let request =
-            raw::format_request(line, &[&self.authorization(), "expect: 100-continue"], &body);
-        let mut stream = raw::send(self.address, request.strip_suffix(&body).unwrap()).unwrap();
-        let response = raw::read_until(&mut stream, "\r\n\r\n").unwrap();
-        assert_eq!(raw::parse_status(&response).unwrap(), 100, "{response}");
-        move || {
-            stream.write_all(body.as_bytes()).unwrap();
-            stream
-        }
-    }
-
-    fn authorization(&self) -> String {
-        format!("authorization: Bearer {}", self.client.token().unwrap())
-    }
-
-    /// Writes `count` values of one million bytes each.
-    pub async fn put_megabytes(&self, prefix: &str, count: usize) {
-        for i in 0..count {
-            self.send_ok(&format!("PUT /v1/kv/{prefix}{i}"), "x".repeat(1_000_000)).await;
-        }
-    }
-
-    /// Returns the current revision, from a linearizable read.
-    pub async fn revision(&self) -> u64 {
-        self.client.revision().await.unwrap()
-    }
-
-    /// Opens a session that outlives the test.
-    pub async fn open_session(&self) -> u64 {
-        self.send_ok("POST /v1/sessions?ttl=1h", "").await["session"].as_u64().unwrap()
-    }
-
-    /// Acquires `lock` with a new session, and returns that session.
-    pub async fn acquire_lock(&self, lock: &str) -> u64 {
-        let session = self.open_session().await;
-        self.send_ok(&format!("PUT /v1/locks/{lock}?session={session}"), "").await;
-        session
-    }
-
-    /// Requests `lock` in the background with a new session. Returns the session ID and the request
-    /// task once the session is queued or the request has finished.
-    pub async fn spawn_lock_wait(&self, lock: &str, wait: Duration) -> (u64, JoinHandle<Reply>) {
-        let session = self.open_session().await;
-        let request = self
-            .spawn(&format!("PUT /v1/locks/{lock}?session={session}&wait={}s", wait.as_secs()), "");
-        wait_until("the session is queued", async || {
-            let lock = self.send_ok(&format!("GET /v1/locks/{lock}"), "").await;
-            request.is_finished()
-                || lock["waiting"]
-                    .as_array()
-                    .unwrap()
-                    .iter()
-                    .any(|entry| entry["session"] == session)
-        })
-        .await;
-        (session, request)
-    }
-
-    /// Returns the session that holds `lock`.
-    pub async fn lock_holder(&self, lock: &str) -> Option<u64> {
-        self.send_ok(&format!("GET /v1/locks/{lock}"), "").await["holders"][0]["session"].as_u64()
-    }
-
-    /// Opens the stream of an election that has a leader, and consumes the initial event.
-    pub async fn observe_election(&self, election: &str) -> EventStream {
-        let mut events = self
-            .client
-            .open_event_stream(&format!("v1/elections/{election}?watch=true"), &[])
-            .await
-            .unwrap();
-        assert_eq!(next_event(&mut events).await.kind, "leader");
-        events
-    }
-
-    /// Sends a request without a body, and returns the status of the response.
-    pub async fn status(&self, line: &str) -> u16 {
-        self.send(line, &[], "").await.status
-    }
-
-    pub async fn release_lock(&self, lock: &str, session: u64) {
-        self.send_ok(&format!("DELETE /v1/locks/{lock}?session={session}"), "").await;
-    }
-
-    pub async fn metric(&self, name: &str) -> u64 {
-        self.client.metric(name).await.unwrap()
     }
 }
 

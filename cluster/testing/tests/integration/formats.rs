@@ -10,7 +10,7 @@ use hearth_testing::http::Client;
 use hearth_testing::{Cluster, Node, Options, binary};
 use serde_json::{Value, json};
 
-use crate::fixture::{WAIT_TIMEOUT, next_event};
+use crate::fixture::next_event;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../raft/tests/fixtures");
 
@@ -62,7 +62,7 @@ fn contains(actual: &Value, recorded: &Value) -> bool {
 
 /// Repeats the requests that are recorded in the file at `path`, and compares the responses.
 async fn assert_recorded_responses(node: &Node, path: &Path) {
-    let client = Client::with_timeout(node.http, WAIT_TIMEOUT).unwrap();
+    let client = Client::new(node.http).patient();
     for (number, line) in (1..).zip(fs::read_to_string(path).unwrap().lines()) {
         let record: Value = serde_json::from_str(line).unwrap();
         let compare = |actual: Value, recorded: &Value| {
@@ -81,13 +81,12 @@ async fn assert_recorded_responses(node: &Node, path: &Path) {
             continue;
         }
         let text = |field: &str| record[field].as_str().unwrap();
-        let (method, target) = text("request").split_once(' ').unwrap();
+
         let headers: Vec<_> = (record["headers"].as_object().unwrap().iter())
             .map(|(name, value)| (name.as_str(), value.as_str().unwrap()))
             .collect();
-        let (client, method) = (client.with_token(Some(text("token"))), method.parse());
-        let reply = client.request(method.unwrap(), target, &headers, text("body").to_owned());
-        let reply = reply.await.unwrap();
+        let client = client.with_token(Some(text("token")));
+        let reply = client.send(text("request"), &headers, text("body")).await;
         compare(
             json!([reply.status, reply.json().unwrap()]),
             &json!([record["status"], record["response"]]),

@@ -5,12 +5,12 @@ use std::io::{self, Read};
 use std::time::Duration;
 
 use anyhow::Result;
+use futures_util::future::join_all;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::data_files::value_files;
 use hearth_testing::http::{Client, Outcome};
 use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
-use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::fixture::{
@@ -41,7 +41,7 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
     let mut cluster = start_on_volumes(3, 96, &flags).await;
     let clients = cluster.clients();
     for key in ["a", "b"] {
-        assert_eq!(clients[0].put_key(key, "value").await, Outcome::Acknowledged);
+        clients[0].assert_put(key, "value").await;
     }
 
     for node in cluster.nodes() {
@@ -53,7 +53,7 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
     for client in &clients[1..] {
         let rejected = wait::until(WAIT_TIMEOUT, "writes that add data are rejected", async || {
             tries += 1;
-            match client.put_key_reply(&format!("try{tries}"), "value").await {
+            match client.request(&format!("PUT /v1/kv/try{tries}"), &[], "value").await {
                 Ok(reply) if reply.status == 507 => Ok(reply),
                 other => Err(format!("{:?}", other.map(|reply| reply.text()))),
             }
@@ -65,7 +65,7 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
 
     // All other operations keep working on every node.
     for client in &clients {
-        assert_eq!(client.get_key("a").await.unwrap().as_deref(), Some("value"));
+        client.assert_value("a", "value").await;
         assert_eq!(client.get("cpu").await.unwrap().status, 200);
         // Each node checks its own disk a few times per second.
         wait_status(client, "readyz", 503).await.unwrap();
@@ -76,7 +76,7 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
         Outcome::Acknowledged,
         "an overwrite that adds no data must succeed"
     );
-    assert_eq!(clients[2].delete_key_status("b").await.unwrap(), 204);
+    assert_eq!(clients[2].status("DELETE /v1/kv/b").await, 204);
 
     // A follower can restart on a completely full disk.
     let leader = cluster.leader().await.unwrap();
@@ -85,7 +85,7 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
     cluster.node(follower).volume.as_ref().unwrap().fill_leaving(0).unwrap();
     cluster.spawn(follower).unwrap();
     wait_status(&clients[follower], "readyz?exclude=disk", 200).await.unwrap();
-    assert_eq!(clients[follower].get_key("a").await.unwrap().as_deref(), Some("less"));
+    clients[follower].assert_value("a", "less").await;
 
     // Once space is freed, writes that add data are accepted again without operator action.
     for node in cluster.nodes() {
@@ -101,7 +101,7 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
     .unwrap();
     cluster.wait_ready().await.unwrap();
     for client in &clients {
-        assert_eq!(client.get_key("c").await.unwrap().as_deref(), Some("value"));
+        client.assert_value("c", "value").await;
         assert_eq!(client.get_key("b").await.unwrap(), None);
     }
 }
@@ -116,32 +116,17 @@ async fn deletes_succeed_when_another_process_fills_disk() {
     let client = &cluster.node(0).client;
     // The keys add up to more than the log's preallocated space.
     let key = |number: usize| format!("{number}{}", "k".repeat(1000));
-    let for_each_key = async |spawn_request: &dyn Fn(usize) -> tokio::task::JoinHandle<()>| {
+    let send_for_each_key = async |method: &str, body: &str| {
         for first in (0..KEYS).step_by(10) {
-            for task in (first..first + 10).map(spawn_request).collect::<Vec<_>>() {
-                task.await.unwrap();
-            }
+            let send = async |number| {
+                client.send_ok(&format!("{method} /v1/kv/{}", key(number)), body).await
+            };
+            join_all((first..first + 10).map(send)).await;
         }
     };
-    for_each_key(&|number| {
-        let client = client.clone();
-        tokio::spawn(async move {
-            assert_eq!(client.put_key(&key(number), "value").await, Outcome::Acknowledged);
-        })
-    })
-    .await;
+    send_for_each_key("PUT", "value").await;
     cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
-    for_each_key(&|number| {
-        let client = client.clone();
-        tokio::spawn(async move {
-            assert_eq!(
-                client.delete_key(&key(number)).await,
-                Outcome::Acknowledged,
-                "delete {number}"
-            );
-        })
-    })
-    .await;
+    send_for_each_key("DELETE", "").await;
     let log = read_log(cluster.node(0));
     assert!(log.contains("released the ballast file"), "the log never ran out of space: {log}");
 }
@@ -176,7 +161,7 @@ async fn deleting_large_values_frees_full_disk() {
         let key = format!("k{number}");
         assert!(client.get_key(&key).await.unwrap() == Some(value(number)), "{key}");
         if number > 0 {
-            assert_eq!(client.delete_key_status(&key).await.unwrap(), 204);
+            assert_eq!(client.status(&format!("DELETE /v1/kv/{key}")).await, 204);
         }
     }
     // The history is compacted early only while the disk is low. The node also purges its log, which
@@ -193,7 +178,7 @@ async fn deleting_large_values_frees_full_disk() {
     })
     .await;
     put_until_acknowledged(&client, "new", &value(1), WAIT_TIMEOUT).await.unwrap();
-    assert!(client.get_key("k0").await.unwrap() == Some(value(0)));
+    client.assert_value("k0", &value(0)).await;
 }
 
 /// When even the ballast is used up, log appends block. The node stops leading, and recovers
@@ -267,19 +252,19 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     let client = cluster.node(0).client.clone();
     let value = "v".repeat(500_000);
     for key in ["deleted", "large", "small"] {
-        assert_eq!(client.put_key(key, &value).await, Outcome::Acknowledged);
+        client.assert_put(key, &value).await;
     }
     cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
     let log = cluster.node(0).log.clone();
     let log_contains =
         |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
-    assert_eq!(client.delete_key_status("deleted").await.unwrap(), 204);
+    assert_eq!(client.status("DELETE /v1/kv/deleted").await, 204);
     wait::until(WAIT_TIMEOUT, "a checkpoint runs out of space", async || {
         // The node frees space when it releases its ballast or removes old files, and one page is
         // enough for a journal.
         cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
         // This fits in the log's preallocated space. Only the first iteration deletes the key.
-        assert!([204, 404].contains(&client.delete_key_status("small").await.unwrap()));
+        assert!([204, 404].contains(&client.status("DELETE /v1/kv/small").await));
         if log_contains("not enough disk space for a checkpoint") {
             Ok(())
         } else {
@@ -288,7 +273,7 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     })
     .await
     .unwrap();
-    assert_eq!(client.get_key("large").await.unwrap().as_deref(), Some(&*value));
+    client.assert_value("large", &value).await;
     wait::until(WAIT_TIMEOUT, "the node detects the full disk", async || {
         match client.metric("hearth_store_disk_free_bytes").await {
             Ok(free) if free < 64 * MIB => Ok(()),
@@ -297,7 +282,7 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     })
     .await
     .unwrap();
-    let rejected = client.put_key_reply("large", "v").await.unwrap();
+    let rejected = client.request("PUT /v1/kv/large", &[], "v").await.unwrap();
     assert_eq!(
         rejected.status,
         507,
@@ -319,7 +304,7 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     cluster.restart(0).await.unwrap();
     assert_eq!(client.get_key("deleted").await.unwrap(), None);
     assert_eq!(client.get_key("small").await.unwrap(), None);
-    assert_eq!(client.get_key("large").await.unwrap().as_deref(), Some(&*value));
+    client.assert_value("large", &value).await;
 }
 
 /// Starts `nodes` nodes that each have a disk of `mebibytes`.
@@ -340,12 +325,6 @@ async fn put_megabytes(client: &Client, keys: std::ops::Range<usize>, fill: &str
     }
 }
 
-async fn delete_prefix(client: &Client, prefix: &str) {
-    let path = format!("v1/kv?prefix={prefix}");
-    let reply = client.request(Method::DELETE, &path, &[], "").await.unwrap();
-    assert_eq!(reply.status, 200, "{}", reply.text());
-}
-
 /// Neither the pending checkpoint nor the history of the deletes fits, even in the ballast.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a tmpfs"]
@@ -358,13 +337,11 @@ async fn deleting_small_values_frees_full_disk() {
         let put =
             |n| json!({ "op": "put", "key": format!("s{batch}/{n}"), "text": "v".repeat(500) });
         let body = json!({ "operations": (0..1000).map(put).collect::<Vec<Value>>() });
-        let headers = [("content-type", "application/json")];
-        let reply = client.request(Method::POST, "v1/batch", &headers, body.to_string());
-        assert_eq!(reply.await.unwrap().status, 200);
+        client.send_ok("POST /v1/batch", body).await;
     }
     fill_leaving(&cluster, 0, 0);
     wait_for_text(&cluster.node(0).log, "not enough disk space for a checkpoint").await;
-    delete_prefix(&client, "s").await;
+    client.send_ok("DELETE /v1/kv?prefix=s", "").await;
     wait_until("puts are accepted", async || {
         client.put_key("after", "v").await == Outcome::Acknowledged
     })
@@ -372,7 +349,7 @@ async fn deleting_small_values_frees_full_disk() {
     cluster.kill(0).unwrap();
     cluster.restart(0).await.unwrap();
     assert_eq!(client.get_key("s0/0").await.unwrap(), None);
-    assert!(client.get_key("k0").await.unwrap() == Some("k".repeat(1_000_000)));
+    client.assert_value("k0", &"k".repeat(1_000_000)).await;
 }
 
 /// The follower cannot append the deletes, so it gets a snapshot of their result.
@@ -398,7 +375,7 @@ async fn deletes_free_a_follower_whose_log_is_blocked() {
     })
     .await;
     put_megabytes(&client, next..next + 40, "a").await;
-    delete_prefix(&client, "k").await;
+    client.send_ok("DELETE /v1/kv?prefix=k", "").await;
     wait_reclaimed(cluster.node(leader), MIB).await;
     cluster.wait_replicas_equal().await.unwrap();
     cluster.wait_ready().await.unwrap();
@@ -465,7 +442,7 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
         let value = clients[follower].get_key_local(&format!("k{number}")).await;
         assert!(value.unwrap() == Some("b".repeat(1_000_000)), "k{number}");
     }
-    assert!(clients[follower].get_key("only").await.unwrap() == Some(only));
+    clients[follower].assert_value("only", &only).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -489,8 +466,8 @@ async fn damaged_node_without_room_for_a_checkpoint_keeps_its_last_copies() {
     cluster.spawn(1).unwrap();
     cluster.restart(2).await.unwrap();
     cluster.restart(0).await.unwrap();
-    assert!(client.get_key("only").await.unwrap() == Some(only));
-    assert!(client.get_key("k30").await.unwrap() == Some("a".repeat(1_000_000)));
+    client.assert_value("only", &only).await;
+    client.assert_value("k30", &"a".repeat(1_000_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

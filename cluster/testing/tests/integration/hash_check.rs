@@ -39,10 +39,8 @@ async fn verify(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
 }
 
 async fn verify_once(cluster: &Cluster, i: usize) -> Result<(Vec<String>, Value)> {
-    let client = &cluster.node(i).client;
-    let reply = client.request(hyper::Method::POST, "v1/cluster/verify", &[], "").await?;
-    ensure!(reply.status == 200, "{reply}");
-    let response = reply.json()?;
+    let response =
+        cluster.node(i).client.request_ok("POST /v1/cluster/verify", "").await?.json()?;
     let members = response["members"].as_array().context("no members")?;
     let findings =
         members.iter().map(|member| member["finding"].as_str().unwrap_or_default().to_owned());

@@ -11,11 +11,9 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hearth_testing::http::{Client, Outcome, Reply};
+use hearth_testing::http::{Client, Outcome, Reply, Write, encode};
 use hearth_testing::{Cluster, Options};
-use hyper::Method;
 use hyper::header::HeaderValue;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 /// Placeholder value for required parameters that are not under test.
@@ -119,7 +117,7 @@ fn check_log(log: &Path, log_format: &str) -> Result<()> {
 
 /// An OpenAPI operation: one method on one path.
 struct Operation<'a> {
-    method: Method,
+    method: String,
     path: &'a str,
     parameters: Vec<&'a Value>,
     sample: Option<Value>,
@@ -170,9 +168,9 @@ impl Operation<'_> {
                 "session" | "id" => "1",
                 _ => PLACEHOLDER,
             };
-            let encoded = utf8_percent_encode(value, NON_ALPHANUMERIC);
+            let encoded = encode(value);
             match parameter["in"].as_str() {
-                Some("path") => path = path.replace(&format!("{{{name}}}"), &encoded.to_string()),
+                Some("path") => path = path.replace(&format!("{{{name}}}"), &encoded),
                 Some("query") if is_under_test || parameter["required"] == true => {
                     query.push(format!("{name}={encoded}"));
                 }
@@ -190,10 +188,8 @@ impl Operation<'_> {
             *body.pointer_mut(pointer).context("resolve the pointer in the sample")? = text.into();
         }
         let body = body.map(|body| body.to_string()).unwrap_or_default();
-        client
-            .request(self.method.clone(), &format!("{path}?{}", query.join("&")), &headers, body)
-            .await
-            .map(Some)
+        let line = format!("{} {path}?{}", self.method, query.join("&"));
+        client.request(&line, &headers, body).await.map(Some)
     }
 }
 
@@ -262,7 +258,7 @@ fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
                 operation["responses"]["200"]["content"]["text/event-stream"].is_object();
             let method = if is_stream { "HEAD".to_owned() } else { method.to_uppercase() };
             operations.push(Operation {
-                method: method.parse()?,
+                method,
                 path,
                 parameters: operation["parameters"].as_array().into_iter().flatten().collect(),
                 sample,
@@ -302,17 +298,17 @@ fn check_reply(reply: &Reply, field: &str, text: &str) -> Result<()> {
 
 /// Checks that `text` round-trips as a key and as a value through every read API.
 async fn check_round_trip(client: &Client, text: &str) -> Result<()> {
-    let path = client.url(&["v1", "kv", text]);
+    let path = format!("v1/kv/{}", encode(text));
     let media_type = if HeaderValue::from_str(text).is_ok() { text } else { "text/plain" };
     let put = client
-        .request(Method::PUT, &path, &[("content-type", media_type)], text.to_owned())
+        .request(&format!("PUT {path}"), &[("content-type", media_type)], text.to_owned())
         .await?;
     ensure!(put.status < 300, "{}", put.text());
     let read = client.get(&path).await?;
     ensure!(read.body == text.as_bytes() && read.header("content-type") == media_type, "{read:?}");
 
     let encoded = BASE64_STANDARD.encode(text);
-    let prefix = utf8_percent_encode(text, NON_ALPHANUMERIC);
+    let prefix = encode(text);
     let page = client.get_json(&format!("v1/kv?values=true&prefix={prefix}")).await?;
     ensure!(page["items"][0]["key"] == text && page["items"][0]["value"] == *encoded, "{page}");
 
@@ -321,11 +317,14 @@ async fn check_round_trip(client: &Client, text: &str) -> Result<()> {
         "then": [{"op": "put", "key": text, "text": text}, {"op": "get", "key": text}],
     });
     let json_type = [("content-type", "application/json")];
-    let reply = client.request(Method::POST, "v1/txn", &json_type, transaction.to_string()).await?;
+    let reply = client.request("POST /v1/txn", &json_type, transaction.to_string()).await?;
     let found = &reply.json()?["results"][1];
     ensure!(found["key"] == text && found["value"] == *encoded, "{reply}");
 
-    ensure!(client.put_age(text, 36).await == Outcome::Acknowledged, "the age was not accepted");
+    ensure!(
+        client.write(Write::Age { name: text, age: 36 }, None).await == Outcome::Acknowledged,
+        "the age was not accepted"
+    );
     ensure!(client.get_ages(text).await? == [36], "the age was lost");
     Ok(())
 }
@@ -337,11 +336,10 @@ async fn check_identifiers(client: &Client, text: &str) -> Result<()> {
         return Ok(());
     }
     let is_valid_id = text.bytes().all(|byte| byte.is_ascii_graphic());
-    let reply = client.request(Method::GET, "livez", &[("x-request-id", text)], "").await?;
+    let reply = client.request("GET /livez", &[("x-request-id", text)], "").await?;
     ensure!((reply.header("hearth-request-id") == text) == is_valid_id, "{reply:?}");
     for replayed in ["", "true"].into_iter().filter(|_| is_valid_id) {
-        let reply =
-            client.request(Method::PUT, "v1/kv/once", &[("idempotency-key", text)], "once").await?;
+        let reply = client.request("PUT /v1/kv/once", &[("idempotency-key", text)], "once").await?;
         ensure!(reply.header("hearth-idempotent-replay") == replayed, "{reply:?}");
     }
     Ok(())

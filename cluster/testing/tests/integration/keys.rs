@@ -4,12 +4,12 @@
 use hearth_testing::Options;
 use serde_json::json;
 
-use crate::fixture::{ApiClient, assert_error, start_cluster};
+use crate::fixture::{assert_error, start_cluster};
 
 #[tokio::test]
 async fn nodes_share_etags_pages_and_idempotency_keys() {
     let cluster = start_cluster(Options::stable_leader()).await;
-    let nodes = [0, 1, 2].map(|i| ApiClient::admin(cluster.node(i)));
+    let nodes = [0, 1, 2].map(|i| cluster.node(i).client.patient());
     let [a, b, c] = &nodes;
 
     let create_only = [("if-none-match", "*")];
@@ -28,7 +28,7 @@ async fn nodes_share_etags_pages_and_idempotency_keys() {
     for n in 0..7 {
         a.send_ok(&format!("PUT /v1/kv/list/{n}"), n).await;
     }
-    let revision = a.revision().await;
+    let revision = a.revision().await.unwrap();
     // This key is newer than the revision of the pages.
     a.send_ok("PUT /v1/kv/list/7", 7).await;
     for reverse in [false, true] {
@@ -60,7 +60,7 @@ async fn nodes_share_etags_pages_and_idempotency_keys() {
         let retry = node.send("POST /v1/txn", &once, &add).await;
         assert_eq!(retry.header("hearth-idempotent-replay"), "true");
         assert_eq!((retry.status, retry.text()), (200, first.text()));
-        assert_eq!(node.client.get_key("counter").await.unwrap().unwrap(), "1");
+        node.assert_value("counter", "1").await;
     }
     let reused = b.send("PUT /v1/kv/x", &once, "x").await;
     assert_error(&reused, 422, "idempotency_key_reused");

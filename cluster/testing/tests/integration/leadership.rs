@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use hearth_testing::Options;
 use hearth_testing::cluster::options::NetworkMode;
-use hearth_testing::http::Outcome;
+use hearth_testing::http::{Outcome, Write};
 use hearth_testing::workload::put_until_acknowledged;
 
 use crate::fixture::{leader_and_term, other_nodes, retry, start_cluster, wait_until};
@@ -137,7 +137,8 @@ async fn quickly_restarted_leader_starts_new_term() {
         let client = cluster.client(new_leader);
         let key = format!("n-{round}");
         wait_until("an acknowledged append", async || {
-            client.put_age_idempotent("n", round, &key).await == Outcome::Acknowledged
+            client.write(Write::Age { name: "n", age: round }, Some(&key)).await
+                == Outcome::Acknowledged
         })
         .await;
         let term_after = client.metric("hearth_raft_term").await.unwrap();

@@ -53,7 +53,7 @@ fn parse_etag(reply: &Reply) -> Result<u64> {
 
 /// Writes once. An unacknowledged write may still be applied later, with a higher ETag.
 async fn write(client: &Client, node: usize, observations: &Observations) -> Result<()> {
-    match client.put_key_reply("k", "v").await {
+    match client.request("PUT /v1/kv/k", &[], "v").await {
         Ok(reply) if reply.status < 300 => observations.record(node, parse_etag(&reply)?),
         _ => tokio::task::yield_now().await,
     }

@@ -6,7 +6,6 @@ use std::future::pending;
 use std::time::Duration;
 
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hyper::Method;
 use tokio::time::sleep;
 
 use crate::fixture::{LONG_LOCK_WAIT, ThreeNodes, assert_error, wait_until};
@@ -45,13 +44,13 @@ async fn cancel_duplicate_after_grant(nodes: &ThreeNodes, lock: &str, wait: Dura
     let ThreeNodes { cluster, leader, follower, follower_index } = nodes;
     let first_holder = leader.acquire_lock(lock).await;
     let (waiter, original) = leader.spawn_lock_wait(lock, LONG_LOCK_WAIT).await;
-    let before = leader.revision().await;
-    let client = follower.client.clone();
-    let path = format!("v1/locks/{lock}?session={waiter}&wait={}s", wait.as_secs());
-    let duplicate = tokio::spawn(async move {
-        client.send_and_disconnect(Method::PUT, &path, pending()).await.unwrap()
-    });
-    wait_until("the duplicate is applied", async || follower.revision().await > before).await;
+    let before = leader.revision().await.unwrap();
+    let client = follower.clone();
+    let line = format!("PUT /v1/locks/{lock}?session={waiter}&wait={}s", wait.as_secs());
+    let duplicate =
+        tokio::spawn(async move { client.send_and_disconnect(&line, pending()).await.unwrap() });
+    wait_until("the duplicate is applied", async || follower.revision().await.unwrap() > before)
+        .await;
     cluster.block_replication(&[*follower_index]).unwrap();
     leader.release_lock(lock, first_holder).await;
 

@@ -13,10 +13,9 @@ use hearth_client::membership::MembershipChange::{
 use hearth_client::membership::{MembershipChange, NewMember, NewRole};
 use hearth_testing::churn::Churn;
 use hearth_testing::cluster::options::local_program_lock_flag;
-use hearth_testing::http::Outcome;
+use hearth_testing::http::{Outcome, Write};
 use hearth_testing::membership::{
-    change_membership, remove_member, status_from, status_from_leader, wait_for_members,
-    wait_removed,
+    change_membership, remove_member, status_from_leader, wait_for_members, wait_removed,
 };
 use hearth_testing::process::run_to_exit;
 use hearth_testing::workload::Workload;
@@ -25,8 +24,8 @@ use rand::RngExt;
 use serde_json::json;
 
 use crate::fixture::{
-    ApiClient, WAIT_TIMEOUT, assert_contains, hearth, leader_and_followers, other_nodes,
-    put_eventually, retry, start_cluster, stop_and_verify, wait_for, wait_for_voters, wait_until,
+    WAIT_TIMEOUT, assert_contains, hearth, leader_and_followers, other_nodes, put_eventually,
+    retry, start_cluster, stop_and_verify, wait_for, wait_for_voters, wait_until,
 };
 
 /// Maximum election timeout of the nodes.
@@ -91,7 +90,7 @@ async fn status_reports_consistent_membership_during_change() {
         stream::iter(0..)
             // Slow down over time, because on a busy host the requests starve the change.
             .then(|_| tokio::time::sleep(Duration::from_millis(5).max(started.elapsed() / 400)))
-            .map(|()| async move { status_from(node).await.unwrap() })
+            .map(|()| async move { node.client.cluster_status().await.unwrap() })
             .buffered(200)
     );
     while let Some(status) = statuses.next().await {
@@ -179,12 +178,12 @@ async fn learner_serves_full_api() {
         "if": [{"key": "k1", "text": "v"}],
         "then": [{"op": "put", "key": "k2", "text": "w"}],
     });
-    let response = ApiClient::admin(learner).send_ok("POST /v1/txn", transaction).await;
+    let response = learner.client.patient().send_ok("POST /v1/txn", transaction).await;
     assert_eq!(response["succeeded"], true);
     let list = client.get_json("v1/kv?prefix=k").await.unwrap();
     let keys: Vec<_> = list["items"].as_array().unwrap().iter().map(|item| &item["key"]).collect();
     assert_eq!(keys, ["k1", "k2"]);
-    assert_eq!(client.put_age("n", 36).await, Outcome::Acknowledged);
+    assert_eq!(client.write(Write::Age { name: "n", age: 36 }, None).await, Outcome::Acknowledged);
     assert_eq!(client.get_ages("n").await.unwrap(), [36]);
 
     assert!(client.get_json("cpu").await.unwrap().is_u64());
@@ -370,12 +369,12 @@ async fn survives_change_of_all_addresses() {
     retry(async |_| {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % 3;
-        let term = status_from(cluster.node(leader)).await?.term;
+        let term = cluster.node(leader).client.cluster_status().await?.term;
         cluster.terminate(follower).await.unwrap();
         cluster.change_addresses(&[follower]).unwrap();
         cluster.restart(follower).await.unwrap();
         let put = cluster.node(follower).client.put_key("k", "w").await;
-        let current_term = status_from(cluster.node(leader)).await?.term;
+        let current_term = cluster.node(leader).client.cluster_status().await?.term;
         ensure!(
             put == Outcome::Acknowledged && current_term == term,
             "put outcome {put:?}; term {term}, then {current_term}"

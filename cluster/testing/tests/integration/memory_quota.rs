@@ -1,9 +1,10 @@
 //! The memory quota counts what the data really takes, and a full store stays usable.
 
 use futures_util::future::join_all;
+use hearth_testing::http::Client;
 use serde_json::{Value, json};
 
-use crate::fixture::{ApiClient, ThreeNodes, assert_error, start_single_node, wait_until};
+use crate::fixture::{ThreeNodes, assert_error, start_single_node, wait_until};
 
 const MEMORY_METRIC: &str = "hearth_store_memory_bytes";
 const SMALLEST_QUOTA: &str = "--storage-memory-bytes-max=1MiB";
@@ -21,7 +22,7 @@ fn puts(prefix: &str, round: usize, extra: &Value) -> Value {
 }
 
 /// Sends `rounds` of [`puts`] at once, and returns how many fit.
-async fn fill(api: &ApiClient, prefix: &str, rounds: usize, extra: &Value) -> usize {
+async fn fill(api: &Client, prefix: &str, rounds: usize, extra: &Value) -> usize {
     let send = |round| api.send("POST /v1/txn", &[], puts(prefix, round, extra));
     let replies = join_all((0..rounds).map(send)).await;
     let rejected: Vec<_> = replies.iter().filter(|it| it.status != 200).collect();
@@ -43,7 +44,7 @@ async fn full_store_rejects_only_growth() {
         count += 1;
         assert!(count < 9000, "the quota is not enforced");
     }
-    let used = nodes.leader.metric(MEMORY_METRIC).await;
+    let used = nodes.leader.metric(MEMORY_METRIC).await.unwrap();
     // Each of the leader's threads may admit one transaction at the same moment.
     assert!((1_040_000..1_100_000).contains(&used), "{used}");
     for (line, body) in
@@ -59,7 +60,7 @@ async fn full_store_rejects_only_growth() {
     assert_error(&larger, 507, "storage_full");
 
     // A restart arrives at the same usage, from the checkpoint.
-    let used = nodes.leader.metric(MEMORY_METRIC).await;
+    let used = nodes.leader.metric(MEMORY_METRIC).await.unwrap();
     nodes.cluster.terminate(nodes.follower_index).await.unwrap();
     nodes.cluster.restart(nodes.follower_index).await.unwrap();
     let quota = &api.send_ok("GET /v1/cluster", "").await["quota"];
@@ -80,8 +81,8 @@ async fn tombstones_are_compacted_to_fit_in_memory() {
         api.send_ok("DELETE /v1/kv?prefix=k", "").await;
     }
     wait_until("tombstones are removed", async || {
-        api.metric("hearth_history_compacted_revision").await > 0
-            && api.metric("hearth_history_tombstone_bytes").await <= 4 << 20
+        api.metric("hearth_history_compacted_revision").await.unwrap() > 0
+            && api.metric("hearth_history_tombstone_bytes").await.unwrap() <= 4 << 20
     })
     .await;
 }
@@ -91,8 +92,8 @@ async fn memory_quota_matches_allocated_memory() {
     // A checkpoint's buffers are outside the quota, and a busy host keeps them for minutes.
     let (_cluster, api) = start_single_node(&["--storage-checkpoint-interval=1h"]).await;
     let usage = async || {
-        let allocated = api.metric("hearth_allocator_allocated_bytes").await;
-        (api.metric(MEMORY_METRIC).await, allocated)
+        let allocated = api.metric("hearth_allocator_allocated_bytes").await.unwrap();
+        (api.metric(MEMORY_METRIC).await.unwrap(), allocated)
     };
     // Fill the cache of recent log entries, which would otherwise grow with the keys.
     for _ in 0..12 {

@@ -17,7 +17,7 @@ async fn reports_expired_token_as_expired() {
     let app = admin.create_token(json!({ "name": "app", "role": "read", "ttl": "1s" })).await;
     // Once a key created after the token has expired, the node has also processed the token's
     // expiry.
-    let mut events = admin.client.watch("clock", "").await.unwrap();
+    let mut events = admin.watch("clock", "").await.unwrap();
     admin.send_ok("PUT /v1/kv/clock?ttl=1s", "").await;
     while next_event(&mut events).await.kind != "expire" {}
 
@@ -36,7 +36,7 @@ async fn predicted_session_id_does_not_bypass_ownership() {
     let (intruder, owner) =
         (admin.create_tenant("intruder").await, admin.create_tenant("owner").await);
     // A session's ID is its revision. Several guesses allow for background writes.
-    let next_revision = admin.revision().await + 1;
+    let next_revision = admin.revision().await.unwrap() + 1;
     let put =
         |id| intruder.withhold_body(&format!("PUT /v1/kv/intruder/k?session={id}"), "x".to_owned());
     let puts: Vec<_> = (next_revision..next_revision + 10).map(|id| (id, put(id))).collect();
@@ -53,7 +53,7 @@ async fn lagging_node_rejects_revoked_token() {
         ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let app = follower.create_token(json!({ "name": "app", "role": "admin" })).await;
     let keepalive = format!("POST /v1/sessions/{}/keepalive", app.open_session().await);
-    app.revision().await;
+    app.revision().await.unwrap();
     cluster.block_replication(&[follower_index]).unwrap();
     leader.send_ok("DELETE /v1/tokens/app", "").await;
     leader.send_ok("PUT /v1/kv/secret", "x").await;
@@ -76,14 +76,14 @@ async fn lagging_node_rejects_revoked_token() {
         statuses.push((line, request.await.unwrap().status));
     }
     assert!(statuses.iter().all(|(_, status)| *status == 401), "{statuses:?}");
-    assert_eq!(leader.client.get_key("forbidden").await.unwrap(), None);
+    assert_eq!(leader.get_key("forbidden").await.unwrap(), None);
     assert_eq!(leader.send_ok("GET /v1/cluster", "").await["members"].as_array().unwrap().len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_reader_gets_no_event_written_after_revocation() {
     let (_cluster, admin) = start_single_node(&[]).await;
-    let (app, start) = (admin.create_tenant("app").await, admin.revision().await);
+    let (app, start) = (admin.create_tenant("app").await, admin.revision().await.unwrap());
     // The backlog exceeds the socket buffers, so the stream never has to wait for an event.
     admin.put_megabytes("app/", 8).await;
     let mut stream = app.send_unread(&format!("GET /v1/watch?prefix=app/&after={start}"));

@@ -9,9 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use hearth_testing::address::{free_address, process_loopback};
-use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::node::node_arguments;
-use hearth_testing::http::Client;
 use hearth_testing::process::run_to_exit;
 use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
@@ -228,9 +226,11 @@ async fn request_waits_for_starting_node() {
         first.get("livez").await.is_ok_and(|reply| reply.status == 200)
     })
     .await;
-    let long_timeout_client = Client::with_timeout(cluster.node(0).http, READY_TIMEOUT).unwrap();
+    let long_timeout_client = first.patient();
     let mut request =
-        tokio::spawn(async move { long_timeout_client.put_key_reply("early", "x").await });
+        tokio::spawn(
+            async move { long_timeout_client.request("PUT /v1/kv/early", &[], "x").await },
+        );
     // The cluster cannot form without the other nodes, so the request stays pending.
     assert!(tokio::time::timeout(Duration::from_millis(300), &mut request).await.is_err());
     cluster.spawn(1).unwrap();
@@ -242,13 +242,11 @@ async fn request_waits_for_starting_node() {
 async fn cluster_ids(cluster: &Cluster) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for node in cluster.nodes() {
-        let status = node.client.get_json("v1/cluster").await?;
-        let members = status["members"].as_array().context("members")?;
-        let names: Vec<_> = members.iter().filter_map(|member| member["name"].as_str()).collect();
+        let status = node.client.cluster_status().await?;
+        let names: Vec<_> = status.members.iter().map(|member| &member.name).collect();
         ensure!(names == ["n1", "n2", "n3"], "{}: members {names:?}", node.name);
-        let id = &status["cluster_id"];
-        ensure!(!id.is_null() && *id != "", "{}: no cluster_id in {status}", node.name);
-        ids.push(id.to_string());
+        ensure!(!status.cluster_id.is_empty(), "{}: no cluster_id in {status:?}", node.name);
+        ids.push(status.cluster_id);
     }
     Ok(ids)
 }

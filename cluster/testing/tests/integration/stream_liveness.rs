@@ -23,7 +23,7 @@ async fn session_expires_while_history_is_compacted() {
     let session = admin.send_ok("POST /v1/sessions?ttl=2s", "").await["session"].clone();
     wait_until("the session expires", async || {
         join_all((0..12).map(|_| admin.open_session())).await;
-        admin.client.compact().await.unwrap();
+        admin.compact().await.unwrap();
         sleep(Duration::from_millis(200)).await;
         admin.status(&format!("GET /v1/sessions/{session}")).await == 404
     })
@@ -41,7 +41,7 @@ async fn assert_streams_survive_burst(nodes: &ThreeNodes, lock: &str, is_compact
     let ThreeNodes { cluster, leader, follower, follower_index } = nodes;
     let holder = leader.acquire_lock(lock).await;
     let (waiter, wait) = follower.spawn_lock_wait(lock, LONG_LOCK_WAIT).await;
-    let mut watch = follower.client.watch("config", "").await.unwrap();
+    let mut watch = follower.watch("config", "").await.unwrap();
     let mut election = follower.observe_election(lock).await;
     // The follower applies these writes together when it catches up.
     cluster.block_replication(&[*follower_index]).unwrap();
@@ -53,7 +53,7 @@ async fn assert_streams_survive_burst(nodes: &ThreeNodes, lock: &str, is_compact
         leader.send_ok(line, "").await;
     }
     if is_compacted {
-        leader.client.compact().await.unwrap();
+        leader.compact().await.unwrap();
     }
     cluster.block_replication(&[]).unwrap();
     for _ in 0..16 {
@@ -80,7 +80,7 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
         assert_eq!(admin.send("POST /v1/batch", &[], body).await.status, 200);
     }
     admin.send_ok("PUT /v1/kv/bulk/extra", "").await;
-    let before = admin.metric("hearth_raft_last_log_index").await;
+    let before = admin.metric("hearth_raft_last_log_index").await.unwrap();
     for _ in 0..ATTEMPTS {
         assert_error(
             &admin.send("DELETE /v1/kv?prefix=bulk/", &[], "").await,
@@ -88,11 +88,11 @@ async fn rejects_oversized_prefix_delete_and_watches_survive_largest() {
             "prefix_too_large",
         );
     }
-    let proposed = admin.metric("hearth_raft_last_log_index").await - before;
+    let proposed = admin.metric("hearth_raft_last_log_index").await.unwrap() - before;
 
     admin.send_ok("DELETE /v1/kv/bulk/extra", "").await;
-    let mut prefix_watch = admin.client.watch("bulk/", "").await.unwrap();
-    let mut other_watch = admin.client.watch("other", "").await.unwrap();
+    let mut prefix_watch = admin.watch("bulk/", "").await.unwrap();
+    let mut other_watch = admin.watch("other", "").await.unwrap();
     let delete = admin.spawn("DELETE /v1/kv?prefix=bulk/", "");
     let mut delivered = 0;
     while delivered < KEYS_MAX {
@@ -143,15 +143,15 @@ async fn assert_streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
     let holder = leader.acquire_lock("job").await;
     let (waiter, wait) = follower.spawn_lock_wait("job", LONG_LOCK_WAIT).await;
     let streams =
-        [follower.client.watch("quiet", "").await.unwrap(), follower.observe_election("job").await];
+        [follower.watch("quiet", "").await.unwrap(), follower.observe_election("job").await];
     let mut endpoints = cluster.endpoints();
     endpoints.rotate_left(follower_index);
-    let options = Options { token: leader.client.token().map(Token::new), ..Options::default() };
+    let options = Options { token: leader.token().map(Token::new), ..Options::default() };
     let client = Client::new(endpoints, options).unwrap();
     let mut resumable_watch = client.watch(WatchOptions::default());
     assert!(matches!(resumable_watch.next().await.unwrap(), WatchUpdate::Opened { .. }));
 
-    let revision = follower.revision().await;
+    let revision = follower.revision().await.unwrap();
     fault(&cluster, follower_index).await;
     leader.send_ok("PUT /v1/kv/missed", "").await;
     for mut stream in streams {

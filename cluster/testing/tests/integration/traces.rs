@@ -4,7 +4,6 @@ use anyhow::{Result, ensure};
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::collector::{Collector, Span};
 use hearth_testing::{Cluster, Options, wait};
-use hyper::Method;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
 use crate::fixture::{WAIT_TIMEOUT, leader_and_followers, start_cluster};
@@ -40,11 +39,11 @@ async fn traces_write_from_follower_to_leader_disk() {
     let name = |i: usize| cluster.node(i).name.clone();
     let client = &cluster.node(follower).client;
 
-    let untraced = client.put_key_reply("secret-key", "0").await.unwrap();
+    let untraced = client.request("PUT /v1/kv/secret-key", &[], "0").await.unwrap();
     assert_eq!(untraced.header("traceresponse"), "");
     let traceparent = format!("00-{TRACE_ID}-b7ad6b7169203331-01");
     let headers = [("traceparent", traceparent.as_str()), ("x-request-id", "r-1")];
-    let written = client.request(Method::PUT, "v1/kv/secret-key", &headers, "1").await.unwrap();
+    let written = client.send("PUT /v1/kv/secret-key", &headers, "1").await;
     assert_eq!(written.status, 200, "{written}");
     assert!(
         written.header("traceresponse").starts_with(&format!("00-{TRACE_ID}-")),
@@ -87,10 +86,9 @@ async fn flushes_spans_on_shutdown() {
     let collector = Collector::start().await.unwrap();
     let mut cluster = start(1, &collector, "100").await;
     let client = cluster.client(0);
-    let unknown_method = Method::from_bytes(b"MADEUP").unwrap();
-    assert_eq!(client.request(unknown_method, "v1/kv/nothing", &[], "").await.unwrap().status, 405);
+    assert_eq!(client.status("MADEUP /v1/kv/nothing").await, 405);
     let headers = [("x-request-id", "the-last")];
-    let read = client.request(Method::GET, "v1/kv/nothing", &headers, "").await.unwrap();
+    let read = client.send("GET /v1/kv/nothing", &headers, "").await;
     assert_eq!(read.status, 404);
     assert!(cluster.terminate(0).await.unwrap().success());
     let spans = collector.spans(None);

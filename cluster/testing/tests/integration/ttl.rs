@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use hearth_testing::http::Client;
 use hearth_testing::{Options, binary, wall_clock};
-use hyper::Method;
 
 use crate::fixture::{
     Printed, assert_contains, other_nodes, retry, start_cluster, wait_for, wait_until,
@@ -34,8 +33,9 @@ async fn put(client: &Client, key: &str, ttl: Duration) -> ExpiringKey {
     let sent = Instant::now();
     let path = format!("v1/kv/{key}?ttl={}ms", ttl.as_millis());
     wait_for("a key with a TTL is written", async || {
-        let reply =
-            client.request(Method::PUT, &path, &[("idempotency-key", key)], "v".to_owned()).await?;
+        let reply = client
+            .request(&format!("PUT {path}"), &[("idempotency-key", key)], "v".to_owned())
+            .await?;
         ensure!(reply.status == 201, reply.text());
         Ok(())
     })
@@ -103,7 +103,7 @@ async fn keys_expire_on_time_on_every_node() {
         for (name, query) in [("cleared", ""), ("longer", "?ttl=1h")] {
             let expiring = put(&client, &format!("{name}-{round}"), ttl).await;
             let path = format!("v1/kv/{}{query}", expiring.key);
-            let reply = client.request(Method::PUT, &path, &[], "w".to_owned()).await?;
+            let reply = client.request(&format!("PUT {path}"), &[], "w".to_owned()).await?;
             ensure!(reply.status == 200, "{path}: {reply}");
             kept.push(expiring);
         }

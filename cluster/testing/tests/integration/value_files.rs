@@ -14,7 +14,7 @@ use hearth_testing::{Cluster, Node, Options};
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    ApiClient, ThreeNodes, assert_error, next_event, read_log, start_single_node, value_file_bytes,
+    ThreeNodes, assert_error, next_event, read_log, start_single_node, value_file_bytes,
     wait_for_text, wait_reclaimed, wait_until,
 };
 
@@ -24,12 +24,12 @@ const SCRUB_OFF_FLAG: &str = "--storage-scrub-interval=0s";
 async fn largest_value_is_replicated_and_watched() {
     let nodes = ThreeNodes::start(&STABLE_LEADER_FLAGS).await;
     let follower = &nodes.follower;
-    let events = follower.client.open_event_stream("v1/watch?key=k&previous=true", &[]);
+    let events = follower.open_event_stream("v1/watch?key=k&previous=true", &[]);
     let mut events = events.await.unwrap();
     let [old, new] = ["a", "b"].map(|text| text.repeat(VALUE_BYTES_MAX));
     follower.send_ok("PUT /v1/kv/k", &old).await;
     follower.send_ok("PUT /v1/kv/k", &new).await;
-    assert!(nodes.leader.client.get_key("k").await.unwrap().unwrap() == new);
+    assert!(nodes.leader.get_key("k").await.unwrap().unwrap() == new);
     next_event(&mut events).await;
     let event = next_event(&mut events).await.data;
     assert!(event["value"] == BASE64_STANDARD.encode(new));
@@ -65,7 +65,7 @@ pub(crate) fn damage(node: &Node, text: &str) {
 /// a checkpoint, so the values are neither replayed nor cached when they start again.
 async fn stopped_cluster_with(nodes: usize, keys: &[&str]) -> Cluster {
     let mut cluster = Cluster::start(Options::new(nodes)).await.unwrap();
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     for key in keys {
         let line = format!("PUT /v1/kv/{key}");
         admin.send_ok(&line, value_of(key)).await;
@@ -81,7 +81,7 @@ async fn stopped_cluster_with(nodes: usize, keys: &[&str]) -> Cluster {
 /// Stops the nodes once they have applied every write.
 pub(crate) async fn stop_all(cluster: &mut Cluster) {
     for node in cluster.nodes() {
-        ApiClient::admin(node).revision().await;
+        node.client.patient().revision().await.unwrap();
     }
     for i in 0..cluster.nodes().len() {
         assert!(cluster.terminate(i).await.unwrap().success());
@@ -129,7 +129,7 @@ async fn every_kind_of_read_is_served_from_the_last_copy() {
     // This is the key in the first change, which a watch reads.
     damage(cluster.node(0), "get");
     cluster.restart_all().await.unwrap();
-    let admins = [0, 1, 2].map(|i| ApiClient::admin(cluster.node(i)));
+    let admins = [0, 1, 2].map(|i| cluster.node(i).client.patient());
     let encoded = |key| BASE64_STANDARD.encode(value_of(key));
 
     let returned = admins[0].send_ok("POST /v1/txn", get_txn("returned")).await;
@@ -140,17 +140,17 @@ async fn every_kind_of_read_is_served_from_the_last_copy() {
     let compared = admins[0].send_ok("POST /v1/txn", compare_txn("compared"));
     assert_eq!(compared.await["succeeded"], true);
     for admin in &admins {
-        assert!(admin.client.get_key("get").await.unwrap() == Some(value_of("get")));
+        admin.assert_value("get", &value_of("get")).await;
         assert!(admin.send("GET /v1/kv/past?revision=6", &[], "").await.text() == value_of("past"));
         assert!(admin.send("GET /v1/backup", &[], "").await.text().contains(&value_of("backup")));
-        let mut events = admin.client.watch("", "0").await.unwrap();
+        let mut events = admin.watch("", "0").await.unwrap();
         for key in keys {
             assert!(next_event(&mut events).await.data["value"] == encoded(key));
         }
     }
     for (node, admin) in cluster.nodes().iter().zip(&admins) {
         wait_until("the node has repaired its values", async || {
-            admin.metric("hearth_storage_repairs_total").await > 0
+            admin.metric("hearth_storage_repairs_total").await.unwrap() > 0
                 && keys.iter().all(|key| find(node, &value_of(key)).is_some())
         })
         .await;
@@ -167,7 +167,7 @@ async fn lost_value_costs_only_its_key() {
     damage(cluster.node(0), "<deleted>");
     cluster.add_flag(0, "--storage-checkpoint-interval=500ms");
     cluster.restart(0).await.unwrap();
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     let cached = [("idempotency-key", "a")];
     for (line, headers, body, status, code) in [
         ("GET /v1/kv/lost", &[][..], json!(""), 503, "read_failed"),
@@ -180,11 +180,9 @@ async fn lost_value_costs_only_its_key() {
         assert_error(&reply, status, code);
         assert!(reply.text().contains("lost"), "{}", reply.text());
     }
-    assert!(admin.client.get_key("intact").await.unwrap() == Some(value_of("intact")));
-    let wait_lost = async |count| {
-        let is_counted = async || admin.metric("hearth_storage_lost_values").await == count;
-        wait_until("the lost values are counted", is_counted).await;
-    };
+    admin.assert_value("intact", &value_of("intact")).await;
+    let wait_lost =
+        |count| admin.wait_metric("hearth_storage_lost_values", move |lost| lost == count);
     wait_lost(2).await;
     let (is_healthy, status) = hearth(&cluster, &["status"]);
     assert!(!is_healthy && status.contains("n1 HAS 2 LOST"), "{status}");
@@ -202,7 +200,7 @@ async fn lost_value_costs_only_its_key() {
 
     admin.send_ok("PUT /v1/kv/lost", "new").await;
     admin.send_ok("DELETE /v1/kv/deleted", "").await;
-    assert_eq!(admin.client.get_key("lost").await.unwrap().unwrap(), "new");
+    assert_eq!(admin.get_key("lost").await.unwrap().unwrap(), "new");
     wait_lost(0).await;
 }
 
@@ -210,14 +208,14 @@ async fn lost_value_costs_only_its_key() {
 async fn file_that_vanishes_with_the_last_copy_does_not_prevent_a_restart() {
     let mut cluster = stopped_cluster_with(1, &["lost"]).await;
     cluster.restart(0).await.unwrap();
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     fs::remove_file(find(cluster.node(0), "<lost>").unwrap().0).unwrap();
     assert_error(&admin.send("GET /v1/kv/lost", &[], "").await, 503, "read_failed");
     wait_for_text(&cluster.node(0).log, "replaced a damaged value file").await;
     admin.send_ok("PUT /v1/kv/intact", "v").await;
     cluster.kill(0).unwrap();
     cluster.restart(0).await.unwrap();
-    let intact = ApiClient::admin(cluster.node(0)).client.get_key("intact").await;
+    let intact = cluster.node(0).client.patient().get_key("intact").await;
     assert_eq!(intact.unwrap().unwrap(), "v");
 }
 
@@ -228,9 +226,9 @@ async fn nodes_that_are_all_damaged_at_startup_repair_each_other() {
     let mut past = 0;
     for key in keys {
         cluster.restart_all().await.unwrap();
-        let admin = ApiClient::admin(cluster.node(0));
+        let admin = cluster.node(0).client.patient();
         if key == "k0" {
-            past = admin.revision().await;
+            past = admin.revision().await.unwrap();
             admin.send_ok("DELETE /v1/kv/deleted", "").await;
         }
         admin.send_ok(&format!("PUT /v1/kv/{key}"), value_of(key)).await;
@@ -247,13 +245,13 @@ async fn nodes_that_are_all_damaged_at_startup_repair_each_other() {
     cluster.restart(1).await.unwrap();
     cluster.restart(2).await.unwrap();
     for node in cluster.nodes() {
-        let admin = ApiClient::admin(node);
+        let admin = node.client.patient();
         wait_until("the values are repaired", async || {
             keys.iter().all(|key| find(node, &value_of(key)).is_some())
         })
         .await;
         for key in keys {
-            assert!(admin.client.get_key(key).await.unwrap() == Some(value_of(key)));
+            admin.assert_value(key, &value_of(key)).await;
         }
         // The record of the deletion is gone, but the key must not seem to have been absent.
         let line = format!("GET /v1/kv/deleted?revision={past}");
@@ -282,13 +280,13 @@ async fn snapshot_does_not_replace_the_last_copy_of_a_value() {
         })
         .await;
     }
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     admin.send_ok("PUT /v1/kv/other", "").await;
     let index = cluster.wait_converged().await.unwrap();
     cluster.wait_purged_past(&[0, 1], index - 1).await.unwrap();
     cluster.restart(2).await.unwrap();
     cluster.wait_converged().await.unwrap();
-    assert!(admin.client.get_key("k").await.unwrap() == Some(value_of("k")));
+    admin.assert_value("k", &value_of("k")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -296,7 +294,7 @@ async fn replay_fetches_values_from_members_that_are_starting_too() {
     let keys = ["k0", "k1", "k2"];
     let mut cluster = stopped_cluster_with(3, &keys).await;
     cluster.restart_all().await.unwrap();
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     for key in keys {
         admin.send_ok("POST /v1/txn", compare_txn(key)).await;
     }
@@ -308,7 +306,7 @@ async fn replay_fetches_values_from_members_that_are_starting_too() {
     }
     cluster.restart_all().await.unwrap();
     for node in cluster.nodes() {
-        let equal = ApiClient::admin(node).client.get_key("equal").await;
+        let equal = node.client.patient().get_key("equal").await;
         assert_eq!(equal.unwrap().unwrap(), "k2");
     }
 }
@@ -325,11 +323,11 @@ async fn blocked_leader_hands_over_its_last_copies_and_takes_a_snapshot() {
     }
     cluster.spawn(0).unwrap();
     cluster.restart(1).await.unwrap();
-    let admin = ApiClient::admin(cluster.node(1));
+    let admin = cluster.node(1).client.patient();
     admin.send_ok("POST /v1/txn", compare_txn("k")).await;
     admin.send_ok("PUT /v1/kv/k", "new").await;
     admin.send_ok("PUT /v1/kv/last", "").await;
-    admin.client.compact().await.unwrap();
+    admin.compact().await.unwrap();
     cluster.wait_converged().await.unwrap();
 
     // The node waits for the value for as long as a member is down, and is elected meanwhile.
@@ -353,14 +351,14 @@ async fn blocked_leader_hands_over_its_last_copies_and_takes_a_snapshot() {
         value.is_ok_and(|value| value.as_deref() == Some("new"))
     })
     .await;
-    assert!(client.get_key("only").await.unwrap() == Some(value_of("only")));
+    client.assert_value("only", &value_of("only")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocked_nodes_keep_their_state_unless_a_majority_is_ahead() {
     let mut cluster = stopped_cluster_with(3, &["k"]).await;
     cluster.restart_all().await.unwrap();
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     admin.send_ok("POST /v1/txn", compare_txn("k")).await;
     cluster.kill_all().unwrap();
     for i in 0..3 {
@@ -381,7 +379,7 @@ async fn blocked_nodes_keep_their_state_unless_a_majority_is_ahead() {
 async fn recovery_omits_lost_values_only_on_request() {
     let mut cluster = stopped_cluster_with(1, &["intact", "lost"]).await;
     cluster.restart(0).await.unwrap();
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     admin.send_ok("POST /v1/txn", compare_txn("lost")).await;
     cluster.kill(0).unwrap();
     damage(cluster.node(0), "<lost>");
@@ -393,11 +391,11 @@ async fn recovery_omits_lost_values_only_on_request() {
         assert!(text.contains("Check \"equal\" afterwards"), "{text}");
     }
     cluster.restart(0).await.unwrap();
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     for (key, value) in
         [("intact", Some(value_of("intact"))), ("equal", Some("lost".into())), ("lost", None)]
     {
-        assert!(admin.client.get_key(key).await.unwrap() == value, "{key}");
+        assert!(admin.get_key(key).await.unwrap() == value, "{key}");
     }
 }
 
@@ -412,7 +410,7 @@ async fn recovery_salvages_a_node_whose_value_file_prevents_its_start() {
     for (damage, is_lost) in [(remove, true), (shorten, false)] {
         let mut cluster = stopped_cluster_with(1, &["first"]).await;
         cluster.restart(0).await.unwrap();
-        let admin = ApiClient::admin(cluster.node(0));
+        let admin = cluster.node(0).client.patient();
         admin.send_ok("PUT /v1/kv/second", value_of("second")).await;
         assert!(cluster.terminate(0).await.unwrap().success());
         damage(&find(cluster.node(0), "<first>").unwrap().0);
@@ -427,10 +425,10 @@ async fn recovery_salvages_a_node_whose_value_file_prevents_its_start() {
         let (has_succeeded, text) = hearth(&cluster, &recover);
         assert!(has_succeeded, "{text}");
         cluster.restart(0).await.unwrap();
-        let client = ApiClient::admin(cluster.node(0)).client;
+        let client = cluster.node(0).client.patient();
         let first = Some(value_of("first")).filter(|_| !is_lost);
         assert!(client.get_key("first").await.unwrap() == first);
-        assert!(client.get_key("second").await.unwrap() == Some(value_of("second")));
+        client.assert_value("second", &value_of("second")).await;
     }
 }
 
@@ -463,7 +461,7 @@ async fn disk_usage_is_bounded_under_overwrites_and_returns_after_deletes() {
         }
     }
     for number in (0..400).step_by(25) {
-        let found = admin.client.get_key(&format!("k/cold/{number}")).await;
+        let found = admin.get_key(&format!("k/cold/{number}")).await;
         assert!(found.unwrap() == Some(value(number)), "key {number}");
     }
     admin.send_ok("DELETE /v1/kv?prefix=k/", "").await;
@@ -473,7 +471,7 @@ async fn disk_usage_is_bounded_under_overwrites_and_returns_after_deletes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_values_of_a_large_store_are_served_and_repaired() {
     let mut cluster = Cluster::start(Options::new(2).flags(STABLE_LEADER_FLAGS)).await.unwrap();
-    let admin = ApiClient::admin(cluster.node(0));
+    let admin = cluster.node(0).client.patient();
     let value = |number: usize| format!("<{number:0100}>");
     for first in (0..41_000).step_by(125) {
         let puts = (first..first + 125).map(|number| {
@@ -492,9 +490,6 @@ async fn small_values_of_a_large_store_are_served_and_repaired() {
     for number in 0..1000 {
         assert_eq!(page["items"][number]["value"], BASE64_STANDARD.encode(value(number)));
     }
-    wait_until("the file is repaired", async || {
-        admin.metric("hearth_storage_repairs_total").await > 0
-    })
-    .await;
+    admin.wait_metric("hearth_storage_repairs_total", |repairs| repairs > 0).await;
     assert!(find(cluster.node(0), &value(200)).is_some());
 }

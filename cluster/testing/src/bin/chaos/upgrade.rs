@@ -19,7 +19,6 @@ use hearth_etcd::Client;
 use hearth_etcd::proto::{PutRequest, RangeRequest, RequestOp, TxnRequest, TxnRequestOp};
 use hearth_testing::load::balanced::BalancedLoad;
 use hearth_testing::{Cluster, Options};
-use hyper::Method;
 
 /// Time for which a stopping node still accepts requests. It spans several readiness checks by the
 /// clients.
@@ -115,27 +114,21 @@ async fn rolling_restart(
 }
 
 /// Commits the upgrade, and returns the new feature level.
-async fn commit(cluster: &Cluster, level_before: u64) -> Result<u64> {
+async fn commit(cluster: &Cluster, level_before: u16) -> Result<u16> {
     let (level, level_max) = feature_levels(cluster).await?;
     ensure!(
         level == level_before,
         "the feature level changed from {level_before} to {level} before the upgrade was finalized"
     );
     let client = &cluster.node(0).client;
-    let response =
-        client.request(Method::POST, "v1/cluster/upgrade?accept=no-downgrade", &[], "").await?;
+    let response = client.request("POST /v1/cluster/upgrade?accept=no-downgrade", &[], "").await?;
     let has_new_level = level_max > level;
     let is_expected = if has_new_level {
         response.status == 200
     } else {
         response.text().contains("pointless_change")
     };
-    ensure!(
-        is_expected,
-        "upgrade from level {level} to {level_max}: {} {}",
-        response.status,
-        response.text()
-    );
+    ensure!(is_expected, "upgrade from level {level} to {level_max}: {response}");
     // Also waits until every member has applied the change.
     verify_replicas(cluster).await?;
     ensure!(
@@ -198,17 +191,15 @@ async fn verify_data(
 }
 
 /// Returns the cluster's feature level and the newest level that the first node supports.
-async fn feature_levels(cluster: &Cluster) -> Result<(u64, u64)> {
-    let status = cluster.node(0).client.get_json("v1/cluster").await?;
-    let levels = status["level"].as_u64().zip(status["members"][0]["level_max"].as_u64());
-    levels.with_context(|| format!("no levels in {status}"))
+async fn feature_levels(cluster: &Cluster) -> Result<(u16, u16)> {
+    let status = cluster.node(0).client.cluster_status().await?;
+    let level_max = status.members.first().and_then(|member| member.level_max);
+    Ok((status.level, level_max.with_context(|| format!("no levels in {status:?}"))?))
 }
 
 /// Checks that all members compute the same state hash, whichever build they run.
 async fn verify_replicas(cluster: &Cluster) -> Result<()> {
-    let response =
-        cluster.node(0).client.request(Method::POST, "v1/cluster/verify", &[], "").await?;
-    let report: serde_json::Value = serde_json::from_str(&response.text())?;
+    let report = cluster.node(0).client.request_ok("POST /v1/cluster/verify", "").await?.json()?;
     ensure!(
         report["equal"] == true && report["complete"] == true,
         "replica verification failed: {report}"

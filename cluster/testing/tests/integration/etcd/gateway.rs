@@ -12,7 +12,7 @@ use hearth_etcd::proto::{
 use hearth_etcd::{Code, Message, Status, path};
 use hearth_testing::http::{Client, raw};
 use hearth_testing::seed;
-use http::{Method, Request};
+use http::Request;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ use super::{range, start};
 
 /// Returns the status and the body of a call with one response.
 async fn post(client: &Client, path: &str, body: impl Into<Bytes>) -> (u16, Value) {
-    let reply = client.request(Method::POST, path, &[], body).await.unwrap();
+    let reply = client.request(&format!("POST {path}"), &[], body).await.unwrap();
     (reply.status, reply.json().unwrap())
 }
 
@@ -57,7 +57,7 @@ fn open_stream(address: SocketAddr, path: &str, framing: &str) -> std::net::TcpS
 async fn serves_unary_calls_and_streams() {
     let (cluster, _) = start(1).await;
     let address = cluster.node(0).etcd_address();
-    let client = Client::new(address).unwrap();
+    let client = Client::new(address);
 
     let id = "9007199254740993";
     let (status, lease) =
@@ -162,7 +162,7 @@ impl Fuzzer {
         socket.set_nodelay(true).unwrap();
         let (grpc, connection) = h2::client::handshake(socket).await.unwrap();
         tokio::spawn(connection);
-        Self { address, gateway: Client::new(address).unwrap(), grpc, rng: seed::rng(0) }
+        Self { address, gateway: Client::new(address), grpc, rng: seed::rng(0) }
     }
 
     /// Returns the status of a gRPC call with this body.

@@ -39,7 +39,7 @@ fn update(revision: i64, value: &[u8]) -> TxnRequest {
 async fn both_apis_share_keys_and_revisions() {
     let (cluster, clients) = start(3).await;
     let http = &cluster.node(0).client;
-    http.put_key_reply("a", "from HTTP").await.unwrap();
+    http.request("PUT /v1/kv/a", &[], "from HTTP").await.unwrap();
     clients[1].put(put(b"b", b"from etcd")).await.unwrap();
     clients[2].put(put(b"\xff", b"binary")).await.unwrap();
     assert_eq!(http.get_key("b").await.unwrap().unwrap(), "from etcd");

@@ -10,7 +10,7 @@ use hearth_testing::Options;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 
 use super::{put_request, range, start, start_with, txn};
-use crate::fixture::{ApiClient, other_nodes, wait_until};
+use crate::fixture::{other_nodes, wait_until};
 
 async fn grant(client: &Client, id: i64, ttl: i64) -> Result<(i64, i64), Status> {
     let granted = client.lease_grant(LeaseGrantRequest { id, ttl }).await?;
@@ -64,7 +64,7 @@ async fn lease_with_chosen_id_is_a_session() {
         let put = |key: &String| TxnRequestOp::Put(put_request(key.clone(), "", -7));
         client.txn(txn(keys.iter().map(put))).await.unwrap();
     }
-    let (http, id) = (ApiClient::admin(cluster.node(0)), (-7_i64).cast_unsigned());
+    let (http, id) = (cluster.node(0).client.patient(), (-7_i64).cast_unsigned());
     http.send_ok(&format!("PUT /v1/locks/hidden?session={id}"), "").await;
     let lease = inspect(client, -7).await.unwrap();
     assert_eq!(lease.granted_ttl, YEAR);
@@ -84,7 +84,7 @@ async fn lease_with_chosen_id_is_a_session() {
 #[tokio::test]
 async fn lease_does_not_revive_an_ended_http_session() {
     let (cluster, clients) = start(1).await;
-    let http = ApiClient::admin(cluster.node(0));
+    let http = cluster.node(0).client.patient();
     let id = http.open_session().await.cast_signed();
     let keepalive = format!("POST /v1/sessions/{id}/keepalive");
     assert_eq!(http.status(&keepalive).await, 204);
@@ -139,8 +139,8 @@ async fn restricted_client_reaches_no_foreign_lease_or_key() {
         start_with(Options { authentication: true, ..Options::new(1).flags(STABLE_LEADER_FLAGS) })
             .await;
     let http = &cluster.node(0).client;
-    let tenant = ApiClient::admin(cluster.node(0)).create_tenant("app").await;
-    let [admin, app] = [http.token(), tenant.client.token()]
+    let tenant = http.create_tenant("app").await;
+    let [admin, app] = [http.token(), tenant.token()]
         .map(|token| clients[0].clone().with_token(token.unwrap()).unwrap());
     grant(&admin, 1, 600).await.unwrap();
     grant(&app, 200, 600).await.unwrap();

@@ -13,7 +13,7 @@ use hearth_etcd::proto::{
 use hearth_etcd::{Code, Message, path};
 use hearth_testing::cluster::Cluster;
 use hearth_testing::http::Client as HttpClient;
-use http::{Method, Request};
+use http::Request;
 use tokio::time::timeout;
 
 use super::server::{assert_fails, single_node, watch};
@@ -81,13 +81,8 @@ async fn bursts_wait_instead_of_failing() {
     assert!(lists.iter().all(|list| list.kvs.len() == 1200 && list.kvs == lists[0].kvs));
 
     let request = RangeRequest { limit: 100, ..range("0", "2") };
-    let gateway = HttpClient::new(cluster.node(0).etcd_address()).unwrap();
-    let page = gateway.request(
-        Method::POST,
-        "/v3/kv/range",
-        &[],
-        serde_json::to_string(&request).unwrap(),
-    );
+    let gateway = HttpClient::new(cluster.node(0).etcd_address());
+    let page = gateway.request("POST /v3/kv/range", &[], serde_json::to_string(&request).unwrap());
     let page = RangeResponse::from_json(page.await.unwrap().body.as_ref()).unwrap();
     assert!(page.more && page.count == 1200 && page.kvs == lists[0].kvs[..100]);
 }

@@ -16,13 +16,11 @@ use hearth_testing::cluster::Cluster;
 use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
 use hearth_testing::credentials;
 use hearth_testing::http::raw;
-use http::{Method, Request};
+use http::Request;
 use serde_json::Value;
 
 use super::{put_request, range, start, start_with};
-use crate::fixture::{
-    ApiClient, assert_contains, leader_and_followers, read_log, wait_for, wait_until,
-};
+use crate::fixture::{assert_contains, leader_and_followers, read_log, wait_for};
 
 fn put(key: &'static str, value_bytes: usize) -> PutRequest {
     put_request(key, vec![b'x'; value_bytes], 0)
@@ -148,11 +146,8 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
 async fn incomplete_messages_and_abandoned_streams_are_released() {
     let (cluster, clients) = start_with(single_node(&["--http-body-timeout=1s"])).await;
     let node = cluster.node(0);
-    let wait_for_streams = async |count| {
-        let is_reached =
-            async || node.client.metric("hearth_watch_streams").await.unwrap() == count;
-        wait_until("the stream count", is_reached).await;
-    };
+    let wait_for_streams =
+        |count| node.client.wait_metric("hearth_watch_streams", move |open| open == count);
     let mut gateway = raw::connect(node.etcd_address()).unwrap();
     let request =
         raw::format_request("POST /v3/watch", &[], r#"{"create_request":{"key":"YQ=="}}"#);
@@ -192,8 +187,8 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
     let options = Options { authentication: true, ..single_node(&["--log-format=json"]) };
     let (cluster, clients) = start_with(options).await;
     let (anonymous, http) = (&clients[0], &cluster.node(0).client);
-    let tenant = ApiClient::admin(cluster.node(0)).create_tenant("app").await;
-    let secret = tenant.client.token().unwrap().to_owned();
+    let tenant = http.create_tenant("app").await;
+    let secret = tenant.token().unwrap().to_owned();
     let login = |name: &str, password: &str| {
         let (name, password) = (name.to_owned(), password.to_owned());
         anonymous.authenticate(AuthenticateRequest { name, password })
@@ -221,8 +216,7 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
     admin.compact(compaction).await.unwrap();
 
     let mut events = watch(&app, "app/a").await;
-    let revoked = http.request(Method::DELETE, "/v1/tokens/app", &[], String::new());
-    assert!(revoked.await.unwrap().status < 300);
+    http.send_ok("DELETE /v1/tokens/app", "").await;
     admin.put(put("app/a", 2)).await.unwrap();
     let invalid = "etcdserver: invalid auth token";
     assert_fails(events.message().await, Code::Unauthenticated, invalid);

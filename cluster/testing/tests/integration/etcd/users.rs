@@ -14,7 +14,7 @@ use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
 
 use super::server::{assert_fails, single_node, watch};
 use super::{put_request, range, start, start_with, txn};
-use crate::fixture::{ApiClient, hearth, hearth_on_data_dir, read_log, wait_until};
+use crate::fixture::{hearth, hearth_on_data_dir, read_log, wait_until};
 
 pub(super) async fn change(client: &Client, path: &'static str, request: impl Message) {
     client.unary::<_, EmptyResponse>(path, request).await.unwrap();
@@ -78,7 +78,7 @@ async fn permissions_apply_to_both_apis_until_they_are_revoked() {
     root.put(put_request("r", "", 7)).await.unwrap();
     assert_denied(app.lease_revoke(LeaseRevokeRequest { id: 7 }).await);
 
-    let http = ApiClient::admin(cluster.node(1));
+    let http = cluster.node(1).client.patient();
     for (line, status) in [
         ("GET /v1/kv/r", 200),
         ("PUT /v1/kv/a2", 201),
@@ -155,7 +155,7 @@ async fn lagging_node_honours_a_change_that_was_acknowledged() {
     app.range(range("range", "")).await.unwrap();
     permit(&root, PermissionType::Write, "txn", "").await;
     app.txn(txn([TxnRequestOp::Put(put_request("txn", "", 0))])).await.unwrap();
-    let (http, basic) = (ApiClient::admin(node), [("authorization", "Basic YXBwOnB3")]);
+    let (http, basic) = (node.client.patient(), [("authorization", "Basic YXBwOnB3")]);
     assert_eq!(http.send("PUT /v1/kv/a", &basic, "").await.status, 201);
     permit(&root, PermissionType::ReadWrite, "http", "").await;
     assert_eq!(http.send("PUT /v1/kv/http", &basic, "").await.status, 201);

@@ -13,8 +13,7 @@ use tokio::time::timeout;
 
 use super::{delete_range, put_request, start_with, txn};
 use crate::fixture::{
-    ApiClient, WAIT_TIMEOUT, assert_contains, other_nodes, put_eventually, wait_for, wait_for_text,
-    wait_until,
+    WAIT_TIMEOUT, assert_contains, other_nodes, put_eventually, wait_for, wait_for_text, wait_until,
 };
 
 const PROGRESS: WatchCommand = WatchCommand::Progress(WatchProgressRequest {});
@@ -174,7 +173,7 @@ async fn watches_of_one_stream_select_events_from_both_apis() {
     stream.send(cancel(77));
     stream.send(PROGRESS);
     assert_eq!(stream.create(range("a", "", 0)).await, refusal);
-    http.put_key_reply("b", "2").await.unwrap();
+    http.request("PUT /v1/kv/b", &[], "2").await.unwrap();
     assert_eq!(describe(&stream.next().await), "0 b=2");
     let third = put(client, ["a", "b", "c"], "3").await;
     assert_eq!(stream.read_up_to(third).await, ["0 a=3 (was 1) b=3 (was 2)"]);
@@ -215,11 +214,11 @@ async fn watches_see_no_forbidden_or_internal_key_and_report_progress() {
 
     // A token is stored under an internal key.
     let token = json!({ "name": "reader", "role": "read", "prefixes": ["a/"] });
-    let reader = ApiClient::admin(cluster.node(0)).create_token(token).await;
+    let reader = cluster.node(0).client.patient().create_token(token).await;
     let revision = put(&admin, ["b"], "1").await;
     assert_eq!(stream.read_up_to(revision).await, ["0 b=1", "1 b=1"]);
 
-    let token = reader.client.token().unwrap();
+    let token = reader.token().unwrap();
     let reader = clients[0].clone().with_token(token).unwrap();
     let mut stream = Stream::open(&reader).await;
     assert_eq!(

@@ -129,12 +129,12 @@ impl PopulatedCluster {
         let (client, value) = (&self.cluster.node(0).client, "v".repeat(self.size.value_bytes));
         let (mut events, mut latencies) = (client.watch("hot/", "").await?, Vec::new());
         for number in 0..EVENTS {
-            let (key, sent) = (format!("hot/{number}"), Instant::now());
+            let (line, sent) = (format!("PUT /v1/kv/hot/{number}"), Instant::now());
             let arrival = async {
                 timeout(EVENT_TIMEOUT, events.next_event()).await??.context("the stream ended")?;
                 Ok(micros(sent.elapsed()))
             };
-            latencies.push(tokio::try_join!(client.put_key_reply(&key, &value), arrival)?.1);
+            latencies.push(tokio::try_join!(client.request_ok(&line, value.clone()), arrival)?.1);
         }
         Ok(median(latencies))
     }
