@@ -143,14 +143,7 @@ impl Churn {
             return Ok(());
         };
         let write_history: WriteHistory = writes.stop().await?;
-        self.cluster.wait_replicas_equal().await?;
-        for i in self.cluster.active_indexes() {
-            let node = self.cluster.node(i);
-            write_history
-                .verify(&node.client)
-                .await
-                .with_context(|| format!("read from {}", node.name))?;
-        }
+        write_history.verify_on_all(&mut self.cluster).await?;
         self.writes_acknowledged += write_history.count(Outcome::Acknowledged);
         leaders_by_term(&self.cluster).map(drop)
     }

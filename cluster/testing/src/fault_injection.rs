@@ -111,7 +111,8 @@ impl fmt::Display for Fault {
 pub struct Trial {
     cluster: Cluster,
     clients: Vec<Client>,
-    write_histories: Vec<WriteHistory>,
+    write_history: WriteHistory,
+    rounds: usize,
     overwrites: Overwrites,
     interrupted_step: Option<String>,
     rng: StdRng,
@@ -132,7 +133,8 @@ impl Trial {
             overwrites: Overwrites::new(&clients),
             interrupted_step: None,
             clients,
-            write_histories: Vec::new(),
+            write_history: WriteHistory::default(),
+            rounds: 0,
             rng: random,
         })
     }
@@ -145,14 +147,15 @@ impl Trial {
     /// A node fails to start, a write is lost, the states differ, or the phase is not reached.
     pub async fn inject(&mut self, injection: Injection) -> Result<usize> {
         ensure!(
-            self.write_histories.len() < INJECTIONS_MAX,
+            self.rounds < INJECTIONS_MAX,
             "a trial supports at most {INJECTIONS_MAX} injections"
         );
-        let round = self.write_histories.len();
+        let acknowledged_before = self.write_history.count(Outcome::Acknowledged);
         if injection.phase != Phase::Bootstrap {
             self.cluster.restart_all().await?;
         }
-        let name = char::from(b'a' + u8::try_from(round)?).to_string();
+        let name = char::from(b'a' + u8::try_from(self.rounds)?).to_string();
+        self.rounds += 1;
         let writes =
             Workload::start_with_mix(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
         self.overwrites.start();
@@ -162,20 +165,13 @@ impl Trial {
         self.apply_fault(injection, target_node)?;
 
         self.cluster.restart_all().await.context("restart the cluster")?;
-        let writes = match writes {
-            Some(writes) => {
-                writes.wait_acknowledged(&[0, 1, 2], 3).await.context("write after the restart")?;
-                writes.stop().await?
-            }
-            None => WriteHistory::default(),
-        };
+        if let Some(writes) = writes {
+            writes.wait_acknowledged(&[0, 1, 2], 3).await.context("write after the restart")?;
+            self.write_history.merge(writes.stop().await?);
+        }
         self.overwrites.stop().await?;
-        self.write_histories.push(writes);
         self.check().await?;
-        Ok(self.write_histories[round..]
-            .iter()
-            .map(|write_history| write_history.count(Outcome::Acknowledged))
-            .sum())
+        Ok(self.write_history.count(Outcome::Acknowledged) - acknowledged_before)
     }
 
     /// Returns the step that the last fault interrupted, if its phase is one of the storage
@@ -227,7 +223,7 @@ impl Trial {
                 self.stall_in_phase(node, injection.phase).await?;
             }
             Phase::Idle => {
-                self.write_histories.push(writes.stop().await?);
+                self.write_history.merge(writes.stop().await?);
                 self.overwrites.stop().await?;
                 self.sleep_random(1000..7000).await;
                 return Ok((None, node));
@@ -263,15 +259,9 @@ impl Trial {
     }
 
     async fn check(&mut self) -> Result<()> {
-        self.cluster.wait_replicas_equal().await?;
-        for (client, node) in self.clients.iter().zip(self.cluster.nodes()) {
-            for write_history in &self.write_histories {
-                write_history
-                    .verify(client)
-                    .await
-                    .with_context(|| format!("read from {}", node.name))?;
-            }
-            let verified = self.overwrites.verify(client).await;
+        self.write_history.verify_on_all(&mut self.cluster).await?;
+        for node in self.cluster.nodes() {
+            let verified = self.overwrites.verify(&node.client).await;
             verified.with_context(|| format!("read the history from {}", node.name))?;
         }
         Ok(())

@@ -9,13 +9,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hearth_workload::load::Requester;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::Value;
 
 use crate::http::Client;
-use crate::load::Load;
+use crate::load::clients::{Clients, Step};
 use crate::seed;
 use crate::workload::ensure_no_violations;
 
@@ -36,7 +35,7 @@ const ATTEMPTS_MAX: usize = 20;
 pub struct Overwrites {
     /// Empty while the writers are running.
     writers: Vec<Writer>,
-    running: Option<Load<Writer>>,
+    running: Option<Clients<Writer>>,
 }
 
 /// An acknowledged write.
@@ -61,15 +60,13 @@ impl Overwrites {
             random: seed::rng(500 + id as u64),
             exists: [false; KEYS_PER_WRITER],
             changes: Vec::new(),
-            failure: None,
         });
         Self { writers: writers.collect(), running: None }
     }
 
     /// Starts the writers, unless they are running.
     pub fn start(&mut self) {
-        self.running
-            .get_or_insert_with(|| Load::start_without_timeout(std::mem::take(&mut self.writers)));
+        self.running.get_or_insert_with(|| Clients::start(self.writers.drain(..)));
     }
 
     /// Stops each writer once its current write is acknowledged, which needs a quorum.
@@ -77,11 +74,10 @@ impl Overwrites {
     /// # Errors
     /// A write was rejected or never acknowledged.
     pub async fn stop(&mut self) -> Result<()> {
-        if let Some(mut running) = self.running.take() {
-            self.writers = running.stop().await?;
+        if let Some(running) = self.running.take() {
+            self.writers = running.stop().await.context("consistency violations")?;
         }
-        let failures = self.writers.iter().flat_map(|writer| writer.failure.clone());
-        ensure_no_violations(&failures.collect::<Vec<_>>())
+        Ok(())
     }
 
     /// Verifies the current values, historical reads and a watch of the entire retained history on
@@ -216,23 +212,10 @@ struct Writer {
     /// Whether each of the writer's keys exists.
     exists: [bool; KEYS_PER_WRITER],
     changes: Vec<Change>,
-    /// The error that stopped the writer.
-    failure: Option<String>,
 }
 
-impl Requester for Writer {
-    async fn ready(&mut self, due: Instant) -> Option<Instant> {
-        self.failure.is_none().then_some(due)
-    }
-
-    async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
-        self.failure = self.write().await.err().map(|error| format!("{error:#}"));
-        Ok(())
-    }
-}
-
-impl Writer {
-    async fn write(&mut self) -> Result<()> {
+impl Step for Writer {
+    async fn step(&mut self) -> Result<Option<usize>> {
         let (index, number) = (self.random.random_range(0..KEYS_PER_WRITER), self.changes.len());
         let is_put = !self.exists[index] || self.random.random_ratio(4, 5);
         let mut change = Change {
@@ -245,10 +228,10 @@ impl Writer {
         let idempotency_key = format!("overwrite-{}-{number}", self.id);
         let headers = [("idempotency-key", idempotency_key.as_str())];
         let deadline = Instant::now() + WRITE_TIMEOUT;
-        let reply = loop {
-            let client = &self.clients[self.random.random_range(0..self.clients.len())];
-            match client.request(&line, &headers, body.clone()).await {
-                Ok(reply) if reply.status < 500 && reply.status != 429 => break reply,
+        let (node, reply) = loop {
+            let node = self.random.random_range(0..self.clients.len());
+            match self.clients[node].request(&line, &headers, body.clone()).await {
+                Ok(reply) if reply.status < 500 && reply.status != 429 => break (node, reply),
                 other => ensure!(Instant::now() < deadline, "{line}: {other:?}"),
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -262,6 +245,6 @@ impl Writer {
         change.revision = reply.header("hearth-revision").parse()?;
         self.exists[index] = is_put;
         self.changes.push(change);
-        Ok(())
+        Ok(Some(node))
     }
 }

@@ -10,20 +10,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_workload::check;
 use hearth_workload::check::{Api, Key, Operation, Request, Response, search};
-use hearth_workload::load::Requester;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinSet;
 
 use crate::http::{Client, Outcome, Write};
-use crate::load::Load;
-use crate::{seed, wait};
+use crate::load::clients::{Clients, Step};
+use crate::{Cluster, seed, wait};
 
 /// Delay after a write that was not applied, to avoid retrying in a tight loop while a node is
 /// down.
@@ -79,9 +78,7 @@ pub struct WriteHistory {
 pub struct Workload {
     /// Stops the retries of idempotent writes.
     stop: Arc<AtomicBool>,
-    /// Number of acknowledged writes per node.
-    acknowledged: Vec<Arc<AtomicU64>>,
-    writers: Load<Writer>,
+    writers: Clients<Writer>,
 }
 
 impl Workload {
@@ -97,26 +94,18 @@ impl Workload {
     #[must_use]
     pub fn start_with_mix(mix: WriteMix, clients: &[Client], writers: usize, prefix: &str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let acknowledged: Vec<_> = clients.iter().map(|_| Arc::new(AtomicU64::new(0))).collect();
-        let mut all_writers = Vec::with_capacity(clients.len() * writers);
-        for (client, acknowledged) in clients.iter().zip(&acknowledged) {
-            for _ in 0..writers {
-                let number = all_writers.len();
-                let writer = Writer {
-                    client: client.clone(),
-                    mix,
-                    prefix: prefix.to_owned(),
-                    id: number,
-                    random: seed::rng(number as u64),
-                    acknowledged: acknowledged.clone(),
-                    stop: stop.clone(),
-                    write_history: WriteHistory::default(),
-                    ages_sent: 0,
-                };
-                all_writers.push(writer);
-            }
-        }
-        Self { stop, acknowledged, writers: Load::start_without_timeout(all_writers) }
+        let new_writer = |id: usize| Writer {
+            client: clients[id / writers].clone(),
+            node: id / writers,
+            mix,
+            prefix: prefix.to_owned(),
+            id,
+            random: seed::rng(id as u64),
+            stop: stop.clone(),
+            write_history: WriteHistory::default(),
+            ages_sent: 0,
+        };
+        Self { writers: Clients::start((0..clients.len() * writers).map(new_writer)), stop }
     }
 
     /// Waits until each of `nodes` has acknowledged `count` more writes. `nodes` are indexes into
@@ -125,27 +114,18 @@ impl Workload {
     /// # Errors
     /// Two minutes elapse first.
     pub async fn wait_acknowledged(&self, nodes: &[usize], count: u64) -> Result<()> {
-        let current = |node: usize| self.acknowledged[node].load(Ordering::Relaxed);
-        let before: Vec<u64> = nodes.iter().map(|node| current(*node)).collect();
-        wait::until(WRITES_TIMEOUT, "writes acknowledged by each node", async || {
-            let more: Vec<u64> =
-                nodes.iter().zip(&before).map(|(node, before)| current(*node) - before).collect();
-            ensure!(more.iter().all(|more| *more >= count), "{more:?} of {count}");
-            Ok(())
-        })
-        .await
+        self.writers.wait_served(nodes, count, WRITES_TIMEOUT).await
     }
 
     /// Stops each writer after its in-flight write, and returns their merged histories.
     ///
     /// # Errors
     /// A writer panicked.
-    pub async fn stop(mut self) -> Result<WriteHistory> {
+    pub async fn stop(self) -> Result<WriteHistory> {
         self.stop.store(true, Ordering::Relaxed);
         let mut merged = WriteHistory::default();
-        for Writer { write_history, .. } in self.writers.stop().await? {
-            merged.keys.extend(write_history.keys);
-            merged.ages.extend(write_history.ages);
+        for writer in self.writers.stop().await? {
+            merged.merge(writer.write_history);
         }
         Ok(merged)
     }
@@ -155,32 +135,28 @@ impl Workload {
 #[derive(Debug)]
 struct Writer {
     client: Client,
+    node: usize,
     mix: WriteMix,
     prefix: String,
     id: usize,
     random: StdRng,
-    acknowledged: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     write_history: WriteHistory,
     /// Number of ages sent so far.
     ages_sent: usize,
 }
 
-impl Requester for Writer {
-    const FAILURE_PAUSE: Duration = RETRY_DELAY;
-
-    async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
+impl Step for Writer {
+    async fn step(&mut self) -> Result<Option<usize>> {
         let outcome = match self.random.random_range(0..20) {
             0..10 => self.append_age().await,
             10..12 if self.mix == WriteMix::Varied => self.delete_key().await,
             _ => self.put_key().await,
         };
-        match outcome {
-            Outcome::Acknowledged => _ = self.acknowledged.fetch_add(1, Ordering::Relaxed),
-            Outcome::NotApplied => return Err("write rejected".to_owned()),
-            Outcome::Unknown => {}
+        if outcome == Outcome::NotApplied {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        Ok(())
+        Ok((outcome == Outcome::Acknowledged).then_some(self.node))
     }
 }
 
@@ -260,7 +236,7 @@ impl Writer {
                 // A rejection of this attempt does not rule out that an earlier attempt was
                 // applied.
                 Outcome::NotApplied | Outcome::Unknown if maybe_applied => {
-                    if self.is_stopped() {
+                    if self.stop.load(Ordering::Relaxed) {
                         return Outcome::Unknown;
                     }
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -268,10 +244,6 @@ impl Writer {
                 known => return known,
             }
         }
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
     }
 }
 
@@ -286,18 +258,12 @@ pub async fn put_until_acknowledged(
     value: &str,
     timeout: Duration,
 ) -> Result<()> {
-    let started = Instant::now();
-    loop {
+    wait::until(timeout, &format!("put {key} is acknowledged"), async || {
         let outcome = client.put_key(key, value).await;
-        if outcome == Outcome::Acknowledged {
-            return Ok(());
-        }
-        ensure!(
-            started.elapsed() < timeout,
-            "put {key} was not acknowledged within {timeout:?}; last outcome: {outcome:?}"
-        );
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+        ensure!(outcome == Outcome::Acknowledged, "{outcome:?}");
+        Ok(())
+    })
+    .await
 }
 
 impl WriteHistory {
@@ -307,6 +273,24 @@ impl WriteHistory {
         let keys = self.keys.iter().flat_map(|write| [Some(write.outcome), write.deletion]);
         keys.flatten().filter(|recorded| *recorded == outcome).count()
             + self.ages.values().flatten().filter(|(_, recorded)| *recorded == outcome).count()
+    }
+
+    /// Waits until all members have the same state, and verifies the history through each.
+    ///
+    /// # Errors
+    /// The states differ, or see [`WriteHistory::verify`].
+    pub async fn verify_on_all(&self, cluster: &mut Cluster) -> Result<()> {
+        cluster.wait_replicas_equal().await?;
+        for node in cluster.active_indexes().into_iter().map(|i| cluster.node(i)) {
+            self.verify(&node.client).await.with_context(|| format!("read from {}", node.name))?;
+        }
+        Ok(())
+    }
+
+    /// Adds the writes of a workload with another prefix.
+    pub fn merge(&mut self, other: Self) {
+        self.keys.extend(other.keys);
+        self.ages.extend(other.ages);
     }
 
     /// Verifies the history with linearizable reads through one node. Every acknowledged write must

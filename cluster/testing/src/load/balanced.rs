@@ -10,13 +10,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hearth_etcd::proto::{PutRequest, RangeRequest};
+use hearth_workload::load::http1;
 use hearth_workload::load::http1::Connection;
-use hearth_workload::load::{Requester, http1};
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, READY_TIMEOUT};
-use crate::load::Load;
-use crate::wait;
+use crate::load::clients::{Clients, Step};
 
 /// Interval between readiness probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -41,7 +40,7 @@ enum Operation {
 /// Load-balanced clients that run until they are stopped or a request fails.
 pub struct BalancedLoad {
     shared: Arc<SharedState>,
-    clients: Load<BalancedClient>,
+    clients: Clients<BalancedClient>,
     /// Readiness probe tasks, aborted on drop.
     _probes: JoinSet<()>,
 }
@@ -51,7 +50,6 @@ struct SharedState {
     nodes: Vec<Backend>,
     /// The sequence that each client repeats.
     operations: Vec<Operation>,
-    successes: AtomicU64,
     closed_connections: AtomicU64,
 }
 
@@ -92,7 +90,6 @@ impl BalancedLoad {
             started: Instant::now(),
             nodes: nodes.collect(),
             operations,
-            successes: AtomicU64::default(),
             closed_connections: AtomicU64::default(),
         });
         let probes =
@@ -103,15 +100,14 @@ impl BalancedLoad {
             puts: 0,
             connections: shared.nodes.iter().map(|_| Connections::default()).collect(),
             shared: Arc::clone(&shared),
-            last_result: Ok(()),
         });
-        Self { clients: Load::start_without_timeout(clients.collect()), shared, _probes: probes }
+        Self { clients: Clients::start(clients), shared, _probes: probes }
     }
 
     /// Returns the number of successful requests.
     #[must_use]
     pub fn successes(&self) -> u64 {
-        self.shared.successes.load(Ordering::Relaxed)
+        self.clients.served()
     }
 
     /// Returns the number of connections that a node closed gracefully, by announcing it in the
@@ -121,29 +117,23 @@ impl BalancedLoad {
         self.shared.closed_connections.load(Ordering::Relaxed)
     }
 
-    /// Waits for `count` additional successful requests.
+    /// Waits until each node has served `count` more requests.
     ///
     /// # Errors
-    /// The requests do not complete within a minute, for example because all clients have failed.
+    /// A request fails, or the requests do not complete within a minute.
     pub async fn wait_for_successes(&self, count: u64) -> Result<()> {
-        let target = self.successes() + count;
-        wait::until(RESPONSES_TIMEOUT, "successful requests", async || {
-            let successes = self.successes();
-            ensure!(successes >= target, "{successes} of {target}");
-            Ok(())
-        })
-        .await
+        let nodes = Vec::from_iter(0..self.shared.nodes.len());
+        self.clients.wait_served(&nodes, count, RESPONSES_TIMEOUT).await
     }
 
     /// Stops the clients and returns the keys and values that they wrote.
     ///
     /// # Errors
     /// Returns the error of the first failed request.
-    pub async fn stop(mut self) -> Result<BTreeMap<String, String>> {
+    pub async fn stop(self) -> Result<BTreeMap<String, String>> {
         let mut written = BTreeMap::new();
         for client in self.clients.stop().await? {
             written.extend((1..=client.puts).map(|put| client.key_and_value(put)));
-            client.last_result?;
         }
         Ok(written)
     }
@@ -175,7 +165,6 @@ struct BalancedClient {
     /// Indexed by node.
     connections: Vec<Connections>,
     shared: Arc<SharedState>,
-    last_result: Result<()>,
 }
 
 /// A client's idle connections to one node.
@@ -187,26 +176,8 @@ struct Connections {
     etcd: Option<hearth_etcd::Client>,
 }
 
-impl Requester for BalancedClient {
-    async fn ready(&mut self, due: Instant) -> Option<Instant> {
-        self.last_result.is_ok().then_some(due)
-    }
-
-    async fn send_request(&mut self, _: usize, _: u32) -> Result<(), String> {
-        self.last_result = self.send().await;
-        self.sent += 1;
-        self.last_result.as_ref().copied().map_err(ToString::to_string)
-    }
-}
-
-impl BalancedClient {
-    fn key_and_value(&self, put: usize) -> (String, String) {
-        let key = format!("balanced/{}/{put}", self.id);
-        let value = format!("{key:-<VALUE_BYTES$}");
-        (key, value)
-    }
-
-    async fn send(&mut self) -> Result<()> {
+impl Step for BalancedClient {
+    async fn step(&mut self) -> Result<Option<usize>> {
         let (client, number, shared) = (self.id, self.sent, &self.shared);
         let nodes = &shared.nodes;
         let started = Instant::now();
@@ -230,8 +201,16 @@ impl BalancedClient {
         self.perform(operation, i).await.with_context(|| {
             format!("client {client}, request {number} ({operation:?}) to n{}", i + 1)
         })?;
-        self.shared.successes.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+        self.sent += 1;
+        Ok(Some(i))
+    }
+}
+
+impl BalancedClient {
+    fn key_and_value(&self, put: usize) -> (String, String) {
+        let key = format!("balanced/{}/{put}", self.id);
+        let value = format!("{key:-<VALUE_BYTES$}");
+        (key, value)
     }
 
     async fn perform(&mut self, operation: Operation, i: usize) -> Result<()> {

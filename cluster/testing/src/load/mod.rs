@@ -1,9 +1,10 @@
 //! Load generation for tests and benchmarks.
 //!
-//! A [`Load`] runs clients in the request loop of `hearth bench`, [`hearth_workload::load::drive`].
-//! To add a kind of load, implement [`Requester`], which defines what one client sends and when.
+//! A [`Load`] measures clients in the request loop of `hearth bench`,
+//! [`hearth_workload::load::drive`]. A test, which checks responses instead, uses [`clients`].
 
 pub mod balanced;
+pub mod clients;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -77,15 +78,6 @@ impl<R: Requester + Send + 'static> Load<R> {
     /// If a client panicked.
     pub async fn stop(&mut self) -> Result<Vec<R>> {
         self.stop.store(true, Ordering::Relaxed);
-        self.join().await
-    }
-
-    /// Waits until every client has finished (see [`Requester::ready`]), and returns them in no
-    /// particular order.
-    ///
-    /// # Errors
-    /// If a client panicked.
-    pub async fn join(&mut self) -> Result<Vec<R>> {
         let mut clients = Vec::new();
         while let Some(client) = self.clients.join_next().await {
             clients.push(client.context("a load client panicked")?);

@@ -4,15 +4,15 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use anyhow::{Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::data_files::value_files;
 use hearth_testing::http::Client;
+use hearth_testing::load::clients::{Clients, Step};
 use hearth_testing::workload::VALUE_BYTES_MAX;
 use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
@@ -26,8 +26,8 @@ const NODES: usize = 3;
 /// Bytes are flipped in several rounds, so that some flips meet a repair in progress.
 const ROUNDS: usize = 4;
 const FLIPS_PER_ROUND: usize = 25;
-/// Number of client requests between two rounds.
-const REQUESTS_PER_ROUND: usize = 100;
+/// Number of client requests per node between two rounds.
+const REQUESTS_PER_ROUND: u64 = 34;
 const FILES_MAX: usize = 200;
 /// Number of the largest files that are always stored, so that not all values fit in the cache.
 const LARGE_FILES: usize = 10;
@@ -149,54 +149,52 @@ impl<'a> Corruptor<'a> {
     }
 }
 
-async fn put(client: &Client, key: &str, value: &Bytes) {
-    client.request_ok(&format!("PUT /v1/kv/{key}"), value.clone()).await.unwrap();
+async fn put(client: &Client, key: &str, value: &Bytes) -> Result<()> {
+    client.request_ok(&format!("PUT /v1/kv/{key}"), value.clone()).await.map(drop)
 }
 
-async fn assert_value(client: &Client, key: &str, value: &[u8]) {
-    let reply = client.get(&format!("v1/kv/{key}")).await.unwrap();
-    assert!(reply.status == 200, "GET {key}: {reply}");
-    assert!(reply.body == value, "{key} has changed");
+async fn check_value(client: &Client, key: &str, value: &[u8]) -> Result<()> {
+    let reply = client.request_ok(&format!("GET /v1/kv/{key}"), "").await?;
+    ensure!(reply.body == value, "{key} has changed");
+    Ok(())
 }
 
 /// Reads the value while the node applies a transaction.
-async fn assert_value_in_transaction(client: &Client, key: &str, value: &[u8]) {
+async fn check_value_in_transaction(client: &Client, key: &str, value: &[u8]) -> Result<()> {
     let operations = json!([{ "op": "get", "key": key }, { "op": "put", "key": "t", "text": "" }]);
-    let reply = client.send_ok("POST /v1/txn", json!({ "then": operations })).await;
-    let expected = BASE64_STANDARD.encode(value);
-    assert!(reply["results"][0]["value"] == expected, "{key} has changed");
+    let reply =
+        client.request_ok("POST /v1/txn", json!({ "then": operations }).to_string()).await?;
+    ensure!(reply.text().contains(&BASE64_STANDARD.encode(value)), "{key} has changed");
+    Ok(())
 }
 
-/// The state that the clients share.
-struct Load {
+/// Sends requests to random nodes, without retries.
+struct User {
+    number: u64,
+    random: StdRng,
     clients: Vec<Client>,
     /// The value of the key `file/INDEX`.
     values: Vec<Bytes>,
-    requests: AtomicUsize,
-    is_done: AtomicBool,
+    written: HashMap<String, Bytes>,
 }
 
-impl Load {
-    /// Sends requests to random nodes, without retries. Returns the keys that it has written.
-    async fn run_client(self: Arc<Self>, number: u64) -> HashMap<String, Bytes> {
-        let (mut random, mut written) = (seed::rng(number), HashMap::new());
-        while !self.is_done.load(Ordering::Relaxed) {
-            let client = self.clients.choose(&mut random).unwrap();
-            let index = random.random_range(0..self.values.len());
-            let (key, value) = (format!("file/{index}"), &self.values[index]);
-            match random.random_range(0..10) {
-                0 => assert_value_in_transaction(client, &key, value).await,
-                1 => put(client, &key, value).await,
-                2 => {
-                    let key = format!("client/{number}/{}", index % 8);
-                    put(client, &key, value).await;
-                    written.insert(key, value.clone());
-                }
-                _ => assert_value(client, &key, value).await,
+impl Step for User {
+    async fn step(&mut self) -> Result<Option<usize>> {
+        let node = self.random.random_range(0..NODES);
+        let index = self.random.random_range(0..self.values.len());
+        let (client, key, value) =
+            (&self.clients[node], format!("file/{index}"), &self.values[index]);
+        match self.random.random_range(0..10) {
+            0 => check_value_in_transaction(client, &key, value).await?,
+            1 => put(client, &key, value).await?,
+            2 => {
+                let key = format!("client/{}/{}", self.number, index % 8);
+                put(client, &key, value).await?;
+                self.written.insert(key, value.clone());
             }
-            self.requests.fetch_add(1, Ordering::Relaxed);
+            _ => check_value(client, &key, value).await?,
         }
-        written
+        Ok(Some(node))
     }
 }
 
@@ -209,47 +207,40 @@ async fn flipped_bytes_on_every_node_cause_no_error() {
         "--request-timeout=50s",
     ]))
     .await;
-    let clients = cluster.nodes().iter().map(|node| node.client.patient());
-    let load = Arc::new(Load {
-        clients: clients.collect(),
-        values: real_files(&mut random),
-        requests: AtomicUsize::new(0),
-        is_done: AtomicBool::new(false),
-    });
+    let clients: Vec<_> = cluster.clients().iter().map(Client::patient).collect();
+    let values = real_files(&mut random);
     let mut expected = HashMap::new();
-    let leader = &load.clients[cluster.leader().await.unwrap()];
-    for (index, value) in load.values.iter().enumerate() {
-        put(leader, &format!("file/{index}"), value).await;
+    let leader = &clients[cluster.leader().await.unwrap()];
+    for (index, value) in values.iter().enumerate() {
+        put(leader, &format!("file/{index}"), value).await.unwrap();
         expected.insert(format!("file/{index}"), value.clone());
     }
     cluster.wait_converged().await.unwrap();
-    let checkpoints = CheckpointMonitor::start(&load.clients);
+    let checkpoints = CheckpointMonitor::start(&clients);
     checkpoints.wait_checkpointed(WAIT_TIMEOUT).await.unwrap();
     drop(checkpoints);
 
-    let tasks = [1, 2, 3, 4].map(|number| tokio::spawn(Arc::clone(&load).run_client(number)));
-    let mut corruptor = Corruptor::new(&load.values);
+    let load = Clients::start((1..=4).map(|number| User {
+        number,
+        random: seed::rng(number),
+        clients: clients.clone(),
+        values: values.clone(),
+        written: HashMap::new(),
+    }));
+    let mut corruptor = Corruptor::new(&values);
     for round in 0..ROUNDS {
         for node in (round..round + NODES).map(|node| node % NODES) {
             corruptor.flip(&cluster, node, FLIPS_PER_ROUND, &mut random);
         }
-        let target = load.requests.load(Ordering::Relaxed) + REQUESTS_PER_ROUND;
-        wait_until("the clients make progress", async || {
-            load.requests.load(Ordering::Relaxed) >= target
-                || tasks.iter().any(|task| task.is_finished())
-        })
-        .await;
+        load.wait_served(&[0, 1, 2], REQUESTS_PER_ROUND, WAIT_TIMEOUT).await.unwrap();
     }
-    load.is_done.store(true, Ordering::Relaxed);
-    for task in tasks {
-        expected.extend(task.await.expect("a client has seen an error"));
-    }
+    expected.extend(load.stop().await.unwrap().into_iter().flat_map(|user| user.written));
     println!("{} values were damaged", corruptor.damaged.len());
     assert!(corruptor.damaged.len() >= LARGE_FILES / 2);
 
-    for client in &load.clients {
+    for client in &clients {
         for (key, value) in &expected {
-            assert_value(client, key, value).await;
+            check_value(client, key, value).await.unwrap();
         }
     }
 
@@ -270,7 +261,7 @@ async fn flipped_bytes_on_every_node_cause_no_error() {
         others().for_each(|other| cluster.pause(other).unwrap());
         let client = cluster.node(node).client.patient();
         for (key, value) in &expected {
-            assert_value(&client, &format!("{key}?consistency=local"), value).await;
+            check_value(&client, &format!("{key}?consistency=local"), value).await.unwrap();
         }
         others().for_each(|other| cluster.resume(other).unwrap());
     }

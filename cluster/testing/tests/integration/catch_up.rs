@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use hearth_testing::data_files::incoming_directory;
 use hearth_testing::http::Client;
+use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, wait};
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
 
 use crate::fixture::{
     WAIT_TIMEOUT, leader_and_followers, other_nodes, put_concurrently, start_cluster, wait_until,
@@ -201,21 +201,13 @@ async fn restarted_follower_becomes_ready_under_continuous_writes() {
     let _serial = SERIAL.lock().await;
     let mut cluster = start_cluster(Options::default()).await;
     let [leader, follower, _] = leader_and_followers(&mut cluster).await;
-    let mut load = JoinSet::new();
-    for writer in 0..16 {
-        let client = cluster.client(leader);
-        load.spawn(async move {
-            loop {
-                let _ = client.put_key(&format!("w{writer}"), "v").await;
-            }
-        });
-    }
+    let writes = Workload::start(&[cluster.client(leader)], 16, "w");
     for _ in 0..3 {
         cluster.kill(follower).unwrap();
         // `restart` waits until the node is ready.
         cluster.restart(follower).await.unwrap();
     }
-    load.shutdown().await;
+    writes.stop().await.unwrap();
 }
 
 /// Under full load a receiver can be starved of CPU for seconds. If each stall restarted the

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_testing::workload::Workload;
+use hearth_testing::workload::{Workload, WriteHistory};
 use hearth_testing::{Options, seed};
 use rand::RngExt;
 
@@ -35,7 +35,7 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
     let mut cluster = start_cluster(Options::default().flags(flags)).await;
     let clients = cluster.clients();
     let mut random = seed::rng(0);
-    let mut write_histories = Vec::new();
+    let mut all_writes = WriteHistory::default();
     let mut fastest_failover = Duration::MAX;
     let faults = [KillLeader, KillAll, KillFollower, KillLeader, KillAll, PauseLeader];
     for (round, fault) in (1..=ROUNDS).zip(faults.into_iter().cycle()) {
@@ -69,11 +69,9 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
         cluster.restart_all().await.unwrap();
         cluster.wait_replicas_equal().await.unwrap();
         write_history.verify(&clients[random.random_range(0..3)]).await.unwrap();
-        write_histories.push(write_history);
+        all_writes.merge(write_history);
     }
-    for write_history in &write_histories {
-        write_history.verify(&clients[0]).await.unwrap();
-    }
+    all_writes.verify(&clients[0]).await.unwrap();
     // The machine may be busy, so only the fastest election must meet the limit.
     assert!(fastest_failover < FAILOVER_TIME_MAX, "{fastest_failover:?}");
 }

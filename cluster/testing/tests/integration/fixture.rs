@@ -209,11 +209,7 @@ pub fn assert_contains<const N: usize>(text: &(impl AsRef<str> + ?Sized), parts:
 
 /// Stops the writers, and checks that all nodes are equal and have exactly the recorded writes.
 pub async fn stop_and_verify(writes: Workload, cluster: &mut Cluster) {
-    let write_history = writes.stop().await.unwrap();
-    cluster.wait_replicas_equal().await.unwrap();
-    for i in cluster.active_indexes() {
-        write_history.verify(&cluster.node(i).client).await.unwrap();
-    }
+    writes.stop().await.unwrap().verify_on_all(cluster).await.unwrap();
 }
 
 /// Returns the index of the leader and its term.

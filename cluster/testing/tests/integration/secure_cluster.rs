@@ -4,11 +4,9 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Result, ensure};
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::idempotency::IdempotencyKey;
@@ -19,11 +17,11 @@ use hearth_client::tokens::{NewToken, Role};
 use hearth_testing::address::process_loopback;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearth_testing::load::clients::{Clients, Step};
 use hearth_testing::process::Process;
 use hearth_testing::{binary, cli, credentials};
 use hearth_workload::load::http1::Connection;
 use rustix::process::Signal;
-use tokio::task::JoinSet;
 
 use crate::fixture::{Printed, retry, wait_for, wait_for_count};
 
@@ -122,71 +120,50 @@ fn read_text(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap()
 }
 
-/// Reads `key` over a new connection.
-async fn read_on_new_connection(
-    endpoint: &Endpoint,
-    ca: &Path,
-    token: &str,
-    key: &str,
-) -> Result<(), String> {
-    let connector = credentials::client_tls(ca).map_err(|error| format!("{error:#}"))?;
-    let mut connection = Connection::new(endpoint.clone(), Some(connector));
-    let host = endpoint.authority();
-    let request = format!(
-        "GET /v1/kv/{key} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n"
-    );
-    let response = connection.send(request.as_bytes()).await.map_err(|error| error.to_string())?;
-    match response.status {
-        200 => Ok(()),
-        status => Err(format!("{status} {}", String::from_utf8_lossy(connection.body()))),
+/// A client that writes over a keep-alive connection, and reads each key back over a new connection.
+struct Writer {
+    node: usize,
+    client: Client,
+    endpoint: Endpoint,
+    ca: PathBuf,
+    token: String,
+}
+
+impl Step for Writer {
+    async fn step(&mut self) -> Result<Option<usize>> {
+        // Use an idempotency key, so that the put can be retried across a leader change.
+        let idempotency_key = Some(IdempotencyKey::random());
+        let key = format!("k{}/{}", self.node, rand::random::<u64>());
+        self.client
+            .kv_put(&key, "v", &PutOptions { idempotency_key, ..PutOptions::default() })
+            .await?;
+        let (host, token) = (self.endpoint.authority(), &self.token);
+        let request = format!(
+            "GET /v1/kv/{key} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n"
+        );
+        let mut connection =
+            Connection::new(self.endpoint.clone(), Some(credentials::client_tls(&self.ca)?));
+        let status = connection.send(request.as_bytes()).await?.status;
+        ensure!(status == 200, "{status} {}", String::from_utf8_lossy(connection.body()));
+        Ok(Some(self.node))
     }
 }
 
-/// Clients that write continuously over keep-alive connections, and read each key back over a new
-/// connection.
-struct BackgroundLoad {
-    is_stopping: Arc<AtomicBool>,
-    written: Arc<AtomicUsize>,
-    writers: JoinSet<Vec<String>>,
+/// Starts one writer per node. Each authenticates with `token` and trusts the CAs in `ca`.
+fn start_writers(cluster: &SecureCluster, ca: &Path, token: &str) -> Clients<Writer> {
+    Clients::start((0..3).map(|node| Writer {
+        node,
+        client: cluster.client(node, ca, token),
+        endpoint: cluster.endpoint(node),
+        ca: ca.to_owned(),
+        token: token.to_owned(),
+    }))
 }
 
-impl BackgroundLoad {
-    /// Starts one client per node. Each authenticates with `token` and trusts the CAs in `ca`.
-    fn start(cluster: &SecureCluster, ca: &Path, token: &str) -> Self {
-        let (is_stopping, written) =
-            (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let mut writers = JoinSet::new();
-        for i in 0..3 {
-            let (client, endpoint) = (cluster.client(i, ca, token), cluster.endpoint(i));
-            let (ca, token) = (ca.to_owned(), token.to_owned());
-            let (is_stopping, written) = (Arc::clone(&is_stopping), Arc::clone(&written));
-            writers.spawn(async move {
-                let mut errors = Vec::new();
-                while !is_stopping.load(Ordering::Relaxed) {
-                    let key = format!("k{i}/{}", written.fetch_add(1, Ordering::Relaxed));
-                    // Use an idempotency key, so that the put can be retried across a leader
-                    // change.
-                    let idempotent = PutOptions {
-                        idempotency_key: Some(IdempotencyKey::random()),
-                        ..PutOptions::default()
-                    };
-                    let put = client.kv_put(&key, "v", &idempotent).await;
-                    errors.extend(put.err().map(|error| error.to_string()));
-                    errors.extend(read_on_new_connection(&endpoint, &ca, &token, &key).await.err());
-                }
-                errors
-            });
-        }
-        Self { is_stopping, written, writers }
-    }
-
-    /// Stops the load and asserts that no request failed.
-    async fn stop(self) {
-        let written = || self.written.load(Ordering::Relaxed);
-        wait_for_count("more writes", written() + 11, written).await;
-        self.is_stopping.store(true, Ordering::Relaxed);
-        assert_eq!(self.writers.join_all().await.concat(), [""; 0]);
-    }
+/// Asserts that the writers still make progress, and that no request has failed.
+async fn stop_writers(writers: Clients<Writer>) {
+    writers.wait_served(&[0, 1, 2], 4, READY_TIMEOUT).await.unwrap();
+    writers.stop().await.unwrap();
 }
 
 /// Waits until all `clients` can read or, if `can_read` is false, until all are rejected. Returns
@@ -227,7 +204,7 @@ async fn rotates_all_credentials_without_client_errors() {
     let new =
         NewToken { name: "shop".to_owned(), role: Role::Write, prefixes: Vec::new(), ttl: None };
     let shop = cluster.client(0, &ca, &admin).create_token(&new).await.unwrap();
-    let load = BackgroundLoad::start(&cluster, &ca, shop.token.reveal());
+    let load = start_writers(&cluster, &ca, shop.token.reveal());
     retry(async |round| {
         let other = NewToken { name: format!("other{round}"), ..new.clone() };
         let created = cluster.client(1, &ca, &admin).create_token(&other).await?;
@@ -242,7 +219,7 @@ async fn rotates_all_credentials_without_client_errors() {
         Ok(())
     })
     .await;
-    load.stop().await;
+    stop_writers(load).await;
 
     // Follow docs/how-to/rotate-credentials.md: trust both credentials, switch to the new one,
     // then remove the old one.
@@ -250,7 +227,7 @@ async fn rotates_all_credentials_without_client_errors() {
     let ca_bundle = cluster.path("both.crt");
     std::fs::write(&ca_bundle, read_text(&ca) + &read_text(&cluster.path("second").join("ca.crt")))
         .unwrap();
-    let load = BackgroundLoad::start(&cluster, &ca_bundle, shop.token.reveal());
+    let load = start_writers(&cluster, &ca_bundle, shop.token.reveal());
     cluster
         .update_and_reload(|old, new| {
             for file in ["ca.crt", "peer.secret", "tokens.toml"] {
@@ -284,7 +261,7 @@ async fn rotates_all_credentials_without_client_errors() {
             }
         })
         .await;
-    load.stop().await;
+    stop_writers(load).await;
     let old_admin_token = read_text(&cluster.path("first").join("admin.token"));
     wait_for_read_access(&cluster.clients(&new_ca, &old_admin_token), false).await;
     wait_for_read_access(&cluster.clients(&new_ca, &admin), true).await;

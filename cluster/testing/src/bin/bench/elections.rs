@@ -170,10 +170,7 @@ async fn run_with_fault(
     })
     .await?;
     let write_history = writes.stop().await?;
-    cluster.wait_converged().await?;
-    for client in &clients {
-        write_history.verify(client).await?;
-    }
+    write_history.verify_on_all(&mut cluster).await?;
     let elections = term().await? - initial_term;
     let [acknowledged, unknown] = [Outcome::Acknowledged, Outcome::Unknown]
         .map(|outcome| write_history.count(outcome) as u64);

@@ -60,7 +60,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut table = output::table(0, ["round", "first write, ms", "at both nodes, ms", "term"]);
     let mut recovery_times = Vec::new();
     let mut etcd_times_ms = Vec::new();
-    let mut write_histories: Vec<WriteHistory> = Vec::new();
+    let mut write_history = WriteHistory::default();
     for round in 1..=arguments.rounds {
         let pause = seed::rng(u64::from(round)).random_range(0..PAUSE_MS_MAX);
         let settle_time = if arguments.pause { SETTLE_TIME } else { Duration::ZERO };
@@ -93,7 +93,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         } else {
             cluster.restart(leader).await?;
         }
-        write_histories.push(writes.stop().await?);
+        write_history.merge(writes.stop().await?);
         let term = clients[leader].metric("hearth_raft_term").await?;
         let [first_ms, both_ms] = [first, both].map(|time| format!("{:.0}", ms(time)));
         table.add_row([round.to_string(), first_ms, both_ms, term.to_string()]);
@@ -108,16 +108,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         println!("etcd: median {:.0} ms", output::median(etcd_times_ms));
     }
 
-    cluster.wait_converged().await?;
-    for client in &clients {
-        for write_history in &write_histories {
-            write_history.verify(client).await?;
-        }
-    }
+    write_history.verify_on_all(&mut cluster).await?;
     let [acknowledged, not_applied, unknown] =
-        [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown].map(|outcome| {
-            write_histories.iter().map(|write_history| write_history.count(outcome)).sum::<usize>()
-        });
+        [Outcome::Acknowledged, Outcome::NotApplied, Outcome::Unknown]
+            .map(|outcome| write_history.count(outcome));
     println!(
         "{acknowledged} writes acknowledged, {not_applied} not applied, {unknown} unknown; lost, \
          duplicated or reordered: 0"

@@ -23,8 +23,8 @@ use hearth_testing::{Cluster, Options};
 /// Time for which a stopping node still accepts requests. It spans several readiness checks by the
 /// clients.
 const SHUTDOWN_DELAY: &str = "2s";
-/// Minimum number of requests between two restarts.
-const REQUESTS_BETWEEN_RESTARTS: u64 = 200;
+/// Minimum number of requests per node between two restarts.
+const REQUESTS_BETWEEN_RESTARTS: u64 = 70;
 /// From 40,000 keys on, feature level 8 stores values of 65 to 512 bytes differently from level 7.
 const INITIAL_KEYS: usize = 45_000;
 /// Sizes at both ends of that range, within it and above it.
