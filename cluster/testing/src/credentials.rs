@@ -7,15 +7,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
-use clap::Parser;
-use hearth_cli::commands::{self, Cli};
-use hearth_cli::support::output::Output;
+use anyhow::{Context, Result, ensure};
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 use tokio_rustls::TlsConnector;
+
+use crate::cli;
 
 /// The admin token of test clusters that require authentication.
 pub(crate) const ADMIN_TOKEN: &str =
@@ -42,13 +41,23 @@ pub(crate) fn write_token_file(path: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Fails if `hearth security init` fails.
-pub async fn generate(nodes: &[String], dir: &Path) -> Result<()> {
-    let dir = dir.display().to_string();
-    let arguments = ["hearth", "security", "init", "--dir", &dir];
-    let cli = Cli::try_parse_from(arguments.into_iter().chain(nodes.iter().map(String::as_str)))?;
-    // Discard the instructions that the command prints for the user.
-    let mut output = Output::to_writers(cli.output, std::io::sink(), std::io::sink());
-    commands::run(cli, &mut output).await.context("hearth security init")
+pub fn generate(nodes: &[String], dir: &Path) -> Result<()> {
+    let output =
+        cli::command(&[], &["security", "init", "--dir"])?.arg(dir).args(nodes).output()?;
+    ensure!(output.status.success(), "hearth security init: {output:?}");
+    Ok(())
+}
+
+/// Returns the flags for client TLS and tokens of the node whose files are in `dir`.
+#[must_use]
+pub fn client_security_flags(dir: &Path) -> [String; 4] {
+    [
+        ("tls-cert", "server.crt"),
+        ("tls-key", "server.key"),
+        ("client-ca", "ca.crt"),
+        ("tokens", "tokens.toml"),
+    ]
+    .map(|(key, file)| format!("--security-{key}={}", dir.join(file).display()))
 }
 
 /// Returns a TLS connector without a client certificate that trusts the CAs in the file `ca`.

@@ -4,54 +4,33 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use clap::Parser;
-use hearth_cli::commands::{self, Cli};
-use hearth_cli::support::failure::Failure;
-use hearth_cli::support::output::Output;
 use hearth_client::endpoint::Endpoint;
-use hearth_testing::Options;
+use hearth_testing::{Options, cli};
 use serde_json::{Value, json};
+use tokio::process::Command;
 
-use crate::fixture::{WAIT_TIMEOUT, assert_contains, start_cluster};
+use crate::fixture::{Printed, WAIT_TIMEOUT, assert_contains, start_cluster};
 
-/// Runs `hearth` commands in-process against a fixed set of endpoints.
-struct CliRunner {
-    endpoints: String,
-}
-
-/// The captured stdout and stderr of a command.
-struct CapturedOutput {
-    stdout: String,
-    stderr: String,
-}
+/// Runs `hearth` commands against a fixed set of endpoints.
+struct CliRunner(Vec<Endpoint>);
 
 impl CliRunner {
-    fn new(endpoints: &[Endpoint]) -> Self {
-        let endpoints: Vec<String> = endpoints.iter().map(Endpoint::to_string).collect();
-        Self { endpoints: endpoints.join(",") }
-    }
-
     /// Runs `hearth ARGS`, splitting `ARGS` at spaces.
-    async fn run(&self, args: &str) -> (CapturedOutput, Result<(), Failure>) {
-        let args = ["hearth", "--endpoints", &self.endpoints].into_iter().chain(args.split(' '));
-        let cli = Cli::try_parse_from(args).unwrap();
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-        let mut output = Output::to_writers(cli.output, &mut stdout, &mut stderr);
-        // Unboxed, a copy of this large future at every call overflows the stack of a debug build.
-        let result = Box::pin(commands::run(cli, &mut output)).await;
-        drop(output);
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        (CapturedOutput { stdout: text(stdout), stderr: text(stderr) }, result)
+    async fn run(&self, args: &str) -> Printed {
+        let mut command = Command::from(cli::command(&self.0, &[]).unwrap());
+        command.args(args.split(' ')).env_remove("HEARTH_NO_DISCOVERY");
+        Printed::new(command.kill_on_drop(true).output().await)
     }
 
     /// Runs a command that must succeed, and returns its stdout.
     async fn expect_success(&self, args: &str) -> String {
-        let (output, result) = self.run(args).await;
-        result.expect(args);
+        let printed = self.run(args).await;
         let is_revision = |line: &str| line.starts_with("hearth: revision ");
-        assert!(output.stderr.lines().all(is_revision), "hearth {args}: {}", output.stderr);
-        output.stdout
+        assert!(
+            printed.code == Some(0) && printed.stderr.lines().all(is_revision),
+            "{args}: {printed:?}"
+        );
+        printed.stdout
     }
 
     /// Runs a command that must succeed with `-o json`, and parses its output.
@@ -62,9 +41,9 @@ impl CliRunner {
 
     /// Runs a command that must fail without writing to stdout, and returns its error message.
     async fn expect_failure(&self, args: &str) -> String {
-        let (printed, result) = self.run(args).await;
-        assert_eq!(printed.stdout, "", "hearth {args}");
-        result.expect_err(args).to_string()
+        let printed = self.run(args).await;
+        assert!(printed.code != Some(0) && printed.stdout.is_empty(), "{args}: {printed:?}");
+        printed.stderr.lines().next().unwrap().trim_start_matches("hearth: ").to_owned()
     }
 }
 
@@ -72,12 +51,14 @@ impl CliRunner {
 async fn data_and_compute_commands_work() {
     let cluster = start_cluster(Options::stable_leader()).await;
     let endpoints = cluster.endpoints();
-    let hearth = CliRunner::new(&endpoints);
+    let hearth = CliRunner(endpoints.clone());
     check_lists(&hearth).await;
     check_transactions(&hearth).await;
     check_ages_compute_and_status(&hearth).await;
-    check_preconditions_and_idempotency_keys([0, 1, 2].map(|i| CliRunner::new(&endpoints[i..=i])))
-        .await;
+    check_preconditions_and_idempotency_keys(
+        [0, 1, 2].map(|i| CliRunner(endpoints[i..=i].to_vec())),
+    )
+    .await;
     check_initial_watch_under_concurrent_writes(&hearth).await;
 }
 
@@ -141,8 +122,8 @@ async fn check_lists(hearth: &CliRunner) {
         hearth.expect_success("kv list list/ --reverse --after list/3 --values -o json").await;
     assert_eq!(keys(&backwards), ["list/2", "list/1", "list/0"]);
     assert_contains(&backwards, [r#""value":"v2""#]);
-    let (page, result) = hearth.run("kv list list/ --limit 2").await;
-    result.unwrap();
+    let page = hearth.run("kv list list/ --limit 2").await;
+    page.expect_code(0);
     assert_eq!(page.stdout.lines().count(), 3, "{}", page.stdout);
     let counted = hearth.run_json("kv list list/ --count").await;
     let revision = counted["revision"].as_u64().unwrap();
@@ -206,7 +187,7 @@ async fn check_ages_compute_and_status(hearth: &CliRunner) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     let mut cluster = start_cluster(Options::default()).await;
-    let hearth = CliRunner::new(&cluster.endpoints());
+    let hearth = CliRunner(cluster.endpoints());
     hearth.expect_success("kv put k v").await;
     cluster.wait_converged().await.unwrap();
     cluster.kill(0).unwrap();
@@ -216,10 +197,9 @@ async fn writes_time_out_and_local_reads_succeed_without_quorum() {
     // Without the flag it would take 10 s.
     assert!(started.elapsed() < Duration::from_secs(9), "{:?}", started.elapsed());
     assert_eq!(hearth.expect_success("kv get k --consistency local").await, "v");
-    let (status, result) = hearth.run("status").await;
-    assert!(result.is_err() && status.stdout.contains("QUORUM LOST"), "{}", status.stdout);
-    let (health, result) = hearth.run("health").await;
-    assert!(matches!(result, Err(Failure::Reported)), "{}", health.stdout);
+    assert_contains(&hearth.run("status").await.expect_code(1), ["QUORUM LOST"]);
+    let health = hearth.run("health").await;
+    assert!(health.code == Some(1) && health.stderr.is_empty(), "{health:?}");
     hearth.expect_success("cpu").await;
 
     cluster.restart_all().await.unwrap();
@@ -259,8 +239,8 @@ async fn check_initial_watch_under_concurrent_writes(hearth: &CliRunner) {
         writes
     };
     let (watched, mut writes) = tokio::join!(watch, write);
-    let (printed, result) = watched.unwrap();
-    result.unwrap();
+    let printed = watched.unwrap();
+    printed.expect_code(0);
     let lines = printed.stdout.lines();
     let lines: Vec<Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
     let marker = lines.iter().position(|line| line["event"] == "synced").unwrap();

@@ -9,21 +9,13 @@ use hearth_testing::{Cluster, Options, cli, credentials};
 
 use crate::fixture::{Printed, assert_contains, wait_for, wait_for_text};
 
-const FILES: [(&str, &str); 4] = [
-    ("tls-cert", "server.crt"),
-    ("tls-key", "server.key"),
-    ("client-ca", "ca.crt"),
-    ("tokens", "tokens.toml"),
-];
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_bad_files_and_keeps_revocations_after_renewal() {
     let mut cluster = Cluster::prepare(Options::new(1)).unwrap();
     let (dir, http) = (cluster.directory().join("hearth-security"), cluster.node(0).http);
     let node = format!("n1={}", http.ip());
-    credentials::generate(std::slice::from_ref(&node), &dir).await.unwrap();
-    let flags = FILES
-        .map(|(key, file)| format!("--security-{key}={}", dir.join("n1").join(file).display()));
+    credentials::generate(std::slice::from_ref(&node), &dir).unwrap();
+    let flags = credentials::client_security_flags(&dir.join("n1"));
     flags.iter().for_each(|flag| cluster.add_flag(0, flag));
     cluster.spawn(0).unwrap();
 

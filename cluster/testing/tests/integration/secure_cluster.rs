@@ -36,7 +36,7 @@ struct SecureCluster {
 }
 
 impl SecureCluster {
-    async fn start() -> Self {
+    fn start() -> Self {
         // Each node uses the default ports, so derive three addresses that are unique to this
         // process.
         let IpAddr::V4(loopback) = process_loopback() else { panic!() };
@@ -44,7 +44,7 @@ impl SecureCluster {
         let addresses = (1..=3).map(|node| IpAddr::from([127, node, second, third])).collect();
         let mut cluster =
             Self { directory: tempfile::tempdir().unwrap(), addresses, processes: Vec::new() };
-        cluster.init("first").await;
+        cluster.init("first");
         let mut bootstrap = cli::command(&[], &["cluster", "bootstrap", "--data-dir"]).unwrap();
         Printed::new(bootstrap.arg(cluster.node_dir("first", 0).join("data")).output())
             .expect_code(0);
@@ -61,10 +61,10 @@ impl SecureCluster {
     }
 
     /// Generates the credentials and configuration of all nodes in the directory `name`.
-    async fn init(&self, name: &str) {
+    fn init(&self, name: &str) {
         let nodes =
             self.addresses.iter().enumerate().map(|(i, address)| format!("n{}={address}", i + 1));
-        credentials::generate(&nodes.collect::<Vec<_>>(), &self.path(name)).await.unwrap();
+        credentials::generate(&nodes.collect::<Vec<_>>(), &self.path(name)).unwrap();
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -190,7 +190,7 @@ async fn wait_for_read_access(clients: &[Client], can_read: bool) -> Duration {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: several loopback addresses")]
 async fn rotates_all_credentials_without_client_errors() {
-    let cluster = SecureCluster::start().await;
+    let cluster = SecureCluster::start();
     let ca = cluster.path("first").join("ca.crt");
     let admin = read_text(&cluster.path("first").join("admin.token"));
     wait_for_read_access(&cluster.clients(&ca, &admin), true).await;
@@ -223,7 +223,7 @@ async fn rotates_all_credentials_without_client_errors() {
 
     // Follow docs/how-to/rotate-credentials.md: trust both credentials, switch to the new one,
     // then remove the old one.
-    cluster.init("second").await;
+    cluster.init("second");
     let ca_bundle = cluster.path("both.crt");
     std::fs::write(&ca_bundle, read_text(&ca) + &read_text(&cluster.path("second").join("ca.crt")))
         .unwrap();

@@ -57,7 +57,7 @@ async fn start_with_certificates() -> (Cluster, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let nodes = [1, 2, 3, 4].map(|number| format!("n{number}=localhost"));
     for ca in ["old", "new"] {
-        credentials::generate(&nodes, &directory.path().join(ca)).await.unwrap();
+        credentials::generate(&nodes, &directory.path().join(ca)).unwrap();
     }
     let mut cluster = Cluster::prepare(Options::stable_leader()).unwrap();
     for i in 0..3 {

@@ -256,15 +256,9 @@ async fn accepts_client_certificates_over_tls() {
     let options = Options { etcd_api: true, ..single_node(&[]) };
     let mut cluster = Cluster::prepare(options).unwrap();
     let (dir, address) = (cluster.directory().join("security"), cluster.node(0).etcd_address());
-    credentials::generate(&[format!("n1={}", address.ip())], &dir).await.unwrap();
-    for (key, file) in [
-        ("tls-cert", "server.crt"),
-        ("tls-key", "server.key"),
-        ("client-ca", "ca.crt"),
-        ("tokens", "tokens.toml"),
-    ] {
-        let file = dir.join("n1").join(file);
-        cluster.add_flag(0, format!("--security-{key}={}", file.display()));
+    credentials::generate(&[format!("n1={}", address.ip())], &dir).unwrap();
+    for flag in credentials::client_security_flags(&dir.join("n1")) {
+        cluster.add_flag(0, flag);
     }
     cluster.spawn(0).unwrap();
 
