@@ -19,7 +19,9 @@ use rustix::process::Signal;
 
 use crate::cluster::READY_TIMEOUT;
 use crate::http::Outcome;
-use crate::membership::{change_membership, leaders_by_term, status_from_leader, voters};
+use crate::membership::{
+    change_membership, ensure_settled, leaders_by_term, status_from_leader, voters,
+};
 use crate::workload::{Workload, WriteHistory};
 use crate::{Cluster, Node, Options, wait};
 
@@ -266,16 +268,7 @@ impl Churn {
         let cluster = &self.cluster;
         let members = wait::until(READY_TIMEOUT, "the cluster is healthy", async || {
             let status = status_from_leader(cluster).await?;
-            ensure!(!status.changing, "a membership change is in progress");
-            let pending =
-                status.members.iter().find(|member| member.awaited || member.replaces.is_some());
-            if let Some(pending) = pending {
-                bail!(
-                    "{} has not joined yet or is still replacing {:?}",
-                    pending.name,
-                    pending.replaces
-                );
-            }
+            ensure_settled(&status)?;
             let members: BTreeSet<String> =
                 status.members.iter().map(|member| member.name.clone()).collect();
             for node in cluster.running_nodes() {

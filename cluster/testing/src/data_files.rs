@@ -87,6 +87,13 @@ pub fn list_files(directory: &Path) -> io::Result<BTreeMap<PathBuf, Metadata>> {
     Ok(files)
 }
 
+/// Returns `path` and all files and directories under it.
+#[must_use]
+pub fn walk(path: &Path) -> Vec<PathBuf> {
+    let children = fs::read_dir(path).into_iter().flatten().flatten();
+    children.flat_map(|entry| walk(&entry.path())).chain([path.to_owned()]).collect()
+}
+
 /// Returns the disk usage of the files under `directory`, in bytes.
 ///
 /// # Errors

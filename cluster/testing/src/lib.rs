@@ -14,7 +14,6 @@
 
 pub mod address;
 pub mod binary;
-pub mod checkpoints;
 pub mod churn;
 pub mod cli;
 pub mod cluster;
@@ -23,6 +22,7 @@ pub mod contention;
 pub mod credentials;
 pub mod data_files;
 pub mod etcd;
+pub mod etcd_requests;
 pub mod events;
 pub mod fault_injection;
 #[cfg(target_os = "linux")]

@@ -90,6 +90,14 @@ pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
     voters.map(|member| member.name.clone()).collect()
 }
 
+/// Fails if a join, a replacement or a change of voters is pending.
+pub(crate) fn ensure_settled(status: &ClusterStatus) -> Result<()> {
+    let pending = status.members.iter().find(|member| member.awaited || member.replaces.is_some());
+    ensure!(pending.is_none(), "{pending:?} has not finished joining");
+    ensure!(!status.changing, "a change of voters is in progress");
+    Ok(())
+}
+
 /// Waits until the membership consists of exactly `voters` and `learners`, with no pending join,
 /// replacement or change of voters.
 ///
@@ -108,14 +116,7 @@ pub async fn wait_for_members(cluster: &Cluster, voters: &[&str], learners: &[&s
             .map(|member| member.name.clone())
             .filter(|name| !actual_voters.contains(name));
         let non_voters: BTreeSet<String> = non_voters.collect();
-        let pending =
-            status.members.iter().find(|member| member.awaited || member.replaces.is_some());
-        if let Some(pending) = pending {
-            bail!("{} has not finished joining", pending.name);
-        }
-        if status.changing {
-            bail!("a change of voters is in progress");
-        }
+        ensure_settled(&status)?;
         ensure!(
             actual_voters == expected_voters && non_voters == expected_learners,
             "voters {actual_voters:?}, non-voters {non_voters:?}; expected {expected_voters:?} \

@@ -258,21 +258,13 @@ fn revocation_aborts_in_flight_requests() {
 
     let token = create_token(&node, r#"{"name":"ci","role":"write"}"#);
     let waiting_session = open_session(&token);
-    let mut slow_writer = node.connect();
-    let mut waiter = node.connect();
-    let credentials = format!("host: x\r\nconnection: close\r\nauthorization: Bearer {token}\r\n");
-    write!(
-        slow_writer,
-        "PUT /v1/kv/late HTTP/1.1\r\n{credentials}expect: 100-continue\r\ncontent-length: 2\r\n\r\n"
-    )
-    .unwrap();
+    let put =
+        raw::format_request("PUT /v1/kv/late", &[&bearer(&token), "expect: 100-continue"], "vv");
+    let mut slow_writer = node.send(put.strip_suffix("vv").unwrap());
     raw::read_until(&mut slow_writer, "100 Continue\r\n\r\n").unwrap();
     write!(slow_writer, "v").unwrap();
-    write!(
-        waiter,
-        "PUT /v1/locks/jobs?session={waiting_session}&wait=1m HTTP/1.1\r\n{credentials}\r\n"
-    )
-    .unwrap();
+    let acquire = format!("PUT /v1/locks/jobs?session={waiting_session}&wait=1m");
+    let mut waiter = node.send(raw::format_request(&acquire, &[&bearer(&token)], ""));
     let is_queued = || {
         send(&admin, "GET /v1/locks/jobs")
             .contains(&format!(r#""waiting":[{{"session":{waiting_session},"#))

@@ -6,9 +6,9 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Instant;
 
-use hearth_testing::http::raw;
+use hearth_testing::http::{metric_sum, raw};
 
-use crate::test_node::{TIMEOUT, TestNode, strip_node_label};
+use crate::test_node::{TIMEOUT, TestNode};
 
 /// File descriptor limit of the node. Without a connection limit, the idle clients would exhaust
 /// it.
@@ -35,10 +35,7 @@ fn idle_clients_do_not_block_checkpoints() {
             "GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n",
             "process_start_time_seconds ",
         );
-        let text = strip_node_label(&text);
-        let metric_prefix = "hearth_store_checkpoint_duration_seconds_count ";
-        let line = text.lines().find_map(|line| line.strip_prefix(metric_prefix)).unwrap();
-        line.trim().parse::<u64>().unwrap()
+        metric_sum::<u64>(&text, "hearth_store_checkpoint_duration_seconds_count").unwrap()
     };
     let before = checkpoint_count(&mut connection);
     let address = connection.peer_addr().unwrap();

@@ -3,23 +3,15 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
+use hearth_testing::data_files::walk;
 use hearth_testing::process;
 use rustix::fs::{FlockOperation, Mode, flock};
 use rustix::process::{Signal, umask};
 
 use crate::test_node::TestNode;
-
-/// Returns `path` and everything under it, recursively.
-fn walk(path: &Path) -> Vec<PathBuf> {
-    let mut paths = vec![path.to_owned()];
-    if path.is_dir() {
-        paths.extend(fs::read_dir(path).unwrap().flat_map(|entry| walk(&entry.unwrap().path())));
-    }
-    paths
-}
 
 #[test]
 fn data_and_logs_are_accessible_only_to_owner() {

@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::golden;
-use hearth_testing::http::raw;
+use hearth_testing::http::{metric_sum, raw};
 use regex::Regex;
 
-use crate::test_node::{TestNode, assert_status, strip_node_label};
+use crate::test_node::{TestNode, assert_status, bearer, strip_node_label, token, token_entry};
 
 const REFERENCE_HEADER: &str = "\
 # Metrics reference
@@ -61,9 +61,7 @@ fn scrape(node: SocketAddr, headers: &[&str]) -> String {
 
 /// Returns the current value of a series.
 fn metric_value(node: SocketAddr, series: &str) -> f64 {
-    let metrics = scrape(node, &[]);
-    let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-    value.unwrap_or_else(|| panic!("{series} not found in\n{metrics}")).parse().unwrap()
+    metric_sum(&scrape(node, &[]), series).expect(series)
 }
 
 /// Starts a node with token authentication and a peer certificate.
@@ -77,17 +75,10 @@ fn secured_node() -> (TestNode, tempfile::TempDir) {
     let key = rcgen::KeyPair::generate().unwrap();
     let params = rcgen::CertificateParams::new(vec!["n1".to_owned()]).unwrap();
     let certificate = write("cert", &params.self_signed(&key).unwrap().pem());
+    let expires = "expires = '2999-01-01T00:00:00Z'";
     let node = TestNode::start_ready(&[
         "--security-tokens",
-        &write(
-            "tokens",
-            &crate::test_node::token_entry(
-                '1',
-                "prometheus",
-                "read",
-                "expires = '2999-01-01T00:00:00Z'",
-            ),
-        ),
+        &write("tokens", &token_entry('1', "prometheus", "read", expires)),
         "--security-peer-cert",
         &certificate,
         "--security-peer-ca",
@@ -116,8 +107,7 @@ fn metrics_reference_is_current() {
         served.extend(parse_families(&scrape(node, &[])));
     }
     let (node, _files) = secured_node();
-    let authorization = format!("authorization: Bearer {}", crate::test_node::token('1'));
-    served.extend(parse_families(&scrape(node.http, &[&authorization])));
+    served.extend(parse_families(&scrape(node.http, &[&bearer(&token('1'))])));
     served.retain(|name, _| name.starts_with("hearth_"));
 
     let mut page = REFERENCE_HEADER.to_owned();

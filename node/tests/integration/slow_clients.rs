@@ -9,11 +9,6 @@ use hearth_testing::http::raw;
 
 use crate::test_node::{TIMEOUT, TestNode, assert_response, assert_status};
 
-/// Waits until the node closes the connection, and returns everything that it sent.
-fn read_until_closed(mut stream: TcpStream) -> String {
-    raw::read_to_end(&mut stream).unwrap()
-}
-
 #[test]
 fn slow_headers_time_out_without_blocking_other_clients() {
     let node =
@@ -48,8 +43,8 @@ fn slow_headers_time_out_without_blocking_other_clients() {
 fn closes_idle_connections_and_keeps_busy_ones() {
     let node = TestNode::start_ready(&["--http-idle-timeout", "2s"]);
     let started = Instant::now();
-    let (silent, mut busy) = (node.connect(), node.connect());
-    let idle_reader = std::thread::spawn(move || read_until_closed(silent));
+    let (mut silent, mut busy) = (node.connect(), node.connect());
+    let idle_reader = std::thread::spawn(move || raw::read_to_end(&mut silent).unwrap());
     let mut last_request = Instant::now();
     while !idle_reader.is_finished() {
         if last_request.elapsed() > Duration::from_secs(1) {
@@ -64,7 +59,11 @@ fn closes_idle_connections_and_keeps_busy_ones() {
     }
     assert_eq!(idle_reader.join().unwrap(), "");
     assert!(started.elapsed() >= Duration::from_secs(2));
-    assert_eq!(read_until_closed(busy), "", "an idle connection is closed without a response");
+    assert_eq!(
+        raw::read_to_end(&mut busy).unwrap(),
+        "",
+        "an idle connection is closed without a response"
+    );
 }
 
 #[test]
@@ -94,15 +93,14 @@ fn disconnects_client_that_does_not_read() {
 #[test]
 fn oversized_body_is_rejected_without_connection_reset() {
     let node = TestNode::start_ready(&[]);
-    let mut stream = node.connect();
     let head = "PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ncontent-length: 4000000\r\n\r\n";
-    stream.write_all(head.as_bytes()).unwrap();
+    let mut stream = node.send(head);
     for _ in 0..400 {
         // Every write must succeed, because a connection reset would lose the response.
         stream.write_all(&[b'v'; 10_000]).unwrap();
     }
     stream.shutdown(Shutdown::Write).unwrap();
-    let response = read_until_closed(stream);
+    let response = raw::read_to_end(&mut stream).unwrap();
     assert_response(&response, 413, "\"code\":\"body_too_large\"");
 }
 
@@ -115,7 +113,7 @@ fn pipelined_requests_and_trailing_garbage_get_ordered_responses() {
     let requests: String = (0..200).map(request).collect();
     stream.write_all(requests.as_bytes()).unwrap();
     stream.write_all(b"\x00garbage\r\n\r\n").unwrap();
-    let responses = read_until_closed(stream);
+    let responses = raw::read_to_end(&mut stream).unwrap();
     let ids: Vec<&str> = responses
         .lines()
         .filter_map(|line| line.strip_prefix("hearth-request-id: ahead-"))

@@ -236,14 +236,8 @@ fn truncated_body_is_not_stored() {
 #[test]
 fn sends_100_continue_before_reading_body() {
     let node = TestNode::start_ready(&[]);
-    let mut stream = node.connect();
-    let head = "PUT /v1/kv/a HTTP/1.1\r\n\
-        Host: x\r\n\
-        Connection: close\r\n\
-        Expect: 100-continue\r\n\
-        Content-Length: 1\r\n\
-        \r\n";
-    stream.write_all(head.as_bytes()).unwrap();
+    let request = raw::format_request("PUT /v1/kv/a", &["Expect: 100-continue"], "x");
+    let mut stream = node.send(request.strip_suffix('x').unwrap());
     assert_eq!(raw::read_until(&mut stream, "\r\n\r\n").unwrap(), "HTTP/1.1 100 Continue\r\n\r\n");
     stream.write_all(b"x").unwrap();
     assert_status(&raw::read_to_end(&mut stream).unwrap(), 201);

@@ -1,5 +1,7 @@
 //! Waiting for a cluster to reach a given state.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, anyhow, ensure};
 
 use super::{Cluster, READY_TIMEOUT};
@@ -111,13 +113,10 @@ impl Cluster {
             wait::until(READY_TIMEOUT, "all nodes at the same applied index", async || {
                 let mut indexes = Vec::new();
                 for node in nodes.iter().filter(|node| node.is_started()) {
-                    let index = node.client.metric("hearth_raft_applied_index").await;
-                    indexes.push(index.map_err(|error| format!("{}: {error:#}", node.name))?);
+                    indexes.push(node.client.metric("hearth_raft_applied_index").await?);
                 }
-                match indexes.as_slice() {
-                    [first, rest @ ..] if rest.iter().all(|index| index == first) => Ok(*first),
-                    _ => Err(format!("applied {indexes:?}")),
-                }
+                ensure!(indexes.iter().all(|index| *index == indexes[0]), "applied {indexes:?}");
+                indexes.first().copied().context("no node is running")
             });
         let converged = converged.await;
         self.with_log_tails(converged)
@@ -135,16 +134,11 @@ impl Cluster {
                 let mut states = Vec::new();
                 for node in nodes.iter().filter(|node| !node.is_retired) {
                     states.push(
-                        node.client
-                            .applied_index_and_hash()
-                            .await
-                            .map_err(|error| format!("{}: {error:#}", node.name))?,
+                        node.client.applied_index_and_hash().await.context(node.name.clone())?,
                     );
                 }
-                match states.as_slice() {
-                    [first, rest @ ..] if rest.iter().all(|state| state.0 == first.0) => Ok(states),
-                    _ => Err(format!("{states:?}")),
-                }
+                ensure!(states.iter().all(|state| state.0 == states[0].0), "{states:?}");
+                Ok(states)
             });
         let equal = equal.await.and_then(|states| {
             ensure!(
@@ -164,10 +158,24 @@ impl Cluster {
     pub async fn wait_purged_past(&self, nodes: &[usize], index: u64) -> Result<()> {
         wait::until(READY_TIMEOUT, "the logs are purged", async || {
             for node in nodes.iter().map(|i| &self.nodes[*i]) {
-                match node.client.metric("hearth_raft_purged_index").await {
-                    Ok(purged) if purged > index => {}
-                    other => return Err(format!("{other:?}, expected more than {index}")),
-                }
+                let purged = node.client.metric("hearth_raft_purged_index").await?;
+                ensure!(purged > index, "{}: {purged}, expected more than {index}", node.name);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Waits until every running node has a checkpoint that covers all of its applied entries.
+    ///
+    /// # Errors
+    /// Fails if that takes longer than `timeout`.
+    pub async fn wait_checkpointed(&self, timeout: Duration) -> Result<()> {
+        wait::until(timeout, "all applied entries are checkpointed", async || {
+            for node in self.running_nodes() {
+                let applied = node.client.metric("hearth_raft_applied_index").await?;
+                let written = node.client.metric("hearth_raft_snapshot_index").await?;
+                ensure!(written >= applied, "{}: applied {applied}, written {written}", node.name);
             }
             Ok(())
         })

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use hearth_client::endpoint::Endpoint;
+use hearth_client::options::Options as ClientOptions;
+use hearth_client::options::Token;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -107,6 +109,16 @@ impl Cluster {
             .collect()
     }
 
+    /// Returns the product's client for [`Cluster::endpoints`], with the admin token. Unlike
+    /// [`Cluster::client`], it retries and fails over.
+    ///
+    /// # Errors
+    /// `options` are invalid.
+    pub fn typed_client(&self, options: ClientOptions) -> Result<hearth_client::client::Client> {
+        let options = ClientOptions { token: self.token.map(Token::new), ..options };
+        Ok(hearth_client::client::Client::new(self.endpoints(), options)?)
+    }
+
     /// Returns the directory that contains the data and logs.
     #[must_use]
     pub fn directory(&self) -> &Path {
@@ -184,6 +196,15 @@ impl Cluster {
     pub async fn restart(&mut self, i: usize) -> Result<()> {
         self.nodes[i].start()?;
         self.wait_ready().await
+    }
+
+    /// Kills node `i`, starts it again, and waits until it is ready.
+    ///
+    /// # Errors
+    /// See [`Cluster::restart`].
+    pub async fn kill_and_restart(&mut self, i: usize) -> Result<()> {
+        self.kill(i)?;
+        self.restart(i).await
     }
 
     /// Starts all stopped nodes, and waits until all nodes are ready.

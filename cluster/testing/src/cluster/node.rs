@@ -81,6 +81,14 @@ impl Node {
         self.etcd
     }
 
+    /// Connects to the etcd API, without a token.
+    ///
+    /// # Errors
+    /// The node is unreachable.
+    pub async fn etcd_client(&self) -> Result<hearth_etcd::Client> {
+        Ok(hearth_etcd::Client::connect(&self.etcd.to_string(), None).await?)
+    }
+
     /// Returns the address at which peers reach this node.
     #[must_use]
     pub fn advertised_peer(&self) -> SocketAddr {

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_etcd::proto::{PutRequest, RangeRequest};
 use hearth_workload::load::http1;
 use hearth_workload::load::http1::Connection;
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, READY_TIMEOUT};
+use crate::etcd_requests::{put_request, range};
 use crate::load::clients::{Clients, Step};
 
 /// Interval between readiness probes.
@@ -226,14 +226,14 @@ impl BalancedClient {
                 ensure!(found == value, "expected {value}, found {found}");
             }
             Operation::EtcdPut => {
-                let put = PutRequest { key: key.into(), value: value.into(), ..Default::default() };
                 let client = self.etcd_client(i).await?;
-                tokio::time::timeout(RESPONSES_TIMEOUT, client.put(put)).await??;
+                tokio::time::timeout(RESPONSES_TIMEOUT, client.put(put_request(key, value, 0)))
+                    .await??;
             }
             Operation::EtcdGet => {
-                let range = RangeRequest { key: key.into(), ..Default::default() };
                 let client = self.etcd_client(i).await?;
-                let found = tokio::time::timeout(RESPONSES_TIMEOUT, client.range(range)).await??;
+                let found =
+                    tokio::time::timeout(RESPONSES_TIMEOUT, client.range(range(key, ""))).await??;
                 let is_equal = found.kvs.first().is_some_and(|kv| kv.value == value);
                 ensure!(is_equal, "expected {value}, found {found:?}");
             }

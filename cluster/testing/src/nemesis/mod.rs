@@ -29,7 +29,7 @@ use anyhow::{Context, Result, bail, ensure};
 use hearth_client::client::Client;
 use hearth_client::kv::Consistency;
 use hearth_client::membership::MembershipChange;
-use hearth_client::options::{Options as ClientOptions, Token};
+use hearth_client::options::Options as ClientOptions;
 use hearth_workload::check::record::History;
 use hearth_workload::check::{Api, clients};
 use rand::RngExt;
@@ -48,7 +48,7 @@ use crate::misbehaving::{self, Invariant, MisbehavingClients};
 use crate::power_loss::Disk;
 use crate::power_loss::rules::{DirectorySemantics, Loss};
 use crate::process::log_tail;
-use crate::{Cluster, Options, data_files, wait};
+use crate::{Cluster, Options, data_files};
 
 const CLIENTS_PER_NODE: u32 = 4;
 /// Default number of contenders for the lock, and also for the semaphore.
@@ -155,17 +155,12 @@ impl Nemesis {
             ..Options::new(nodes).flags(FLAGS).simulated_network()
         };
         let cluster = Cluster::start(options).await?;
-        let token = cluster.node(0).client.token().map(Token::new);
-        let client = Client::new(
-            cluster.endpoints(),
-            ClientOptions { token, discovery_interval: None, ..ClientOptions::default() },
-        )?;
+        let client = cluster
+            .typed_client(ClientOptions { discovery_interval: None, ..ClientOptions::default() })?;
         let mut etcd_clients = Vec::new();
         for node in cluster.nodes() {
-            let address = node.etcd_address().to_string();
             let token = node.client.token().context("no admin token")?;
-            let etcd_client = hearth_etcd::Client::connect(&address, None).await?;
-            etcd_clients.push(etcd_client.with_token(token)?);
+            etcd_clients.push(node.etcd_client().await?.with_token(token)?);
         }
         Ok(Self {
             cluster,
@@ -458,7 +453,7 @@ impl Nemesis {
                 if has_failed {
                     // The node can no longer trust its on-disk state, so it reports the error and
                     // exits.
-                    self.wait_exited(node).await?;
+                    self.cluster.wait_stopped(node).await?;
                     self.cluster.spawn(node)?;
                 }
                 return Ok(has_failed);
@@ -518,15 +513,6 @@ impl Nemesis {
             "not repaired and ready after {READY_TIMEOUT:?}: {}",
             log_tail(&self.cluster.node(node).log)
         )
-    }
-
-    async fn wait_exited(&mut self, node: usize) -> Result<()> {
-        let cluster = &mut self.cluster;
-        let exit = wait::until(READY_TIMEOUT, "the node exits", async || {
-            cluster.exit_status(node).ok_or_else(|| "still running".to_owned())
-        });
-        exit.await?;
-        self.cluster.kill(node)
     }
 
     /// Configures the network to match the active faults.

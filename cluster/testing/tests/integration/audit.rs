@@ -1,9 +1,8 @@
 //! The audit log of a real node.
 
-use anyhow::ensure;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::fixture::{read_log, start_single_node, wait_for};
+use crate::fixture::{start_single_node, wait_for_audit};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn administration_and_denials_are_logged_without_secrets_or_values() {
@@ -27,28 +26,13 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
         "admin DELETE /v1/tokens/{token}: token app: success",
         "(anonymous) PUT /v1/kv/{*key}: : denied",
     ];
-    let log = wait_for("the audit lines", async || {
-        let log = read_log(cluster.node(0));
-        let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        let found: Vec<String> = lines
-            .filter(|line| {
-                line["target"] == "audit"
-                    && line["address"].as_str().is_some_and(|ip| ip.starts_with("127."))
-            })
-            .map(|line| {
-                let field = |name| line[name].as_str().unwrap_or_default();
-                format!(
-                    "{} {}: {}: {}",
-                    field("principal"),
-                    field("action"),
-                    field("object"),
-                    field("result")
-                )
-            })
-            .collect();
-        ensure!(found == expected, "{found:#?}");
-        Ok(log)
-    })
+    let log = wait_for_audit(
+        cluster.node(0),
+        &expected,
+        |[address, principal, action, object, result]| {
+            address.starts_with("127.").then(|| format!("{principal} {action}: {object}: {result}"))
+        },
+    )
     .await;
     assert!(!log.contains(&secret[24..]) && !log.contains("confidential"), "{log}");
 }

@@ -69,8 +69,7 @@ async fn backup_under_load_contains_all_earlier_acknowledged_writes() {
     client.assert_put("after", "value").await;
 
     // The restored node is durable and restarts normally.
-    restored.kill(0).unwrap();
-    restored.restart(0).await.unwrap();
+    restored.kill_and_restart(0).await.unwrap();
     restored.node(0).client.assert_value("after", "value").await;
     let (id, old_id) = (cluster_id(&restored).await, cluster_id(&cluster).await);
     assert!(id != old_id && header["cluster_id"] == old_id, "{id}, {old_id}");

@@ -9,7 +9,6 @@ use anyhow::{Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::data_files::value_files;
 use hearth_testing::http::Client;
 use hearth_testing::load::clients::{Clients, Step};
@@ -216,9 +215,7 @@ async fn flipped_bytes_on_every_node_cause_no_error() {
         expected.insert(format!("file/{index}"), value.clone());
     }
     cluster.wait_converged().await.unwrap();
-    let checkpoints = CheckpointMonitor::start(&clients);
-    checkpoints.wait_checkpointed(WAIT_TIMEOUT).await.unwrap();
-    drop(checkpoints);
+    cluster.wait_checkpointed(WAIT_TIMEOUT).await.unwrap();
 
     let load = Clients::start((1..=4).map(|number| User {
         number,

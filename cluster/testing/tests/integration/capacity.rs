@@ -28,12 +28,14 @@ async fn make_leader(cluster: &Cluster, node: usize) {
 }
 
 /// Puts new keys until one is rejected with an error that names `limit`.
-async fn wait_rejected(client: &Client, value: &str, limit: &str) {
-    let mut number = 0;
+pub(crate) async fn wait_rejected(client: &Client, value: &str, limit: &str) {
     wait_until("a put is rejected", async || {
-        number += 1;
+        // Overwriting a key would not grow the data.
+        let number: u64 = rand::random();
         let reply = client.request(&format!("PUT /v1/kv/new{number}"), &[], value.to_owned()).await;
-        reply.is_ok_and(|reply| reply.status == 507 && reply.text().contains(limit))
+        reply.is_ok_and(|reply| {
+            reply.status == 507 && reply.has_code("storage_full") && reply.text().contains(limit)
+        })
     })
     .await;
 }

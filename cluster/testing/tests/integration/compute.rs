@@ -23,8 +23,7 @@ fn response_source(reply: &Reply) -> &str {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compute_needs_no_quorum() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let lock = local_program_lock_flag(lock.path());
-    let flags = [lock, "--compute-local-program-pool=0".to_owned()];
+    let flags = [&local_program_lock_flag(lock.path()), "--compute-local-program-pool=0"];
     let mut cluster = start_cluster(Options::default().flags(flags)).await;
     let [leader, survivor, other] = leader_and_followers(&mut cluster).await;
     cluster.kill(leader).unwrap();
@@ -49,8 +48,7 @@ async fn compute_needs_no_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_after_kill_while_spawning_programs() {
     let lock = tempfile::NamedTempFile::new().unwrap();
-    let lock = local_program_lock_flag(lock.path());
-    let flags = [lock, "--compute-local-program-pool=0".to_owned()];
+    let flags = [&local_program_lock_flag(lock.path()), "--compute-local-program-pool=0"];
     let mut cluster = start_cluster(Options::new(1).flags(flags)).await;
     for _ in 0..KILLS {
         let responses = Arc::new(AtomicUsize::new(0));
@@ -64,8 +62,7 @@ async fn restarts_after_kill_while_spawning_programs() {
             });
         }
         wait_for_count("responses", 50, || responses.load(Ordering::Relaxed)).await;
-        cluster.kill(0).unwrap();
-        cluster.restart(0).await.unwrap();
+        cluster.kill_and_restart(0).await.unwrap();
         load.shutdown().await;
     }
 }

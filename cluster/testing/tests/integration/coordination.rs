@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::fixture::{
     Printed, WAIT_TIMEOUT, assert_error, hearth_command, next_event, retry, start_cluster,
+    start_on_disks, wait_until,
 };
 
 /// Number of contenders for the lock, and for the semaphore.
@@ -108,12 +109,7 @@ async fn assert_all_live(client: &Client, sessions: &[Session]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn live_sessions_survive_leader_disk_stall() {
-    const DISK_BYTES: u64 = 128 << 20;
-    let options = Options {
-        disk_bytes: Some(DISK_BYTES),
-        ..Options::default().flags(["--storage-disk-free-min=8MiB"])
-    };
-    let mut cluster = start_cluster(options).await;
+    let mut cluster = start_on_disks(Options::default()).await;
     let client = client(&cluster);
     let sessions = open_renewed_sessions(&client).await;
     let leader = cluster.leader().await.unwrap();
@@ -224,9 +220,8 @@ async fn lock_waiters_survive_leader_crash() {
                 held.unwrap().unwrap();
             });
         }
-        while client.get_lock(&lock).await.unwrap().waiting.len() < WAITERS {
-            sleep(Duration::from_millis(20)).await;
-        }
+        let is_queued = async || client.get_lock(&lock).await.unwrap().waiting.len() >= WAITERS;
+        wait_until("all waiters are queued", is_queued).await;
         let leader = cluster.leader().await.unwrap();
         cluster.kill(leader).unwrap();
         sleep(Duration::from_secs(1)).await;

@@ -4,7 +4,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::cluster::READY_TIMEOUT;
 use hearth_testing::data_files::list_files;
 use hearth_testing::{Cluster, Options};
@@ -26,12 +25,9 @@ async fn start(nodes: usize, scrub_interval: &str) -> Cluster {
 }
 
 async fn write_checkpoint(cluster: &mut Cluster, key: &str) {
-    let running = cluster.running_nodes();
-    let clients: Vec<_> = running.iter().map(|node| node.client.clone()).collect();
-    put_eventually(&clients[0], key, &key.repeat(1000)).await;
+    put_eventually(&cluster.running_nodes()[0].client, key, &key.repeat(1000)).await;
     let index = cluster.wait_converged().await.unwrap();
-    let monitor = CheckpointMonitor::start(&clients);
-    monitor.wait_checkpointed(READY_TIMEOUT).await.unwrap();
+    cluster.wait_checkpointed(READY_TIMEOUT).await.unwrap();
     let mut running = cluster.active_indexes();
     running.retain(|i| cluster.node(*i).is_started());
     cluster.wait_purged_past(&running, index - 1).await.unwrap();
@@ -100,8 +96,7 @@ async fn scrub_rewrites_the_files_that_a_restart_needs() {
         wait_for_log(&cluster, 0, repaired, count + 1).await;
     }
     assert!(repairs(&cluster, 0).await >= 8);
-    cluster.kill(0).unwrap();
-    cluster.restart(0).await.unwrap();
+    cluster.kill_and_restart(0).await.unwrap();
     assert_intact(&mut cluster).await;
     assert_eq!(count_in_log(&cluster, 0, STARTUP_DAMAGE), 0);
 }

@@ -10,7 +10,7 @@ use hearth_testing::workload::{Workload, WriteHistory};
 use hearth_testing::{Options, seed};
 use rand::RngExt;
 
-use crate::fixture::{other_nodes, start_cluster};
+use crate::fixture::{leader_and_followers, start_cluster};
 
 const ROUNDS: usize = 12;
 /// The failover guarantee: maximum time from the leader's death until a new leader responds.
@@ -45,8 +45,7 @@ async fn random_kills_cause_no_data_loss_or_divergence() {
             writes.wait_acknowledged(nodes, count).await.unwrap();
         };
         acknowledged(&[0, 1, 2], random.random_range(1..60)).await;
-        let leader = cluster.leader().await.unwrap();
-        let followers = other_nodes(leader);
+        let [leader, followers @ ..] = leader_and_followers(&mut cluster).await;
         match fault {
             KillLeader => {
                 cluster.kill(leader).unwrap();

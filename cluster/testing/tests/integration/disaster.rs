@@ -3,21 +3,17 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use hearth_testing::data_files::walk;
 use hearth_testing::{Cluster, Options};
 use serde_json::json;
 
 use crate::fixture::{
-    Printed, assert_contains, assert_error, hearth, hearth_command, hearth_on_data_dir,
+    Printed, assert_contains, assert_error, hearth, hearth_command, hearth_on_data_dir, lose_disk,
     put_eventually, start_cluster, start_single_node, wait_for_failure, wait_for_text,
     wait_for_three_voters, wait_for_voters,
 };
-
-fn lose_disk(cluster: &mut Cluster, i: usize) {
-    cluster.kill(i).unwrap();
-    cluster.wipe_data_dir(i).unwrap();
-}
 
 async fn put(cluster: &Cluster, key: &str) {
     put_eventually(&cluster.node(0).client, key, "v").await;
@@ -291,14 +287,6 @@ async fn recovery_from_a_node_that_missed_a_revocation_drops_the_token() {
     assert_error(&app.get("v1/kv/k").await.unwrap(), 401, "unauthenticated");
 }
 
-fn all_files(path: &Path) -> Vec<PathBuf> {
-    let children = fs::read_dir(path)
-        .into_iter()
-        .flatten()
-        .flat_map(|entry| all_files(&entry.unwrap().path()));
-    children.chain([path.to_owned()]).collect()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: changes the owner of files"]
 async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
@@ -314,11 +302,11 @@ async fn restore_and_recover_keep_the_owner_of_the_data_directory() {
         ["cluster recover --yes", "backup restore b --name n2"].into_iter().enumerate()
     {
         let data_dir = &cluster.node(i).data_dir;
-        for path in all_files(data_dir) {
+        for path in walk(data_dir) {
             std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY)).unwrap();
         }
         hearth_on_data_dir(&cluster, i, command).expect_code(0);
-        for path in all_files(data_dir) {
+        for path in walk(data_dir) {
             let file = path.metadata().unwrap();
             assert_eq!((file.uid(), file.gid()), (NOBODY, NOBODY), "{}", path.display());
         }

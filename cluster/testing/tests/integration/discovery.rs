@@ -5,13 +5,12 @@ use std::time::Duration;
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::kv::Consistency;
-use hearth_client::options::{Options as ClientOptions, Token};
+use hearth_client::options::Options as ClientOptions;
 use hearth_client::watch::{WatchOptions, WatchUpdate};
 use hearth_testing::Options;
 use hearth_testing::membership::{remove_member, wait_for_members};
-use hearth_testing::workload::put_until_acknowledged;
 
-use crate::fixture::{WAIT_TIMEOUT, start_cluster, wait_until};
+use crate::fixture::{WAIT_TIMEOUT, join_nodes, put_eventually, start_cluster, wait_until};
 
 async fn wait_for_endpoints(client: &Client, expected: &[Endpoint]) {
     let is_current = async || client.known_endpoints() == expected;
@@ -24,24 +23,18 @@ async fn watch_survives_replacement_of_every_configured_node() {
     let options = ClientOptions {
         request_timeout: WAIT_TIMEOUT,
         discovery_interval: Some(Duration::from_millis(100)),
-        token: cluster.node(0).client.token().map(Token::new),
         ..ClientOptions::default()
     };
     // Until the end, this watch is the client's only request.
-    let client = Client::new(cluster.endpoints(), options).unwrap();
+    let client = cluster.typed_client(options).unwrap();
     let mut watch = client.watch(WatchOptions::default());
     let opened = watch.next().await.unwrap();
     assert!(matches!(opened, WatchUpdate::Opened { .. }), "{opened:?}");
 
     // The number of voters stays odd, so n4 remains a non-voter.
     for (names, non_voters) in [(&["n2", "n3"][..], &[][..]), (&["n4"], &["n4"])] {
-        for name in names {
-            let node = cluster.add_node(name, &[]).unwrap();
-            cluster.spawn(node).unwrap();
-            cluster.wait_ready().await.unwrap();
-        }
-        let members = wait_for_members(&cluster, &["n1", "n2", "n3"], non_voters);
-        members.await.unwrap();
+        join_nodes(&mut cluster, names, &[]).await;
+        wait_for_members(&cluster, &["n1", "n2", "n3"], non_voters).await.unwrap();
     }
     let mut endpoints = cluster.endpoints();
     wait_for_endpoints(&client, &endpoints).await;
@@ -55,8 +48,7 @@ async fn watch_survives_replacement_of_every_configured_node() {
     endpoints.pop();
     wait_for_endpoints(&client, &endpoints).await;
 
-    let put = put_until_acknowledged(&cluster.node(2).client, "key", "value", WAIT_TIMEOUT);
-    put.await.unwrap();
+    put_eventually(&cluster.node(2).client, "key", "value").await;
     assert_eq!(watch.next_event().await.unwrap().key, "key");
     let value = client.kv_get("key", Consistency::Linearizable).await;
     assert_eq!(value.unwrap().unwrap().bytes, "value");

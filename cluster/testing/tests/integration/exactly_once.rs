@@ -56,8 +56,7 @@ async fn each_append_is_applied_once_while_leaders_are_killed() {
         let target = WRITERS * usize::from(AGES) * part / 5;
         wait_for_count("appended ages", target, || appended.load(Ordering::Relaxed)).await;
         let leader = cluster.leader().await.unwrap();
-        cluster.kill(leader).unwrap();
-        cluster.restart(leader).await.unwrap();
+        cluster.kill_and_restart(leader).await.unwrap();
     }
     writers.join_all().await;
     cluster.wait_converged().await.unwrap();
@@ -126,15 +125,8 @@ fn idempotency_key(name: &str, age: u8) -> String {
 
 fn put_age_request(name: &str, age: u8) -> String {
     let (key, body) = (idempotency_key(name, age), format!(r#"{{"name":"{name}","age":{age}}}"#));
-    let length = body.len();
-    format!(
-        "PUT /age HTTP/1.1\r\n\
-         Host: x\r\n\
-         Idempotency-Key: {key}\r\n\
-         Content-Length: {length}\r\n\
-         \r\n\
-         {body}"
-    )
+    let request = raw::format_request("PUT /age", &[&format!("Idempotency-Key: {key}")], &body);
+    request.replace("connection: close\r\n", "")
 }
 
 /// Appends the ages of one writer sequentially, each through a random client.

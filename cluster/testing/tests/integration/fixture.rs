@@ -309,3 +309,53 @@ pub fn hearth_on_data_dir(cluster: &Cluster, i: usize, line: &str) -> Printed {
     let mut command = hearth_command(cluster, line);
     Printed::new(command.arg("--data-dir").arg(&cluster.node(i).data_dir).output())
 }
+
+/// Adds nodes with these names and waits until they are ready.
+pub async fn join_nodes(cluster: &mut Cluster, names: &[&str], flags: &[&str]) {
+    for name in names {
+        let node = cluster.add_node(name, flags).unwrap();
+        cluster.spawn(node).unwrap();
+    }
+    cluster.wait_ready().await.unwrap();
+}
+
+/// Kills node `i` and deletes its data, if it has any yet.
+pub fn lose_disk(cluster: &mut Cluster, i: usize) {
+    cluster.kill(i).unwrap();
+    if cluster.node(i).data_dir.exists() {
+        cluster.wipe_data_dir(i).unwrap();
+    }
+}
+
+/// Waits until the audit lines of `node` that `describe` selects are `expected`, and returns the log.
+pub async fn wait_for_audit(
+    node: &Node,
+    expected: &[&str],
+    describe: impl Fn([&str; 5]) -> Option<String>,
+) -> String {
+    wait_for("the audit lines", async || {
+        let log = read_log(node);
+        let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let found = lines.filter(|line| line["target"] == "audit").filter_map(|line| {
+            let fields = ["address", "principal", "action", "object", "result"];
+            describe(fields.map(|name| line[name].as_str().unwrap_or_default()))
+        });
+        let found = Vec::from_iter(found);
+        ensure!(found == expected, "{found:#?}");
+        Ok(log)
+    })
+    .await
+}
+
+/// Timeouts with which Raft itself replaces a leader only after at least 30 s.
+pub const LONG_TIMEOUT_FLAGS: [&str; 3] = [
+    "--raft-election-timeout-min=10s",
+    "--raft-election-timeout-max=20s",
+    "--storage-stall-timeout=60s",
+];
+
+/// Starts a cluster whose disks can be frozen.
+pub async fn start_on_disks(options: Options) -> Cluster {
+    let options = options.flags(["--storage-disk-free-min=8MiB"]);
+    start_cluster(Options { disk_bytes: Some(128 << 20), ..options }).await
+}

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::time::Duration;
 
-use anyhow::Result;
 use futures_util::future::join_all;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::data_files::value_files;
@@ -13,8 +12,10 @@ use hearth_testing::workload::put_until_acknowledged;
 use hearth_testing::{Cluster, Options, wait};
 use serde_json::{Value, json};
 
+use crate::capacity::wait_rejected;
 use crate::fixture::{
-    put_eventually, read_log, value_file_bytes, wait_for_text, wait_reclaimed, wait_until,
+    leader_and_followers, put_eventually, read_log, start_cluster, value_file_bytes, wait_for_text,
+    wait_reclaimed, wait_until,
 };
 use crate::value_files::{damage, stop_all, stop_all_with_purged_logs, value_of};
 
@@ -22,16 +23,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const MIB: u64 = 1 << 20;
 
 /// Waits until `GET /{path}` returns `status`.
-async fn wait_status(client: &Client, path: &str, status: u16) -> Result<()> {
-    wait::until(WAIT_TIMEOUT, &format!("{path} returns {status}"), async || {
-        let reply = client.get(path).await.map_err(|error| format!("{error:#}"))?;
-        if reply.status == status {
-            Ok(())
-        } else {
-            Err(format!("{} {}", reply.status, reply.text()))
-        }
-    })
-    .await
+async fn wait_status(client: &Client, path: &str, status: u16) {
+    wait_until(path, async || client.get(path).await.is_ok_and(|reply| reply.status == status))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,19 +42,8 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
         // Leave more than half of the required free space, so that overwrites are still allowed.
         node.volume.as_ref().unwrap().fill_leaving(18 * MIB).unwrap();
     }
-    // Use a new key each time, because overwriting a key would not grow the data.
-    let mut tries = 0;
     for client in &clients[1..] {
-        let rejected = wait::until(WAIT_TIMEOUT, "writes that add data are rejected", async || {
-            tries += 1;
-            match client.request(&format!("PUT /v1/kv/try{tries}"), &[], "value").await {
-                Ok(reply) if reply.status == 507 => Ok(reply),
-                other => Err(format!("{:?}", other.map(|reply| reply.text()))),
-            }
-        });
-        let rejected = rejected.await.unwrap();
-        assert_eq!(rejected.json().unwrap()["code"], "storage_full");
-        assert!(rejected.text().contains("storage.disk_free_min"), "{}", rejected.text());
+        wait_rejected(client, "value", "storage.disk_free_min").await;
     }
 
     // All other operations keep working on every node.
@@ -68,37 +51,26 @@ async fn full_disk_rejects_only_writes_that_add_data_and_recovers() {
         client.assert_value("a", "value").await;
         assert_eq!(client.get("cpu").await.unwrap().status, 200);
         // Each node checks its own disk a few times per second.
-        wait_status(client, "readyz", 503).await.unwrap();
-        wait_status(client, "readyz?exclude=disk", 200).await.unwrap();
+        wait_status(client, "readyz", 503).await;
+        wait_status(client, "readyz?exclude=disk", 200).await;
     }
-    assert_eq!(
-        clients[1].put_key("a", "less").await,
-        Outcome::Acknowledged,
-        "an overwrite that adds no data must succeed"
-    );
+    // An overwrite that adds no data must succeed.
+    clients[1].assert_put("a", "less").await;
     assert_eq!(clients[2].status("DELETE /v1/kv/b").await, 204);
 
     // A follower can restart on a completely full disk.
-    let leader = cluster.leader().await.unwrap();
-    let follower = (leader + 1) % 3;
+    let [_, follower, _] = leader_and_followers(&mut cluster).await;
     cluster.kill(follower).unwrap();
-    cluster.node(follower).volume.as_ref().unwrap().fill_leaving(0).unwrap();
+    fill_leaving(&cluster, follower, 0);
     cluster.spawn(follower).unwrap();
-    wait_status(&clients[follower], "readyz?exclude=disk", 200).await.unwrap();
+    wait_status(&clients[follower], "readyz?exclude=disk", 200).await;
     clients[follower].assert_value("a", "less").await;
 
     // Once space is freed, writes that add data are accepted again without operator action.
     for node in cluster.nodes() {
         node.volume.as_ref().unwrap().remove_filler().unwrap();
     }
-    wait::until(WAIT_TIMEOUT, "writes that add data are accepted", async || {
-        match clients[1].put_key("c", "value").await {
-            Outcome::Acknowledged => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })
-    .await
-    .unwrap();
+    put_eventually(&clients[1], "c", "value").await;
     cluster.wait_ready().await.unwrap();
     for client in &clients {
         client.assert_value("c", "value").await;
@@ -125,7 +97,7 @@ async fn deletes_succeed_when_another_process_fills_disk() {
         }
     };
     send_for_each_key("PUT", "value").await;
-    cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
+    fill_leaving(&cluster, 0, 0);
     send_for_each_key("DELETE", "").await;
     let log = read_log(cluster.node(0));
     assert!(log.contains("released the ballast file"), "the log never ran out of space: {log}");
@@ -147,8 +119,7 @@ async fn deleting_large_values_frees_full_disk() {
     let client = cluster.node(0).client.clone();
     let value = |number: usize| format!("{number:04}").repeat(250_000);
     for number in 0..KEYS {
-        let outcome = client.put_key(&format!("k{number}"), &value(number)).await;
-        assert_eq!(outcome, Outcome::Acknowledged);
+        client.assert_put(&format!("k{number}"), &value(number)).await;
     }
     // The restart writes a checkpoint and empties the cache.
     assert!(cluster.terminate(0).await.unwrap().success());
@@ -189,32 +160,22 @@ async fn log_appends_block_on_full_disk_and_resume() {
     let flags = ["--storage-disk-free-min=0", "--storage-checkpoint-interval=1h"];
     let mut cluster = start_on_volumes(3, 96, &flags).await;
     let clients = cluster.clients();
-    let leader = cluster.leader().await.unwrap();
-    let others = [(leader + 1) % 3, (leader + 2) % 3];
-    let leader_log = cluster.node(leader).log.clone();
+    let [leader, others @ ..] = leader_and_followers(&mut cluster).await;
 
     let value = "v".repeat(32 * 1024);
     let mut acknowledged = Vec::new();
     let mut number = 0;
-    wait::until(WAIT_TIMEOUT * 3, "the log waits for disk space", async || {
+    wait_until("the log waits for disk space", async || {
         // Also consume the space freed by releasing the ballast.
-        cluster
-            .node(leader)
-            .volume
-            .as_ref()
-            .unwrap()
-            .fill_leaving(0)
-            .map_err(|error| format!("{error:#}"))?;
+        fill_leaving(&cluster, leader, 0);
         let key = format!("k{number}");
         number += 1;
         if clients[others[0]].put_key(&key, &value).await == Outcome::Acknowledged {
             acknowledged.push(key);
         }
-        let log = std::fs::read_to_string(&leader_log).map_err(|error| error.to_string())?;
-        if log.contains("log writes are blocked") { Ok(()) } else { Err(log) }
+        read_log(cluster.node(leader)).contains("log writes are blocked")
     })
-    .await
-    .unwrap();
+    .await;
     cluster.leader_among(&others).await.unwrap();
     for number in 0..20 {
         let key = format!("after{number}");
@@ -254,54 +215,27 @@ async fn checkpoint_waits_on_full_disk_and_resumes() {
     for key in ["deleted", "large", "small"] {
         client.assert_put(key, &value).await;
     }
-    cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
-    let log = cluster.node(0).log.clone();
-    let log_contains =
-        |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
+    fill_leaving(&cluster, 0, 0);
+
     assert_eq!(client.status("DELETE /v1/kv/deleted").await, 204);
-    wait::until(WAIT_TIMEOUT, "a checkpoint runs out of space", async || {
+    wait_until("a checkpoint runs out of space", async || {
         // The node frees space when it releases its ballast or removes old files, and one page is
         // enough for a journal.
-        cluster.node(0).volume.as_ref().unwrap().fill_leaving(0).unwrap();
+        fill_leaving(&cluster, 0, 0);
         // This fits in the log's preallocated space. Only the first iteration deletes the key.
         assert!([204, 404].contains(&client.status("DELETE /v1/kv/small").await));
-        if log_contains("not enough disk space for a checkpoint") {
-            Ok(())
-        } else {
-            Err("not logged yet".to_owned())
-        }
+        read_log(cluster.node(0)).contains("not enough disk space for a checkpoint")
     })
-    .await
-    .unwrap();
+    .await;
     client.assert_value("large", &value).await;
-    wait::until(WAIT_TIMEOUT, "the node detects the full disk", async || {
-        match client.metric("hearth_store_disk_free_bytes").await {
-            Ok(free) if free < 64 * MIB => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })
-    .await
-    .unwrap();
+    client.wait_metric("hearth_store_disk_free_bytes", |free| free < 64 * MIB).await;
     let rejected = client.request("PUT /v1/kv/large", &[], "v").await.unwrap();
-    assert_eq!(
-        rejected.status,
-        507,
-        "an overwrite needs space before it frees any: {}",
-        rejected.text()
-    );
+    assert_eq!(rejected.status, 507, "an overwrite needs space before it frees any: {rejected}");
     let snapshot_index_before = client.metric("hearth_raft_snapshot_index").await.unwrap();
 
     cluster.node(0).volume.as_ref().unwrap().remove_filler().unwrap();
-    wait::until(WAIT_TIMEOUT, "the checkpoint", async || {
-        match client.metric("hearth_raft_snapshot_index").await {
-            Ok(index) if index > snapshot_index_before => Ok(()),
-            other => Err(format!("{other:?} after {snapshot_index_before}")),
-        }
-    })
-    .await
-    .unwrap();
-    cluster.kill(0).unwrap();
-    cluster.restart(0).await.unwrap();
+    client.wait_metric("hearth_raft_snapshot_index", |index| index > snapshot_index_before).await;
+    cluster.kill_and_restart(0).await.unwrap();
     assert_eq!(client.get_key("deleted").await.unwrap(), None);
     assert_eq!(client.get_key("small").await.unwrap(), None);
     client.assert_value("large", &value).await;
@@ -342,12 +276,8 @@ async fn deleting_small_values_frees_full_disk() {
     fill_leaving(&cluster, 0, 0);
     wait_for_text(&cluster.node(0).log, "not enough disk space for a checkpoint").await;
     client.send_ok("DELETE /v1/kv?prefix=s", "").await;
-    wait_until("puts are accepted", async || {
-        client.put_key("after", "v").await == Outcome::Acknowledged
-    })
-    .await;
-    cluster.kill(0).unwrap();
-    cluster.restart(0).await.unwrap();
+    put_eventually(&client, "after", "v").await;
+    cluster.kill_and_restart(0).await.unwrap();
     assert_eq!(client.get_key("s0/0").await.unwrap(), None);
     client.assert_value("k0", &"k".repeat(1_000_000)).await;
 }
@@ -390,14 +320,9 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
         "--storage-checkpoint-interval=500ms",
         "--storage-cache-bytes=8MiB",
     ];
-    let mut cluster = Cluster::start(Options {
-        volume_bytes: Some(256 * MIB),
-        ..Options::new(3).flags(flags).simulated_network()
-    })
-    .await
-    .unwrap();
-    let leader = cluster.leader().await.unwrap();
-    let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let options = Options::new(3).flags(flags).simulated_network();
+    let mut cluster = start_cluster(Options { volume_bytes: Some(256 * MIB), ..options }).await;
+    let [leader, follower, other] = leader_and_followers(&mut cluster).await;
     let clients = cluster.clients();
     let only = value_of("only");
     put_eventually(&clients[leader], "only", &only).await;

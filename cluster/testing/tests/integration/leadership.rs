@@ -8,14 +8,10 @@ use hearth_testing::cluster::options::NetworkMode;
 use hearth_testing::http::{Outcome, Write};
 use hearth_testing::workload::put_until_acknowledged;
 
-use crate::fixture::{leader_and_term, other_nodes, retry, start_cluster, wait_until};
+use crate::fixture::{
+    LONG_TIMEOUT_FLAGS, leader_and_term, other_nodes, retry, start_cluster, wait_until,
+};
 
-/// Timeouts with which Raft itself replaces a leader only after at least 30 s.
-const LONG_TIMEOUT_FLAGS: [&str; 3] = [
-    "--raft-election-timeout-min=10s",
-    "--raft-election-timeout-max=20s",
-    "--storage-stall-timeout=60s",
-];
 /// Shorter than the time that Raft itself takes to replace a leader.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -131,8 +127,7 @@ async fn quickly_restarted_leader_starts_new_term() {
     let mut cluster = start_cluster(Options::default()).await;
     for round in 0..3u8 {
         let (leader, term_before) = leader_and_term(&mut cluster).await.unwrap();
-        cluster.kill(leader).unwrap();
-        cluster.restart(leader).await.unwrap();
+        cluster.kill_and_restart(leader).await.unwrap();
         let new_leader = cluster.leader().await.unwrap();
         let client = cluster.client(new_leader);
         let key = format!("n-{round}");

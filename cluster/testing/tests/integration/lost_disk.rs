@@ -11,8 +11,8 @@ use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
 
 use crate::fixture::{
-    assert_contains, leader_and_followers, other_nodes, put_eventually, read_log, start_cluster,
-    wait_for, wait_for_three_voters,
+    self, assert_contains, leader_and_followers, other_nodes, put_eventually, read_log,
+    start_cluster, wait_for, wait_for_failure, wait_for_three_voters,
 };
 
 /// Number of rounds that lose a disk during bootstrap.
@@ -24,11 +24,7 @@ const LOAD_ROUNDS: usize = 2;
 
 /// Wipes the disk of node `i` and restarts the node.
 fn lose_disk(cluster: &mut Cluster, i: usize) {
-    cluster.kill(i).unwrap();
-    // The node may have been killed before it created its data directory.
-    if cluster.node(i).data_dir.exists() {
-        cluster.wipe_data_dir(i).unwrap();
-    }
+    fixture::lose_disk(cluster, i);
     cluster.spawn(i).unwrap();
 }
 
@@ -119,15 +115,10 @@ async fn rolled_back_data_directory_prevents_start() {
     }
     cluster.wait_converged().await.unwrap();
 
-    cluster.kill(victim).unwrap();
-    cluster.wipe_data_dir(victim).unwrap();
+    fixture::lose_disk(&mut cluster, victim);
     copy_directory(&old, &data_dir).unwrap();
     cluster.spawn(victim).unwrap();
-    let exit =
-        wait_for("the node exits", async || cluster.exit_status(victim).ok_or("still running"))
-            .await;
-    assert_eq!(exit.code(), Some(1));
-    cluster.kill(victim).unwrap();
+    wait_for_failure(&mut cluster, victim).await;
     // The next start fails immediately.
     cluster.spawn(victim).unwrap();
     let error = startup_error(&mut cluster, victim).await.unwrap();

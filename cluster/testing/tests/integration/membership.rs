@@ -24,8 +24,9 @@ use rand::RngExt;
 use serde_json::json;
 
 use crate::fixture::{
-    WAIT_TIMEOUT, assert_contains, hearth, leader_and_followers, other_nodes, put_eventually,
-    retry, start_cluster, stop_and_verify, wait_for, wait_for_voters, wait_until,
+    LONG_TIMEOUT_FLAGS, WAIT_TIMEOUT, assert_contains, hearth, join_nodes, leader_and_followers,
+    other_nodes, put_eventually, retry, start_cluster, stop_and_verify, wait_for, wait_for_voters,
+    wait_until,
 };
 
 /// Maximum election timeout of the nodes.
@@ -46,15 +47,6 @@ fn rejection_code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
         }
         other => panic!("expected a rejection, got {other:?}"),
     }
-}
-
-/// Adds nodes with these names and waits until they are ready.
-async fn join_nodes(cluster: &mut Cluster, names: &[&str], flags: &[&str]) {
-    for name in names {
-        let node = cluster.add_node(name, flags).unwrap();
-        cluster.spawn(node).unwrap();
-    }
-    cluster.wait_ready().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -215,16 +207,9 @@ async fn removes_only_dead_voter() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_changes_are_serialized() {
     // Long timeouts keep the leader stable.
-    let flags = [
-        "--raft-election-timeout-min=10s",
-        "--raft-election-timeout-max=20s",
-        "--storage-stall-timeout=60s",
-        "--request-timeout=20s",
-    ];
-
-    let mut cluster = start_cluster(Options::default().flags(flags).simulated_network()).await;
-    let leader = cluster.leader().await.unwrap();
-    let followers = other_nodes(leader);
+    let options = Options::default().flags(LONG_TIMEOUT_FLAGS).flags(["--request-timeout=20s"]);
+    let mut cluster = start_cluster(options.simulated_network()).await;
+    let [leader, followers @ ..] = leader_and_followers(&mut cluster).await;
     let submit = async |node: usize, requested: MembershipChange| {
         change_membership(&[cluster.node(node)], &requested, None).await
     };
@@ -259,14 +244,10 @@ async fn concurrent_changes_are_serialized() {
     // The first change stalls because its entry is not replicated. The second is sent through
     // another node.
     cluster.block_replication(&followers).unwrap();
-    let last_log_index =
-        async || cluster.node(leader).client.metric("hearth_raft_last_log_index").await;
-    let before = last_log_index().await.unwrap();
+    const LAST_INDEX: &str = "hearth_raft_last_log_index";
+    let before = cluster.node(leader).client.metric(LAST_INDEX).await.unwrap();
     let second = async {
-        wait_until("the first change is in progress", async || {
-            last_log_index().await.is_ok_and(|index| index > before)
-        })
-        .await;
+        cluster.node(leader).client.wait_metric(LAST_INDEX, |index| index > before).await;
         let rejected = submit(followers[0], Remove("n5".into())).await;
         cluster.block_replication(&[]).unwrap();
         rejected

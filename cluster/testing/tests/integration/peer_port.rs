@@ -193,8 +193,7 @@ async fn unidentified_peers_learn_nothing_and_cannot_displace_members() {
         for _ in 0..UNIDENTIFIED_CONNECTIONS {
             idle_connections.push(TcpStream::connect(cluster.node(leader).peer).await.unwrap());
         }
-        cluster.kill(other).unwrap();
-        cluster.restart(other).await.unwrap();
+        cluster.kill_and_restart(other).await.unwrap();
         let current_leader = cluster.leader().await?;
         ensure!(
             current_leader == leader,

@@ -102,8 +102,7 @@ async fn corrupt_node_rejoins_unless_it_may_hold_last_copy() {
 
     // The number of voters is restored, and the flag has no effect on an intact node.
     wait_for_three_voters(&cluster).await;
-    cluster.kill(victim).unwrap();
-    cluster.restart(victim).await.unwrap();
+    cluster.kill_and_restart(victim).await.unwrap();
     put_eventually(&clients[victim], "after", "value").await;
 }
 

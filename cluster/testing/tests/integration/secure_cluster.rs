@@ -171,18 +171,12 @@ async fn stop_writers(writers: Clients<Writer>) {
 async fn wait_for_read_access(clients: &[Client], can_read: bool) -> Duration {
     let started = Instant::now();
     for client in clients {
-        loop {
+        wait_for("the expected read access", async || {
             let read = client.kv_get("k", Consistency::Local).await;
-            if read.is_ok() == can_read {
-                break;
-            }
-            let node = client.endpoints().next();
-            assert!(
-                started.elapsed() < READY_TIMEOUT,
-                "{node:?}: {read:?}, expected can_read = {can_read}"
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+            ensure!(read.is_ok() == can_read, "{:?}: {read:?}", client.endpoints().next());
+            Ok(())
+        })
+        .await;
     }
     started.elapsed()
 }

@@ -111,8 +111,7 @@ async fn rejects_peers_without_secret() {
             connection.write_all(payload).await.unwrap();
             connections.push(connection);
         }
-        cluster.kill((leader + 1) % 3).unwrap();
-        cluster.restart((leader + 1) % 3).await.unwrap();
+        cluster.kill_and_restart((leader + 1) % 3).await.unwrap();
         drop(connections);
 
         ensure!(cluster.terms().await? == terms_before, "the terms changed from {terms_before:?}");
@@ -141,8 +140,7 @@ async fn rotate_credentials(cluster: &mut Cluster, step: impl Fn(usize, usize)) 
             wait_for_count("the node reloads its files", before + 1, || reload_count(cluster, i))
                 .await;
             if i == restarted {
-                cluster.kill(i).unwrap();
-                cluster.restart(i).await.unwrap();
+                cluster.kill_and_restart(i).await.unwrap();
             }
         }
     }

@@ -44,8 +44,7 @@ async fn follower_catches_up_by_snapshot_under_load() {
     write_history.verify(&clients[lagging]).await.unwrap();
 
     // The data from the snapshot is durable.
-    cluster.kill(lagging).unwrap();
-    cluster.restart(lagging).await.unwrap();
+    cluster.kill_and_restart(lagging).await.unwrap();
     cluster.wait_replicas_equal().await.unwrap();
     write_history.verify(&clients[lagging]).await.unwrap();
 }

@@ -11,11 +11,10 @@ use rustix::process::Signal;
 
 use crate::catch_up::last_contact;
 use crate::fixture::{
-    leader_and_term, other_nodes, read_log, retry, start_cluster, stop_and_verify, wait_for_text,
-    wait_unready,
+    leader_and_followers, leader_and_term, read_log, retry, start_on_disks, stop_and_verify,
+    wait_for_text, wait_unready,
 };
 
-const MIB: u64 = 1 << 20;
 /// Maximum duration of a freeze, long enough for a busy machine. Tests thaw the disk as soon as
 /// they are done.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,11 +22,7 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
-    let options = Options {
-        disk_bytes: Some(128 * MIB),
-        ..Options::default().flags(["--storage-disk-free-min=8MiB"])
-    };
-    let mut cluster = start_cluster(options).await;
+    let mut cluster = start_on_disks(Options::default()).await;
     let clients = cluster.clients();
     let writes = Workload::start(&clients, 2, "follower");
     writes.wait_acknowledged(&[0, 1, 2], 20).await.unwrap();
@@ -57,8 +52,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
     // The leader's disk stalls. Another node takes over, and remains leader after the disk
     // recovers.
     let replaced = wait::retry(wait::DEFAULT_ROUNDS, async |_| {
-        let leader = cluster.leader().await.unwrap();
-        let others = other_nodes(leader);
+        let [leader, others @ ..] = leader_and_followers(&mut cluster).await;
         let mut frozen = freeze(&cluster, leader);
         let new_leader = cluster.leader_among(&others).await.unwrap();
         writes.wait_acknowledged(&others, 20).await.unwrap();
@@ -98,11 +92,7 @@ async fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts and freezes a loop device"]
 async fn node_with_stalled_disk_still_shuts_down() {
-    let options = Options {
-        disk_bytes: Some(128 * MIB),
-        ..Options::new(1).flags(["--storage-disk-free-min=8MiB", "--shutdown-timeout=2s"])
-    };
-    let mut cluster = start_cluster(options).await;
+    let mut cluster = start_on_disks(Options::new(1).flags(["--shutdown-timeout=2s"])).await;
     let client = cluster.client(0);
     let writes = Workload::start(std::slice::from_ref(&client), 2, "stop");
     writes.wait_acknowledged(&[0], 20).await.unwrap();

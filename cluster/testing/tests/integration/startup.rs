@@ -7,16 +7,17 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use hearth_testing::address::{free_address, process_loopback};
 use hearth_testing::cluster::node::node_arguments;
+use hearth_testing::data_files::walk;
 use hearth_testing::process::run_to_exit;
 use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
 
 use crate::fixture::{
-    assert_contains, fatal_error, other_nodes, put_eventually, read_log, retry, start_cluster,
-    wait_for_text, wait_until,
+    assert_contains, fatal_error, leader_and_followers, put_eventually, read_log, retry,
+    start_cluster, wait_for_text, wait_until,
 };
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -28,23 +29,13 @@ const TRANSFER_ATTEMPTS: usize = 5;
 /// The modification time of every file and directory under a path, and the contents of every file.
 type Listing = BTreeMap<PathBuf, (SystemTime, Option<Vec<u8>>)>;
 
-fn listing(path: &Path) -> Result<Listing> {
-    let mut found = Listing::new();
-    let mut pending = vec![path.to_path_buf()];
-    while let Some(path) = pending.pop() {
-        let metadata =
-            std::fs::symlink_metadata(&path).with_context(|| path.display().to_string())?;
-        let content = if metadata.is_dir() {
-            for entry in std::fs::read_dir(&path)? {
-                pending.push(entry?.path());
-            }
-            None
-        } else {
-            Some(std::fs::read(&path)?)
-        };
-        found.insert(path, (metadata.modified()?, content));
-    }
-    Ok(found)
+fn listing(path: &Path) -> Listing {
+    let read = |path: PathBuf| {
+        let (modified, contents) =
+            (path.metadata().unwrap().modified().unwrap(), std::fs::read(&path).ok());
+        (path, (modified, contents))
+    };
+    walk(path).into_iter().map(read).collect()
 }
 
 /// Asserts that a start fails with `code` and a one-line error that has all of `expected`, and that
@@ -55,9 +46,9 @@ async fn assert_invalid_start(
     expected: &[&str],
     untouched: &Path,
 ) {
-    let before = listing(untouched).unwrap();
+    let before = listing(untouched);
     let output = run_to_exit(arguments, EXIT_TIMEOUT).await.unwrap();
-    let after = listing(untouched).unwrap();
+    let after = listing(untouched);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.code() == Some(code)
@@ -167,8 +158,7 @@ async fn nodes_bootstrap_once_and_transfer_leadership_on_shutdown() {
     // After SIGTERM to the leader, another node takes over well before the election timeout. The
     // machine may be busy, so only the fastest of several attempts must meet the limit.
     let transferred = wait::retry(TRANSFER_ATTEMPTS, async |_| {
-        let leader = cluster.leader().await.unwrap();
-        let others = other_nodes(leader);
+        let [leader, others @ ..] = leader_and_followers(&mut cluster).await;
         cluster.signal(leader, Signal::TERM).unwrap();
         let signalled = Instant::now();
         cluster.leader_among(&others).await.unwrap();

@@ -14,8 +14,8 @@ use hearth_testing::{Cluster, Node, Options};
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    ThreeNodes, assert_error, next_event, read_log, start_single_node, value_file_bytes,
-    wait_for_text, wait_reclaimed, wait_until,
+    ThreeNodes, assert_contains, assert_error, hearth, hearth_on_data_dir, next_event, read_log,
+    start_single_node, value_file_bytes, wait_for_text, wait_reclaimed, wait_until,
 };
 
 const SCRUB_OFF_FLAG: &str = "--storage-scrub-interval=0s";
@@ -100,13 +100,6 @@ pub(crate) async fn stop_all_with_purged_logs(cluster: &mut Cluster) {
     nodes.iter().for_each(|i| cluster.remove_flag(*i, FLAG));
 }
 
-fn hearth(cluster: &Cluster, arguments: &[&str]) -> (bool, String) {
-    let command = hearth_testing::cli::command(&cluster.endpoints(), arguments);
-    let output = command.unwrap().output().unwrap();
-    let text = String::from_utf8([output.stdout, output.stderr].concat());
-    (output.status.success(), text.unwrap())
-}
-
 fn get_txn(key: &str) -> Value {
     json!({ "then": [{ "op": "put", "key": "x", "text": "" }, { "op": "get", "key": key }] })
 }
@@ -155,9 +148,8 @@ async fn every_kind_of_read_is_served_from_the_last_copy() {
         })
         .await;
     }
-    assert!(hearth(&cluster, &["cluster", "verify"]).0);
-    let (is_healthy, status) = hearth(&cluster, &["status"]);
-    assert!(is_healthy && status.contains("n2 has repaired"), "{status}");
+    hearth(&cluster, "cluster verify").expect_code(0);
+    assert_contains(&hearth(&cluster, "status").expect_code(0), ["n2 has repaired"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -184,19 +176,11 @@ async fn lost_value_costs_only_its_key() {
     let wait_lost =
         |count| admin.wait_metric("hearth_storage_lost_values", move |lost| lost == count);
     wait_lost(2).await;
-    let (is_healthy, status) = hearth(&cluster, &["status"]);
-    assert!(!is_healthy && status.contains("n1 HAS 2 LOST"), "{status}");
-
-    let backup = cluster.directory().join("backup");
-    let save = ["backup", "save", backup.to_str().unwrap(), "--omit-damaged"];
-    assert!(!hearth(&cluster, &save[..3]).0);
-    let (is_saved, summary) = hearth(&cluster, &save);
-    assert!(is_saved && summary.ends_with("omitted: deleted\nomitted: lost\n"), "{summary}");
-    let restored = cluster.directory().join("restored");
-    let restore = ["backup", "restore", save[2], "--name=n1", "--data-dir"];
-    let (is_restored, text) =
-        hearth(&cluster, &[&restore[..], &[restored.to_str().unwrap()]].concat());
-    assert!(is_restored, "{text}");
+    assert_contains(&hearth(&cluster, "status").expect_code(1), ["n1 HAS 2 LOST"]);
+    hearth(&cluster, "backup save b").expect_error([]);
+    let summary = hearth(&cluster, "backup save b --omit-damaged").expect_code(0);
+    assert!(summary.ends_with("omitted: deleted\nomitted: lost\n"), "{summary}");
+    hearth(&cluster, "backup restore b --name=n1 --data-dir restored").expect_code(0);
 
     admin.send_ok("PUT /v1/kv/lost", "new").await;
     admin.send_ok("DELETE /v1/kv/deleted", "").await;
@@ -213,8 +197,7 @@ async fn file_that_vanishes_with_the_last_copy_does_not_prevent_a_restart() {
     assert_error(&admin.send("GET /v1/kv/lost", &[], "").await, 503, "read_failed");
     wait_for_text(&cluster.node(0).log, "replaced a damaged value file").await;
     admin.send_ok("PUT /v1/kv/intact", "v").await;
-    cluster.kill(0).unwrap();
-    cluster.restart(0).await.unwrap();
+    cluster.kill_and_restart(0).await.unwrap();
     let intact = cluster.node(0).client.patient().get_key("intact").await;
     assert_eq!(intact.unwrap().unwrap(), "v");
 }
@@ -383,12 +366,10 @@ async fn recovery_omits_lost_values_only_on_request() {
     admin.send_ok("POST /v1/txn", compare_txn("lost")).await;
     cluster.kill(0).unwrap();
     damage(cluster.node(0), "<lost>");
-    let data_dir = cluster.node(0).data_dir.to_str().unwrap();
-    let recover = ["cluster", "recover", "--yes", "--data-dir", data_dir, "--omit-damaged"];
-    for (arguments, succeeds) in [(&recover[..5], false), (&recover, true)] {
-        let (has_succeeded, text) = hearth(&cluster, arguments);
-        assert!(has_succeeded == succeeds && text.contains("\"lost\" is unreadable"), "{text}");
-        assert!(text.contains("Check \"equal\" afterwards"), "{text}");
+    for (line, code) in [("cluster recover --yes", 1), ("cluster recover --yes --omit-damaged", 0)]
+    {
+        let text = hearth_on_data_dir(&cluster, 0, line).expect_code(code);
+        assert_contains(&text, ["\"lost\" is unreadable", "Check \"equal\" afterwards"]);
     }
     cluster.restart(0).await.unwrap();
     let admin = cluster.node(0).client.patient();
@@ -415,15 +396,13 @@ async fn recovery_salvages_a_node_whose_value_file_prevents_its_start() {
         assert!(cluster.terminate(0).await.unwrap().success());
         damage(&find(cluster.node(0), "<first>").unwrap().0);
 
-        let data_dir = cluster.node(0).data_dir.to_str().unwrap();
-        let mut recover = vec!["cluster", "recover", "--yes", "--data-dir", data_dir];
+        let mut recover = "cluster recover --yes";
         if is_lost {
-            let (has_succeeded, text) = hearth(&cluster, &recover);
-            assert!(!has_succeeded && text.contains("\"first\" is unreadable"), "{text}");
-            recover.push("--omit-damaged");
+            let text = hearth_on_data_dir(&cluster, 0, recover).expect_code(1);
+            assert_contains(&text, ["\"first\" is unreadable"]);
+            recover = "cluster recover --yes --omit-damaged";
         }
-        let (has_succeeded, text) = hearth(&cluster, &recover);
-        assert!(has_succeeded, "{text}");
+        hearth_on_data_dir(&cluster, 0, recover).expect_code(0);
         cluster.restart(0).await.unwrap();
         let client = cluster.node(0).client.patient();
         let first = Some(value_of("first")).filter(|_| !is_lost);

@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_etcd::Client;
-use hearth_etcd::proto::{PutRequest, RangeRequest, RequestOp, TxnRequest, TxnRequestOp};
+use hearth_etcd::proto::{RangeRequest, TxnRequestOp};
+use hearth_testing::etcd_requests::{put_request, range, txn};
 use hearth_testing::load::balanced::BalancedLoad;
 use hearth_testing::{Cluster, Options};
 
@@ -144,18 +144,17 @@ async fn write_keys(
     count: usize,
     label: &str,
 ) -> Result<BTreeMap<String, String>> {
-    let client = Client::connect(&cluster.node(0).etcd_address().to_string(), None).await?;
+    let client = cluster.node(0).etcd_client().await?;
     let entries = Vec::from_iter((0..count).map(|number| {
         let width = VALUE_BYTES[number % VALUE_BYTES.len()] - label.len();
         (format!("loaded/{number}"), format!("{label}{number:->width$}"))
     }));
     for batch in entries.chunks(BATCH_KEYS.into()) {
-        let puts = batch.iter().cloned().map(|(key, value)| {
-            let put = PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-            RequestOp { request: Some(TxnRequestOp::Put(put)) }
-        });
-        let txn = TxnRequest { success: puts.collect(), ..Default::default() };
-        client.txn(txn).await.with_context(|| format!("write the {label} values"))?;
+        let puts = batch.iter().cloned().map(|(key, value)| put_request(key, value, 0));
+        client
+            .txn(txn(puts.map(TxnRequestOp::Put)))
+            .await
+            .with_context(|| format!("write the {label} values"))?;
     }
     Ok(entries.into_iter().collect())
 }
@@ -166,16 +165,11 @@ async fn verify_data(
     i: usize,
     expected: &BTreeMap<String, String>,
 ) -> Result<()> {
-    let client = Client::connect(&cluster.node(i).etcd_address().to_string(), None).await?;
+    let client = cluster.node(i).etcd_client().await?;
     let (mut remaining, mut last_key) = (expected.iter(), "");
     loop {
-        let range = RangeRequest {
-            key: format!("{last_key}\0").into(),
-            range_end: "\0".into(),
-            limit: BATCH_KEYS.into(),
-            ..Default::default()
-        };
-        let page = client.range(range).await?;
+        let rest = range(format!("{last_key}\0"), "\0");
+        let page = client.range(RangeRequest { limit: BATCH_KEYS.into(), ..rest }).await?;
         for found in &page.kvs {
             let (key, value) = remaining.next().with_context(|| format!("unexpected {found:?}"))?;
             let is_equal = found.key == *key && found.value == *value;

@@ -5,12 +5,12 @@ use base64::prelude::BASE64_STANDARD;
 use futures_util::{TryStreamExt, stream};
 use hearth_etcd::proto::{
     CompactionRequest, Compare, CompareTarget, DeleteRangeRequest, LeaseGrantRequest, Operand,
-    PutRequest, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest,
-    TxnRequestOp, TxnResponseOp,
+    PutRequest, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnRequestOp,
+    TxnResponseOp,
 };
 use hearth_etcd::{Code, path};
 use hearth_testing::cluster::options::Options;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use hearth_testing::http::encode;
 use serde_json::Value;
 
 use super::{delete_range, put_request, range, start, start_with, txn};
@@ -22,7 +22,6 @@ fn put(key: &[u8], value: &[u8]) -> PutRequest {
 
 /// The transaction with which Kubernetes updates an object.
 fn update(revision: i64, value: &[u8]) -> TxnRequest {
-    let only = |op| vec![RequestOp { request: Some(op) }];
     TxnRequest {
         compare: vec![Compare {
             key: "object".into(),
@@ -30,8 +29,8 @@ fn update(revision: i64, value: &[u8]) -> TxnRequest {
             operand: Some(Operand::ModRevision(revision)),
             ..Compare::default()
         }],
-        success: only(TxnRequestOp::Put(put(b"object", value))),
-        failure: only(TxnRequestOp::Range(range("object", ""))),
+        failure: txn([TxnRequestOp::Range(range("object", ""))]).success,
+        ..txn([TxnRequestOp::Put(put(b"object", value))])
     }
 }
 
@@ -141,7 +140,7 @@ async fn http_api_identifies_binary_keys_exactly() {
             assert_eq!(items.iter().map(exact_key).collect::<Vec<_>>(), expected);
             assert_eq!(page["next"].is_null(), expected.len() == 1);
             let next = page["next"].as_str().unwrap_or_default();
-            after = format!("&after={}", utf8_percent_encode(next, NON_ALPHANUMERIC));
+            after = format!("&after={}", encode(next));
         }
         keys.reverse();
     }
@@ -197,8 +196,7 @@ async fn one_revision_deletes_any_number_of_keys() {
     }
     let deleted = clients[0].delete_range(delete_range("0", "a")).await.unwrap();
     assert_eq!((deleted.deleted, deleted.header.unwrap().revision), (104_000, 28));
-    cluster.kill(0).unwrap();
-    cluster.restart(0).await.unwrap();
+    cluster.kill_and_restart(0).await.unwrap();
     assert_eq!(wait_for("a read", async || clients[0].range(range("0", "a")).await).await.count, 0);
 }
 

@@ -10,7 +10,7 @@ use hearth_testing::Options;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 
 use super::{put_request, range, start, start_with, txn};
-use crate::fixture::{other_nodes, wait_until};
+use crate::fixture::{leader_and_followers, wait_until};
 
 async fn grant(client: &Client, id: i64, ttl: i64) -> Result<(i64, i64), Status> {
     let granted = client.lease_grant(LeaseGrantRequest { id, ttl }).await?;
@@ -98,8 +98,7 @@ async fn lease_does_not_revive_an_ended_http_session() {
 #[tokio::test]
 async fn only_the_latest_ttl_of_an_id_applies_also_after_a_failover() {
     let (mut cluster, clients) = start_with(Options::new(3)).await;
-    let leader = cluster.leader().await.unwrap();
-    let survivors = other_nodes(leader);
+    let [leader, survivors @ ..] = leader_and_followers(&mut cluster).await;
     let client = &clients[survivors[0]];
     let wait_expired = async |id| {
         let is_gone = async || inspect(client, id).await.is_ok_and(|lease| lease.ttl == -1);

@@ -10,13 +10,10 @@ mod services;
 mod users;
 mod watch;
 
-use bytes::Bytes;
 use hearth_etcd::Client;
-use hearth_etcd::proto::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnRequestOp,
-};
 use hearth_testing::cluster::Cluster;
 use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
+use hearth_testing::etcd_requests::{delete_range, put_request, range, txn};
 
 use crate::fixture::start_cluster;
 
@@ -31,26 +28,7 @@ async fn start_with(options: Options) -> (Cluster, Vec<Client>) {
     let cluster = start_cluster(options).await;
     let mut clients = Vec::new();
     for node in cluster.nodes() {
-        let address = node.etcd_address().to_string();
-        clients.push(Client::connect(&address, None).await.unwrap());
+        clients.push(node.etcd_client().await.unwrap());
     }
     (cluster, clients)
-}
-
-fn range(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> RangeRequest {
-    RangeRequest { key: key.into(), range_end: range_end.into(), ..RangeRequest::default() }
-}
-
-fn delete_range(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> DeleteRangeRequest {
-    DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false }
-}
-
-fn put_request(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> PutRequest {
-    PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() }
-}
-
-/// Returns a transaction without conditions.
-fn txn(operations: impl IntoIterator<Item = TxnRequestOp>) -> TxnRequest {
-    let success = operations.into_iter().map(|op| RequestOp { request: Some(op) });
-    TxnRequest { success: success.collect(), ..TxnRequest::default() }
 }

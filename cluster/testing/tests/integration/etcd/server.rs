@@ -17,10 +17,9 @@ use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
 use hearth_testing::credentials;
 use hearth_testing::http::raw;
 use http::Request;
-use serde_json::Value;
 
 use super::{put_request, range, start, start_with};
-use crate::fixture::{assert_contains, leader_and_followers, read_log, wait_for};
+use crate::fixture::{assert_contains, leader_and_followers, wait_for, wait_for_audit};
 
 fn put(key: &'static str, value_bytes: usize) -> PutRequest {
     put_request(key, vec![b'x'; value_bytes], 0)
@@ -233,19 +232,8 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
         "app etcd Watch denied",
         "(anonymous) etcd Put denied",
     ];
-    let log = wait_for("the audit lines", async || {
-        let log = read_log(cluster.node(0));
-        let found: Vec<String> = log
-            .lines()
-            .filter_map(|line| serde_json::from_str::<Value>(line).ok())
-            .map(|line| {
-                let field = |name| line[name].as_str().unwrap_or_default();
-                ["principal", "action", "result"].map(field).join(" ")
-            })
-            .filter(|line| line.contains(" etcd "))
-            .collect();
-        ensure!(found == expected, "{found:#?}");
-        Ok(log)
+    let log = wait_for_audit(cluster.node(0), &expected, |[_, principal, action, _, result]| {
+        action.starts_with("etcd ").then(|| format!("{principal} {action} {result}"))
     })
     .await;
     assert!(!log.contains(&secret));

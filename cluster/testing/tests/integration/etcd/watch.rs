@@ -13,7 +13,8 @@ use tokio::time::timeout;
 
 use super::{delete_range, put_request, start_with, txn};
 use crate::fixture::{
-    WAIT_TIMEOUT, assert_contains, other_nodes, put_eventually, wait_for, wait_for_text, wait_until,
+    WAIT_TIMEOUT, assert_contains, leader_and_followers, put_eventually, wait_for, wait_for_text,
+    wait_until,
 };
 
 const PROGRESS: WatchCommand = WatchCommand::Progress(WatchProgressRequest {});
@@ -245,7 +246,7 @@ async fn large_revisions_stay_whole_and_an_unread_watch_is_compacted() {
     const KEYS: usize = 128;
     let (cluster, clients) = start_with(single_node("--http-write-timeout=10m")).await;
     let (client, node) = (&clients[0], cluster.node(0));
-    let own_connection = Client::connect(&node.etcd_address().to_string(), None).await;
+    let own_connection = node.etcd_client().await;
     let mut unread = Stream::open(&own_connection.unwrap()).await;
     assert_eq!(unread.create(range("a", "z", 0)).await, "0 created");
 
@@ -297,8 +298,7 @@ async fn large_revisions_stay_whole_and_an_unread_watch_is_compacted() {
 async fn progress_is_exact_under_writes_and_watches_resume_after_the_leader_is_killed() {
     const WATCHES: usize = 20;
     let (mut cluster, clients) = start_with(Options::default()).await;
-    let leader = cluster.leader().await.unwrap();
-    let survivors = other_nodes(leader);
+    let [leader, survivors @ ..] = leader_and_followers(&mut cluster).await;
     let survivor = &clients[survivors[0]];
     let first = put(survivor, ["k"], "").await;
     let mut stream = Stream::open(&clients[leader]).await;

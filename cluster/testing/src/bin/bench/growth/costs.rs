@@ -8,8 +8,8 @@ use hearth_client::client::Client;
 use hearth_client::kv::Consistency;
 use hearth_client::options::Options;
 use hearth_testing::Cluster;
-use hearth_testing::checkpoints::CheckpointMonitor;
 use hearth_testing::events::EventStream;
+use hearth_testing::http::metric_sum;
 use hearth_testing::load::Load;
 use hearth_workload::load::http1;
 use hearth_workload::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
@@ -141,18 +141,22 @@ impl PopulatedCluster {
 
     /// Measures the checkpoint time per changed key.
     async fn measure_checkpoint(&self) -> Result<f64> {
-        let checkpoints = CheckpointMonitor::start(&self.cluster.clients());
-        checkpoints.wait_checkpointed(SETTLE_TIMEOUT).await?;
-        let before = checkpoints.completed().len();
+        let checkpoint_seconds = async || {
+            self.cluster.wait_checkpointed(SETTLE_TIMEOUT).await?;
+            let mut seconds = 0.0;
+            for node in self.cluster.nodes() {
+                let metrics = node.client.metrics().await?;
+                seconds += metric_sum(&metrics, "hearth_store_checkpoint_duration_seconds_sum")
+                    .unwrap_or(0.0);
+            }
+            anyhow::Ok(seconds)
+        };
+        let before = checkpoint_seconds().await?;
         let batches = self.key_numbers.min(CHANGED_BATCHES);
         let writers = self.connect(&requests::put_batch(self.size.value_bytes)).await?;
         requests::send_each(writers, 0..batches).await?;
-        checkpoints.wait_checkpointed(SETTLE_TIMEOUT).await?;
-        // Give the monitor time to observe the last checkpoint.
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        let completed = checkpoints.completed();
-        let total: Duration = completed[before.min(completed.len())..].iter().sum();
-        Ok(micros(total) / (batches as usize * BATCH_PUTS * self.size.nodes) as f64)
+        Ok((checkpoint_seconds().await? - before) * 1e6
+            / (batches as usize * BATCH_PUTS * self.size.nodes) as f64)
     }
 
     /// Measures the time to download a backup. A follower that is far behind receives the same

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use hearth_testing::binary;
-use hearth_testing::checkpoints::CheckpointMonitor;
 
 use super::{Arguments, FILL_CONNECTIONS, compare, measure_restarts};
 use crate::requests::{self, BATCH_PUTS};
@@ -33,7 +32,7 @@ async fn measure(keys: u32, target: &mut TargetCluster) -> Result<[f64; 2]> {
     let writers = requests::connect(&target.addresses().await?, FILL_CONNECTIONS, &batch).await?;
     requests::send_each(writers, 0..keys / u32::try_from(BATCH_PUTS)?).await?;
     let cluster = target.hearth().context("the system is not Hearth")?;
-    CheckpointMonitor::start(&cluster.clients()).wait_checkpointed(CHECKPOINT_TIMEOUT).await?;
+    cluster.wait_checkpointed(CHECKPOINT_TIMEOUT).await?;
     let follower = (target.leader().await? + 1) % 3;
     Ok(measure_restarts(target, follower).await?.into())
 }

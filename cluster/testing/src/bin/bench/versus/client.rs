@@ -10,10 +10,11 @@ use hearth_client::batch::Operation;
 use hearth_etcd::path;
 use hearth_etcd::proto::{
     Compare, CompareResult, CompareTarget, LeaseGrantRequest, LeaseGrantResponse,
-    LeaseRevokeRequest, LeaseRevokeResponse, Operand, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, TxnRequestOp, TxnResponse, WatchCancelRequest,
-    WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, Operand, PutResponse, RangeRequest, RangeResponse,
+    TxnRequest, TxnRequestOp, TxnResponse, WatchCancelRequest, WatchCommand, WatchCreateRequest,
+    WatchRequest, WatchResponse,
 };
+use hearth_testing::etcd_requests::{put_request, range, txn};
 use hearth_testing::seed;
 use hearth_workload::load::http1;
 use prost::Message;
@@ -119,8 +120,7 @@ impl Client {
             Action::ListPast(page) => self.list(page, past, false).await?,
             Action::ListKeys => self.list(PODS.count, 0, true).await?,
             Action::Count => {
-                let request =
-                    RangeRequest { range_end: PODS.end(), count_only: true, ..get(PODS.key(0)) };
+                let request = RangeRequest { count_only: true, ..range(PODS.key(0), PODS.end()) };
                 let RangeResponse { count, .. } = self.call(path::RANGE, request).await?;
                 ensure!(usize::try_from(count)? == PODS.count, "counted {count} pods");
             }
@@ -185,7 +185,7 @@ impl Client {
 
     /// Returns the store's current revision.
     pub async fn revision(&mut self) -> Result<i64> {
-        let response: RangeResponse = self.call(path::RANGE, get(SMALL.key(0))).await?;
+        let response: RangeResponse = self.call(path::RANGE, range(SMALL.key(0), "")).await?;
         Ok(response.header.context("no header")?.revision)
     }
 
@@ -212,14 +212,14 @@ impl Client {
 
     /// Returns the revision of the put.
     async fn put(&mut self, keys: Keys, index: usize, lease: i64) -> Result<i64> {
-        let request = PutRequest { lease, ..put(keys.key(index), self.value(keys)) };
+        let request = put_request(keys.key(index), self.value(keys), lease);
         let response: PutResponse = self.call(path::PUT, request).await?;
         Ok(response.header.context("no header")?.revision)
     }
 
     /// Returns the revision of the key.
     async fn get(&mut self, keys: Keys, index: usize) -> Result<i64> {
-        let RangeResponse { kvs, .. } = self.call(path::RANGE, get(keys.key(index))).await?;
+        let RangeResponse { kvs, .. } = self.call(path::RANGE, range(keys.key(index), "")).await?;
         ensure!(kvs.len() == 1 && kvs[0].value.len() == keys.value_bytes, "wrong or missing value");
         Ok(kvs[0].mod_revision)
     }
@@ -235,8 +235,8 @@ impl Client {
             let mut batch = requests::batch(&Vec::from_iter(puts.into_iter().map(put)));
             return batch.send(connection, 0).await.map_err(anyhow::Error::msg);
         }
-        let success = puts.into_iter().map(|(key, value)| put_op(key, value)).collect();
-        self.txn(TxnRequest { success, ..TxnRequest::default() }).await
+        let puts = puts.into_iter().map(|(key, value)| put_request(key, value, 0));
+        self.txn(txn(puts.map(TxnRequestOp::Put))).await
     }
 
     async fn txn(&mut self, request: TxnRequest) -> Result<()> {
@@ -259,8 +259,8 @@ impl Client {
                 range_end: Bytes::new(),
                 operand: Some(Operand::ModRevision(revision)),
             }],
-            success: vec![put_op(key.clone(), self.value(PODS))],
-            failure: vec![RequestOp { request: Some(TxnRequestOp::Range(get(key))) }],
+            failure: txn([TxnRequestOp::Range(range(key.clone(), ""))]).success,
+            ..txn([TxnRequestOp::Put(put_request(key, self.value(PODS), 0))])
         };
         self.txn(request).await
     }
@@ -269,13 +269,8 @@ impl Client {
     async fn list(&mut self, page: usize, mut revision: i64, keys_only: bool) -> Result<()> {
         let limit = if page < PODS.count { i64::try_from(page)? } else { 0 };
         for first in (0..PODS.count).step_by(page) {
-            let request = RangeRequest {
-                range_end: PODS.end(),
-                limit,
-                revision,
-                keys_only,
-                ..get(PODS.key(first))
-            };
+            let request =
+                RangeRequest { limit, revision, keys_only, ..range(PODS.key(first), PODS.end()) };
             let found =
                 self.channel()?.skim(path::RANGE, encode_frame(&request), KVS_FIELD).await?;
             let RangeResponse { header, kvs, more, count } = RangeResponse::decode(found.message)?;
@@ -293,18 +288,6 @@ impl Client {
         }
         Ok(())
     }
-}
-
-fn put(key: Bytes, value: Bytes) -> PutRequest {
-    PutRequest { key, value, ..PutRequest::default() }
-}
-
-fn put_op(key: Bytes, value: Bytes) -> RequestOp {
-    RequestOp { request: Some(TxnRequestOp::Put(put(key, value))) }
-}
-
-fn get(key: Bytes) -> RangeRequest {
-    RangeRequest { key, ..RangeRequest::default() }
 }
 
 fn watch_frame(command: WatchCommand) -> Bytes {
