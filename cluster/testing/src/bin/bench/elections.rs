@@ -85,16 +85,7 @@ enum Fault {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Resets => "connections reset",
-            Self::Pauses => "process paused",
-            Self::ShortPauses => "paused for 100 ms",
-            Self::Cpu => "CPU saturated",
-            Self::SlowLinks => "50 ms links",
-            Self::SlowDisk => "slow fsync",
-            Self::Partitions => "partitioned",
-            Self::OneWay => "one-way partition",
-        })
+        f.pad(self.to_possible_value().ok_or(fmt::Error)?.get_name())
     }
 }
 

@@ -24,6 +24,17 @@ pub fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
+/// Returns the median of each column.
+pub fn medians<const N: usize>(rows: &[[f64; N]]) -> [f64; N] {
+    std::array::from_fn(|i| median(rows.iter().map(|row| row[i]).collect()))
+}
+
+/// Formats a measurement with at least three significant digits, unless it is below 0.1.
+pub fn format_value(value: f64) -> String {
+    let decimals = [1.0, 10.0, 100.0].into_iter().filter(|&bound| value < bound).count();
+    format!("{value:.decimals$}")
+}
+
 /// Converts bytes to MiB.
 pub fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)

@@ -20,12 +20,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use hearth_testing::load::{Load, Window};
+use hearth_testing::load::Load;
 use hearth_testing::{Cluster, process};
 use hearth_workload::load::http1::Connection;
 use hearth_workload::load::{Requester, http1};
 
-use crate::output::median;
+use crate::output;
 use crate::setup::{self, ServerArguments};
 
 /// Value size in bytes.
@@ -41,6 +41,22 @@ const GOODPUT_RATIO_MIN: f64 = 0.8;
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Warm-up time before each measurement.
 const WARMUP: Duration = Duration::from_secs(2);
+/// The measurements of a window. The last two are the CPU time per successful write.
+const COLUMNS: [&str; 10] = [
+    "good/s",
+    "sent/s",
+    "429/s",
+    "503/s",
+    "504/s",
+    "other/s",
+    "p50 ms",
+    "p99 ms",
+    "load µs",
+    "nodes µs",
+];
+const GOODPUT: usize = 0;
+
+type Row = [f64; COLUMNS.len()];
 
 /// Measure successful writes when the offered load is several times the capacity.
 #[derive(clap::Args)]
@@ -72,36 +88,39 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let term = async || cluster.node(leader).client.metric("hearth_raft_term").await;
     let before = term().await?;
 
-    println!("{}", WindowStats::HEADINGS);
-    let mut best = (0.0, 1);
+    let mut table = output::table(1, ["load", "clients"].into_iter().chain(COLUMNS));
+    let mut add_row = |name: &str, clients: usize, row: Row| {
+        eprintln!("{name}, {clients} clients: {:.0} good/s", row[GOODPUT]);
+        let labels = [name.to_owned(), clients.to_string()];
+        table.add_row(labels.into_iter().chain(row.map(output::format_value)));
+    };
+    let (mut best_rate, mut peak_connections) = (0.0, 1);
     for connections in arguments.peak_connections {
-        let stats = measure_window(&cluster, connections, None, window).await?;
-        stats.print("closed loop", connections);
-        if stats.window.rate() > best.0 {
-            best = (stats.window.rate(), connections);
+        let row = measure_window(&cluster, connections, None, window).await?;
+        add_row("closed loop", connections, row);
+        if row[GOODPUT] > best_rate {
+            (best_rate, peak_connections) = (row[GOODPUT], connections);
         }
     }
-    let peak_connections = best.1;
     let (mut peaks, mut overloads) = (Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
-        let stats = measure_window(&cluster, peak_connections, None, window).await?;
-        stats.print("peak", peak_connections);
-        let offered_rate = stats.window.rate() * arguments.factor;
-        peaks.push(stats);
+        let peak = measure_window(&cluster, peak_connections, None, window).await?;
+        add_row("peak", peak_connections, peak);
+        peaks.push(peak);
+        let offered_rate = peak[GOODPUT] * arguments.factor;
         let interval = Duration::from_secs_f64(arguments.connections as f64 / offered_rate);
-        let stats = measure_window(&cluster, arguments.connections, Some(interval), window).await?;
-        stats.print("overload", arguments.connections);
-        overloads.push(stats);
+        let overload =
+            measure_window(&cluster, arguments.connections, Some(interval), window).await?;
+        add_row("overload", arguments.connections, overload);
+        overloads.push(overload);
     }
     let election_count = term().await? - before;
-    let [peak, overload] =
-        [&peaks, &overloads].map(|windows| median_of(windows, |stats| stats.window.rate()));
-    println!();
-    print_summary("peak", &peaks, peak);
-    print_summary("overload", &overloads, peak);
-    let ratio = overload / peak;
+    let (peak, overload) = (output::medians(&peaks), output::medians(&overloads));
+    add_row("median peak", peak_connections, peak);
+    add_row("median overload", arguments.connections, overload);
+    let ratio = overload[GOODPUT] / peak[GOODPUT];
     println!(
-        "median goodput under overload: {:.0} % of the peak; elections: {election_count}",
+        "{table}\nmedian goodput under overload: {:.0} % of the peak; elections: {election_count}",
         ratio * 100.0
     );
     ensure!(election_count == 0, "{election_count} elections under load");
@@ -113,70 +132,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Returns the median of a metric over `windows`.
-fn median_of(windows: &[WindowStats], metric: fn(&WindowStats) -> f64) -> f64 {
-    median(windows.iter().map(metric).collect())
-}
-
-fn print_summary(name: &str, windows: &[WindowStats], peak_goodput: f64) {
-    let goodput = median_of(windows, |stats| stats.window.rate());
-    println!(
-        "{name:<9} median {goodput:>6.0} good/s ({:>3.0} % of the peak); CPU time per successful \
-         write: load {:.1} us, nodes {:.1} us; node CPU time per request: {:.1} us",
-        goodput / peak_goodput * 100.0,
-        median_of(windows, |stats| stats.window.cpu_per_success_us(stats.load_cpu_time)),
-        median_of(windows, |stats| stats.window.cpu_per_success_us(stats.nodes_cpu_time)),
-        median_of(windows, |stats| stats.nodes_cpu_time.as_secs_f64() * 1e6 / stats.sent() as f64),
-    );
-}
-
-/// The measurements of one window.
-struct WindowStats {
-    window: Window,
-    /// Scheduled request rate, or `None` for a closed loop.
-    offered_per_second: Option<f64>,
-    /// CPU time of this process.
-    load_cpu_time: Duration,
-    /// CPU time of all nodes.
-    nodes_cpu_time: Duration,
-}
-
-impl WindowStats {
-    const HEADINGS: &str = "load          clients  offer/s   sent/s   good/s  429/s  503/s  \
-        504/s  other/s  p50 ms  p99 ms  load CPU %  nodes CPU %  load us/good  nodes us/good";
-
-    fn per_second(&self, count: u64) -> f64 {
-        count as f64 / self.window.elapsed.as_secs_f64()
-    }
-
-    fn sent(&self) -> u64 {
-        self.window.results.successes() + self.window.results.failures()
-    }
-
-    fn print(&self, name: &str, clients: usize) {
-        let good = self.window.rate();
-        let failures =
-            |reason| self.per_second(self.window.results.errors.get(reason).copied().unwrap_or(0));
-        let [too_many, unavailable, timeout, other] = ["429", "503", "504", "other"].map(failures);
-        let sent = self.per_second(self.sent());
-        let offered = self.offered_per_second.unwrap_or(sent);
-        let ms = |quantile| self.window.quantile_ms(quantile);
-        let percent =
-            |used: Duration| used.as_secs_f64() / self.window.elapsed.as_secs_f64() * 100.0;
-        println!(
-            "{name:<13} {clients:>7}  {offered:>7.0}  {sent:>7.0}  {good:>7.0}  {too_many:>5.0}  \
-             {unavailable:>5.0}  {timeout:>5.0}  {other:>7.0}  {:>6.1}  {:>6.1}  {:>10.0}  \
-             {:>11.0}  {:>12.1}  {:>13.1}",
-            ms(0.5),
-            ms(0.99),
-            percent(self.load_cpu_time),
-            percent(self.nodes_cpu_time),
-            self.window.cpu_per_success_us(self.load_cpu_time),
-            self.window.cpu_per_success_us(self.nodes_cpu_time),
-        );
-    }
-}
-
 /// Each client sends a write per `interval`. Without an interval, it sends the next write as soon
 /// as the previous one completes, and honours `Retry-After`.
 async fn measure_window(
@@ -184,7 +139,7 @@ async fn measure_window(
     connections: usize,
     interval: Option<Duration>,
     window: Duration,
-) -> Result<WindowStats> {
+) -> Result<Row> {
     let value = "v".repeat(VALUE_BYTES);
     let request = |key| http1::put(&format!("/v1/kv/overload/{}", key % KEYS_TOTAL), &value);
     // Stagger the first requests, so that they are not all due at once.
@@ -201,14 +156,24 @@ async fn measure_window(
     let mut load = Load::start_without_timeout(writers.collect());
     load.run_for(WARMUP).await;
     let (load_before, nodes_before) = (process::cpu_time("self")?, setup::cpu_time(cluster)?);
-    let stats = WindowStats {
-        window: load.run_for(window).await,
-        offered_per_second: interval.map(|interval| connections as f64 / interval.as_secs_f64()),
-        load_cpu_time: process::cpu_time("self")? - load_before,
-        nodes_cpu_time: setup::cpu_time(cluster)? - nodes_before,
-    };
+    let window = load.run_for(window).await;
+    let load_cpu_time = process::cpu_time("self")? - load_before;
+    let nodes_cpu_time = setup::cpu_time(cluster)? - nodes_before;
     load.stop().await?;
-    Ok(stats)
+    let per_second = |count: u64| count as f64 / window.elapsed.as_secs_f64();
+    let failures = |reason| per_second(window.results.errors.get(reason).copied().unwrap_or(0));
+    Ok([
+        window.rate(),
+        window.rate() + per_second(window.results.failures()),
+        failures("429"),
+        failures("503"),
+        failures("504"),
+        failures("other"),
+        window.quantile_ms(0.5),
+        window.quantile_ms(0.99),
+        window.cpu_per_success_us(load_cpu_time),
+        window.cpu_per_success_us(nodes_cpu_time),
+    ])
 }
 
 /// Sends its requests round-robin, at most one per `interval`.

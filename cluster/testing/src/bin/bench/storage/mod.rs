@@ -125,10 +125,7 @@ async fn compare<const N: usize>(
     header.push("ratio".to_owned());
     let mut table = output::table(1, header);
     for (i, name) in quantities.iter().enumerate() {
-        let medians: Vec<f64> = results
-            .iter()
-            .map(|rounds| median(rounds.iter().map(|round| round[i]).collect()))
-            .collect();
+        let medians: Vec<f64> = results.iter().map(|rounds| output::medians(rounds)[i]).collect();
         let mut row = vec![name.to_string()];
         row.extend(medians.iter().map(|median| format!("{median:.2}")));
         if let [hearth, reference] = medians[..] {

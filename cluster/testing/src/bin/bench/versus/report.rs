@@ -9,7 +9,7 @@ use comfy_table::presets::ASCII_MARKDOWN;
 
 use super::target::System;
 use super::workloads::{Action, Workload};
-use crate::output::{self, median};
+use crate::output::{self, format_value};
 
 const METRICS: [&str; 4] = ["op/s", "p99 ms", "server CPU µs/op", "client CPU µs/op"];
 const RATE: usize = 0;
@@ -30,8 +30,7 @@ pub struct Report {
 
 impl Report {
     fn medians(&self, workload: &'static str, system: System) -> Option<Metrics> {
-        let rounds = self.rounds.get(&(workload, system))?;
-        Some(array::from_fn(|i| median(rounds.iter().map(|round| round[i]).collect())))
+        Some(output::medians(self.rounds.get(&(workload, system))?))
     }
 
     /// Divides Hearth's medians by those of `other`, for the workloads that count in the mean.
@@ -156,11 +155,6 @@ impl fmt::Display for Report {
 pub fn describe(metrics: Metrics) -> String {
     let values = metrics.map(format_value).into_iter().zip(METRICS);
     values.map(|(value, name)| format!("{value} {name}")).collect::<Vec<_>>().join("  ")
-}
-
-fn format_value(value: f64) -> String {
-    let decimals = [1.0, 10.0, 100.0].into_iter().filter(|&bound| value < bound).count();
-    format!("{value:.decimals$}")
 }
 
 fn summarize(ratios: &[(&str, Metrics)]) -> [(&'static str, Metrics); 3] {
