@@ -3,13 +3,10 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Start of the name of every value file.
 pub const VALUE_FILE_PREFIX: &str = "values-";
-/// Unit of a file's allocated blocks, in bytes. See stat(2).
-const BLOCK_BYTES: u64 = 512;
 
 /// A type of file whose contents a node relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,15 +89,6 @@ pub fn list_files(directory: &Path) -> io::Result<BTreeMap<PathBuf, Metadata>> {
 pub fn walk(path: &Path) -> Vec<PathBuf> {
     let children = fs::read_dir(path).into_iter().flatten().flatten();
     children.flat_map(|entry| walk(&entry.path())).chain([path.to_owned()]).collect()
-}
-
-/// Returns the disk usage of the files under `directory`, in bytes.
-///
-/// # Errors
-/// See [`list_files`].
-pub fn disk_bytes(directory: &Path) -> io::Result<u64> {
-    let files = list_files(directory)?;
-    Ok(files.values().map(|file| file.blocks() * BLOCK_BYTES).sum())
 }
 
 /// Returns the files of one type under `directory` with their lengths in bytes, oldest first.

@@ -3,13 +3,10 @@
 //! ```text
 //! bench storage --before old/hearthd
 //! bench storage --only recovery --rounds 3
-//! bench storage --only large --large-mib 4096 --memory-mib 256
 //! ```
 //!
 //! Known limitation: all nodes and the load generator share this machine's CPUs and disk.
 
-mod disk;
-mod large;
 mod recovery;
 mod small_keys;
 
@@ -32,16 +29,16 @@ const FILL_CONNECTIONS: usize = 64;
 /// Number of times that a restart or a restore is repeated on the same data.
 const REPEATS: usize = 3;
 
-/// Measure memory, restart, catch-up, restore and disk usage with a lot of data.
+/// Measure memory, restart, catch-up and restore with a lot of data.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Scenarios to run, in order.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "recovery,small-keys,disk")]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "recovery,small-keys")]
     only: Vec<Scenario>,
-    /// Number of clusters per system in `recovery` and `small-keys`. The tables show medians.
+    /// Number of clusters per system. The tables show medians.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Data size in `recovery`, in MiB. `disk` uses a quarter of it.
+    /// Data size in `recovery`, in MiB.
     #[arg(long, default_value_t = 512, value_parser = value_parser!(u32).range(4..=4096))]
     data_mib: u32,
     /// Puts per second while a follower catches up.
@@ -50,15 +47,6 @@ pub struct Arguments {
     /// Number of keys in `small-keys`.
     #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u32).range(1000..))]
     keys: u32,
-    /// Duration of the overwrites in `disk`, in seconds.
-    #[arg(long, default_value_t = 40, value_parser = value_parser!(u64).range(10..))]
-    seconds: u64,
-    /// Data size in `large`, in MiB. The run needs about twice as much free disk space.
-    #[arg(long, default_value_t = 16_384, value_parser = value_parser!(u32).range(4..=1 << 20))]
-    large_mib: u32,
-    /// Memory limit of the node in `large`, including its page cache, in MiB.
-    #[arg(long, default_value_t = 1024)]
-    memory_mib: u64,
     /// etcd 3.5 or later, as a path or a name on PATH. etcdctl and etcdutl must be next to it.
     #[arg(long, value_name = "PATH", default_value = "etcd")]
     etcd: PathBuf,
@@ -78,10 +66,6 @@ enum Scenario {
     Recovery,
     /// Restart and memory with many 256-byte values, next to --before.
     SmallKeys,
-    /// Disk usage under continuous overwrites.
-    Disk,
-    /// One node with far more data than memory. Needs root and Linux.
-    Large,
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
@@ -90,8 +74,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         match scenario {
             Scenario::Recovery => recovery::run(&arguments).await?,
             Scenario::SmallKeys => small_keys::run(&arguments).await?,
-            Scenario::Disk => disk::run(&arguments).await?,
-            Scenario::Large => large::run(&arguments).await?,
         }
     }
     Ok(())
