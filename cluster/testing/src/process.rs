@@ -129,14 +129,6 @@ impl Process {
         self.child.wait().context("reap").map(|_| ())
     }
 
-    /// Returns the resident memory in bytes.
-    ///
-    /// # Errors
-    /// The process no longer exists.
-    pub fn resident_bytes(&self) -> Result<u64> {
-        sys::resident_bytes(self.pid)
-    }
-
     /// Returns the peak resident memory since the process started, in bytes.
     ///
     /// # Errors

@@ -71,11 +71,6 @@ pub(crate) fn is_stopped(pid: Pid) -> Result<bool> {
         .all(|stat| stat.state == 'T' || stat.policy == Some(libc::SCHED_IDLE.cast_unsigned())))
 }
 
-pub(crate) fn resident_bytes(pid: Pid) -> Result<u64> {
-    let status = Process::new(pid.as_raw_pid())?.status()?;
-    Ok(status.vmrss.context("no VmRSS in the process status")? * 1024)
-}
-
 pub(crate) fn resident_peak_bytes(pid: Pid) -> Result<u64> {
     let status = Process::new(pid.as_raw_pid())?.status()?;
     Ok(status.vmhwm.context("no VmHWM in the process status")? * 1024)

@@ -64,17 +64,13 @@ pub(crate) fn is_stopped(pid: Pid) -> Result<bool> {
     Ok(ps(pid, "state=")?.starts_with('T'))
 }
 
-pub(crate) fn resident_bytes(pid: Pid) -> Result<u64> {
-    Ok(resource_usage(pid)?.ri_phys_footprint)
-}
-
 pub(crate) fn resident_peak_bytes(pid: Pid) -> Result<u64> {
     Ok(resource_usage(pid)?.ri_lifetime_max_phys_footprint)
 }
 
 /// The physical footprint excludes clean file-backed pages.
 pub(crate) fn anonymous_bytes(pid: Pid) -> Result<u64> {
-    resident_bytes(pid)
+    Ok(resource_usage(pid)?.ri_phys_footprint)
 }
 
 /// Counts the connections to `address` with data that the server has not read.

@@ -1,22 +1,16 @@
 //! Measures the cost of operations on a cluster of a given size.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Error, Result, ensure};
+use anyhow::{Result, ensure};
 use hearth_client::batch;
-use hearth_client::client::Client;
-use hearth_client::kv::Consistency;
-use hearth_client::options::Options;
 use hearth_testing::Cluster;
 use hearth_testing::events::EventStream;
-use hearth_testing::http::metric_sum;
 use hearth_testing::load::Load;
 use hearth_workload::load::http1;
 use hearth_workload::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
-use tokio::time::timeout;
 
 use super::Costs;
-use crate::output::median;
 use crate::requests::{self, BATCH_PUTS};
 use crate::setup::{self, ServerArguments};
 
@@ -26,11 +20,6 @@ const CONNECTIONS: usize = 16;
 const BATCH_VALUE_BYTES_MAX: usize = 4 << 10;
 /// Number of keys per page.
 const PAGE_KEYS: u32 = 100;
-/// Number of batches overwritten before a measured checkpoint, about a thousand keys in total.
-const CHANGED_BATCHES: u32 = 31;
-/// Number of watch events measured, one at a time.
-const EVENTS: u32 = 100;
-const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of ages appended per request.
 const AGES_PER_REQUEST: u32 = 1000;
 /// Interval between checkpoints.
@@ -101,78 +90,6 @@ impl PopulatedCluster {
         ])
     }
 
-    /// Measures the wall-clock time of background operations, in microseconds, and the memory
-    /// usage.
-    pub async fn maintenance_costs(&mut self) -> Result<Costs> {
-        let keys = f64::from(self.size.keys);
-        let event = self.measure_event().await?;
-
-        let checkpoint = self.measure_checkpoint().await?;
-        let backup = self.measure_backup().await? / keys;
-        let resident_bytes = self.cluster.node(0).process()?.resident_bytes()?;
-        let restarted = (self.cluster.leader().await? + 1) % self.size.nodes;
-        self.cluster.kill(restarted)?;
-        let started = Instant::now();
-        self.cluster.restart(restarted).await?;
-        let start = micros(started.elapsed()) / keys;
-        Ok(vec![
-            ("event µs", event),
-            ("checkpoint µs/change", checkpoint),
-            ("backup µs/key", backup),
-            ("start µs/key", start),
-            ("memory bytes/key", resident_bytes as f64 / keys),
-        ])
-    }
-
-    /// Measures the median time from sending a put until a watcher has its event.
-    async fn measure_event(&self) -> Result<f64> {
-        let (client, value) = (&self.cluster.node(0).client, "v".repeat(self.size.value_bytes));
-        let (mut events, mut latencies) = (client.watch("hot/", "").await?, Vec::new());
-        for number in 0..EVENTS {
-            let (line, sent) = (format!("PUT /v1/kv/hot/{number}"), Instant::now());
-            let arrival = async {
-                timeout(EVENT_TIMEOUT, events.next_event()).await??.context("the stream ended")?;
-                Ok(micros(sent.elapsed()))
-            };
-            latencies.push(tokio::try_join!(client.request_ok(&line, value.clone()), arrival)?.1);
-        }
-        Ok(median(latencies))
-    }
-
-    /// Measures the checkpoint time per changed key.
-    async fn measure_checkpoint(&self) -> Result<f64> {
-        let checkpoint_seconds = async || {
-            self.cluster.wait_checkpointed(SETTLE_TIMEOUT).await?;
-            let mut seconds = 0.0;
-            for node in self.cluster.nodes() {
-                let metrics = node.client.metrics().await?;
-                seconds += metric_sum(&metrics, "hearth_store_checkpoint_duration_seconds_sum")
-                    .unwrap_or(0.0);
-            }
-            anyhow::Ok(seconds)
-        };
-        let before = checkpoint_seconds().await?;
-        let batches = self.key_numbers.min(CHANGED_BATCHES);
-        let writers = self.connect(&requests::put_batch(self.size.value_bytes)).await?;
-        requests::send_each(writers, 0..batches).await?;
-        Ok((checkpoint_seconds().await? - before) * 1e6
-            / (batches as usize * BATCH_PUTS * self.size.nodes) as f64)
-    }
-
-    /// Measures the time to download a backup. A follower that is far behind receives the same
-    /// stream.
-    async fn measure_backup(&self) -> Result<f64> {
-        let client = Client::new(vec![self.cluster.node(0).http.into()], Options::default())?;
-        let started = Instant::now();
-        let (mut download, mut bytes) = (client.backup(Consistency::Linearizable).await?, 0);
-        while let Some(chunk) = download.next_chunk().await.map_err(Error::msg)? {
-            bytes += chunk.len();
-        }
-        let bytes_min = self.size.keys as usize * self.size.value_bytes;
-        ensure!(bytes > bytes_min, "the backup has {bytes} bytes, expected more than {bytes_min}");
-        Ok(micros(started.elapsed()))
-    }
-
     /// Opens connections that send `request`.
     async fn connect(&self, request: &Request) -> Result<Vec<PreparedRequester>> {
         requests::connect(&setup::client_addresses(&self.cluster), CONNECTIONS, request).await
@@ -211,8 +128,4 @@ pub async fn age_append_costs(populated: &PopulatedCluster, ages: u32) -> Result
     let body = format!(r#"{{"name": "{name}", "age": 40}}"#);
     let append = http1::put("/age", body);
     Ok(vec![("append µs", populated.cpu_per_request(&Request::new(append, None)).await?)])
-}
-
-fn micros(time: Duration) -> f64 {
-    time.as_secs_f64() * 1e6
 }

@@ -2,20 +2,14 @@
 //!
 //! Each dimension is scaled separately, on new clusters: the number of keys on one node and on
 //! three, the value size, the number of nodes, the number of watch streams and the length of an age
-//! list. All results are costs per request, change or key, so a constant column means that the
-//! total cost grows at most linearly.
-//!
-//! Known limitation: the nodes and the load generator share this machine's CPUs. Requests are
-//! measured by the CPU time of all nodes, which is unaffected by that. Everything else is measured
-//! by wall-clock time.
+//! list. All results are the CPU time per request, summed over the nodes, so they do not depend on
+//! the load generator that shares this machine's CPUs.
 
 mod costs;
-mod plot;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::ValueEnum;
 use comfy_table::Table;
 
@@ -51,9 +45,6 @@ pub struct Arguments {
     /// Measurement time per request type, in seconds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Write a plot of cost against key count to this file as SVG.
-    #[arg(long, value_name = "PATH")]
-    svg: Option<PathBuf>,
     #[command(flatten)]
     servers: ServerArguments,
 }
@@ -91,29 +82,11 @@ impl Dimension {
 /// Named cost measurements.
 type Costs = Vec<(&'static str, f64)>;
 
-/// The results of scaling one dimension.
-struct Series {
-    dimension: Dimension,
-    steps: Vec<(u32, Costs)>,
-}
-
 pub async fn run(arguments: Arguments) -> Result<()> {
     setup::print_machine()?;
-    let mut results = Vec::new();
     for dimension in &arguments.only {
-        let series = Series {
-            dimension: *dimension,
-            steps: measure_dimension(*dimension, &arguments).await?,
-        };
-        println!("\n{}", table(&series));
-        if let Some(summary) = scaling_summary(&series) {
-            println!("{summary}");
-        }
-        results.push(series);
-    }
-    if let Some(path) = &arguments.svg {
-        let svg = plot::render_svg(&results).context("draw the plot")?;
-        std::fs::write(path, svg).with_context(|| format!("write {}", path.display()))?;
+        let steps = measure_dimension(*dimension, &arguments).await?;
+        println!("\n{}", table(*dimension, &steps));
     }
     Ok(())
 }
@@ -141,10 +114,8 @@ async fn measure_dimension(
                 _ => (3, arguments.keys_max / 10),
             };
             for keys in powers_of_ten(1000, keys_max) {
-                let mut populated = start(nodes, keys, VALUE_BYTES).await?;
-                let mut costs = populated.request_costs().await?;
-                costs.extend(populated.maintenance_costs().await?);
-                steps.push((keys, costs));
+                let populated = start(nodes, keys, VALUE_BYTES).await?;
+                steps.push((keys, populated.request_costs().await?));
             }
         }
         Dimension::Values => {
@@ -178,29 +149,12 @@ async fn measure_dimension(
     Ok(steps)
 }
 
-fn table(series: &Series) -> Table {
-    let names =
-        series.steps.first().into_iter().flat_map(|(_, costs)| costs).map(|(name, _)| *name);
-    let mut table = output::table(0, std::iter::once(series.dimension.heading()).chain(names));
-    for (step, costs) in &series.steps {
+fn table(dimension: Dimension, steps: &[(u32, Costs)]) -> Table {
+    let names = steps.first().into_iter().flat_map(|(_, costs)| costs).map(|(name, _)| *name);
+    let mut table = output::table(0, std::iter::once(dimension.heading()).chain(names));
+    for (step, costs) in steps {
         let costs = costs.iter().map(|(_, cost)| format!("{cost:.*}", usize::from(*cost < 100.0)));
         table.add_row(std::iter::once(step.to_string()).chain(costs));
     }
     table
-}
-
-/// Describes the cost of a put and a get at the largest key count relative to their cost at
-/// [`KEYS`].
-fn scaling_summary(series: &Series) -> Option<String> {
-    if !matches!(series.dimension, Dimension::Keys | Dimension::Replicated) {
-        return None;
-    }
-    let (keys_max, costs) = series.steps.last()?;
-    let (_, baseline) = series.steps.iter().find(|(keys, _)| *keys == KEYS)?;
-    let ratio = |index: usize| Some(costs.get(index)?.1 / baseline.get(index)?.1);
-    let (put, get) = (ratio(0)?, ratio(1)?);
-    Some(format!(
-        "with {keys_max} keys, a put costs {put:.2} times and a get {get:.2} times as much as \
-         with {KEYS}"
-    ))
 }
