@@ -8,7 +8,6 @@ pub(crate) mod credentials;
 pub(crate) mod duration;
 pub mod failure;
 pub(crate) mod hearthd;
-pub(crate) mod html;
 pub(crate) mod import;
 pub(crate) mod locked_command;
 pub mod output;

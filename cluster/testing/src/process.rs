@@ -151,7 +151,7 @@ impl Process {
     /// # Errors
     /// The process no longer exists.
     pub fn cpu_time(&self) -> Result<Duration> {
-        cpu_time(&self.pid.as_raw_nonzero().to_string())
+        sys::cpu_time(&self.pid.as_raw_nonzero().to_string())
     }
 }
 
@@ -161,15 +161,6 @@ impl Drop for Process {
             eprintln!("process {:?} may still be running: {error:#}", self.pid);
         }
     }
-}
-
-/// Returns the total user and system CPU time of all threads of `process`, which is a process ID or
-/// `self`.
-///
-/// # Errors
-/// The process no longer exists.
-pub fn cpu_time(process: &str) -> Result<Duration> {
-    sys::cpu_time(process)
 }
 
 /// Runs `hearthd` with `arguments` to completion and returns its output.

@@ -4,7 +4,7 @@
 //! command itself, an optional local cluster with fault injection (`faults`), and the report
 //! (`verdict`).
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -22,7 +22,6 @@ use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
 use crate::support::credentials::{log_in, warn_if_unencrypted};
 use crate::support::failure::Failure;
-use crate::support::html::write_page;
 use crate::support::output::{Output, progress_style};
 use crate::support::scratch::{reachable_endpoints, unique_prefix};
 use crate::support::{duration, scratch};
@@ -231,6 +230,11 @@ async fn show_progress(completed: &AtomicU32, started: Instant, until: Duration)
         bar.set_message(format!("{} operations", completed.load(Ordering::Relaxed)));
         sleep(Duration::from_millis(500)).await;
     }
+}
+
+/// Writes a page. Also used with an empty page to check that `path` is writable.
+fn write_page(path: &Path, page: &str) -> Result<(), Failure> {
+    std::fs::write(path, page).map_err(|error| Failure::file("write", path, error))
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use serde_json::json;
 
 use super::faults::{Fault, FaultKind};
 use crate::support::failure::Failure;
-use crate::support::html::escape_html;
 use crate::support::output::{Format, Output};
 
 /// Maximum number of violations to print. A single bug often causes thousands.
@@ -355,4 +354,8 @@ fn check_key_histories(
         }
     }
     (linearizable, undecided)
+}
+
+fn escape_html(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

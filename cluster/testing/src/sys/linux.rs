@@ -84,7 +84,7 @@ pub(crate) fn anonymous_bytes(pid: Pid) -> Result<u64> {
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.
 /// The process's CPU clock counts nanoseconds, whereas `/proc` counts ticks of 10 ms.
 #[allow(unsafe_code, reason = "rustix cannot read the CPU clock of another process")]
-pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
+pub fn cpu_time(process: &str) -> Result<Duration> {
     let pid = if process == "self" { 0 } else { process.parse()? };
     // SAFETY: a `timespec` consists of integers.
     let (mut clock, mut time) = (0, unsafe { std::mem::zeroed::<libc::timespec>() });

@@ -82,7 +82,7 @@ pub fn count_unread_connections(_address: SocketAddr) -> Result<usize> {
 }
 
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.
-pub(crate) fn cpu_time(process: &str) -> Result<Duration> {
+pub fn cpu_time(process: &str) -> Result<Duration> {
     let pid = match process {
         "self" => rustix::process::getpid(),
         id => Pid::from_raw(id.parse()?).with_context(|| format!("invalid process ID {id}"))?,

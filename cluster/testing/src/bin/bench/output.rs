@@ -34,8 +34,3 @@ pub fn format_value(value: f64) -> String {
     let decimals = [1.0, 10.0, 100.0].into_iter().filter(|&bound| value < bound).count();
     format!("{value:.decimals$}")
 }
-
-/// Converts bytes to MiB.
-pub fn mib(bytes: u64) -> f64 {
-    bytes as f64 / f64::from(1 << 20)
-}

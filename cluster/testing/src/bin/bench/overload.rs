@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use hearth_testing::load::Load;
-use hearth_testing::{Cluster, process};
+use hearth_testing::{Cluster, sys};
 use hearth_workload::load::http1::Connection;
 use hearth_workload::load::{Requester, http1};
 
@@ -155,9 +155,9 @@ async fn measure_window(
     });
     let mut load = Load::start_without_timeout(writers.collect());
     load.run_for(WARMUP).await;
-    let (load_before, nodes_before) = (process::cpu_time("self")?, setup::cpu_time(cluster)?);
+    let (load_before, nodes_before) = (sys::cpu_time("self")?, setup::cpu_time(cluster)?);
     let window = load.run_for(window).await;
-    let load_cpu_time = process::cpu_time("self")? - load_before;
+    let load_cpu_time = sys::cpu_time("self")? - load_before;
     let nodes_cpu_time = setup::cpu_time(cluster)? - nodes_before;
     load.stop().await?;
     let per_second = |count: u64| count as f64 / window.elapsed.as_secs_f64();

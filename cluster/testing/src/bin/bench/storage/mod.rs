@@ -127,7 +127,7 @@ async fn measure_restarts(target: &mut TargetCluster, node: usize) -> Result<(f6
         target.kill(node)?;
         seconds.push(target.restart(node).await?.as_secs_f64());
         tokio::time::sleep(Duration::from_secs(1)).await;
-        memory_mib.push(output::mib(target.process(node)?.anonymous_bytes()?));
+        memory_mib.push(target.process(node)?.anonymous_bytes()? as f64 / f64::from(1 << 20));
     }
     Ok((median(seconds), median(memory_mib)))
 }

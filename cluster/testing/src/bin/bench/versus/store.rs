@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use hearth_testing::load::Window;
-use hearth_testing::process;
+use hearth_testing::sys;
 use hearth_workload::load::Recorder;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -156,8 +156,7 @@ impl Store {
         };
         let past = self.history.map_or(0, |(_, revision)| revision);
         let (recorder, mut tasks) = (Arc::new(Recorder::new(1)), JoinSet::new());
-        let (servers_before, client_before) =
-            (self.cluster.cpu_time()?, process::cpu_time("self")?);
+        let (servers_before, client_before) = (self.cluster.cpu_time()?, sys::cpu_time("self")?);
         let started = Instant::now();
         for mut client in clients.drain(..) {
             let recorder = Arc::clone(&recorder);
@@ -184,7 +183,7 @@ impl Store {
         }
         let window = Window { elapsed: started.elapsed(), results };
         let servers = self.cluster.cpu_time()?.saturating_sub(servers_before);
-        let client = process::cpu_time("self")?.saturating_sub(client_before);
+        let client = sys::cpu_time("self")?.saturating_sub(client_before);
         Ok([
             window.rate(),
             window.quantile_ms(0.99),
