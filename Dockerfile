@@ -37,7 +37,7 @@ ARG PROFILE
 COPY . .
 # Cargo compares modification times: workspace sources must look new, and patched dependencies must
 # not. Line tables make up most of an executable, and backtraces can read them compressed.
-RUN find client-cli monitoring node raft/src -name '*.rs' -exec touch {} + \
+RUN find client-cli monitoring node raft/src raft/state raft/storage -name '*.rs' -exec touch {} + \
  && find raft/patches .cargo/patches -exec touch -d 2000-01-01 {} + \
  && cargo build --profile $PROFILE --locked \
  && mkdir /programs \

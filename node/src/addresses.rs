@@ -11,20 +11,20 @@ const ADDRESS_BYTES_MAX: usize = 255 + ":65535".len();
 
 /// Trusted origins, hosts and proxies, from the `http.*` settings.
 #[derive(Debug, Clone)]
-pub(crate) struct TrustConfig {
+pub struct TrustConfig {
     /// Origins allowed to make cross-origin requests.
-    pub(crate) cors_origins: Vec<String>,
+    pub cors_origins: Vec<String>,
     /// Allowed host names that contain a dot.
-    pub(crate) hosts: Vec<String>,
+    pub hosts: Vec<String>,
     /// If set, other host names are rejected on every listen address, not only on loopback.
-    pub(crate) always_check_host: bool,
+    pub always_check_host: bool,
     /// Proxies trusted to report the client's address.
-    pub(crate) proxies: Vec<IpNet>,
+    pub proxies: Vec<IpNet>,
 }
 
 /// Validates a name: 1 to 64 letters, digits, dots, dashes or underscores, which is safe in lists,
 /// labels and file names.
-pub(crate) fn parse_name(text: &str) -> Result<String, String> {
+pub fn parse_name(text: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     if (1..=64).contains(&text.len()) && text.chars().all(is_allowed) {
         return Ok(text.to_owned());
@@ -34,7 +34,7 @@ pub(crate) fn parse_name(text: &str) -> Result<String, String> {
 
 /// Validates `host:port`, where the host is a name, an IPv4 address, or an IPv6 address in
 /// brackets.
-pub(crate) fn parse_address(text: &str) -> Result<String, String> {
+pub fn parse_address(text: &str) -> Result<String, String> {
     let invalid = || match text.contains("://") {
         true => format!("{text:?} is not HOST:PORT (omit the scheme of a URL)"),
         false => format!("{text:?} is not HOST:PORT (enclose an IPv6 address in brackets)"),
@@ -55,7 +55,7 @@ pub(crate) fn parse_address(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Returns a message that describes the expected format.
-pub(crate) fn parse_host_name(text: &str) -> Result<String, String> {
+pub fn parse_host_name(text: &str) -> Result<String, String> {
     let is_name = |text: &str| {
         Authority::try_from(text)
             .is_ok_and(|authority| authority.host() == text && authority.port().is_none())
@@ -70,7 +70,7 @@ pub(crate) fn parse_host_name(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Returns a message that describes the expected format.
-pub(crate) fn parse_network(text: &str) -> Result<IpNet, String> {
+pub fn parse_network(text: &str) -> Result<IpNet, String> {
     let network = text.parse().ok().or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)));
     network.ok_or_else(|| "must be an IP address or a CIDR block such as 10.0.0.0/8".to_owned())
 }

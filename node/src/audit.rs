@@ -5,10 +5,10 @@
 //! contain headers, bodies or values, and a denied request is identified only by its route.
 
 /// The log target of audit lines.
-pub(crate) const TARGET: &str = "audit";
+pub const TARGET: &str = "audit";
 
 /// Logs an action that the node initiated.
-pub(crate) fn record_internal(action: &str, object: &str, succeeded: bool) {
+pub fn record_internal(action: &str, object: &str, succeeded: bool) {
     let result = if succeeded { "success" } else { "failure" };
     tracing::info!(
         target: TARGET,

@@ -4,63 +4,63 @@ use std::time::Duration;
 
 /// Maximum number of concurrent connections to `http.admin_listen`, enough for Prometheus and a few
 /// operators.
-pub(crate) const ADMIN_CONNECTIONS_MAX: usize = 256;
+pub const ADMIN_CONNECTIONS_MAX: usize = 256;
 
 /// Per-request limits, from the `http.*` settings.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RequestLimits {
+pub struct RequestLimits {
     /// Maximum size of the request line and headers.
-    pub(crate) header_bytes_max: usize,
+    pub header_bytes_max: usize,
     /// Maximum number of headers in a request.
-    pub(crate) headers_max: usize,
+    pub headers_max: usize,
     /// Maximum size of the path and query.
-    pub(crate) uri_bytes_max: usize,
+    pub uri_bytes_max: usize,
     /// Timeout for receiving the request line and headers, from their first byte.
-    pub(crate) header_timeout: Duration,
+    pub header_timeout: Duration,
     /// Timeout for receiving the request body.
-    pub(crate) body_timeout: Duration,
+    pub body_timeout: Duration,
     /// Maximum time that a client may go without reading response data.
-    pub(crate) write_timeout: Duration,
+    pub write_timeout: Duration,
     /// Maximum time that a connection may stay open without a request.
-    pub(crate) idle_timeout: Duration,
+    pub idle_timeout: Duration,
 }
 
 /// Admission control limits for the store, from the `http.*` settings.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AdmissionLimits {
+pub struct AdmissionLimits {
     /// Maximum number of in-flight writes.
-    pub(crate) writes_max: usize,
+    pub writes_max: usize,
     /// Maximum number of in-flight reads that need a read index from the leader.
-    pub(crate) reads_max: usize,
+    pub reads_max: usize,
     /// Maximum number of writes and reads that may wait for admission.
-    pub(crate) queue_max: usize,
+    pub queue_max: usize,
     /// Maximum time that a request waits for admission.
-    pub(crate) queue_timeout: Duration,
+    pub queue_timeout: Duration,
     /// Maximum memory for request bodies and large responses.
-    pub(crate) buffer_bytes_max: usize,
+    pub buffer_bytes_max: usize,
     /// Percentage of time (1 to 100) that bulk requests get when they compete with ordinary writes.
-    pub(crate) bulk_share_percent: u32,
+    pub bulk_share_percent: u32,
     /// Maximum time that a bulk request waits for its turn.
-    pub(crate) bulk_timeout: Duration,
+    pub bulk_timeout: Duration,
 }
 
 /// Watch stream limits, from the `watch.*` settings.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StreamLimits {
+pub struct StreamLimits {
     /// Maximum number of open streams.
-    pub(crate) streams_max: usize,
+    pub streams_max: usize,
     /// Idle time after which a stream sends a heartbeat.
-    pub(crate) heartbeat_interval: Duration,
+    pub heartbeat_interval: Duration,
 }
 
 /// The flow-control window of an HTTP/2 stream: the data that a client can send before it is read.
-pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
+pub const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 
 /// Limits of the etcd API, from the `etcd.*` settings. Every member applies those of the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct EtcdLimits {
+pub struct EtcdLimits {
     /// Maximum size of a write in protobuf.
-    pub(crate) request_bytes_max: usize,
+    pub request_bytes_max: usize,
     /// Maximum number of compares in a transaction, and of operations in each branch.
-    pub(crate) txn_operations_max: usize,
+    pub txn_operations_max: usize,
 }

@@ -1,7 +1,7 @@
 //! Requests of the etcd API without options.
 
 use bytes::Bytes;
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnRequestOp,
 };
 

@@ -22,7 +22,7 @@ pub(crate) struct WriteActivity {
 }
 
 impl WriteActivity {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self { started: Instant::now(), index: AtomicU64::new(0), changed_at_us: AtomicU64::new(0) }
     }
 

@@ -39,7 +39,7 @@ const SCANS_MAX: usize = 64;
 
 /// A kind of work, each with its own limit on concurrency.
 #[derive(Clone, Copy)]
-pub(crate) enum Work {
+pub enum Work {
     /// One write. It waits in the queue of `http.queue_max`.
     Write,
     /// A read that needs the leader. It waits in the same queue.
@@ -54,7 +54,7 @@ pub(crate) enum Work {
 
 /// The store, wrapped with admission limits. All other store methods are reachable through `Deref`,
 /// without limits.
-pub(crate) struct AdmissionGate {
+pub struct AdmissionGate {
     store: Arc<Store>,
     limits: AdmissionLimits,
     writes: Budget,
@@ -65,7 +65,7 @@ pub(crate) struct AdmissionGate {
     backups: Budget,
     pacer: Pacer,
     /// The memory budget for request bodies and large responses.
-    pub(crate) buffers: Buffers,
+    pub buffers: Buffers,
 }
 
 impl Deref for AdmissionGate {
@@ -77,7 +77,7 @@ impl Deref for AdmissionGate {
 }
 
 impl AdmissionGate {
-    pub(crate) fn new(store: Arc<Store>, limits: AdmissionLimits) -> Self {
+    pub fn new(store: Arc<Store>, limits: AdmissionLimits) -> Self {
         let pacer_store = Arc::clone(&store);
         Self {
             pacer: Pacer::new(
@@ -98,7 +98,7 @@ impl AdmissionGate {
 
     /// Rejects a write early if it could not even be queued, so that no memory is spent on reading
     /// its body.
-    pub(crate) fn precheck_write(&self) -> Result<(), Problem> {
+    pub fn precheck_write(&self) -> Result<(), Problem> {
         match self.writes.is_exhausted() && self.queue.is_exhausted() {
             true => Err(self.queue_full_error(None, &self.writes, Limit::Writes)),
             false => Ok(()),
@@ -109,11 +109,7 @@ impl AdmissionGate {
     ///
     /// # Errors
     /// Returns 429 if the work cannot wait, or is not admitted within `http.queue_timeout`.
-    pub(crate) async fn admit(
-        &self,
-        requester: Requester<'_>,
-        work: Work,
-    ) -> Result<Permit, Problem> {
+    pub async fn admit(&self, requester: Requester<'_>, work: Work) -> Result<Permit, Problem> {
         let principal = requester.principal;
         let (budget, principal, units) = match work {
             Work::Write => (&self.writes, principal, 1),
@@ -182,10 +178,7 @@ impl AdmissionGate {
     }
 
     /// Calls [`Store::linearizable_view`] within the read limit. Does not authorize the client.
-    pub(crate) async fn linearizable_view(
-        &self,
-        requester: Requester<'_>,
-    ) -> Result<View, Problem> {
+    pub async fn linearizable_view(&self, requester: Requester<'_>) -> Result<View, Problem> {
         let _permit = self.admit(requester, Work::Read).await?;
         Ok(self.store.linearizable_view().await?)
     }

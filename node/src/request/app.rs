@@ -9,12 +9,12 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use hearth_compute::cpu::CpuPriority;
+use hearth_compute::endpoints::Compute;
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
 use prometheus::{IntGaugeVec, Opts, Registry};
 
-use crate::compute::cpu::CpuPriority;
-use crate::compute::endpoints::Compute;
 use crate::request::access::AccessControl;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
@@ -27,9 +27,9 @@ use crate::request::store_cell::StoreCell;
 use crate::request::streams::Streams;
 
 /// Topic of the member RPC that returns the URL of the etcd API, or nothing if it is disabled.
-pub(crate) const ETCD_URL_TOPIC: &str = "etcd_url";
+pub const ETCD_URL_TOPIC: &str = "etcd_url";
 /// Topic of the member RPC that returns its [`EtcdLimits`](crate::limits::EtcdLimits) in JSON.
-pub(crate) const ETCD_LIMITS_TOPIC: &str = "etcd_limits";
+pub const ETCD_LIMITS_TOPIC: &str = "etcd_limits";
 /// Maximum number of series of the token expiry metric.
 const EXPIRING_TOKENS_MAX: usize = 32;
 /// Upper bound on the size of a scrape response.
@@ -38,63 +38,63 @@ const SCRAPE_BYTES_MAX: usize = 256 * 1024;
 const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 
 /// Time limits for requests.
-pub(crate) struct Timeouts {
+pub struct Timeouts {
     /// Maximum time that a request waits for a leader or for this node to start.
-    pub(crate) request_timeout: Duration,
+    pub request_timeout: Duration,
     /// Requests that take longer than this are logged as warnings.
-    pub(crate) slow_request_threshold: Duration,
+    pub slow_request_threshold: Duration,
 }
 
 /// The destinations of this node's metrics and traces.
-pub(crate) struct Telemetry {
+pub struct Telemetry {
     /// The registry that `/metrics` serves.
-    pub(crate) registry: Registry,
+    pub registry: Registry,
     /// The tracer for request spans, or `None` if tracing is disabled.
-    pub(crate) tracer: Option<Arc<Tracer>>,
+    pub tracer: Option<Arc<Tracer>>,
 }
 
 /// State shared by all handlers.
-pub(crate) struct App {
+pub struct App {
     /// This node's name, for `Hearth-Node`.
-    pub(crate) name: String,
+    pub name: String,
     /// The store, which handlers wait for with [`App::store`].
-    pub(crate) store: StoreCell,
+    pub store: StoreCell,
     /// The value of `Hearth-Cluster-Id`, set when the store opens.
-    pub(crate) cluster_id: OnceLock<HeaderValue>,
+    pub cluster_id: OnceLock<HeaderValue>,
     /// The advertised URL of the etcd API, set at startup if it is enabled.
-    pub(crate) etcd_url: OnceLock<String>,
+    pub etcd_url: OnceLock<String>,
     pub(crate) denial_limiter: DenialLimiter,
     pub(crate) denial_counter: DenialCounter,
     token_expiry: IntGaugeVec,
     /// Set once shutdown has been requested.
-    pub(crate) stopping: AtomicBool,
-    pub(crate) access: AccessControl,
+    pub stopping: AtomicBool,
+    pub access: AccessControl,
     /// The endpoints that never touch the store.
-    pub(crate) compute: Compute,
+    pub compute: Compute,
     /// Detects ongoing writes, which take priority over compute requests.
     write_activity: WriteActivity,
     /// The open watch streams.
-    pub(crate) streams: Streams,
+    pub streams: Streams,
     /// The diagnostic data that this node provides about itself.
-    pub(crate) diagnostics: Diagnostics,
+    pub diagnostics: Diagnostics,
     /// Memory for metrics and diagnostics, which must stay available when the store's buffers are
     /// full.
-    pub(crate) diagnostic_buffers: Buffers,
+    pub diagnostic_buffers: Buffers,
     /// See [`Telemetry`].
-    pub(crate) registry: Registry,
-    pub(crate) tracer: Option<Arc<Tracer>>,
-    pub(crate) http_metrics: HttpMetrics,
-    pub(crate) timeouts: Timeouts,
+    pub registry: Registry,
+    pub tracer: Option<Arc<Tracer>>,
+    pub http_metrics: HttpMetrics,
+    pub timeouts: Timeouts,
     /// The body of `/openapi.json`.
-    pub(crate) openapi_document: OnceLock<LazyDocument>,
+    pub openapi_document: OnceLock<LazyDocument>,
 }
 
 /// A document that is rendered when it is first read.
-pub(crate) type LazyDocument = LazyLock<Rendered, Box<dyn FnOnce() -> Rendered + Send>>;
+pub type LazyDocument = LazyLock<Rendered, Box<dyn FnOnce() -> Rendered + Send>>;
 type Rendered = anyhow::Result<Bytes>;
 
 impl App {
-    pub(crate) fn new(
+    pub fn new(
         name: String,
         access: AccessControl,
         compute: Compute,
@@ -137,13 +137,13 @@ impl App {
     ///
     /// # Errors
     /// See [`StoreCell::wait_until_open`].
-    pub(crate) async fn store(&self) -> Result<&AdmissionGate, Problem> {
+    pub async fn store(&self) -> Result<&AdmissionGate, Problem> {
         self.store.wait_until_open().await
     }
 
     /// Returns the priority of compute work. It yields to writes, regardless of which node received
     /// them.
-    pub(crate) fn cpu_priority(&self) -> CpuPriority {
+    pub fn cpu_priority(&self) -> CpuPriority {
         match self.store.get() {
             Some(store) if self.write_activity.is_writing(store.applied_index()) => {
                 CpuPriority::Background
@@ -153,7 +153,7 @@ impl App {
     }
 
     /// Updates the gauges that are computed on demand, and encodes all metrics as text.
-    pub(crate) fn encode_metrics(&self) -> Result<String, prometheus::Error> {
+    pub fn encode_metrics(&self) -> Result<String, prometheus::Error> {
         if let Some(store) = self.store.get() {
             store.refresh_metrics();
             self.http_metrics.update_gauges(store);
@@ -181,7 +181,7 @@ impl App {
     }
 
     /// Returns the response to a scrape by `principal`.
-    pub(crate) async fn scrape(&self, principal: Option<&str>) -> Result<Response, Problem> {
+    pub async fn scrape(&self, principal: Option<&str>) -> Result<Response, Problem> {
         let reservation = self.diagnostic_buffers.reserve(principal, SCRAPE_BYTES_MAX).await?;
         let text =
             self.encode_metrics().map_err(|it| Problem::new(Code::Internal, it.to_string()))?;
@@ -189,7 +189,7 @@ impl App {
         Ok(([(CONTENT_TYPE, registry::CONTENT_TYPE)], body).into_response())
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
+    pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
     }
 }

@@ -4,13 +4,13 @@ use bytes::Bytes;
 
 /// Number of copies of a body held in memory: as received, parsed, encoded as a command, and in
 /// transit to the leader.
-pub(crate) const BODY_COPIES: usize = 4;
+pub const BODY_COPIES: usize = 4;
 
 /// Accumulates the chunks of a body. A single chunk is kept without copying. Multiple chunks are
 /// concatenated immediately, because each one pins its read buffer and many small chunks would
 /// use far more memory than their length.
 #[derive(Default)]
-pub(crate) struct ChunkBuffer {
+pub struct ChunkBuffer {
     /// The only chunk so far. Empty once a second chunk has arrived.
     first: Bytes,
     joined: Vec<u8>,
@@ -19,11 +19,11 @@ pub(crate) struct ChunkBuffer {
 
 impl ChunkBuffer {
     /// Creates a buffer for a body whose memory is reserved.
-    pub(crate) fn expecting(expected_bytes: usize) -> Self {
+    pub fn expecting(expected_bytes: usize) -> Self {
         Self { expected_bytes, ..Self::default() }
     }
 
-    pub(crate) fn push(&mut self, chunk: Bytes) {
+    pub fn push(&mut self, chunk: Bytes) {
         if self.joined.is_empty() && self.first.is_empty() {
             self.first = chunk;
             return;
@@ -33,7 +33,7 @@ impl ChunkBuffer {
         self.joined.extend_from_slice(&chunk);
     }
 
-    pub(crate) fn into_bytes(self) -> Bytes {
+    pub fn into_bytes(self) -> Bytes {
         if self.joined.is_empty() { self.first } else { self.joined.into() }
     }
 }

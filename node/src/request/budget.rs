@@ -19,13 +19,13 @@ pub(crate) struct Budget {
 }
 
 /// Units of a [`Budget`]. Dropping the permit returns them.
-pub(crate) struct Permit {
+pub struct Permit {
     total: SemaphorePermit<'static>,
     share: Option<OwnedSemaphorePermit>,
 }
 
 impl Budget {
-    pub(crate) fn new(capacity: usize) -> Self {
+    pub fn new(capacity: usize) -> Self {
         let capacity = u32::try_from(capacity).unwrap_or(u32::MAX);
         Self {
             capacity,
@@ -35,7 +35,7 @@ impl Budget {
     }
 
     /// Returns the number of units that `principal` may hold.
-    pub(crate) fn limit(&self, principal: Option<&str>) -> usize {
+    pub fn limit(&self, principal: Option<&str>) -> usize {
         let capacity = u64::from(self.capacity);
         usize::try_from(principal.map_or(capacity, |_| principal_share(capacity)))
             .unwrap_or(usize::MAX)
@@ -46,7 +46,7 @@ impl Budget {
         self.capacity as usize - self.total.available_permits()
     }
 
-    pub(crate) fn is_exhausted(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.total.available_permits() == 0
     }
 
@@ -56,7 +56,7 @@ impl Budget {
     }
 
     /// Takes `units` if they are available now. A request above [`Budget::limit`] takes the limit.
-    pub(crate) fn try_acquire(&self, principal: Option<&str>, units: usize) -> Option<Permit> {
+    pub fn try_acquire(&self, principal: Option<&str>, units: usize) -> Option<Permit> {
         let units = self.clamp(principal, units);
         let share = principal
             .map(|name| self.principal_semaphore(name).try_acquire_many_owned(units))
@@ -67,7 +67,7 @@ impl Budget {
 
     /// Waits for `units`, without a timeout. A request above [`Budget::limit`] takes the limit.
     #[expect(clippy::expect_used, reason = "the semaphores are private and never closed")]
-    pub(crate) async fn acquire(&self, principal: Option<&str>, units: usize) -> Permit {
+    pub async fn acquire(&self, principal: Option<&str>, units: usize) -> Permit {
         let units = self.clamp(principal, units);
         let share = match principal {
             Some(name) => Some(
@@ -107,7 +107,7 @@ impl Permit {
     }
 
     /// Adds a permit of the same budget and principal.
-    pub(crate) fn merge(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.total.merge(other.total);
         if let Some((share, more)) = self.share.as_mut().zip(other.share) {
             share.merge(more);
@@ -115,7 +115,7 @@ impl Permit {
     }
 
     /// Keeps `units` and releases the rest to the budget.
-    pub(crate) fn truncate(&mut self, units: usize) {
+    pub fn truncate(&mut self, units: usize) {
         let excess = self.units().saturating_sub(units);
         drop(self.total.split(excess));
         drop(self.share.as_mut().map(|share| share.split(excess)));

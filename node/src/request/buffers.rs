@@ -17,7 +17,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::body::Body;
+use axum::http::HeaderValue;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::request::budget::{Budget, Permit};
@@ -38,26 +43,26 @@ const CONNECTION_SHARE_DIVISOR: usize = 4;
 
 /// The client on whose behalf a request waits.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Requester<'a> {
-    pub(crate) principal: Option<&'a str>,
+pub struct Requester<'a> {
+    pub principal: Option<&'a str>,
     /// Set if the request is patient.
-    pub(crate) connection: Option<&'a ConnectionShare>,
+    pub connection: Option<&'a ConnectionShare>,
 }
 
 /// One connection's part of the budgets for small and for large reads. A client that stops reading
 /// therefore delays no other.
 #[derive(Default)]
-pub(crate) struct ConnectionShare([OnceLock<Arc<Semaphore>>; 2]);
+pub struct ConnectionShare([OnceLock<Arc<Semaphore>>; 2]);
 
 impl ConnectionShare {
-    pub(crate) fn is_exhausted(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.0.iter().filter_map(OnceLock::get).any(|share| share.available_permits() == 0)
     }
 }
 
 /// A memory budget. Methods that wait fail with 429 `overloaded`: after the timeout or, for a
 /// patient request, if the backlog is full.
-pub(crate) struct Buffers {
+pub struct Buffers {
     total: Budget,
     /// For small and for large reservations.
     reads: [Budget; 2],
@@ -68,7 +73,7 @@ pub(crate) struct Buffers {
 }
 
 /// Reserved memory. Dropping it returns the memory to the budget.
-pub(crate) struct Reservation {
+pub struct Reservation {
     bytes: usize,
     total: Permit,
     /// The same memory in the budgets for reads, and in the connection's share.
@@ -78,7 +83,7 @@ pub(crate) struct Reservation {
 }
 
 impl Buffers {
-    pub(crate) fn new(bytes_max: usize, timeout: Duration) -> Self {
+    pub fn new(bytes_max: usize, timeout: Duration) -> Self {
         let eighths = |count: usize| Budget::new((bytes_max / UNIT_BYTES * count / 8).max(1));
         Self {
             total: eighths(8),
@@ -91,11 +96,7 @@ impl Buffers {
     }
 
     /// Counts a waiting request that holds `bytes` of unreserved data, until the permit is dropped.
-    pub(crate) fn join_backlog(
-        &self,
-        principal: Option<&str>,
-        bytes: usize,
-    ) -> Result<Permit, Problem> {
+    pub fn join_backlog(&self, principal: Option<&str>, bytes: usize) -> Result<Permit, Problem> {
         self.backlog.try_acquire(principal, units(WAITER_BYTES + bytes)).ok_or_else(|| {
             let bytes = self.backlog.limit(principal) * UNIT_BYTES;
             let detail = format!("waiting requests already take {bytes} bytes. Send fewer at once");
@@ -118,7 +119,7 @@ impl Buffers {
     }
 
     /// Reserves `bytes` of the total budget.
-    pub(crate) async fn reserve(
+    pub async fn reserve(
         &self,
         principal: Option<&str>,
         bytes: usize,
@@ -153,7 +154,7 @@ impl Buffers {
 
     /// Reserves `bytes` for the whole body of a patient request, which may receive `unread_bytes`
     /// while it waits. The request must hold no other reservation.
-    pub(crate) async fn reserve_patient_body(
+    pub async fn reserve_patient_body(
         &self,
         principal: Option<&str>,
         bytes: usize,
@@ -200,11 +201,7 @@ impl Buffers {
     }
 
     /// Like [`Buffers::reserve_read`], but does not wait.
-    pub(crate) fn try_reserve_read(
-        &self,
-        requester: Requester<'_>,
-        bytes: usize,
-    ) -> Option<Reservation> {
+    pub fn try_reserve_read(&self, requester: Requester<'_>, bytes: usize) -> Option<Reservation> {
         let share = self.connection_share(requester, bytes);
         let share = share.map(|(it, units)| it.try_acquire_many_owned(units)).transpose().ok()?;
         let read = self.reads[size_class(bytes)].try_acquire(requester.principal, units(bytes))?;
@@ -225,7 +222,7 @@ impl Buffers {
     }
 
     /// Returns whether a read by some principal would have to wait for memory.
-    pub(crate) fn is_short_for_reads(&self) -> bool {
+    pub fn is_short_for_reads(&self) -> bool {
         self.reads.iter().chain([&self.total]).any(Budget::has_exhausted_share)
     }
 
@@ -270,15 +267,25 @@ fn units(bytes: usize) -> usize {
 
 impl Reservation {
     /// Adds a read reservation of the same principal.
-    pub(crate) fn merge(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.bytes += other.bytes;
         self.total.merge(other.total);
         self.read_permits.extend(other.read_permits);
     }
 
+    /// Encodes `value`, which must fit into the reservation, as a JSON response.
+    pub fn into_response(self, value: &impl Serialize) -> Result<Response, Problem> {
+        let mut data = Vec::with_capacity(self.read_bytes());
+        serde_json::to_writer(&mut data, value)
+            .map_err(|error| Problem::serialization_failed(&error))?;
+        data.shrink_to_fit();
+        let body = Body::from(self.into_body(data.into()));
+        Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
+    }
+
     /// Returns a body that keeps the memory for `data` reserved until it is sent. The rest is
     /// released.
-    pub(crate) fn into_body(mut self, data: Bytes) -> Bytes {
+    pub fn into_body(mut self, data: Bytes) -> Bytes {
         let units = units(data.len());
         for (permit, share) in &mut self.read_permits {
             permit.truncate(units);
@@ -290,7 +297,7 @@ impl Reservation {
 
     /// Returns the memory that is reserved for reads. The rest of a write's reservation is for its
     /// request body.
-    pub(crate) fn read_bytes(&self) -> usize {
+    pub fn read_bytes(&self) -> usize {
         self.read_permits.iter().map(|(permit, _)| permit.units()).sum::<usize>() * UNIT_BYTES
     }
 }

@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use bytes::Bytes;
 use hearth_raft::{
     Action, CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, Rejection,
@@ -16,7 +18,7 @@ use crate::request::app::App;
 use crate::request::budget::Permit;
 use crate::request::buffers::{ConnectionShare, Requester, Reservation};
 use crate::request::pacer::{BulkPermit, Cost, yield_to_consensus};
-use crate::request::problem::Problem;
+use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
 
 /// Delay before a patient write is offered again to a leader that is at `raft.proposals_max`.
@@ -24,7 +26,7 @@ const BUSY_LEADER_DELAY: Duration = Duration::from_millis(10);
 
 /// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Consistency {
+pub enum Consistency {
     /// Reflects every write acknowledged before the read started.
     Linearizable,
     /// Reflects every write acknowledged at least this long before the read started.
@@ -35,16 +37,16 @@ pub(crate) enum Consistency {
 
 /// The idempotency key of a write, and its age.
 #[derive(Clone, Copy)]
-pub(crate) struct Idempotency<'a> {
-    pub(crate) key: &'a IdempotencyKey,
+pub struct Idempotency<'a> {
+    pub key: &'a IdempotencyKey,
     /// The time between the client's first attempt and `sent_at`.
-    pub(crate) age: Duration,
+    pub age: Duration,
     /// The earliest time at which the client may have sent this attempt.
-    pub(crate) sent_at: Instant,
+    pub sent_at: Instant,
 }
 
 /// The size of a result, for [`Caller::read_and_reserve`].
-pub(crate) struct ResultSize {
+pub struct ResultSize {
     /// The memory that the response needs.
     bytes: usize,
     /// The cost for which to wait without holding the result.
@@ -54,62 +56,57 @@ pub(crate) struct ResultSize {
 impl ResultSize {
     /// Returns the size of a result that is too expensive to read twice. Its request paces itself
     /// afterwards.
-    pub(crate) fn unpaced(bytes: usize) -> Self {
+    pub fn unpaced(bytes: usize) -> Self {
         Self { bytes, cost: Cost(0) }
     }
 }
 
 /// The client of one request, which has been admitted.
-pub(crate) struct Caller {
-    pub(crate) app: Arc<App>,
-    pub(crate) authorization: Authorization,
+pub struct Caller {
+    pub app: Arc<App>,
+    pub authorization: Authorization,
     /// Set if the request is [patient](crate::request::buffers).
-    pub(crate) connection: Option<Arc<ConnectionShare>>,
+    pub connection: Option<Arc<ConnectionShare>>,
     /// Set when the request turns out to be a bulk request.
     bulk_permit: OnceLock<BulkPermit>,
 }
 
 impl Caller {
-    pub(crate) fn new(app: Arc<App>, authorization: Authorization) -> Self {
+    pub fn new(app: Arc<App>, authorization: Authorization) -> Self {
         Self { app, authorization, connection: None, bulk_permit: OnceLock::new() }
     }
 
-    pub(crate) fn requester(&self) -> Requester<'_> {
+    pub fn requester(&self) -> Requester<'_> {
         Requester { principal: self.principal_name(), connection: self.connection.as_deref() }
     }
 
     /// Returns the name of the principal, unless it is anonymous.
-    pub(crate) fn principal_name(&self) -> Option<&str> {
+    pub fn principal_name(&self) -> Option<&str> {
         self.authorization.identity.principal.name()
     }
 
     /// Returns the store, or 503 if it does not open in time.
-    pub(crate) async fn store(&self) -> Result<&AdmissionGate, Problem> {
+    pub async fn store(&self) -> Result<&AdmissionGate, Problem> {
         self.app.store().await
     }
 
     /// Returns the principal, or 401 or 403 if this node knows that the request is no longer allowed.
-    pub(crate) fn check(&self) -> Result<Cow<'_, Principal>, Problem> {
+    pub fn check(&self) -> Result<Cow<'_, Principal>, Problem> {
         self.authorization.check(&self.app, None)
     }
 
     /// Fails with 403 unless the principal may perform `action` on the `range` in `field`.
-    pub(crate) fn authorize(
-        &self,
-        action: Action,
-        field: &str,
-        range: &KeyRange,
-    ) -> Result<(), Problem> {
+    pub fn authorize(&self, action: Action, field: &str, range: &KeyRange) -> Result<(), Problem> {
         self.authorization.check(&self.app, Some((action, field, range))).map(drop)
     }
 
     /// Guards a change that bypasses the state machine. See [`Authorization::check_with_leader`].
-    pub(crate) async fn check_with_leader(&self) -> Result<(), Problem> {
+    pub async fn check_with_leader(&self) -> Result<(), Problem> {
         self.authorization.check_with_leader(&self.app).await
     }
 
     /// Returns a session if it exists. Fails with 403 unless [`State::may_use_session`] allows it.
-    pub(crate) fn session<'a>(
+    pub fn session<'a>(
         &self,
         view: &'a State,
         action: Action,
@@ -126,17 +123,17 @@ impl Caller {
 
     /// Returns the view by which a renewal is authorized, because it bypasses the log. It also
     /// bypasses the read budget, so that overload does not make sessions expire.
-    pub(crate) async fn renewal_view(&self) -> Result<View, Problem> {
+    pub async fn renewal_view(&self) -> Result<View, Problem> {
         Ok(Store::linearizable_view(self.store().await?).await?)
     }
 
     /// Admits `work` within the principal's share. See [`AdmissionGate::admit`].
-    pub(crate) async fn admit(&self, work: Work) -> Result<Permit, Problem> {
+    pub async fn admit(&self, work: Work) -> Result<Permit, Problem> {
         self.store().await?.admit(self.requester(), work).await
     }
 
     /// Admits and writes `op` as this principal.
-    pub(crate) async fn write(
+    pub async fn write(
         &self,
         op: &Op,
         context: &mut WriteContext,
@@ -157,7 +154,7 @@ impl Caller {
     }
 
     /// Writes `op`, for which the caller holds a permit.
-    pub(crate) async fn write_admitted(
+    pub async fn write_admitted(
         &self,
         op: &Op,
         context: &WriteContext,
@@ -202,7 +199,7 @@ impl Caller {
     ///
     /// The view lacks `revision` only if it does not exist yet. The client may have learned it from
     /// another node, so a local view that lacks it is replaced by a linearizable one.
-    pub(crate) async fn read(
+    pub async fn read(
         &self,
         consistency: Consistency,
         revision: Option<u64>,
@@ -227,36 +224,32 @@ impl Caller {
     }
 
     /// Returns a linearizable view in which the request is allowed.
-    pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
+    pub async fn linearizable_view(&self) -> Result<View, Problem> {
         let view = self.store().await?.linearizable_view(self.requester()).await?;
         self.check().map(|_| view)
     }
 
     /// Returns a local view, at `revision` or later, in which the request is allowed.
-    pub(crate) async fn view_at_least(&self, revision: u64) -> Result<View, Problem> {
+    pub async fn view_at_least(&self, revision: u64) -> Result<View, Problem> {
         let store = self.store().await?;
         let view = store.view_at_least(store.unchecked_view(), revision).await?;
         self.check().map(|_| view)
     }
 
     /// Reserves `bytes` for data that the client will read.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, Problem> {
+    pub async fn reserve(&self, bytes: usize) -> Result<Reservation, Problem> {
         let buffers = &self.store().await?.buffers;
         buffers.reserve_read(self.requester(), bytes).await
     }
 
     /// Starts the reservation for a request body and the work on it. See [`Caller::grow`].
-    pub(crate) async fn reserve_body(&self) -> Result<Reservation, Problem> {
+    pub async fn reserve_body(&self) -> Result<Reservation, Problem> {
         let buffers = &self.store().await?.buffers;
         buffers.reserve(self.principal_name(), 0).await
     }
 
     /// Adds `bytes` to a reservation from [`Caller::reserve_body`].
-    pub(crate) async fn grow(
-        &self,
-        reservation: &mut Reservation,
-        bytes: usize,
-    ) -> Result<(), Problem> {
+    pub async fn grow(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Problem> {
         let buffers = &self.store().await?.buffers;
         buffers.grow(self.principal_name(), reservation, bytes).await
     }
@@ -266,7 +259,7 @@ impl Caller {
     /// If the request must wait for memory or its turn, the result is dropped and read again from a
     /// new view after the wait. A view keeps overwritten values in memory, so waiting requests hold
     /// neither results nor views.
-    pub(crate) async fn read_and_reserve<T, E, F>(
+    pub async fn read_and_reserve<T, E, F>(
         &self,
         mut view: View,
         read: impl Fn(View) -> F,
@@ -300,7 +293,7 @@ impl Caller {
 
     /// Waits for the request's turn if `cost` makes it a bulk request. The turn lasts until `self`
     /// is dropped.
-    pub(crate) async fn pace(&self, cost: Cost) -> Result<(), Problem> {
+    pub async fn pace(&self, cost: Cost) -> Result<(), Problem> {
         if cost > Cost::ORDINARY_MAX && !self.is_bulk() {
             let permit = self.store().await?.pace(self.requester(), cost).await?;
             self.bulk_permit.get_or_init(|| permit);
@@ -309,19 +302,19 @@ impl Caller {
         Ok(())
     }
 
-    pub(crate) fn is_bulk(&self) -> bool {
+    pub fn is_bulk(&self) -> bool {
         self.bulk_permit.get().is_some()
     }
 
     /// Reads a value. Its memory is reserved from before the read until the result is dropped.
-    pub(crate) async fn read_value(&self, record: &PinnedRecord) -> Result<Bytes, Problem> {
+    pub async fn read_value(&self, record: &PinnedRecord) -> Result<Bytes, Problem> {
         let reservation = self.reserve(record.value_bytes()).await?;
         Ok(reservation.into_body(self.store().await?.read_value(record).await?))
     }
 
     /// Calls [`Caller::read_and_reserve`] for a response of `size_bytes(view)`, and returns the
     /// view to build it from.
-    pub(crate) async fn reserve_response(
+    pub async fn reserve_response(
         &self,
         view: View,
         size_bytes: impl Fn(&State) -> usize,
@@ -332,5 +325,14 @@ impl Caller {
             std::future::ready(Ok((view, ResultSize { bytes, cost })))
         };
         self.read_and_reserve(view, measure).await
+    }
+}
+
+impl FromRequestParts<Arc<App>> for Caller {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Problem> {
+        let missing = || Problem::new(Code::Internal, "the request was not authorized");
+        Ok(Self::new(Arc::clone(app), parts.extensions.remove().ok_or_else(missing)?))
     }
 }

@@ -8,7 +8,7 @@ use prometheus::{IntCounterVec, Opts, Registry};
 use crate::request::problem::Code;
 
 /// The detail of the 401 for an anonymous client.
-pub(crate) const NO_CREDENTIALS: &str = "no credentials were provided. Send a token as \
+pub const NO_CREDENTIALS: &str = "no credentials were provided. Send a token as \
     Authorization: Bearer hearth_…, or a user and password";
 
 /// Maximum number of denied requests logged per [`DENIALS_PERIOD`], so that unauthenticated clients

@@ -11,19 +11,19 @@ use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
 
 /// This node's diagnostic data and the permits for reading it.
-pub(crate) struct Diagnostics {
-    pub(crate) recent_logs: Arc<RecentLogs>,
+pub struct Diagnostics {
+    pub recent_logs: Arc<RecentLogs>,
     /// The configuration in file form, without secrets.
-    pub(crate) config: String,
-    pub(crate) data_dir: PathBuf,
-    pub(crate) started: Instant,
+    pub config: String,
+    pub data_dir: PathBuf,
+    pub started: Instant,
     readers: Arc<Semaphore>,
     readers_max: usize,
 }
 
 impl Diagnostics {
     /// Creates an instance that allows at most `readers_max` concurrent requests.
-    pub(crate) fn new(
+    pub fn new(
         recent_logs: Arc<RecentLogs>,
         config: String,
         data_dir: PathBuf,
@@ -34,7 +34,7 @@ impl Diagnostics {
     }
 
     /// Returns a permit for one request, which is released when dropped.
-    pub(crate) fn try_acquire(&self) -> Result<OwnedSemaphorePermit, Problem> {
+    pub fn try_acquire(&self) -> Result<OwnedSemaphorePermit, Problem> {
         Arc::clone(&self.readers).try_acquire_owned().map_err(|_| {
             let detail = format!(
                 "the maximum of {} concurrent log and diagnostics requests is reached \

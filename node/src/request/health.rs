@@ -7,8 +7,8 @@ use hearth_raft::{ReadError, Store};
 use crate::request::app::App;
 
 /// The names of the `/readyz` checks, in the order of [`local_checks`].
-/// `node/tests/integration/openapi.rs` verifies that the list is complete.
-pub(crate) const CHECK_NAMES: [&str; 8] =
+/// `node/hearthd/tests/integration/openapi.rs` verifies that the list is complete.
+pub const CHECK_NAMES: [&str; 8] =
     ["running", "store", "member", "leader", "caught_up", "fsync", "state", "disk"];
 
 /// Maximum number of committed but unapplied entries for a node to count as caught up.
@@ -21,7 +21,7 @@ const LEADER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs all `/readyz` checks.
-pub(crate) async fn ready_checks(app: &App) -> Vec<Check> {
+pub async fn ready_checks(app: &App) -> Vec<Check> {
     let mut checks = local_checks(app);
     let is_member = checks.iter().all(|(name, result)| *name != "member" || result.is_ok());
     if is_member && let Some(reason) = leader_contact_error(app).await {
@@ -35,20 +35,20 @@ pub(crate) async fn ready_checks(app: &App) -> Vec<Check> {
 }
 
 /// Returns the reason of the first failing readiness check that is not in `excluded`.
-pub(crate) async fn unready_reason(app: &App, excluded: &[&str]) -> Option<String> {
+pub async fn unready_reason(app: &App, excluded: &[&str]) -> Option<String> {
     let checks = ready_checks(app).await.into_iter();
     checks.filter(|(name, _)| !excluded.contains(name)).find_map(|(_, result)| result.err())
 }
 
 /// Returns the result of every readiness check, as in `/readyz?verbose`.
-pub(crate) async fn readiness_report(app: &App) -> String {
+pub async fn readiness_report(app: &App) -> String {
     ready_checks(app).await.iter().map(format_check).collect()
 }
 
 /// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader
 /// changes only with an election, which needs a quorum, so only a request can detect that the
 /// quorum is lost.
-pub(crate) async fn leader_contact_error(app: &App) -> Option<String> {
+pub async fn leader_contact_error(app: &App) -> Option<String> {
     let store: &Store = app.store.get()?;
     match tokio::time::timeout(LEADER_TIMEOUT, store.bounded_staleness_view(LEADER_CONTACT_AGE_MAX))
         .await
@@ -60,7 +60,7 @@ pub(crate) async fn leader_contact_error(app: &App) -> Option<String> {
     }
 }
 
-pub(crate) type Check = (&'static str, Result<(), String>);
+pub type Check = (&'static str, Result<(), String>);
 
 fn local_checks(app: &App) -> Vec<Check> {
     let check_result = |ok: bool, reason: &str| if ok { Ok(()) } else { Err(reason.to_owned()) };
@@ -112,7 +112,7 @@ fn local_checks(app: &App) -> Vec<Check> {
     checks
 }
 
-pub(crate) fn format_check((name, result): &Check) -> String {
+pub fn format_check((name, result): &Check) -> String {
     match result {
         Ok(()) => format!("[+]{name} ok\n"),
         Err(reason) => format!("[-]{name} failed: {reason}\n"),

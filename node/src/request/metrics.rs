@@ -25,26 +25,26 @@ const STATUSES: [u16; 22] = [
 /// The `class` labels of `hearth_http_responses_total`; see [`class_index`].
 const CLASSES: [&str; 4] = ["ok", "4xx", "429", "5xx"];
 /// The `route` label of requests that match no route.
-pub(crate) const UNKNOWN_ROUTE: &str = "unknown";
+pub const UNKNOWN_ROUTE: &str = "unknown";
 /// Routes whose failures report the node's state, and are not errors of the service.
 const PROBE_ROUTES: [&str; 4] = ["/livez", "/readyz", "/leader", "/metrics"];
 
 const DURATION_SECONDS: &str = "hearth_http_request_duration_seconds";
 
 /// Request counts and latencies, labelled by route template and never by key or name.
-pub(crate) struct HttpMetrics {
+pub struct HttpMetrics {
     requests: IntCounterVec,
     responses: [IntCounter; CLASSES.len()],
     duration_seconds: HistogramVec,
-    pub(crate) in_flight: IntGauge,
-    pub(crate) connections: IntGauge,
+    pub in_flight: IntGauge,
+    pub connections: IntGauge,
     pub(crate) rejections: RejectionCounters,
     queued_requests: IntGauge,
     buffer_bytes: IntGauge,
 }
 
 impl HttpMetrics {
-    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+    pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let requests = IntCounterVec::new(
             Opts::new(
                 "hearth_http_requests_total",
@@ -106,7 +106,7 @@ impl HttpMetrics {
     }
 
     /// Returns the metric handles for one route.
-    pub(crate) fn for_route(&self, template: &str) -> RouteMetrics {
+    pub fn for_route(&self, template: &str) -> RouteMetrics {
         RouteMetrics {
             template: template.into(),
             requests: self.requests.clone(),
@@ -119,8 +119,8 @@ impl HttpMetrics {
 
 /// The metrics of one route. Looking up a label set hashes three strings under a lock, so each
 /// handle is cached. A label set that never occurs has no series.
-pub(crate) struct RouteMetrics {
-    pub(crate) template: Box<str>,
+pub struct RouteMetrics {
+    pub template: Box<str>,
     requests: IntCounterVec,
     responses: Option<[IntCounter; CLASSES.len()]>,
     duration_seconds: HistogramVec,
@@ -136,7 +136,7 @@ struct MethodHandles {
 
 impl RouteMetrics {
     /// Creates the latency series of `method` at zero, so that alerts see its first slow requests.
-    pub(crate) fn initialize(&self, method: &Method) {
+    pub fn initialize(&self, method: &Method) {
         self.handles(method_index(Some(method)));
     }
 
@@ -150,17 +150,17 @@ impl RouteMetrics {
     }
 
     /// Records one response. `method` is `None` if the request could not be parsed that far.
-    pub(crate) fn record(&self, method: Option<&Method>, status: StatusCode, elapsed: Duration) {
+    pub fn record(&self, method: Option<&Method>, status: StatusCode, elapsed: Duration) {
         self.record_at(method_index(method), status, elapsed);
     }
 
     /// Like [`RouteMetrics::initialize`], for a method of the etcd API.
-    pub(crate) fn initialize_calls(&self) {
+    pub fn initialize_calls(&self) {
         self.handles(ETCD_METHOD);
     }
 
     /// Records one call of the etcd API.
-    pub(crate) fn record_call(&self, status: StatusCode, elapsed: Duration) {
+    pub fn record_call(&self, status: StatusCode, elapsed: Duration) {
         self.record_at(ETCD_METHOD, status, elapsed);
     }
 
@@ -194,7 +194,7 @@ fn class_index(status: StatusCode) -> usize {
 }
 
 /// Returns the low-cardinality label for `method`.
-pub(crate) fn method_label(method: &Method) -> &'static str {
+pub fn method_label(method: &Method) -> &'static str {
     METHODS[method_index(Some(method))]
 }
 

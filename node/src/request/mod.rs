@@ -10,22 +10,22 @@
 //! **Invariants.** Memory is reserved before it is allocated. Every wait has a timeout. No
 //! principal gets more than its share of a [`budget`].
 
-pub(crate) mod access;
+pub mod access;
 mod activity;
-pub(crate) mod admission;
-pub(crate) mod app;
-pub(crate) mod body;
+pub mod admission;
+pub mod app;
+pub mod body;
 pub(crate) mod budget;
-pub(crate) mod buffers;
-pub(crate) mod caller;
-pub(crate) mod denials;
-pub(crate) mod diagnostics;
-pub(crate) mod health;
-pub(crate) mod metrics;
-pub(crate) mod pacer;
-pub(crate) mod problem;
-pub(crate) mod record;
-pub(crate) mod rejections;
+pub mod buffers;
+pub mod caller;
+pub mod denials;
+pub mod diagnostics;
+pub mod health;
+pub mod metrics;
+pub mod pacer;
+pub mod problem;
+pub mod record;
+pub mod rejections;
 pub(crate) mod store_cell;
-pub(crate) mod streams;
+pub mod streams;
 pub(crate) mod throttle;

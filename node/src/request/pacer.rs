@@ -33,14 +33,14 @@ const WRITES_PER_TURN: u64 = 500;
 
 /// The approximate cost of a request, in operations on small keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Cost(pub(crate) usize);
+pub struct Cost(pub usize);
 
 impl Cost {
     /// Requests above this cost are bulk requests.
     pub(crate) const ORDINARY_MAX: Self = Self(128);
 
     /// Returns the cost of replicating or encoding `bytes`.
-    pub(crate) fn of_bytes(bytes: usize) -> Self {
+    pub fn of_bytes(bytes: usize) -> Self {
         Self(bytes.div_ceil(4096))
     }
 }
@@ -64,16 +64,13 @@ pub(crate) struct BulkPermit {
 }
 
 impl Pacer {
-    pub(crate) fn new(
-        share_percent: u32,
-        ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>,
-    ) -> Self {
+    pub fn new(share_percent: u32, ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>) -> Self {
         let (turn, in_flight) = (Budget::new(1), Budget::new(IN_FLIGHT_COST_MAX));
         Self { turn, in_flight, share_percent, ordinary_writes, previous_writes: AtomicU64::new(0) }
     }
 
     /// Waits, without a timeout, until a bulk request may run.
-    pub(crate) async fn admit(&self, principal: Option<&str>, cost: Cost) -> BulkPermit {
+    pub async fn admit(&self, principal: Option<&str>, cost: Cost) -> BulkPermit {
         let in_flight = self.in_flight.acquire(principal, cost.0).await;
         let turn = self.turn.acquire(principal, 1).await;
         let (running, finished) = oneshot::channel();
@@ -96,7 +93,7 @@ impl Pacer {
 
 /// Waits until the next step of a bulk request may run. The runtime polls its timers and sockets
 /// between two steps of a worker, so a heartbeat waits for one step, not for one of each request.
-pub(crate) async fn yield_to_consensus() {
+pub async fn yield_to_consensus() {
     static WORKERS: LazyLock<Semaphore> =
         LazyLock::new(|| Semaphore::new(Handle::current().metrics().num_workers()));
     // A response that its client does not read is not polled, so it must not hold the permit.

@@ -4,9 +4,13 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::http::HeaderMap;
-pub(crate) use hearth_api::error::{Code, Outcome, ProblemDetails};
+use axum::response::{IntoResponse, Response};
+pub use hearth_api::error::{Code, Outcome, ProblemDetails};
 use hearth_api::tokens::redact;
+use hearth_compute::cpu::CpuError;
+use hearth_compute::local_program::error::LocalProgramError;
 use hearth_raft::{ChangeError, ReadError, Rejection, Risk, WatchError, WriteError};
 
 use crate::request::rejections::Limit;
@@ -17,31 +21,31 @@ const DETAIL_BYTES_MAX: usize = 2048;
 /// A response extension with the time spent waiting at the client's request, which is excluded from
 /// the node's latency.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct RequestedWait(pub(crate) Duration);
+pub struct RequestedWait(pub Duration);
 
 /// An error to return to the client. Each API translates it into its own response.
 #[derive(Debug, Clone)]
-pub(crate) struct Problem {
+pub struct Problem {
     code: Code,
     detail: Cow<'static, str>,
     /// Whether resending the identical request is safe and may succeed.
     retryable: bool,
-    pub(crate) retry_after: Option<Duration>,
+    pub retry_after: Option<Duration>,
     /// Extra response headers. Boxed because they are rare and handlers pass problems by value.
-    pub(crate) headers: Option<Box<HeaderMap>>,
+    pub headers: Option<Box<HeaderMap>>,
     /// The limit that the request exceeded, if any.
     limit: Option<Limit>,
     /// Time spent waiting at the client's request, such as for a lock.
-    pub(crate) requested_wait: RequestedWait,
+    pub requested_wait: RequestedWait,
     /// The oldest and newest readable revisions, if the request named one outside them.
-    pub(crate) revisions: Option<(u64, u64)>,
+    pub revisions: Option<(u64, u64)>,
     /// The risk that made a membership change unsafe.
-    pub(crate) risk: Option<Risk>,
+    pub risk: Option<Risk>,
 }
 
 impl Problem {
     /// Creates a problem. `detail` should name the field and the limit, or state the remedy.
-    pub(crate) fn new(code: Code, detail: impl Into<Cow<'static, str>>) -> Self {
+    pub fn new(code: Code, detail: impl Into<Cow<'static, str>>) -> Self {
         let mut detail = detail.into();
         if detail.len() > DETAIL_BYTES_MAX {
             detail = format!("{}…", &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)]).into();
@@ -63,22 +67,22 @@ impl Problem {
     }
 
     /// Returns the error for a store response that does not match the write, which indicates a bug.
-    pub(crate) fn unexpected_response() -> Self {
+    pub fn unexpected_response() -> Self {
         Self::new(Code::OutcomeUnknown, "the store returned an unexpected response type")
     }
 
     /// Returns the error for a response that cannot be serialized, which indicates a bug.
-    pub(crate) fn serialization_failed(error: &dyn std::error::Error) -> Self {
+    pub fn serialization_failed(error: &dyn std::error::Error) -> Self {
         Self::new(Code::Internal, format!("cannot serialize the response: {error}"))
     }
 
     /// Overrides the code's default for `retryable`.
-    pub(crate) fn with_retryable(self, retryable: bool) -> Self {
+    pub fn with_retryable(self, retryable: bool) -> Self {
         Self { retryable, ..self }
     }
 
     /// Returns whether resending the identical request is safe and may succeed.
-    pub(crate) fn is_retryable(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         self.retryable
     }
 
@@ -95,7 +99,7 @@ impl Problem {
     }
 
     /// Records the time spent waiting at the client's request.
-    pub(crate) fn with_wait_time(mut self, waited: RequestedWait) -> Self {
+    pub fn with_wait_time(mut self, waited: RequestedWait) -> Self {
         self.requested_wait = waited;
         self
     }
@@ -107,7 +111,7 @@ impl Problem {
     }
 
     /// Converts the failure to start a watch on a node that is at revision `newest`.
-    pub(crate) fn from_watch_error(error: WatchError, newest: u64) -> Self {
+    pub fn from_watch_error(error: WatchError, newest: u64) -> Self {
         match error {
             WatchError::Read(error) => error.into(),
             WatchError::Compacted { oldest, .. } => {
@@ -118,32 +122,32 @@ impl Problem {
     }
 
     /// Returns the limit that caused the problem, if any.
-    pub(crate) fn limit(&self) -> Option<Limit> {
+    pub fn limit(&self) -> Option<Limit> {
         self.limit
     }
 
     /// Sets extra response headers.
-    pub(crate) fn with_headers(mut self, headers: HeaderMap) -> Self {
+    pub fn with_headers(mut self, headers: HeaderMap) -> Self {
         self.headers = Some(Box::new(headers));
         self
     }
 
     /// Returns the code and the detail.
-    pub(crate) fn into_parts(self) -> (Code, String) {
+    pub fn into_parts(self) -> (Code, String) {
         (self.code, self.detail.into_owned())
     }
 
-    pub(crate) fn detail(&self) -> &str {
+    pub fn detail(&self) -> &str {
         &self.detail
     }
 
     /// Returns the error code.
-    pub(crate) fn code(&self) -> Code {
+    pub fn code(&self) -> Code {
         self.code
     }
 
     /// Serializes the response body.
-    pub(crate) fn to_json(&self, request_id: &str) -> String {
+    pub fn to_json(&self, request_id: &str) -> String {
         let code = self.code;
         let details = ProblemDetails {
             r#type: format!("urn:hearth:problem:{}", code.as_str()),
@@ -255,12 +259,51 @@ impl From<ChangeError> for Problem {
     }
 }
 
-/// Asserts that `result` is a problem whose detail contains `text`.
-#[cfg(test)]
-#[track_caller]
-pub(crate) fn assert_fails<T: std::fmt::Debug>(result: Result<T, Problem>, text: &str) {
-    let is_match = matches!(&result, Err(problem) if problem.detail.contains(text));
-    assert!(is_match, "expected {text:?}, got {result:?}");
+impl From<CpuError> for Problem {
+    fn from(error: CpuError) -> Self {
+        match &error {
+            CpuError::Overloaded { .. } => {
+                Self::new(Code::Overloaded, error.to_string()).with_limit(Limit::CpuWaiting)
+            }
+            CpuError::WorkerExited => Self::new(Code::Internal, error.to_string()),
+        }
+    }
+}
+
+impl From<LocalProgramError> for Problem {
+    fn from(error: LocalProgramError) -> Self {
+        let code = match &error {
+            LocalProgramError::Overloaded { .. } => Code::Overloaded,
+            LocalProgramError::ExecutableNotFound { .. }
+            | LocalProgramError::NotExecutable { .. }
+            | LocalProgramError::WorkingDirInaccessible { .. }
+            | LocalProgramError::Spawn(_) => Code::ProgramNotStarted,
+            LocalProgramError::Timeout { .. } => Code::ProgramTimeout,
+            LocalProgramError::Signal { .. }
+            | LocalProgramError::OutputLimit { .. }
+            | LocalProgramError::ExitStatusLost(_) => Code::ProgramFailed,
+        };
+        let mut problem = Self::new(code, error.to_string());
+        if let LocalProgramError::Overloaded { retry_after } = error {
+            problem = problem.with_limit(Limit::ProgramsWaiting);
+            problem.retry_after = Some(retry_after);
+        }
+        problem
+    }
+}
+
+/// The response carries the problem as an extension. The HTTP API writes the body later, when it
+/// has the request ID.
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = self.code().status();
+        if self.requested_wait != RequestedWait::default() {
+            response.extensions_mut().insert(self.requested_wait);
+        }
+        response.extensions_mut().insert(self);
+        response
+    }
 }
 
 #[cfg(test)]

@@ -21,18 +21,18 @@ use crate::request::throttle::Throttle;
 pub(crate) const ACCESS_LOG_TARGET: &str = "hearth_node::http";
 
 /// The fields of a request for the audit log and the access log.
-pub(crate) struct RequestRecord<'a> {
+pub struct RequestRecord<'a> {
     request_id: &'a str,
-    pub(crate) address: IpAddr,
+    pub address: IpAddr,
     /// The HTTP method, or `etcd`.
     method: &'a str,
     /// The route template, such as `/v1/tokens/{token}`, or the name of the etcd method.
-    pub(crate) route: &'a str,
+    pub route: &'a str,
     /// `None` until the client is authenticated.
     pub(super) identity: Mutex<Option<Arc<Identity>>>,
     /// The user or token that the credentials refer to, if it exists.
     pub(super) claimed_name: OnceLock<String>,
-    pub(crate) started: Instant,
+    pub started: Instant,
     /// The object of the audit line, until that line is logged. Only an audited request has the
     /// lock.
     audit_object: OnceLock<Mutex<Option<String>>>,
@@ -40,26 +40,21 @@ pub(crate) struct RequestRecord<'a> {
 
 /// How a request ended.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Completion<'a> {
+pub struct Completion<'a> {
     /// The HTTP status, or its equivalent for a gRPC call.
-    pub(crate) status: StatusCode,
+    pub status: StatusCode,
     /// The error code, if the request failed with one.
-    pub(crate) code: Option<Code>,
+    pub code: Option<Code>,
     /// The cause of the failure. It is logged only for a denial.
-    pub(crate) reason: &'a str,
+    pub reason: &'a str,
     /// The limit that the request exceeded, if any.
-    pub(crate) limit: Option<Limit>,
-    pub(crate) requested_wait: RequestedWait,
+    pub limit: Option<Limit>,
+    pub requested_wait: RequestedWait,
 }
 
 impl<'a> RequestRecord<'a> {
     /// Starts the record of a request whose headers have just been read.
-    pub(crate) fn new(
-        request_id: &'a str,
-        address: IpAddr,
-        method: &'a str,
-        route: &'a str,
-    ) -> Self {
+    pub fn new(request_id: &'a str, address: IpAddr, method: &'a str, route: &'a str) -> Self {
         Self {
             request_id,
             address,
@@ -74,14 +69,14 @@ impl<'a> RequestRecord<'a> {
 
     /// Adds the request to the audit log. `object` describes what it acts on, and replaces any
     /// earlier description.
-    pub(crate) fn audit(&self, object: String) {
+    pub fn audit(&self, object: String) {
         let slot = self.audit_object.get_or_init(Mutex::default);
         *slot.lock() = Some(redact(&object));
     }
 
     /// Logs and counts the outcome, and delays an overload rejection that closely follows another.
     /// Returns the latency that the client sees, without any wait that it asked for.
-    pub(crate) async fn finish(
+    pub async fn finish(
         &self,
         app: &App,
         throttle: &Throttle,
@@ -116,7 +111,7 @@ impl<'a> RequestRecord<'a> {
 
     /// Writes the audit line if the request is audited or, subject to a rate limit, was denied. A
     /// stream may be denied after its request has finished.
-    pub(crate) fn audit_outcome(&self, app: &App, completion: Completion<'_>) {
+    pub fn audit_outcome(&self, app: &App, completion: Completion<'_>) {
         let Completion { status, code, reason, .. } = completion;
         app.denial_counter.record(code, reason);
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);

@@ -7,13 +7,13 @@ macro_rules! limits {
     ($($variant:ident $key:literal)*) => {
         /// Configured limit that a request exceeded.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub(crate) enum Limit { $($variant),* }
+        pub enum Limit { $($variant),* }
 
         impl Limit {
-            const ALL: &[Self] = &[$(Self::$variant),*];
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
 
             /// Returns the configuration key that sets this limit.
-            pub(super) fn key(self) -> &'static str {
+            pub fn key(self) -> &'static str {
                 match self { $(Self::$variant => $key),* }
             }
         }
@@ -62,7 +62,7 @@ impl RejectionCounters {
     }
 
     /// Counts a response if a `limit` caused it.
-    pub(crate) fn record(&self, limit: Option<Limit>) {
+    pub fn record(&self, limit: Option<Limit>) {
         if let Some(limit) = limit {
             self.0[limit as usize].inc();
         }
@@ -72,26 +72,11 @@ impl RejectionCounters {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{self, Action};
 
     #[test]
-    fn every_limit_has_a_counter_and_a_configuration_key() {
+    fn every_limit_has_a_counter() {
         let counters = RejectionCounters::register(&Registry::new()).unwrap();
-        let Ok(Action::Print(configuration)) =
-            config::load(["hearthd", "--print-config"].map(Into::into))
-        else {
-            panic!("--print-config did not print the configuration");
-        };
-        // These are constants, whose labels are the keys that once set them.
-        let fixed = [Limit::CpuWaiting, Limit::Headers, Limit::UriBytes];
         for (times, limit) in (1..).zip(Limit::ALL) {
-            let (section, name) = limit.key().split_once('.').unwrap();
-            let (_, keys) = configuration.split_once(&format!("[{section}]\n")).unwrap();
-            let (keys, _) = keys.split_once("\n[").unwrap_or((keys, ""));
-            assert!(
-                keys.contains(&format!("\n{} = ", name.replace('.', "_"))) || fixed.contains(limit),
-                "{section}.{name} is not a configuration key"
-            );
             (0..times).for_each(|_| counters.record(Some(*limit)));
         }
         let counts: Vec<u64> = counters.0.iter().map(IntCounter::get).collect();

@@ -9,7 +9,7 @@ use crate::request::admission::AdmissionGate;
 use crate::request::problem::{Code, Problem};
 
 /// A cell that holds the store. It is empty until the cluster is formed and the state is loaded.
-pub(crate) struct StoreCell {
+pub struct StoreCell {
     store: SetOnce<AdmissionGate>,
     /// Maximum time that a request waits for the store.
     request_timeout: Duration,
@@ -17,7 +17,7 @@ pub(crate) struct StoreCell {
 
 impl StoreCell {
     /// Creates an empty cell.
-    pub(crate) fn new(request_timeout: Duration) -> Self {
+    pub fn new(request_timeout: Duration) -> Self {
         Self { store: SetOnce::new(), request_timeout }
     }
 
@@ -25,13 +25,13 @@ impl StoreCell {
     ///
     /// # Errors
     /// Fails if the store is already set.
-    pub(crate) fn set(&self, store: AdmissionGate) -> anyhow::Result<()> {
+    pub fn set(&self, store: AdmissionGate) -> anyhow::Result<()> {
         anyhow::ensure!(self.store.set(store).is_ok(), "the store was opened twice");
         Ok(())
     }
 
     /// Returns the store if it is open.
-    pub(crate) fn get(&self) -> Option<&AdmissionGate> {
+    pub fn get(&self) -> Option<&AdmissionGate> {
         self.store.get()
     }
 

@@ -10,7 +10,7 @@ use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
 
 /// Limits the number of open streams and records stream metrics.
-pub(crate) struct Streams {
+pub struct Streams {
     limits: StreamLimits,
     budget: Budget,
     open_streams: IntGauge,
@@ -21,7 +21,7 @@ pub(crate) struct Streams {
 }
 
 /// Final event of a stream that this node can no longer keep up to date.
-pub(crate) const INTERRUPTED_EVENT: &str = concat!(
+pub const INTERRUPTED_EVENT: &str = concat!(
     "event: error\n",
     r#"data: {"code":"no_leader","retryable":true,"detail":"#,
     r#""this node is stopping or cannot confirm that it is current. Resume on another node"}"#,
@@ -30,13 +30,10 @@ pub(crate) const INTERRUPTED_EVENT: &str = concat!(
 
 /// Response extension that marks a streaming response.
 #[derive(Clone, Copy)]
-pub(crate) struct IsStream;
+pub struct IsStream;
 
 impl Streams {
-    pub(crate) fn register(
-        limits: StreamLimits,
-        registry: &Registry,
-    ) -> Result<Self, prometheus::Error> {
+    pub fn register(limits: StreamLimits, registry: &Registry) -> Result<Self, prometheus::Error> {
         let open = IntGauge::new(
             "hearth_watch_streams",
             "Number of open watches, election streams and lock waits.",
@@ -62,12 +59,12 @@ impl Streams {
     }
 
     /// Records a stream whose undelivered events were compacted.
-    pub(crate) fn record_overflow(&self) {
+    pub fn record_overflow(&self) {
         self.overflows.inc();
     }
 
     /// Records a stream that was closed because its client stopped reading.
-    pub(crate) fn record_write_timeout(&self) {
+    pub fn record_write_timeout(&self) {
         self.write_timeouts.inc();
     }
 
@@ -76,12 +73,12 @@ impl Streams {
     }
 
     /// Returns how long a stream may be idle before it sends a heartbeat.
-    pub(crate) fn heartbeat_interval(&self) -> Duration {
+    pub fn heartbeat_interval(&self) -> Duration {
         self.limits.heartbeat_interval
     }
 
     /// Acquires a permit for a new stream.
-    pub(crate) fn acquire(&self, principal: Option<&str>) -> Result<StreamPermit, Problem> {
+    pub fn acquire(&self, principal: Option<&str>) -> Result<StreamPermit, Problem> {
         let Some(permit) = self.budget.try_acquire(principal, 1) else {
             let detail = format!(
                 "the limit of {} streams and lock waits has been reached. Close some, or raise \
@@ -96,7 +93,7 @@ impl Streams {
 }
 
 /// Permit for one open stream, released on drop.
-pub(crate) struct StreamPermit {
+pub struct StreamPermit {
     open_streams: IntGauge,
     _permit: Permit,
 }

@@ -12,14 +12,14 @@ use tokio::time::Instant;
 const REJECTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time of the latest rejection on one connection.
-pub(crate) struct Throttle {
+pub struct Throttle {
     started: Instant,
     /// Earliest time the client may retry, in µs since `started`. 0 before the first rejection.
     retry_at_us: AtomicU64,
 }
 
 impl Throttle {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self { started: Instant::now(), retry_at_us: AtomicU64::new(0) }
     }
 

@@ -21,7 +21,7 @@ use crate::security::revocation::{CertificateId, Revocations};
 const CERTIFICATE_REVOKED: &str =
     "the client certificate was revoked by its CA. Request a new one from an administrator";
 /// The detail of the 401 for a connection that has outlived its client certificate.
-pub(crate) const CERTIFICATE_EXPIRED: &str = "the client certificate has expired. Renew it";
+pub const CERTIFICATE_EXPIRED: &str = "the client certificate has expired. Renew it";
 
 /// The DER encodings of the object identifiers of extended key usages.
 pub(super) const SERVER_AUTH: KeyPurposeId<'_> = KeyPurposeId::new(&[43, 6, 1, 5, 5, 7, 3, 1]);
@@ -127,9 +127,9 @@ fn check_validity_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()
 
 /// The certificate that a client presented in a successful handshake.
 #[derive(Debug)]
-pub(crate) struct ClientCertificate {
+pub struct ClientCertificate {
     /// The common names (CN). As in etcd, the last one is the principal.
-    pub(crate) names: Vec<String>,
+    pub names: Vec<String>,
     /// The role that an organisational unit (OU) names.
     pub(crate) unit_role: Option<Role>,
     expires_at: SystemTime,
@@ -165,7 +165,7 @@ impl ClientCertificate {
     ///
     /// # Errors
     /// Returns the reason for the client.
-    pub(crate) fn check(&self) -> Result<(), &'static str> {
+    pub fn check(&self) -> Result<(), &'static str> {
         if self.expires_at <= SystemTime::now() {
             return Err(CERTIFICATE_EXPIRED);
         }

@@ -28,40 +28,40 @@ const SECRET_BYTES_MIN: usize = 32;
 
 /// Paths of a node's certificate, token and secret files.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SecurityFiles {
-    pub(crate) https: Option<HttpsFiles>,
-    pub(crate) tokens: Option<PathBuf>,
+pub struct SecurityFiles {
+    pub https: Option<HttpsFiles>,
+    pub tokens: Option<PathBuf>,
     /// Whether client certificates are treated as etcd treats them.
-    pub(crate) client_cert_auth: bool,
-    pub(crate) peers: Option<PeerFiles>,
+    pub client_cert_auth: bool,
+    pub peers: Option<PeerFiles>,
     /// Whether plaintext peer connections are also allowed, both incoming and outgoing.
-    pub(crate) peer_allow_plaintext: bool,
+    pub peer_allow_plaintext: bool,
 }
 
 /// Files for serving HTTPS.
 #[derive(Debug, Clone)]
-pub(crate) struct HttpsFiles {
-    pub(crate) cert: PathBuf,
-    pub(crate) key: PathBuf,
+pub struct HttpsFiles {
+    pub cert: PathBuf,
+    pub key: PathBuf,
     /// CAs that are trusted to issue client certificates.
-    pub(crate) client_ca: Option<PathBuf>,
+    pub client_ca: Option<PathBuf>,
     /// Revocation lists for client certificates.
-    pub(crate) client_crl: Option<PathBuf>,
+    pub client_crl: Option<PathBuf>,
     /// The names by which clients reach the node. The certificate should cover one.
-    pub(crate) hosts: Vec<String>,
+    pub hosts: Vec<String>,
 }
 
 /// Credentials with which a node authenticates to its peers.
 #[derive(Debug, Clone)]
-pub(crate) enum PeerFiles {
+pub enum PeerFiles {
     Secret(PathBuf),
     Certificate { cert: PathBuf, key: PathBuf, ca: PathBuf, node_name: String },
 }
 
 /// Earliest expiry time among the certificates in a file.
 pub(crate) struct CertificateExpiry {
-    pub(crate) setting: &'static str,
-    pub(crate) expires_at: SystemTime,
+    pub setting: &'static str,
+    pub expires_at: SystemTime,
 }
 
 /// Modification time, size and inode of a file, used to detect that it was changed or replaced.

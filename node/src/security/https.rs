@@ -30,7 +30,7 @@ const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 ///
 /// TLS sessions can be resumed only under the same configuration, so a client whose CA has been
 /// removed is verified again.
-pub(crate) struct HttpsAcceptor {
+pub struct HttpsAcceptor {
     files: HttpsFiles,
     tls: ArcSwap<Tls>,
     /// Shared with the certificates of open connections.
@@ -172,7 +172,7 @@ impl HttpsAcceptor {
     ///
     /// # Errors
     /// Fails on an I/O error or if the handshake is unsuccessful.
-    pub(crate) async fn accept(
+    pub async fn accept(
         &self,
         stream: TcpStream,
     ) -> io::Result<(TlsStream<TcpStream>, Option<ClientCertificate>)> {

@@ -8,14 +8,14 @@
 //!
 //! Authorization is implemented with the request handling, in [`access`](crate::request::access).
 
-pub(crate) mod certificates;
+pub mod certificates;
 mod defects;
-pub(crate) mod files;
+pub mod files;
 pub(crate) mod https;
 mod names;
-pub(crate) mod passwords;
+pub mod passwords;
 mod revocation;
-pub(crate) mod tokens;
+pub mod tokens;
 mod verifier;
 
 use std::path::PathBuf;
@@ -41,25 +41,25 @@ const EXPIRY_WARNING_THRESHOLD: Duration = Duration::from_secs(30 * 24 * 60 * 60
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The node's loaded certificates, tokens and secrets.
-pub(crate) struct Security {
-    pub(crate) files: SecurityFiles,
+pub struct Security {
+    pub files: SecurityFiles,
     /// `None` if HTTP is served in plaintext.
-    pub(crate) https: Option<Arc<HttpsAcceptor>>,
+    pub https: Option<Arc<HttpsAcceptor>>,
     /// `None` if no token file is configured.
-    pub(crate) tokens: Option<Arc<ArcSwap<TokenList>>>,
+    pub tokens: Option<Arc<ArcSwap<TokenList>>>,
     /// `None` if peers are not authenticated: anyone who can reach the peer port is trusted as a
     /// node.
-    pub(crate) peers: Option<Arc<PeerSecurity>>,
+    pub peers: Option<Arc<PeerSecurity>>,
 }
 
 /// Metrics for certificate expiry and reload failures.
-pub(crate) struct SecurityMetrics {
+pub struct SecurityMetrics {
     expires_at: IntGaugeVec,
     reload_failures: IntCounter,
 }
 
 impl SecurityMetrics {
-    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+    pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let expires_at = IntGaugeVec::new(
             Opts::new(
                 "hearth_certificate_expiry_timestamp_seconds",
@@ -93,7 +93,7 @@ impl Security {
     ///
     /// # Errors
     /// Returns an error that names the setting and describes the problem with its file.
-    pub(crate) fn load(files: &SecurityFiles) -> anyhow::Result<Self> {
+    pub fn load(files: &SecurityFiles) -> anyhow::Result<Self> {
         let https = files.https.as_ref().map(HttpsAcceptor::load).transpose()?.map(Arc::new);
         let tokens = files.read_tokens()?.map(|list| Arc::new(ArcSwap::from_pointee(list)));
         let peers = match files.read_peer_credentials()? {
@@ -111,7 +111,7 @@ impl Security {
     ///
     /// # Errors
     /// Names each refused certificate, the reason and the remedy.
-    pub(crate) fn check(&self, client_files: &[PathBuf]) -> anyhow::Result<Vec<String>> {
+    pub fn check(&self, client_files: &[PathBuf]) -> anyhow::Result<Vec<String>> {
         ensure!(
             client_files.is_empty() || self.files.has_client_ca(),
             "--check-client-cert requires security.client_ca"
@@ -122,7 +122,7 @@ impl Security {
     }
 
     /// Returns whether clients must authenticate.
-    pub(crate) fn requires_client_auth(&self) -> bool {
+    pub fn requires_client_auth(&self) -> bool {
         self.tokens.is_some() || self.files.has_client_ca()
     }
 
@@ -153,11 +153,7 @@ impl Security {
 
     /// Reloads the files when they change and on each SIGHUP, and warns about expiring
     /// certificates. Runs for the lifetime of the node.
-    pub(crate) async fn run_reloader(
-        self: Arc<Self>,
-        metrics: SecurityMetrics,
-        mut hangup: Signal,
-    ) {
+    pub async fn run_reloader(self: Arc<Self>, metrics: SecurityMetrics, mut hangup: Signal) {
         let mut last_fingerprints = self.files.fingerprints();
         let mut last_reload_ok = true;
         let mut warned_at = None;

@@ -21,7 +21,7 @@ use tokio::task::spawn_blocking;
 /// etcd's default: about 60 ms of CPU time.
 const COST: u32 = 10;
 /// Maximum cost of an imported hash: about two seconds, during which other logins wait.
-pub(crate) const COST_MAX: u32 = 15;
+pub const COST_MAX: u32 = 15;
 /// bcrypt ignores the rest of a password.
 const PASSWORD_BYTES_MAX: usize = 72;
 /// Number of results at which the cache is emptied. It exceeds the number of users.
@@ -36,7 +36,7 @@ type Results = HashMap<Vec<u8>, Option<LoginKey>>;
 type Turn = OwnedMutexGuard<Results>;
 
 /// Runs bcrypt on at most one blocking thread, and only once for each right or wrong password.
-pub(crate) struct PasswordHasher {
+pub struct PasswordHasher {
     turn: Arc<Mutex<Results>>,
     /// The right passwords by their origin, so that known clients do not queue behind guesses.
     accepted: parking_lot::Mutex<Results>,
@@ -56,7 +56,7 @@ impl PasswordHasher {
     }
 
     /// Returns the hash of a new password.
-    pub(crate) async fn hash(&self, password: String) -> anyhow::Result<String> {
+    pub async fn hash(&self, password: String) -> anyhow::Result<String> {
         let turn = self.wait_for_turn().await;
         spawn_blocking(move || (bcrypt::hash(password, COST), turn))
             .await?
@@ -67,7 +67,7 @@ impl PasswordHasher {
     /// Returns a key if `password` matches `hash`. A failure takes just as long if there is no hash.
     /// Unless `origin` has sent this password before, `enqueue` runs before the wait for bcrypt, and
     /// its error is returned.
-    pub(crate) async fn verify<P, E>(
+    pub async fn verify<P, E>(
         &self,
         (user, password, hash): (&str, &[u8], Option<&str>),
         origin: Option<IpAddr>,
@@ -121,7 +121,7 @@ fn remember(results: &mut Results, tag: Vec<u8>, key: Option<LoginKey>) {
 
 /// A second bcrypt hash of a password, with another salt. It is never stored.
 #[derive(Clone)]
-pub(crate) struct LoginKey(String);
+pub struct LoginKey(String);
 
 impl LoginKey {
     fn derive(password: &[u8], hash: &str) -> Option<Self> {
@@ -150,13 +150,13 @@ fn significant(password: &[u8]) -> &[u8] {
 }
 
 /// Returns whether `hash` is a bcrypt hash with a cost of at most [`COST_MAX`].
-pub(crate) fn is_valid_hash(hash: &str) -> bool {
+pub fn is_valid_hash(hash: &str) -> bool {
     hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() <= COST_MAX)
 }
 
 /// A token of the form `login.USER.SECRET`.
 pub(crate) struct LoginToken {
-    pub(crate) user: String,
+    pub user: String,
     secret: Vec<u8>,
 }
 
@@ -165,14 +165,14 @@ impl LoginToken {
         format!("{TOKEN_PREFIX}{}.{}", BASE64.encode(user), BASE64.encode(secret))
     }
 
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let (user, secret) = text.strip_prefix(TOKEN_PREFIX)?.split_once('.')?;
         let user = String::from_utf8(BASE64.decode(user).ok()?).ok()?;
         Some(Self { user, secret: BASE64.decode(secret).ok()? })
     }
 
     /// Returns whether this is the token in a result of [`LoginKey::seal_new`].
-    pub(crate) fn matches(&self, stored: &[u8]) -> bool {
+    pub fn matches(&self, stored: &[u8]) -> bool {
         stored.starts_with(digest(&SHA256, &self.secret).as_ref())
     }
 

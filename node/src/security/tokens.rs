@@ -27,19 +27,19 @@ const SALT_BYTES: usize = 16;
 const PREFIX_BYTES_MAX: usize = 48 * 1024;
 
 /// A plaintext token. Does not implement `Debug`, so that it cannot end up in a log.
-pub(crate) struct Token {
-    pub(crate) id: String,
+pub struct Token {
+    pub id: String,
     secret: String,
 }
 
 impl Token {
     /// Generates a random token.
-    pub(crate) fn generate() -> Self {
+    pub fn generate() -> Self {
         Self { id: random_hex(ID_DIGITS / 2), secret: random_hex(SECRET_DIGITS / 2) }
     }
 
     /// Parses a token sent by a client. Returns `None` if it is malformed.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let (prefix, rest) = text.split_once('_')?;
         let (id, secret) = rest.split_once('_')?;
         let is_valid =
@@ -48,30 +48,30 @@ impl Token {
     }
 
     /// Returns the full token, including the secret. It is shown to its owner only once.
-    pub(crate) fn reveal(&self) -> String {
+    pub fn reveal(&self) -> String {
         format!("{TOKEN_PREFIX}_{}_{}", self.id, self.secret)
     }
 }
 
 /// Stored form of a token: its grant and the salted hash of its secret.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct TokenRecord {
+pub struct TokenRecord {
     #[serde(flatten)]
-    pub(crate) grant: Grant,
+    pub grant: Grant,
     /// Hex-encoded, like the hash.
     salt: String,
-    pub(crate) hash: String,
+    pub hash: String,
 }
 
 impl TokenRecord {
-    pub(crate) fn new(grant: Grant, token: &Token) -> Self {
+    pub fn new(grant: Grant, token: &Token) -> Self {
         let salt = random_hex(SALT_BYTES);
         let tag = hmac::sign(&hmac_key(&salt), token.secret.as_bytes());
         Self { grant, salt, hash: encode_hex(tag.as_ref()) }
     }
 
     /// Returns whether the secret of `token` matches this record.
-    pub(crate) fn verify(&self, token: &Token) -> bool {
+    pub fn verify(&self, token: &Token) -> bool {
         let Some(hash) = decode_hex(&self.hash) else {
             return false;
         };
@@ -86,33 +86,33 @@ fn hmac_key(salt: &str) -> hmac::Key {
 
 /// A token from the `security.tokens` file.
 #[derive(Clone)]
-pub(crate) struct FileToken {
-    pub(crate) record: TokenRecord,
-    pub(crate) expires_at: Option<SystemTime>,
+pub struct FileToken {
+    pub record: TokenRecord,
+    pub expires_at: Option<SystemTime>,
 }
 
 impl FileToken {
-    pub(crate) fn has_expired(&self) -> bool {
+    pub fn has_expired(&self) -> bool {
         self.expires_at.is_some_and(|at| at <= SystemTime::now())
     }
 }
 
 /// The contents of the token file.
 #[derive(Default)]
-pub(crate) struct TokenList {
+pub struct TokenList {
     /// Tokens by ID.
-    pub(crate) tokens: HashMap<String, FileToken>,
+    pub tokens: HashMap<String, FileToken>,
     /// Client certificates that are listed or revoked. A certificate need not be listed to be
     /// accepted.
-    pub(crate) certificates: Vec<CertificateEntry>,
+    pub certificates: Vec<CertificateEntry>,
 }
 
 /// The client certificates with one common name.
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct CertificateEntry {
-    pub(crate) name: String,
-    pub(crate) role: Option<Role>,
+pub struct CertificateEntry {
+    pub name: String,
+    pub role: Option<Role>,
     pub(crate) revoked: bool,
 }
 
@@ -145,7 +145,7 @@ impl TokenList {
     /// # Errors
     /// Returns an error that names the token and the field. It never quotes the input, which could
     /// be the wrong file and contain a secret.
-    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
         let file: TokenFile = toml::from_str(text).map_err(|error| {
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             let line = before.matches('\n').count() + 1;
@@ -165,12 +165,12 @@ impl TokenList {
     }
 
     /// Returns the lowest role that the file states for the certificates with this common name.
-    pub(crate) fn certificate_role(&self, name: &str) -> Option<Role> {
+    pub fn certificate_role(&self, name: &str) -> Option<Role> {
         self.certificates.iter().filter(|it| it.name == name).filter_map(|it| it.role).min()
     }
 
     /// Returns whether the client certificates with this common name are revoked.
-    pub(crate) fn is_certificate_revoked(&self, name: &str) -> bool {
+    pub fn is_certificate_revoked(&self, name: &str) -> bool {
         self.certificates.iter().any(|entry| entry.revoked && entry.name == name)
     }
 }

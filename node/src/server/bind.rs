@@ -19,7 +19,7 @@ const LISTEN_BACKLOG: u32 = 4096;
 
 /// Listens on `address`, which is the value of `setting`. Retries for [`BIND_RETRY_TIMEOUT`] while
 /// the address is in use.
-pub(crate) async fn bind(setting: &str, address: &str) -> anyhow::Result<TcpListener> {
+pub async fn bind(setting: &str, address: &str) -> anyhow::Result<TcpListener> {
     let deadline = Instant::now() + BIND_RETRY_TIMEOUT;
     let mut has_logged = false;
     loop {

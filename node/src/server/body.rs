@@ -22,7 +22,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// Error for a request body that took longer than `http.body_timeout` to arrive.
 #[derive(Debug, thiserror::Error)]
 #[error("not fully received within {0:?}")]
-pub(crate) struct BodyTimeout(pub(crate) Duration);
+pub struct BodyTimeout(pub(crate) Duration);
 
 /// Unread remainder of a dropped request body.
 pub(super) struct UnreadBody {

@@ -50,13 +50,13 @@ pub(super) enum Phase {
 }
 
 /// State shared by the stream, the service and the response body of one connection.
-pub(crate) struct Connection {
-    pub(crate) server: Arc<Server>,
+pub struct Connection {
+    pub server: Arc<Server>,
     /// A handle to the server's router. Calling it needs `&mut`, and this uncontended lock is
     /// cheaper than a clone per request, whose reference count all threads share.
     router: Mutex<Router>,
     /// Remote address, which is that of the load balancer if there is one.
-    pub(crate) client: IpAddr,
+    pub client: IpAddr,
     /// Connection permits. The number available shows whether the server is near its limit.
     permits: Arc<Semaphore>,
     connections_max: usize,
@@ -72,9 +72,9 @@ pub(crate) struct Connection {
     /// Whether the request in progress must end when its client disconnects, although nothing is
     /// being written: a lock wait, or a stream without heartbeats.
     pub(super) is_long_poll: AtomicBool,
-    pub(crate) throttle: Throttle,
+    pub throttle: Throttle,
     secrets: SecretCache,
-    pub(crate) buffer_share: Arc<ConnectionShare>,
+    pub buffer_share: Arc<ConnectionShare>,
     /// Upper bound on how long the next request has waited to be read.
     pub(super) read_delay: ReadDelay,
     /// The client's TLS certificate. Set when the handshake completes.
@@ -128,12 +128,12 @@ impl Connection {
     }
 
     /// Takes the connection that the server attaches to every request that it passes to a service.
-    pub(crate) fn take(request: &mut Request) -> Option<Arc<Self>> {
+    pub fn take(request: &mut Request) -> Option<Arc<Self>> {
         request.extensions_mut().remove()
     }
 
     /// Calls [`Claimant::admit`] for a request on this connection.
-    pub(crate) async fn admit(
+    pub async fn admit(
         &self,
         record: &RequestRecord<'_>,
         secret: Secret<'_>,
@@ -144,7 +144,7 @@ impl Connection {
     }
 
     /// Returns the client's address, which a trusted proxy may have put in `headers`.
-    pub(crate) fn client_address(&self, headers: &HeaderMap) -> IpAddr {
+    pub fn client_address(&self, headers: &HeaderMap) -> IpAddr {
         self.server.proxies.client_address(self.client, headers)
     }
 
@@ -166,12 +166,12 @@ impl Connection {
     }
 
     /// Returns the verified client certificate, if the client presented one.
-    pub(crate) fn certificate(&self) -> Option<&Arc<ClientCertificate>> {
+    pub fn certificate(&self) -> Option<&Arc<ClientCertificate>> {
         self.certificate.get()
     }
 
     /// Returns an upper bound on how long the current request had waited to be read at `now`.
-    pub(crate) fn read_delay_max(&self, now: Instant) -> Duration {
+    pub fn read_delay_max(&self, now: Instant) -> Duration {
         self.read_delay.upper_bound(now)
     }
 

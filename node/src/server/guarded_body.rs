@@ -8,13 +8,13 @@ use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
 /// Body that drops its guard when hyper has finished encoding it or has abandoned it.
-pub(crate) struct GuardedBody<T> {
+pub struct GuardedBody<T> {
     body: Body,
     _guard: T,
 }
 
 impl<T> GuardedBody<T> {
-    pub(crate) fn new(body: Body, guard: T) -> Self {
+    pub fn new(body: Body, guard: T) -> Self {
         Self { body, _guard: guard }
     }
 }

@@ -38,13 +38,13 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Limit on the number of open connections. Clones share it.
 #[derive(Clone)]
-pub(crate) struct ConnectionLimit {
+pub struct ConnectionLimit {
     permits: Arc<Semaphore>,
     connections_max: usize,
 }
 
 impl ConnectionLimit {
-    pub(crate) fn new(connections_max: usize) -> Self {
+    pub fn new(connections_max: usize) -> Self {
         Self { permits: Arc::new(Semaphore::new(connections_max)), connections_max }
     }
 }
@@ -55,7 +55,17 @@ impl ConnectionLimit {
 ///
 /// An HTTP/1 connection handles one request at a time. Pipelined requests wait in a bounded buffer,
 /// and beyond that in the kernel.
-pub(crate) async fn serve(
+pub fn spawn(
+    listener: TcpListener,
+    server: Arc<Server>,
+    limit: ConnectionLimit,
+    stop: watch::Receiver<bool>,
+) -> tokio::task::JoinHandle<()> {
+    // An async function is compiled by the crate that awaits it, and `hearthd` is not optimised.
+    tokio::spawn(serve(listener, server, limit, stop))
+}
+
+async fn serve(
     listener: TcpListener,
     server: Arc<Server>,
     limit: ConnectionLimit,

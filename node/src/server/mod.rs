@@ -8,19 +8,20 @@
 //! [`hosts`] rejects cross-site writes.
 
 mod authority_repair;
-pub(crate) mod bind;
-pub(crate) mod body;
-pub(crate) mod connection;
-pub(crate) mod guarded_body;
+pub mod bind;
+pub mod body;
+pub mod connection;
+pub mod guarded_body;
 mod hosts;
 mod http1;
 mod http2;
-pub(crate) mod listener;
-pub(crate) mod parameters;
+pub mod listener;
+mod members;
+pub mod parameters;
 mod pause_detector;
 mod protocol;
 mod proxies;
-pub(crate) mod request_id;
+pub mod request_id;
 mod stream_executor;
 mod timeout_stream;
 mod write_batcher;
@@ -47,8 +48,8 @@ use crate::server::proxies::TrustedProxies;
 use crate::server::request_id::new_request_id;
 
 /// State shared by all connections of one listener.
-pub(crate) struct Server {
-    pub(crate) app: Arc<App>,
+pub struct Server {
+    pub app: Arc<App>,
     limits: RequestLimits,
     service: Service,
     /// Metrics for requests that are rejected before hyper has parsed them.
@@ -65,7 +66,7 @@ pub(crate) struct Server {
 
 /// The endpoints that a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ApiSurface {
+pub enum ApiSurface {
     /// All endpoints.
     Full,
     /// All except the operator endpoints, which have their own listener.
@@ -73,20 +74,20 @@ pub(crate) enum ApiSurface {
 }
 
 /// The API that a listener serves.
-pub(crate) struct Service {
+pub struct Service {
     /// Handles every request. See [`Connection::take`](connection::Connection::take).
-    pub(crate) router: Router,
+    pub router: Router,
     /// Whether the clients use gRPC. Each sends all its calls over one connection that it keeps
     /// open, and its streams have no heartbeats. The service times the request bodies itself.
-    pub(crate) serves_grpc: bool,
+    pub serves_grpc: bool,
     /// Returns whether a request may wait for long without writing. It is cancelled if its client
     /// disconnects.
-    pub(crate) is_long_poll: fn(&Uri) -> bool,
+    pub is_long_poll: fn(&Uri) -> bool,
 }
 
 impl Server {
     /// Creates the server for a listener on `address`.
-    pub(crate) fn new(
+    pub fn new(
         app: Arc<App>,
         limits: RequestLimits,
         trust: TrustConfig,
@@ -126,11 +127,7 @@ impl Server {
 
     /// Enforces the limits that hyper does not enforce, or enforces less strictly, and validates
     /// the headers. A request that `is_mutating` must not be cross-site.
-    pub(crate) fn validate_headers(
-        &self,
-        request: &Request,
-        is_mutating: bool,
-    ) -> Result<(), Problem> {
+    pub fn validate_headers(&self, request: &Request, is_mutating: bool) -> Result<(), Problem> {
         let RequestLimits { uri_bytes_max, headers_max, .. } = self.limits;
         let uri_bytes = request.uri().path_and_query().map_or(0, |uri| uri.as_str().len());
         if uri_bytes > uri_bytes_max {

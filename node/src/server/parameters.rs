@@ -8,10 +8,11 @@ use std::time::Duration;
 use axum::http::Uri;
 use percent_encoding::percent_decode_str;
 
+use crate::request::caller::Consistency;
 use crate::request::problem::{Code, Problem};
 
 /// Query parameters of one request.
-pub(crate) struct Parameters(Vec<(&'static str, String)>);
+pub struct Parameters(Vec<(&'static str, String)>);
 
 impl Parameters {
     /// Parses the query. A `+` is decoded as a space, as in HTML forms and most clients.
@@ -19,7 +20,7 @@ impl Parameters {
     /// # Errors
     /// Fails, naming the parameter, if it is not in `known`, is repeated, or is badly encoded. A
     /// misspelled parameter must not be silently ignored.
-    pub(crate) fn parse(uri: &Uri, known: &[&'static str]) -> Result<Self, Problem> {
+    pub fn parse(uri: &Uri, known: &[&'static str]) -> Result<Self, Problem> {
         Self::parse_with_repeated(uri, known, &[])
     }
 
@@ -27,7 +28,7 @@ impl Parameters {
     ///
     /// # Errors
     /// See [`Parameters::parse`].
-    pub(crate) fn parse_with_repeated(
+    pub fn parse_with_repeated(
         uri: &Uri,
         known: &[&'static str],
         repeated: &[&str],
@@ -48,17 +49,17 @@ impl Parameters {
     }
 
     /// Returns the value of `name`.
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         self.get_all(name).next()
     }
 
     /// Returns all values of `name`.
-    pub(crate) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0.iter().filter(move |(key, _)| *key == name).map(|(_, value)| value.as_str())
     }
 
     /// Parses `name` as `true` or `false`, defaulting to false.
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
+    pub fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.get(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
@@ -69,7 +70,7 @@ impl Parameters {
     }
 
     /// Parses `name` as an integer from `min` to `max`.
-    pub(crate) fn number(&self, name: &str, min: u64, max: u64) -> Result<Option<u64>, Problem> {
+    pub fn number(&self, name: &str, min: u64, max: u64) -> Result<Option<u64>, Problem> {
         let Some(text) = self.get(name) else {
             return Ok(None);
         };
@@ -82,13 +83,13 @@ impl Parameters {
     }
 
     /// Parses `limit`, the number of items to return.
-    pub(crate) fn limit(&self, default: u64, max: u64) -> Result<usize, Problem> {
+    pub fn limit(&self, default: u64, max: u64) -> Result<usize, Problem> {
         let limit = self.number("limit", 1, max)?.unwrap_or(default);
         Ok(usize::try_from(limit).unwrap_or(1))
     }
 
     /// Parses `name` as a duration, such as `500ms`.
-    pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Problem> {
+    pub fn duration(&self, name: &str) -> Result<Option<Duration>, Problem> {
         let Some(text) = self.get(name) else {
             return Ok(None);
         };
@@ -102,7 +103,7 @@ impl Parameters {
 ///
 /// # Errors
 /// Fails if the query is badly encoded.
-pub(crate) fn first_value(uri: &Uri, name: &'static str) -> Result<Option<String>, Problem> {
+pub fn first_value(uri: &Uri, name: &'static str) -> Result<Option<String>, Problem> {
     for pair in uri.query().unwrap_or_default().split('&') {
         let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
         if percent_decode("parameter", Code::InvalidParameter, raw_name)? == name {
@@ -123,7 +124,7 @@ fn decode_value(name: &str, raw: &str) -> Result<String, Problem> {
 }
 
 /// Rejects any query, so that a misspelled parameter is not silently ignored.
-pub(crate) fn reject_query(uri: &Uri) -> Result<(), Problem> {
+pub fn reject_query(uri: &Uri) -> Result<(), Problem> {
     match uri.query() {
         None | Some("") => Ok(()),
         Some(query) => {
@@ -134,7 +135,7 @@ pub(crate) fn reject_query(uri: &Uri) -> Result<(), Problem> {
 
 /// Parses a duration such as `500ms` or `1h30m`: integers, each followed by a unit, as the OpenAPI
 /// document specifies.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     /// Fits the maximum TTL, 100 years, in milliseconds.
     const DIGITS_MAX: usize = 13;
     const UNITS: [&str; 7] = ["ms", "s", "m", "h", "d", "w", "y"];
@@ -157,22 +158,18 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a decimal integer. Unlike `str::parse`, it rejects a leading plus sign.
-pub(crate) fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
+pub fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
     let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| is_digits)
 }
 
 /// Returns an `invalid_parameter` problem.
-pub(crate) fn invalid_parameter(detail: impl Into<Cow<'static, str>>) -> Problem {
+pub fn invalid_parameter(detail: impl Into<Cow<'static, str>>) -> Problem {
     Problem::new(Code::InvalidParameter, detail)
 }
 
 /// Percent-decodes `raw`, without checking its length.
-pub(crate) fn percent_decode<'a>(
-    field: &str,
-    code: Code,
-    raw: &'a str,
-) -> Result<Cow<'a, str>, Problem> {
+pub fn percent_decode<'a>(field: &str, code: Code, raw: &'a str) -> Result<Cow<'a, str>, Problem> {
     // Reject a percent sign without two hex digits, which the decoder would treat as a literal.
     let mut rest = raw.as_bytes();
     while let Some(offset) = rest.iter().position(|byte| *byte == b'%') {
@@ -193,8 +190,34 @@ pub(crate) fn percent_decode<'a>(
 }
 
 /// Returns whether a request asks to wait, as for a lock.
-pub(crate) fn has_wait(uri: &Uri) -> bool {
+pub fn has_wait(uri: &Uri) -> bool {
     matches!(first_value(uri, "wait"), Ok(Some(_)))
+}
+
+impl Consistency {
+    /// Query parameters that select the consistency level.
+    pub const PARAMETERS: [&str; 2] = ["consistency", "max_staleness"];
+
+    /// Parses `?consistency=` or `?max_staleness=`, defaulting to linearizable. Rejects any other
+    /// parameter.
+    pub fn from_query(uri: &Uri) -> Result<Self, Problem> {
+        Self::from_parameters(&Parameters::parse(uri, &Self::PARAMETERS)?)
+    }
+
+    /// Returns the level that the parameters select, defaulting to linearizable.
+    pub fn from_parameters(parameters: &Parameters) -> Result<Self, Problem> {
+        match (parameters.get("consistency"), parameters.duration("max_staleness")?) {
+            (None, None) | (Some("linearizable"), None) => Ok(Self::Linearizable),
+            (None, Some(staleness_max)) => Ok(Self::BoundedStaleness(staleness_max)),
+            (Some("local"), None) => Ok(Self::Local),
+            (Some(_), Some(_)) => {
+                Err(invalid_parameter("consistency and max_staleness are mutually exclusive"))
+            }
+            (Some(other), None) => Err(invalid_parameter(format!(
+                "consistency: expected linearizable or local, got {other:?}"
+            ))),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-pub(crate) const HEARTH_REQUEST_ID: HeaderName = HeaderName::from_static("hearth-request-id");
+pub const HEARTH_REQUEST_ID: HeaderName = HeaderName::from_static("hearth-request-id");
 
 /// Maximum length of a client-supplied request ID.
 const REQUEST_ID_BYTES_MAX: usize = 128;
@@ -19,7 +19,7 @@ const REQUEST_ID_BYTES: usize = 16;
 const REQUEST_IDS_PER_ALLOCATION: usize = 64;
 
 /// Returns the client's request ID if it is valid, otherwise a random one.
-pub(crate) fn request_id(headers: &HeaderMap) -> HeaderValue {
+pub fn request_id(headers: &HeaderMap) -> HeaderValue {
     let is_valid = |id: &&HeaderValue| {
         (1..=REQUEST_ID_BYTES_MAX).contains(&id.len())
             && id.as_bytes().iter().all(u8::is_ascii_graphic)

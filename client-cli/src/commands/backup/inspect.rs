@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use hearth_client::backup::{BackupVerifier, Header};
-use hearth_etcd::snapshot::{SnapshotReader, is_snapshot};
+use hearth_etcd_api::snapshot::{SnapshotReader, is_snapshot};
 use hearth_s3::Location;
 use hearth_s3::listing::resolve_path;
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
-use hearth_etcd::Status;
+use hearth_etcd_api::Status;
 use hearth_workload::check::record::History;
 use hearth_workload::check::{clients, lists};
 use indicatif::ProgressBar;
@@ -186,13 +186,13 @@ impl Check {
 async fn connect_to_etcd_api(
     client: &Client,
     endpoint: &Endpoint,
-) -> Result<hearth_etcd::Client, Failure> {
+) -> Result<hearth_etcd_api::Client, Failure> {
     let options = client.options();
     let connector = endpoint.is_tls().then(|| options.tls.connector());
     let tls = connector.transpose()?.map(|tls| Arc::clone(tls.config()));
     let address = endpoint.to_string();
     let connect =
-        async { log_in(hearth_etcd::Client::connect(&address, tls).await?, options).await };
+        async { log_in(hearth_etcd_api::Client::connect(&address, tls).await?, options).await };
     let connected = tokio::time::timeout(options.request_timeout, connect).await;
     connected.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))).map_err(|status| {
         Failure::Failed(format!(

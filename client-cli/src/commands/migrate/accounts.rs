@@ -12,12 +12,12 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     Accounts, EmptyRequest, NameRequest, Permission, PermissionsResponse, RoleRequest,
     RolesResponse,
 };
-use hearth_etcd::snapshot::SnapshotReader;
-use hearth_etcd::{Client, Code, Status, path};
+use hearth_etcd_api::snapshot::SnapshotReader;
+use hearth_etcd_api::{Client, Code, Status, path};
 
 use super::connection::{Audience, Connection, RequestError};
 use super::progress::Progress;

@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use futures_util::{FutureExt, StreamExt, stream};
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     EventType, WatchCommand, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use hearth_etcd::{Client, Status, Streaming};
+use hearth_etcd_api::{Client, Status, Streaming};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
@@ -218,7 +218,7 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use hearth_etcd::proto::{Event, KeyValue, ResponseHeader, WatchResponse};
+    use hearth_etcd_api::proto::{Event, KeyValue, ResponseHeader, WatchResponse};
 
     use super::Position;
 

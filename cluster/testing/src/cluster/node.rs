@@ -85,8 +85,8 @@ impl Node {
     ///
     /// # Errors
     /// The node is unreachable.
-    pub async fn etcd_client(&self) -> Result<hearth_etcd::Client> {
-        Ok(hearth_etcd::Client::connect(&self.etcd.to_string(), None).await?)
+    pub async fn etcd_client(&self) -> Result<hearth_etcd_api::Client> {
+        Ok(hearth_etcd_api::Client::connect(&self.etcd.to_string(), None).await?)
     }
 
     /// Returns the address at which peers reach this node.

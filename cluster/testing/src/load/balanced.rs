@@ -173,7 +173,7 @@ struct Connections {
     /// The node's outage count when they were last used.
     outages: u64,
     http: Option<Connection>,
-    etcd: Option<hearth_etcd::Client>,
+    etcd: Option<hearth_etcd_api::Client>,
 }
 
 impl Step for BalancedClient {
@@ -244,12 +244,12 @@ impl BalancedClient {
         Ok(())
     }
 
-    async fn etcd_client(&mut self, i: usize) -> Result<hearth_etcd::Client> {
+    async fn etcd_client(&mut self, i: usize) -> Result<hearth_etcd_api::Client> {
         if let Some(client) = &self.connections[i].etcd {
             return Ok(client.clone());
         }
         let address = self.shared.nodes[i].etcd.to_string();
-        let client = hearth_etcd::Client::connect(&address, None).await?;
+        let client = hearth_etcd_api::Client::connect(&address, None).await?;
         self.connections[i].etcd = Some(client.clone());
         Ok(client)
     }

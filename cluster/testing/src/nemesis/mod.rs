@@ -82,7 +82,7 @@ const REJOIN_FLAG: &str = "--rejoin";
 pub struct Nemesis {
     cluster: Cluster,
     client: Client,
-    etcd_clients: Vec<hearth_etcd::Client>,
+    etcd_clients: Vec<hearth_etcd_api::Client>,
     random: StdRng,
     active_faults: Vec<Fault>,
     fault_counts: BTreeMap<FaultKind, FaultCounts>,

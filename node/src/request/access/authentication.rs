@@ -24,7 +24,7 @@ const UNKNOWN_POLICY: &str = "Until this node has confirmed the access policy wi
 
 /// The secret that a request presents. Does not implement `Debug`, so that it cannot be logged.
 #[derive(Clone, Copy)]
-pub(crate) enum Secret<'a> {
+pub enum Secret<'a> {
     None,
     /// An API token or a login token.
     Token(&'a str),
@@ -42,16 +42,16 @@ fn decode_basic(text: &str) -> Option<(String, String)> {
 /// The last valid secrets of a connection, which need not be hashed for every request. Each
 /// has the feature level at which it was verified, because an upgrade can end it.
 #[derive(Default)]
-pub(crate) struct SecretCache {
+pub struct SecretCache {
     token: Mutex<Option<(String, u16, Arc<Identity>)>>,
     password: Mutex<Option<(String, u16, Arc<Identity>)>>,
 }
 
 /// The sender of a request that is not authenticated yet.
-pub(crate) struct Claimant<'a> {
-    pub(crate) app: &'a App,
-    pub(crate) certificate: Option<&'a Arc<ClientCertificate>>,
-    pub(crate) record: &'a RequestRecord<'a>,
+pub struct Claimant<'a> {
+    pub app: &'a App,
+    pub certificate: Option<&'a Arc<ClientCertificate>>,
+    pub record: &'a RequestRecord<'a>,
 }
 
 impl Claimant<'_> {
@@ -59,7 +59,7 @@ impl Claimant<'_> {
     ///
     /// # Errors
     /// 401, 403, 429 after too many wrong secrets, or 503 if this node cannot learn the policy.
-    pub(crate) async fn admit(
+    pub async fn admit(
         &self,
         secret: Secret<'_>,
         action: Action,
@@ -333,11 +333,7 @@ impl Claimant<'_> {
 
     /// Exchanges a password for a login token. An API token can be the password of its own name.
     /// Returns `None` if the client has open access. Fails like [`Claimant::admit`].
-    pub(crate) async fn log_in(
-        &self,
-        name: &str,
-        password: &str,
-    ) -> Result<Option<String>, Problem> {
+    pub async fn log_in(&self, name: &str, password: &str) -> Result<Option<String>, Problem> {
         if Token::parse(password.trim()).is_some() {
             return match self.verify(Secret::Token(password.trim()), Action::Read).await? {
                 (_, false) => Ok(None),

@@ -19,9 +19,9 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A client, and the action that it was admitted for.
 #[derive(Clone)]
-pub(crate) struct Authorization {
+pub struct Authorization {
     pub(crate) identity: Arc<Identity>,
-    pub(crate) action: Action,
+    pub action: Action,
     /// The keys that the whole request reads, and those that it writes, with their fields.
     scopes: [OnceLock<(&'static str, KeyRange)>; 2],
 }
@@ -32,7 +32,7 @@ impl Authorization {
     }
 
     /// Checks an access to keys, and makes it a part of every later [`Authorization::check`].
-    pub(crate) async fn set_scope(
+    pub async fn set_scope(
         &self,
         app: &App,
         action: Action,
@@ -47,7 +47,7 @@ impl Authorization {
 
     /// Checks an access to keys. A refusal is final only after a linearizable read, because the
     /// permission may just have been granted through another node.
-    pub(crate) async fn require(
+    pub async fn require(
         &self,
         app: &App,
         action: Action,
@@ -62,7 +62,7 @@ impl Authorization {
     }
 
     /// Fails if access was revoked before this call, on any node.
-    pub(crate) async fn check_with_leader(&self, app: &App) -> Result<(), Problem> {
+    pub async fn check_with_leader(&self, app: &App) -> Result<(), Problem> {
         let principal = self.check(app, None)?;
         if !matches!(*principal, Principal::Configured(_)) {
             let requester = Requester { principal: principal.name(), connection: None };
@@ -73,7 +73,7 @@ impl Authorization {
 
     /// Checks the credentials, the action, the scopes and `keys` against the latest local policy,
     /// and returns the principal. Fails with 401, or with a 403 that names the field in `keys`.
-    pub(crate) fn check(
+    pub fn check(
         &self,
         app: &App,
         keys: Option<(Action, &str, &KeyRange)>,
@@ -104,7 +104,7 @@ impl Authorization {
     }
 
     /// Yields at once, and then whenever the result of a check may have changed.
-    pub(crate) fn changes(&self, app: &App) -> impl Stream<Item = ()> + use<> {
+    pub fn changes(&self, app: &App) -> impl Stream<Item = ()> + use<> {
         let has_credentials = self.identity.principal.name().is_some();
         let mut policy = app.store.get().map(|store| store.policy_changes());
         policy.iter_mut().for_each(|receiver| receiver.mark_changed());
@@ -119,7 +119,7 @@ impl Authorization {
     }
 
     /// Waits until [`Authorization::check`] fails.
-    pub(crate) async fn revoked(&self, app: &App) -> Problem {
+    pub async fn revoked(&self, app: &App) -> Problem {
         let mut changes = pin!(self.changes(app));
         loop {
             changes.next().await;

@@ -4,8 +4,8 @@
 //! The local policy may lag, so a request keeps its [`Authorization`](authorization::Authorization)
 //! and checks it again after every read. A write carries its principal to the state machine.
 
-pub(crate) mod authentication;
-pub(crate) mod authorization;
+pub mod authentication;
+pub mod authorization;
 mod failures;
 
 use std::borrow::Cow;
@@ -26,15 +26,14 @@ use crate::security::passwords::PasswordHasher;
 use crate::security::tokens::TokenList;
 
 /// All unauthenticated clients use a single share of each budget.
-pub(crate) const UNAUTHENTICATED: Requester<'_> =
-    Requester { principal: Some(""), connection: None };
+pub const UNAUTHENTICATED: Requester<'_> = Requester { principal: Some(""), connection: None };
 /// Maximum size of [`AccessControl::unit_roles`].
 const UNIT_ROLES_MAX: usize = 1000;
 
 /// A client's verified credentials.
 pub(crate) struct Identity {
     /// The principal when they were verified. The token file may have bound it differently since.
-    pub(crate) principal: Principal,
+    pub principal: Principal,
     credential: Credential,
 }
 
@@ -51,18 +50,18 @@ enum Credential {
 }
 
 /// The part of the policy that comes from this node's configuration.
-pub(crate) struct AccessControl {
+pub struct AccessControl {
     /// Whether the configuration requires credentials. No request can change this.
-    pub(crate) is_configured: bool,
+    pub is_configured: bool,
     /// The setting `security.client_cert_auth`.
     client_cert_auth: bool,
     /// Whether the node started with data, whose policy it cannot know until the store is open.
     has_stored_policy: bool,
     /// The contents of `security.tokens`.
-    pub(crate) file: Arc<ArcSwap<TokenList>>,
+    pub file: Arc<ArcSwap<TokenList>>,
     /// The certificates seen so far whose role came from their organisational unit, by name.
-    pub(crate) unit_roles: Mutex<BTreeMap<String, Role>>,
-    pub(crate) passwords: PasswordHasher,
+    pub unit_roles: Mutex<BTreeMap<String, Role>>,
+    pub passwords: PasswordHasher,
     failures: FailureLimiter,
     /// The failures for names without a password, which must not displace those of the users.
     unknown_names: FailureLimiter,
@@ -73,7 +72,7 @@ fn unauthenticated(detail: impl Into<Cow<'static, str>>) -> Problem {
 }
 
 impl AccessControl {
-    pub(crate) fn new(security: &Security, has_stored_policy: bool) -> Self {
+    pub fn new(security: &Security, has_stored_policy: bool) -> Self {
         Self {
             is_configured: security.requires_client_auth(),
             client_cert_auth: security.files.client_cert_auth,

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_etcd::proto::{RangeRequest, TxnRequestOp};
+use hearth_etcd_api::proto::{RangeRequest, TxnRequestOp};
 use hearth_testing::etcd_requests::{put_request, range, txn};
 use hearth_testing::load::balanced::BalancedLoad;
 use hearth_testing::{Cluster, Options};

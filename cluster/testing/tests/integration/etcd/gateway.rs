@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, TxnRequest, WatchRequest,
 };
-use hearth_etcd::{Code, Message, Status, path};
+use hearth_etcd_api::{Code, Message, Status, path};
 use hearth_testing::http::{Client, raw};
 use hearth_testing::seed;
 use http::Request;

@@ -3,12 +3,12 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::{TryStreamExt, stream};
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     CompactionRequest, Compare, CompareTarget, DeleteRangeRequest, LeaseGrantRequest, Operand,
     PutRequest, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnRequestOp,
     TxnResponseOp,
 };
-use hearth_etcd::{Code, path};
+use hearth_etcd_api::{Code, path};
 use hearth_testing::cluster::options::Options;
 use hearth_testing::http::encode;
 use serde_json::Value;

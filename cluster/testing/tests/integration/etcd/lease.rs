@@ -1,11 +1,11 @@
 //! The Lease service, and leases as seen through the HTTP API.
 
 use futures_util::stream;
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, TxnRequestOp,
 };
-use hearth_etcd::{Client, Code, Status};
+use hearth_etcd_api::{Client, Code, Status};
 use hearth_testing::Options;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, stream};
 use h2::client::{ResponseFuture, SendRequest};
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, RangeResponse, WatchCommand,
     WatchCreateRequest, WatchRequest,
 };
-use hearth_etcd::{Code, Message, path};
+use hearth_etcd_api::{Code, Message, path};
 use hearth_testing::cluster::Cluster;
 use hearth_testing::http::Client as HttpClient;
 use http::Request;

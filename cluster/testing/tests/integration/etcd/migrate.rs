@@ -1,11 +1,11 @@
 //! `hearth migrate etcd`, with another Hearth cluster's etcd API as the source.
 
 use bytes::Bytes;
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     EmptyRequest, ImportRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, NameRequest,
 };
-use hearth_etcd::{Client, Code, path};
+use hearth_etcd_api::{Client, Code, path};
 use hearth_testing::process::{Process, log_tail};
 use hearth_testing::{Cluster, Options, binary};
 use rustix::process::Signal;

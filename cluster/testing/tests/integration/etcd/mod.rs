@@ -10,7 +10,7 @@ mod services;
 mod users;
 mod watch;
 
-use hearth_etcd::Client;
+use hearth_etcd_api::Client;
 use hearth_testing::cluster::Cluster;
 use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
 use hearth_testing::etcd_requests::{delete_range, put_request, range, txn};

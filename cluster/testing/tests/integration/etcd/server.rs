@@ -6,12 +6,12 @@ use std::io::Write;
 use anyhow::ensure;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     AlarmAction, AlarmRequest, AuthenticateRequest, CompactionRequest, HealthCheckRequest,
     MemberListRequest, MoveLeaderRequest, PutRequest, ServingStatus, StatusRequest, StatusResponse,
     WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use hearth_etcd::{Client, Code, Status, Streaming, path};
+use hearth_etcd_api::{Client, Code, Status, Streaming, path};
 use hearth_testing::cluster::Cluster;
 use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
 use hearth_testing::credentials;

@@ -1,8 +1,8 @@
 //! Locks, membership changes, hashes and defragmentation. `.ci/checks/etcd services` compares them
 //! with etcd.
 
-use hearth_etcd::Code;
-use hearth_etcd::proto::{
+use hearth_etcd_api::Code;
+use hearth_etcd_api::proto::{
     CompactionRequest, EmptyRequest, HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest,
     LockRequest, MemberAddRequest, MemberRequest, MemberUpdateRequest, UnlockRequest,
 };

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     AuthenticateRequest, ChangePasswordRequest, EmptyRequest, EmptyResponse,
     GrantPermissionRequest, GrantRoleRequest, LeaseGrantRequest, LeaseRevokeRequest, LockRequest,
     NameRequest, Permission, PermissionType, PutRequest, RevokePermissionRequest, TxnRequestOp,
     UserAddRequest,
 };
-use hearth_etcd::{Client, Code, Message, Status, path};
+use hearth_etcd_api::{Client, Code, Message, Status, path};
 use hearth_testing::Options;
 use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
 

@@ -1,11 +1,11 @@
 //! The Watch service.
 
 use futures_util::stream;
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     CompactionRequest, EventType, FilterType, RangeRequest, TxnRequestOp, WatchCancelRequest,
     WatchCommand, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use hearth_etcd::{Client, Status, Streaming};
+use hearth_etcd_api::{Client, Status, Streaming};
 use hearth_testing::cluster::options::Options;
 use serde_json::json;
 use tokio::sync::mpsc;

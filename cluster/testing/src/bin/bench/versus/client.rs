@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use hearth_client::batch::Operation;
-use hearth_etcd::path;
-use hearth_etcd::proto::{
+use hearth_etcd_api::path;
+use hearth_etcd_api::proto::{
     Compare, CompareResult, CompareTarget, LeaseGrantRequest, LeaseGrantResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, Operand, PutResponse, RangeRequest, RangeResponse,
     TxnRequest, TxnRequestOp, TxnResponse, WatchCancelRequest, WatchCommand, WatchCreateRequest,

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     CompactionRequest, Compare, CompareTarget, DeleteRangeRequest, KeyValue, LeaseGrantRequest,
     LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, Operand, PutRequest,
     RangeRequest, RequestOp, TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,

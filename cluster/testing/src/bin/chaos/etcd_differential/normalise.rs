@@ -8,7 +8,7 @@
 //! In addition, etcd is asked for an explicit order where it would sort only part of a range. The
 //! `round` module accounts for the revisions of leases, and `watch` for the batching of events.
 
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     Event, KeyValue, RangeRequest, RangeResponse, ResponseHeader, SortOrder, SortTarget,
     TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,
 };

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use anyhow::{Result, bail};
 use futures_util::stream;
-use hearth_etcd::{Client, Code, Status, proto};
+use hearth_etcd_api::{Client, Code, Status, proto};
 
 /// A request that has exactly one response.
 #[derive(Clone, Debug)]

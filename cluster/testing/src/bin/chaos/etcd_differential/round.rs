@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hearth_etcd::Client;
-use hearth_etcd::proto::{PutRequest, RangeRequest};
+use hearth_etcd_api::Client;
+use hearth_etcd_api::proto::{PutRequest, RangeRequest};
 use hearth_testing::etcd::EtcdCluster;
 use hearth_testing::process::log_tail;
 use hearth_testing::{Cluster, Options};

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::stream;
-use hearth_etcd::proto::{
+use hearth_etcd_api::proto::{
     Event, WatchCancelRequest, WatchCommand, WatchCreateRequest, WatchProgressRequest,
     WatchRequest, WatchResponse,
 };
-use hearth_etcd::{Client, Status};
+use hearth_etcd_api::{Client, Status};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;

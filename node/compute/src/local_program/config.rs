@@ -1,0 +1,48 @@
+//! The program that `/local_program` runs, and its limits.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::pool::PoolConfig;
+
+/// The program and its limits. Nothing here comes from a request.
+#[derive(Debug, Clone)]
+pub struct LocalProgramConfig {
+    /// `compute.local_program.path`: absolute path of the executable. No shell or search path is
+    /// used.
+    pub program: PathBuf,
+    /// `compute.local_program.args`: the arguments, excluding the program name.
+    pub args: Vec<String>,
+    /// `compute.local_program.env`: the complete environment, as names and values.
+    pub env: Vec<(String, String)>,
+    /// `compute.local_program.working_dir`: absolute path of the working directory.
+    pub working_dir: PathBuf,
+    /// `compute.local_program.timeout`: maximum run time before the process group is killed,
+    /// excluding time spent in the queue.
+    pub timeout: Duration,
+    /// `compute.local_program.running_max`: maximum number of concurrent runs, at least 1.
+    pub running_max: usize,
+    /// `compute.local_program.queue_max`: maximum number of queued requests. Further requests are
+    /// rejected.
+    pub queue_max: usize,
+    /// Maximum output retained for the log, at least 1.
+    /// The rest is read and discarded. A program that writes 1024 times this much is killed.
+    pub output_bytes_max: usize,
+    /// `compute.local_program.memory_bytes_max`: maximum writable memory per process.
+    pub memory_bytes_max: u64,
+    /// `compute.local_program.files_max`: maximum number of open file descriptors per process.
+    pub files_max: u64,
+    /// `compute.local_program.file_bytes_max`: maximum size of a file that the program writes.
+    pub file_bytes_max: u64,
+    /// `compute.local_program.pool` and its limits.
+    pub pool: PoolConfig,
+}
+
+impl LocalProgramConfig {
+    /// Returns the maximum number of concurrent runs that fill the pool: a quarter of
+    /// `running_max`, limited by the pool size. Half of the run permits are always reserved for
+    /// requests.
+    pub fn precompute_runs_max(&self) -> usize {
+        (self.running_max / 4).min(self.pool.size)
+    }
+}

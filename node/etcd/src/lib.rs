@@ -1,0 +1,41 @@
+//! The etcd v3 API: a translation between etcd's messages and the
+//! [request layer](hearth_node::request).
+//!
+//! The listener is a [`Server`](hearth_node::server::Server) like that of the HTTP API, with another
+//! service. [`server`] finds the call in the table of [`methods`], authenticates it with [`auth`]
+//! and records its outcome. The [`transport`] is [`grpc`] or the JSON [`gateway`]. The handlers,
+//! such as those in [`kv`], [`watch`] and [`lease`], know neither: they take a [`call`] and a
+//! message, and return a message or an [`error`]. A large response is sent in [`pieces`]. etcd's
+//! clients do not retry, so every call is [patient](hearth_node::request::buffers).
+//!
+//! **Invariants.** The adapter stores nothing: both APIs share one key space, and leases are
+//! sessions. An error has etcd's exact code and text wherever etcd has one, because clients match
+//! the text. A method that Hearth lacks fails with `UNIMPLEMENTED` and never pretends to succeed.
+
+#![allow(
+    missing_docs,
+    rustdoc::private_intra_doc_links,
+    reason = "many items are public only for the crates above this one"
+)]
+
+mod accounts;
+mod auth;
+pub mod call;
+mod concurrency;
+mod convert;
+mod error;
+mod gateway;
+mod grpc;
+mod import;
+mod kv;
+pub mod leader;
+mod lease;
+mod maintenance;
+mod members;
+pub mod methods;
+mod pieces;
+mod probes;
+pub mod server;
+pub mod snapshot;
+mod transport;
+mod watch;

@@ -1,0 +1,93 @@
+//! Sends a large message in pieces, so that its memory can be taken back from a client that has
+//! stopped reading. Data that hyper has received can be freed only by closing the connection.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use parking_lot::Mutex;
+use tonic::Code;
+
+use crate::call::Call;
+use crate::error::Error;
+
+/// Maximum size of a piece. hyper holds two per response.
+pub(super) const PIECE_BYTES_MAX: usize = 32 * 1024;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which an unread message may keep memory that other clients are waiting for.
+const CONTENDED_STALL_MAX: Duration = Duration::from_secs(5);
+/// Time for which the response of a unary call may stay unread. It keeps value files from being
+/// deleted.
+const UNARY_STALL_MAX: Duration = Duration::from_secs(600);
+
+/// The parts of an encoded message.
+pub(super) type Pieces = BoxStream<'static, Result<Bytes, Error>>;
+
+/// The part of a message that has not been sent.
+struct Remainder {
+    current: Bytes,
+    rest: Pieces,
+    /// Time for which the client has not asked for more. `None` while it waits for `rest`.
+    stalled_for: Option<Duration>,
+}
+
+/// Splits the `parts` of a message of `call`. Ends with an error if they had to be dropped.
+pub(super) fn split(call: &Call, parts: Pieces, is_stream: bool) -> Pieces {
+    let remainder =
+        Remainder { current: Bytes::new(), rest: parts, stalled_for: Some(Duration::ZERO) };
+    let remainder = Arc::new(Mutex::new(remainder));
+    let (watched, write_timeout) = (Arc::downgrade(&remainder), call.listener.write_timeout);
+    let (app, connection) = (Arc::clone(&call.app), call.connection.clone());
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let Some(remainder) = watched.upgrade() else { return };
+            let mut remainder = remainder.lock();
+            let Some(stalled_for) = remainder.stalled_for else { continue };
+            remainder.stalled_for = Some(stalled_for + CHECK_INTERVAL);
+            let delays_others =
+                || app.store.get().is_some_and(|it| it.buffers.is_short_for_reads());
+            let delays_itself = || connection.as_ref().is_some_and(|it| it.is_exhausted());
+            if stalled_for >= CONTENDED_STALL_MAX && delays_others()
+                || stalled_for >= write_timeout && delays_itself()
+                || stalled_for >= UNARY_STALL_MAX && !is_stream
+            {
+                if is_stream {
+                    app.streams.record_write_timeout();
+                }
+                let message = format!(
+                    "the response was not read for {stalled_for:?}, and its memory is needed. Read \
+                     faster, or raise http.buffer_bytes_max"
+                );
+                remainder.current = Bytes::new();
+                remainder.rest =
+                    stream::iter([Err(Error::new(Code::Unavailable, message))]).boxed();
+                return;
+            }
+        }
+    });
+    stream::poll_fn(move |cx| remainder.lock().poll_piece(cx)).boxed()
+}
+
+impl Remainder {
+    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Error>>> {
+        self.stalled_for = None;
+        while self.current.is_empty() {
+            match ready!(self.rest.poll_next_unpin(cx)) {
+                Some(Ok(part)) if (1..=PIECE_BYTES_MAX).contains(&part.len()) => {
+                    self.stalled_for = Some(Duration::ZERO);
+                    return Poll::Ready(Some(Ok(part)));
+                }
+                Some(Ok(part)) => self.current = part,
+                end => return Poll::Ready(end),
+            }
+        }
+        self.stalled_for = Some(Duration::ZERO);
+        let piece = self.current.split_to(self.current.len().min(PIECE_BYTES_MAX));
+        // A slice would keep the whole part in memory.
+        Poll::Ready(Some(Ok(Bytes::copy_from_slice(&piece))))
+    }
+}

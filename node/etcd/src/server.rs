@@ -1,0 +1,258 @@
+//! Handling common to all calls: routing, authentication, roles, the audit log and metrics.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::header::ALLOW;
+use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue, Method as HttpMethod, StatusCode};
+use axum::response::{IntoResponse, Response};
+use futures_util::FutureExt;
+use hearth_node::request::app::App;
+use hearth_node::request::caller::Caller;
+use hearth_node::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
+use hearth_node::request::record::{Completion, RequestRecord};
+use hearth_node::server::connection::Connection;
+use hearth_node::server::parameters::has_wait;
+use hearth_node::server::{ApiSurface, Service};
+use hearth_raft::Action;
+use tonic::Code;
+
+use crate::call::{Call, ListenerState};
+use crate::error::{Error, EtcdError};
+use crate::leader::LeaderContact;
+use crate::methods::{self, Handler, METHODS, Method, PROBE_ROUTE};
+use crate::transport::Transport;
+use crate::{auth, grpc, probes};
+
+const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+const GATEWAY_HAS_LEADER: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");
+/// The methods that the latency rules in `monitoring/prometheus/rules.yml` select.
+const LATENCY_ALERT_METHODS: [&str; 4] = ["Range", "Put", "Txn", "DeleteRange"];
+
+/// The etcd API, which several listeners can serve.
+pub struct Server {
+    state: ListenerState,
+    /// Indexed like [`METHODS`].
+    metrics: Vec<RouteMetrics>,
+    /// Metrics for the requests that match no method.
+    other_metrics: RouteMetrics,
+    probe_metrics: RouteMetrics,
+}
+
+/// Starts the etcd API.
+pub fn start(app: &Arc<App>, state: ListenerState) -> &'static Server {
+    // Leaked, because all threads would contend for a reference count.
+    let server: &'static Server = Box::leak(Box::new(Server {
+        state,
+        metrics: METHODS.iter().map(|method| app.http_metrics.for_route(method.name())).collect(),
+        other_metrics: app.http_metrics.for_route(UNKNOWN_ROUTE),
+        probe_metrics: app.http_metrics.for_route(PROBE_ROUTE),
+    }));
+    let has_alert = |it: &&RouteMetrics| LATENCY_ALERT_METHODS.contains(&&*it.template);
+    server.metrics.iter().filter(has_alert).for_each(RouteMetrics::initialize_calls);
+    let (app, mut stopped) = (Arc::clone(app), server.state.stopped.clone());
+    tokio::spawn(async move {
+        tokio::select! {
+            () = server.state.leader.run(&app) => {}
+            _ = stopped.wait_for(|stopped| *stopped) => {}
+        }
+    });
+    server
+}
+
+impl Server {
+    /// Returns the service of `etcd.listen`.
+    pub fn service(&'static self, surface: ApiSurface) -> Service {
+        let service = tower::service_fn(move |request| {
+            self.handle(surface, request).map(Ok::<_, Infallible>)
+        });
+        Service {
+            router: Router::new().fallback_service(service),
+            serves_grpc: true,
+            is_long_poll: |uri| methods::is_stream(uri.path()),
+        }
+    }
+
+    /// Adds every method to the service of `http.admin_listen`.
+    pub fn extend(&'static self, admin: Service) -> Service {
+        let etcd = self.service(ApiSurface::Full).router.into_service();
+        let paths = METHODS.iter().map(|method| method.path);
+        let paths = paths.chain(["/v3/{*path}", "/v3beta/{*path}", "/version", "/health"]);
+        Service {
+            router: paths
+                .fold(admin.router, |router, path| router.route_service(path, etcd.clone())),
+            is_long_poll: |uri| methods::is_stream(uri.path()) || has_wait(uri),
+            ..admin
+        }
+    }
+
+    /// Handles a request and records its outcome.
+    async fn handle(&'static self, surface: ApiSurface, mut request: Request) -> Response {
+        let Some(connection) = Connection::take(&mut request) else {
+            // Unreachable: only the server calls the router.
+            return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+        };
+        let app = &connection.server.app;
+        let (transport, validated) = if grpc::is_grpc(&request) {
+            (Transport::Grpc, Ok(()))
+        } else {
+            let is_mutating = !request.method().is_safe();
+            (Transport::Gateway, connection.server.validate_headers(&request, is_mutating))
+        };
+        let (parts, body) = request.into_parts();
+        let index = methods::find(transport, parts.uri.path());
+        // Load balancers forward this API as plain TCP, so a client could forge `X-Forwarded-For`.
+        let address = connection.client;
+        if validated.is_ok() && index.is_some() && parts.method != HttpMethod::POST {
+            let record = RequestRecord::new("-", address, "etcd", UNKNOWN_ROUTE);
+            let result = Ok(method_not_allowed(transport));
+            return finish(&record, &connection, None, &self.other_metrics, transport, result)
+                .await;
+        }
+        let method = index.map(|index| &METHODS[index]);
+        let is_probe = parts.method.is_safe() && probes::is_probe(parts.uri.path());
+        let unlisted = if is_probe { &self.probe_metrics } else { &self.other_metrics };
+        let metrics = index.map_or(unlisted, |index| &self.metrics[index]);
+        let record = RequestRecord::new("-", address, "etcd", &metrics.template);
+        let admitted = match (validated, method) {
+            (Err(problem), _) => Err(problem.into()),
+            (Ok(()), None) if is_probe => {
+                let result = Box::pin(probe(&connection, &record, surface, &parts)).await;
+                return finish(&record, &connection, None, metrics, transport, result).await;
+            }
+            (Ok(()), None) => Err(methods::unknown_method(transport, parts.uri.path())),
+            (Ok(()), Some(method)) => {
+                auth::admit(&connection, &record, &parts.headers, method.action)
+                    .await
+                    .map(|it| (method, it))
+            }
+        };
+        let (method, authorization) = match admitted {
+            Ok(admitted) => admitted,
+            Err(error) => {
+                return finish(&record, &connection, method, metrics, transport, Err(error)).await;
+            }
+        };
+        let caller = Caller::new(Arc::clone(app), authorization);
+        let mut call = Call::new(caller, &self.state, record, requires_leader(parts));
+        call.caller.connection = Some(Arc::clone(&connection.buffer_share));
+        call.certificate =
+            connection.certificate().filter(|_| method.action == Action::Public).cloned();
+        let result = match (prepare(&call, surface, method).await, &method.handler) {
+            (Err(error), _) => Err(error),
+            (Ok(()), Handler::Unary(handler)) => handler(&call, transport, body).await,
+            (Ok(()), Handler::Stream(handler)) => {
+                let call = Arc::new(call);
+                let result = handler(Arc::clone(&call), transport, body).await;
+                return finish(&call.record, &connection, Some(method), metrics, transport, result)
+                    .await;
+            }
+        };
+        let result = match result {
+            Err(error) if call.requires_leader && error.is_leaderless() => {
+                Err(EtcdError::NoLeader.into())
+            }
+            result => result,
+        };
+        finish(&call.into_record(), &connection, Some(method), metrics, transport, result).await
+    }
+}
+
+/// Records the outcome of a call, and returns its response.
+async fn finish(
+    record: &RequestRecord<'_>,
+    connection: &Connection,
+    method: Option<&Method>,
+    metrics: &RouteMetrics,
+    transport: Transport,
+    result: Result<Response, Error>,
+) -> Response {
+    let result = match method {
+        Some(method) => result.map_err(|error| method.report(error)),
+        None => result,
+    };
+    let mut completion = match &result {
+        Ok(response) => Completion { status: response.status(), ..Completion::default() },
+        Err(error) => error.completion(),
+    };
+    if method.is_some_and(Method::waits_for_turn) {
+        completion.requested_wait.0 = record.started.elapsed();
+    }
+    let elapsed = record.finish(&connection.server.app, &connection.throttle, completion);
+    metrics.record_call(completion.status, elapsed.await);
+    result.unwrap_or_else(|error| transport.error_response(&error))
+}
+
+fn method_not_allowed(transport: Transport) -> Response {
+    let error = Error::new(Code::Unimplemented, "this endpoint supports only POST");
+    let mut response = transport.error_response(&error);
+    *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
+    response
+}
+
+fn confined(what: &str) -> Error {
+    let message =
+        format!("{what} is served only on http.admin_listen. Use that address as the endpoint");
+    Error::new(Code::PermissionDenied, message)
+}
+
+/// Responds to a probe. As in etcd, the metrics need only what the configuration requires.
+async fn probe(
+    connection: &Connection,
+    record: &RequestRecord<'_>,
+    surface: ApiSurface,
+    parts: &Parts,
+) -> Result<Response, Error> {
+    if parts.uri.path() == "/metrics" {
+        if surface == ApiSurface::ClientOnly {
+            return Err(confined("/metrics"));
+        }
+        auth::admit(connection, record, &parts.headers, Action::Discover).await?;
+    }
+    probes::respond(&connection.server.app, &parts.uri).await
+}
+
+/// Returns the service of `etcd.metrics_listen`: only the probes, without authentication.
+pub fn probe_service() -> Service {
+    let respond = async |mut request: Request| {
+        let connection = Connection::take(&mut request).ok_or(EtcdError::Stopped)?;
+        connection.server.validate_headers(&request, false)?;
+        let (parts, _) = request.into_parts();
+        probes::respond(&connection.server.app, &parts.uri).await
+    };
+    let handler = move |request: Request| async move {
+        respond(request).await.unwrap_or_else(|error| Transport::Gateway.error_response(&error))
+    };
+    let router = Router::new().fallback(axum::routing::get(handler));
+    Service { router, serves_grpc: false, is_long_poll: |_| false }
+}
+
+/// Consumes the headers, which a stream must not keep in memory.
+fn requires_leader(Parts { headers, .. }: Parts) -> bool {
+    let value = headers.get(HAS_LEADER).or_else(|| headers.get(GATEWAY_HAS_LEADER));
+    value.is_some_and(|value| value == "true")
+}
+
+/// Performs the checks of an admitted call that need no request message.
+async fn prepare(call: &Call, surface: ApiSurface, method: &Method) -> Result<(), Error> {
+    if method.action == Action::Administer {
+        // The handler may name a more specific object.
+        call.record.audit("cluster".to_owned());
+    }
+    if surface == ApiSurface::ClientOnly && method.is_for_operators() {
+        return Err(confined(method.name()));
+    }
+    let leader = &call.listener.leader;
+    if call.requires_leader && leader.contact() != LeaderContact::Confirmed {
+        let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
+        let settled = Box::pin(leader.wait_for(|it| it != LeaderContact::Overdue));
+        if settled.await != LeaderContact::Confirmed {
+            return Err(EtcdError::NoLeader.into());
+        }
+    }
+    Ok(())
+}

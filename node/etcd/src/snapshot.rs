@@ -1,0 +1,145 @@
+//! Saves the store as an etcd snapshot, and restores one.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use hearth_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
+use hearth_etcd_api::snapshot::{self, SnapshotKeys, SnapshotReader, SnapshotState};
+use hearth_raft::{ForeignState, Key, Member, NewCluster, Record, State, lock_name_of_key};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc};
+use tonic::Code;
+
+use crate::accounts;
+use crate::call::Call;
+use crate::convert::{key_value, stored_entry};
+use crate::error::Error;
+
+/// Maximum number of concurrent snapshots. Each takes a thread, and 16 bytes per key.
+const SNAPSHOTS_MAX: usize = 2;
+const QUEUED_PIECES_MAX: usize = 4;
+/// Time for which a client may stop reading. Its view keeps replaced data in memory and on disk.
+const STALL_MAX: Duration = Duration::from_secs(60);
+
+/// `Maintenance.Snapshot`. Like etcd, a member without a quorum saves the state that it has.
+pub(super) async fn save(
+    call: Arc<Call>,
+    mut requests: BoxStream<'static, Result<EmptyRequest, Error>>,
+) -> Result<BoxStream<'static, Result<SnapshotResponse, Error>>, Error> {
+    static PERMITS: Semaphore = Semaphore::const_new(SNAPSHOTS_MAX);
+    let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
+    call.receive(call.record.started, requests.try_next()).await?;
+    let permit = PERMITS.acquire().await;
+    let view = match call.read_view(false, None).await {
+        Err(error) if error.is_leaderless() => {
+            tracing::warn!("there is no leader, so the etcd snapshot may lack the latest writes");
+            call.read_view(true, None).await?
+        }
+        view => view?,
+    };
+    let (sender, mut receiver) = mpsc::channel(QUEUED_PIECES_MAX);
+    let writer = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        write(&view, &mut |piece| {
+            let sent = Handle::current().block_on(sender.send_timeout(piece, STALL_MAX));
+            sent.map_err(|_| io::Error::other(format!("it was not read for {STALL_MAX:?}")))
+        })
+    });
+    let failure = stream::once(writer).filter_map(async |result| {
+        let error = result.unwrap_or_else(|panic| Err(panic.into())).err()?;
+        Some(Err(Error::new(Code::Internal, format!("cannot complete the snapshot: {error}"))))
+    });
+    Ok(stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(Ok).chain(failure).boxed())
+}
+
+fn write(view: &State, send: &mut dyn FnMut(SnapshotResponse) -> io::Result<()>) -> io::Result<()> {
+    warn_about_omissions(view);
+    let mut rows = Vec::with_capacity(view.keys.len());
+    rows.extend(view.keys.iter().filter(|it| !it.0.is_internal()).map(|it| (it.0, Some(it.1))));
+    rows.sort_unstable_by_key(|(key, record)| (record.map(|it| it.revision), *key));
+    // etcd lets a watch start at the compacted revision, so all of its events are needed.
+    rows.extend(view.last_deleted_keys().map(|key| (key, None)));
+    let leases = view.sessions_after(0).map(|it| (it.id, it.ttl_ms.div_ceil(1000).cast_signed()));
+    let (revision, accounts) =
+        (view.revision().cast_signed(), accounts::to_message(&view.policy.accounts));
+    let state = SnapshotState { revision, leases: leases.collect(), accounts };
+    snapshot::write(&state, &mut ViewKeys { rows, revision, read: view.value_reader() }, send)
+}
+
+fn warn_about_omissions(view: &State) {
+    let (mut ttls, mut content_types, mut lock_entries) = (0, 0, 0);
+    for (key, record) in view.keys.iter() {
+        ttls += usize::from(!key.is_internal() && record.expires_at_ms().is_some());
+        content_types += usize::from(!record.content_type.is_empty());
+        lock_entries += usize::from(lock_name_of_key(key).is_some());
+    }
+    let (age_lists, tokens) = (view.ages.len(), view.tokens().count());
+    if age_lists + ttls + content_types + lock_entries + tokens > 0 {
+        tracing::warn!(
+            age_lists,
+            ttls,
+            content_types,
+            lock_entries,
+            tokens,
+            "an etcd snapshot cannot hold this data of the HTTP API. Use `hearth backup save` too"
+        );
+    }
+}
+
+struct ViewKeys<'a, F> {
+    /// A key without a record was deleted at `revision`.
+    rows: Vec<(&'a Key, Option<&'a Record>)>,
+    revision: i64,
+    read: F,
+}
+
+impl<F: FnMut(&Key, &Record, &mut Vec<u8>) -> io::Result<()>> SnapshotKeys for ViewKeys<'_, F> {
+    fn describe(&self, index: usize) -> Option<(KeyValue, usize)> {
+        Some(match *self.rows.get(index)? {
+            (key, Some(record)) => (key_value(key, record, Bytes::new()), record.value_bytes()),
+            (key, None) => {
+                let (key, mod_revision) = (key.to_vec().into(), self.revision);
+                (KeyValue { key, mod_revision, ..KeyValue::default() }, 0)
+            }
+        })
+    }
+
+    fn append_value(&mut self, index: usize, out: &mut Vec<u8>) -> io::Result<()> {
+        let (key, record) = self.rows[index];
+        record.map_or(Ok(()), |record| (self.read)(key, record, out))
+    }
+}
+
+/// Creates a new cluster from a snapshot. Returns it, and a line that lists what was kept. Blocks
+/// on I/O.
+pub async fn restore(
+    file: File,
+    data_dir: &Path,
+    member: Member,
+) -> anyhow::Result<(NewCluster, String)> {
+    let mut reader = SnapshotReader::open(file)?;
+    let SnapshotState { revision, leases, accounts } = reader.state.clone();
+    let (users, roles) = (accounts.users.len(), accounts.roles.len());
+    let ttl_ms = |ttl_s: i64| ttl_s.max(0).cast_unsigned().saturating_mul(1000);
+    let state = ForeignState {
+        revision: revision.cast_unsigned(),
+        sessions: leases.iter().map(|(id, ttl_s)| (*id, ttl_ms(*ttl_s))).collect(),
+        accounts: accounts::from_message(&accounts)
+            .map_err(|error| anyhow::anyhow!("{}", error.status().message()))?,
+    };
+    let cluster = hearth_raft::restore_foreign(
+        state,
+        &mut |add| reader.read_keys(|pair| add(stored_entry(pair))),
+        data_dir,
+        member,
+    )
+    .await?;
+    let (keys, leases) = (cluster.counts.keys, leases.len());
+    Ok((cluster, format!("Kept: keys {keys}, leases {leases}, users {users}, roles {roles}.\n")))
+}

@@ -1,0 +1,25 @@
+//! Tests of `hearthd` as a process, over real sockets.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "tests fail by panicking"
+)]
+
+mod access;
+mod descriptors;
+mod http2;
+mod input;
+mod lifecycle;
+mod logs;
+mod metrics;
+mod openapi;
+mod protocol;
+mod shipped_examples;
+mod slow_clients;
+mod standards;
+mod test_node;
+mod tls;
+mod transcripts;
+mod watch;

@@ -1,0 +1,61 @@
+//! `/v1/backup`: a copy of the entire store, streamed at the pace at which the client reads it.
+
+use std::future::ready;
+
+use axum::body::Body;
+use axum::http::Uri;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, stream};
+use hearth_api::schema::Binary;
+use hearth_node::chunk_writer::ChunkWriter;
+use hearth_node::request::admission::Work;
+use hearth_node::request::caller::{Caller, Consistency};
+use hearth_node::request::problem::Problem;
+use hearth_node::server::parameters::Parameters;
+
+use crate::extract::consistency::{ReadQuery, read_view};
+use crate::openapi::errors;
+
+errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
+
+/// Back up the store
+///
+/// Streams a consistent copy of all data except the membership: keys with their revisions and TTLs,
+/// age lists, and the responses cached for idempotency keys. Use `hearth backup restore` to create
+/// a new cluster from it. The last line is a checksum. A response without it is incomplete.
+#[utoipa::path(
+    get, path = "/v1/backup", tag = "cluster", operation_id = "backup",
+    params(
+        ReadQuery,
+        ("omit_damaged" = Option<bool>, Query, description = "Leave out the keys whose values no \
+            member can read, instead of aborting. The backup's second line lists them"),
+    ),
+    responses(
+        (status = 200, description = "The backup file. `head -2` shows a summary of its contents",
+            body = inline(Binary), content_type = "application/octet-stream"),
+        BackupErrors,
+    ),
+)]
+pub async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    let [consistency, max_staleness] = Consistency::PARAMETERS;
+    let parameters = Parameters::parse(&uri, &[consistency, max_staleness, "omit_damaged"])?;
+    let consistency = Consistency::from_parameters(&parameters)?;
+    let omits_damaged = parameters.flag("omit_damaged")?;
+    let store = caller.store().await?;
+    let permit = caller.admit(Work::Backup).await?;
+    let (view, headers) = read_view(&caller, consistency, None).await?;
+    let (writer, mut chunks) = ChunkWriter::new();
+    let backup = store.backup(view).omitting_damaged(omits_damaged);
+    let write_task = backup.write(writer);
+    // If writing the backup fails, the body is aborted instead of being ended normally.
+    let failure = stream::once(async move {
+        let _permit = permit;
+        let error = write_task.await.err()?;
+        tracing::error!(%error, "failed to write a backup");
+        Some(Err(error))
+    });
+    let chunks = stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(Ok);
+    let body = Body::from_stream(chunks.chain(failure.filter_map(ready)));
+    Ok((headers, [(CONTENT_TYPE, "application/octet-stream")], body).into_response())
+}

@@ -1,0 +1,29 @@
+//! Builds the results of batch operations.
+
+use axum::http::StatusCode;
+use hearth_api::batch::BatchOpResult;
+use hearth_node::request::problem::{Code, Problem};
+
+pub(super) fn not_found() -> Problem {
+    Problem::new(Code::KeyNotFound, "the key does not exist")
+}
+
+pub(super) fn precondition_failed(current: Option<u64>) -> Problem {
+    let detail = match current {
+        Some(revision) => format!("the key has revision {revision}"),
+        None => "the key does not exist".to_owned(),
+    };
+    Problem::new(Code::PreconditionFailed, detail)
+}
+
+pub(super) fn failed_result(problem: Problem) -> BatchOpResult {
+    let retryable = problem.is_retryable();
+    let (code, detail) = problem.into_parts();
+    let (status, outcome) = (code.status().as_u16(), code.outcome());
+    BatchOpResult::Failed { status, code: code.as_str().into(), detail, retryable, outcome }
+}
+
+/// Builds the result of a write that was applied for the first time.
+pub(super) fn written_result(status: StatusCode, revision: u64) -> BatchOpResult {
+    BatchOpResult::Written { status: status.as_u16(), revision, result: None, replayed: false }
+}

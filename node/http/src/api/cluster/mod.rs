@@ -1,0 +1,131 @@
+//! `/v1/cluster`: the status of every member as seen from this node. The submodules implement the
+//! membership changes, one resource per file.
+
+mod change;
+pub mod leader;
+pub(crate) mod members;
+pub(crate) mod upgrade;
+pub(crate) mod verify;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::Uri;
+use hearth_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
+use hearth_api::membership::MemberRole;
+use hearth_node::request::app::App;
+use hearth_node::request::problem::Problem;
+use hearth_node::server::parameters::reject_query;
+use hearth_raft::{MemberStatus, Role, quorum};
+
+use crate::openapi::errors;
+
+errors!(StatusErrors: InvalidParameter, NoLeader);
+
+/// Get the cluster status
+///
+/// Returns the members as seen from this node. Queries all members concurrently and takes at most
+/// half a second.
+#[utoipa::path(
+    get, path = "/v1/cluster", tag = "cluster", operation_id = "cluster_status",
+    responses(
+        (status = 200, description = "The cluster status", body = ClusterStatus),
+        StatusErrors
+    ),
+)]
+pub async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<ClusterStatus>, Problem> {
+    reject_query(&uri)?;
+    let store = app.store().await?;
+    let hearth_raft::ClusterStatus {
+        node,
+        feature_level: level,
+        is_change_in_progress: is_changing,
+        members: reports,
+    } = store.cluster_status().await;
+    let voters = reports.iter().filter(|member| member.is_voter);
+    let reachable = voters.clone().filter(|member| member.report.is_ok()).count();
+    let quorum = quorum(voters.count());
+    let names: BTreeMap<u64, String> =
+        reports.iter().map(|member| (member.id, member.member.name.clone())).collect();
+    let highest_applied = reports
+        .iter()
+        .filter_map(|member| member.report.as_ref().ok())
+        .map(|report| report.applied_index)
+        .max();
+    let quota = store.quota_usage();
+    Ok(Json(ClusterStatus {
+        cluster_id: format!("{:032x}", store.identity().cluster_id),
+        node: app.name.clone(),
+        leader: node.leader.map(|(_, name)| name),
+        term: node.term,
+        revision: store.revision(),
+        level,
+        quorum,
+        failures_left: reachable.saturating_sub(quorum),
+        changing: is_changing,
+        removed: node.removal_reason,
+        etcd_url: app.etcd_url.get().cloned(),
+        quota: Some(QuotaUsage {
+            data_bytes: quota.data_bytes,
+            data_bytes_max: quota.data_bytes_max,
+            memory_bytes: quota.memory_bytes,
+            memory_bytes_max: quota.memory_bytes_max,
+        }),
+        members: reports
+            .into_iter()
+            .map(|report| to_member_json(report, highest_applied, &names))
+            .collect(),
+    }))
+}
+
+fn to_member_json(
+    status: MemberStatus,
+    highest_applied: Option<u64>,
+    names: &BTreeMap<u64, String>,
+) -> Member {
+    let name = |id: u64| names.get(&id).cloned().unwrap_or_else(|| id.to_string());
+    let role = |is_voter| match is_voter {
+        true => MemberRole::Voter,
+        false => MemberRole::Learner,
+    };
+    let report = status.report.as_ref().ok();
+    Member {
+        id: status.id,
+        name: status.member.name,
+        role: role(status.is_voter),
+        wanted_role: role(status.member.role == Role::Voter),
+        awaited: status.member.reserved,
+        replaces: status.member.replaces.map(name),
+        state: match report.map(|report| report.state.as_str()) {
+            None => MemberState::Unreachable,
+            Some("leader") => MemberState::Leader,
+            Some("follower") => MemberState::Follower,
+            Some("candidate") => MemberState::Candidate,
+            Some("learner") => MemberState::Learner,
+            Some("quarantined") => MemberState::Quarantined,
+            Some(_) => MemberState::Shutdown,
+        },
+        peer: status.member.peer,
+        http: report.map(|report| report.http.clone()),
+        version: report.map(|report| report.version.clone()),
+        level_max: status.feature_level_max,
+        term: report.map(|report| report.term),
+        last_log_index: report.map(|report| report.last_log_index),
+        applied_index: report.map(|report| report.applied_index),
+        lag: highest_applied
+            .zip(report)
+            .map(|(highest, report)| highest.saturating_sub(report.applied_index)),
+        last_contact_ms: status
+            .last_contact
+            .map(|contact| u64::try_from(contact.as_millis()).unwrap_or(u64::MAX)),
+        disk_free_bytes: report.map(|report| report.disk_free_bytes),
+        data_bytes: report.map(|report| report.data_bytes),
+        keys: report.map(|report| report.keys),
+        repairs: status.repairs.map(|it| it.repairs).filter(|n| *n > 0),
+        lost_values: status.repairs.map(|it| it.lost_values).filter(|n| *n > 0),
+        state_hash: report.map(|report| format!("{:016x}", report.state_hash)),
+        error: status.report.err(),
+    }
+}

@@ -1,0 +1,33 @@
+//! `/v1/cluster/upgrade`: raises the cluster's feature level.
+
+use axum::http::Uri;
+use axum::response::Response;
+use hearth_api::membership::MembershipChangeResponse;
+use hearth_node::request::caller::Caller;
+use hearth_node::request::problem::Problem;
+use hearth_raft::MemberChange;
+
+use crate::api::cluster::change::{ChangeQuery, execute_change};
+use crate::openapi::errors;
+
+errors!(UpgradeErrors: InvalidParameter, NoOpChange, UnsafeChange, InvalidChange, MemberUnreachable,
+    ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
+
+/// Raise the cluster's feature level
+///
+/// Raises the feature level to the highest that every member supports. Afterwards, members can no
+/// longer be downgraded to the previous release.
+#[utoipa::path(
+    post, path = "/v1/cluster/upgrade", tag = "cluster", operation_id = "cluster_upgrade",
+    params(ChangeQuery),
+    responses(
+        (
+            status = 200, description = "The feature level was raised",
+            body = MembershipChangeResponse
+        ),
+        UpgradeErrors
+    ),
+)]
+pub async fn upgrade(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    execute_change(&caller, &uri, MemberChange::Upgrade).await
+}

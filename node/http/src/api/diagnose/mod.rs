@@ -1,0 +1,142 @@
+//! `/v1/diagnose`: collects the diagnostics of one member for remote troubleshooting.
+
+mod machine;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::Uri;
+use axum::response::Response;
+use bytes::Bytes;
+use hearth_api::diagnosis::Diagnosis;
+use hearth_monitoring::logs::recent::LogQuery;
+use hearth_node::request::app::App;
+use hearth_node::request::caller::Caller;
+use hearth_node::request::health;
+use hearth_node::request::problem::Problem;
+use hearth_node::server::parameters::Parameters;
+use serde::Serialize;
+
+use crate::api::cluster;
+use crate::openapi::errors;
+
+/// The topic of the peer RPC that requests a diagnosis.
+pub const TOPIC: &str = "diagnosis";
+/// Maximum time for a member to collect its diagnostics.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of the log lines. The whole diagnosis stays well below the size limit of a peer
+/// response.
+const LOGS_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+errors!(DiagnoseErrors: InvalidParameter, Overloaded);
+
+/// Diagnose a member
+///
+/// Returns the member's status, configuration without secrets, metrics, recent log lines, and
+/// machine and disk information. Any node can serve this for any member. If the member is
+/// unreachable, `error` is set and `files` is empty.
+#[utoipa::path(
+    get, path = "/v1/diagnose", tag = "cluster", operation_id = "diagnose",
+    params(
+        (
+            "node" = Option<String>, Query,
+            description = "The name of the member. Defaults to the node that receives the request"
+        )
+    ),
+    responses(
+        (status = 200, description = "The member's diagnostics", body = Diagnosis),
+        DiagnoseErrors
+    ),
+)]
+pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    let app = &caller.app;
+    let params = Parameters::parse(&uri, &["node"])?;
+    let node = app.selected_member(&params)?.unwrap_or_else(|| app.name.clone());
+    let _permit = app.diagnostics.try_acquire()?;
+    let reservation =
+        app.diagnostic_buffers.reserve(caller.principal_name(), 2 * LOGS_BYTES_MAX).await?;
+    let response = match node == app.name {
+        true => collect_local(app).await,
+        false => app.call_member(&node, TOPIC, Bytes::new(), RESPONSE_TIMEOUT).await,
+    };
+    let files = response.and_then(|response| {
+        serde_json::from_slice(&response)
+            .map_err(|error| format!("the member sent an invalid response: {error}"))
+    });
+    let error = files.as_ref().err().cloned();
+    let diagnosis = Diagnosis { node, files: files.unwrap_or_default(), error };
+    reservation.into_response(&diagnosis)
+}
+
+/// Collects this node's diagnostics in the format exchanged between peers: a JSON object that maps
+/// file names to contents.
+pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
+    let uri = Uri::from_static("/v1/cluster");
+    let cluster = match cluster::status(State(Arc::clone(app)), uri).await {
+        Ok(Json(cluster)) => to_pretty_json(&cluster),
+        Err(problem) => problem.to_json(""),
+    };
+    let data_dir = app.diagnostics.data_dir.clone();
+    let reports = tokio::task::spawn_blocking(move || {
+        (machine::system_report(), machine::disk_report(&data_dir))
+    });
+    let (machine, disk) = reports.await.map_err(|error| error.to_string())?;
+    let log_query = LogQuery {
+        after: None,
+        level: tracing::Level::TRACE,
+        since: None,
+        request_id: None,
+        lines_max: usize::MAX,
+        bytes_max: LOGS_BYTES_MAX,
+    };
+    let files = BTreeMap::from([
+        ("node.json", node_json(app)),
+        ("cluster.json", cluster),
+        ("ready.txt", health::readiness_report(app).await),
+        ("config.toml", app.diagnostics.config.clone()),
+        ("metrics.txt", app.encode_metrics().unwrap_or_else(|error| error.to_string())),
+        ("logs.ndjson", app.diagnostics.recent_logs.select(&log_query).lines),
+        ("machine.txt", machine),
+        ("disk.txt", disk),
+    ]);
+    serde_json::to_vec(&files).map(Into::into).map_err(|error| error.to_string())
+}
+
+/// The identity and status of this node.
+#[derive(Serialize)]
+struct NodeSummary<'a> {
+    name: &'a str,
+    version: &'a str,
+    running_seconds: u64,
+    data_dir: &'a Path,
+    cluster_id: Option<String>,
+    node_id: Option<u64>,
+    term: Option<u64>,
+    leader: Option<String>,
+    revision: Option<u64>,
+}
+
+fn node_json(app: &App) -> String {
+    let store = app.store.get();
+    let status = store.map(|store| store.status());
+    to_pretty_json(&NodeSummary {
+        name: &app.name,
+        version: env!("CARGO_PKG_VERSION"),
+        running_seconds: app.diagnostics.started.elapsed().as_secs(),
+        data_dir: &app.diagnostics.data_dir,
+        cluster_id: store.map(|store| format!("{:032x}", store.identity().cluster_id)),
+        node_id: store.map(|store| store.identity().node_id),
+        term: status.as_ref().map(|status| status.term),
+        leader: status.and_then(|status| status.leader).map(|(_, name)| name),
+        revision: store.map(|store| store.revision()),
+    })
+}
+
+/// Formats `value` as indented JSON, or returns the serialization error as text.
+fn to_pretty_json(value: &impl Serialize) -> String {
+    serde_json::to_string_pretty(value).unwrap_or_else(|error| error.to_string()) + "\n"
+}

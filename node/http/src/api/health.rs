@@ -1,0 +1,148 @@
+//! `/livez`, `/readyz` and `/leader`: health checks for supervisors and load balancers.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use hearth_node::request::app::App;
+use hearth_node::request::health::{
+    CHECK_NAMES, Check, format_check, leader_contact_error, ready_checks,
+};
+use hearth_node::request::problem::Problem;
+use hearth_node::server::parameters::{Parameters, invalid_parameter, reject_query};
+use utoipa::IntoParams;
+
+use crate::openapi::errors;
+
+errors!(HealthErrors: InvalidParameter);
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
+struct ReportQuery {
+    /// Print a line for every check, not only for failing checks. `?verbose` without a value means
+    /// `true`.
+    verbose: Option<bool>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
+struct ExcludeQuery {
+    /// A check to skip. May be repeated. Load balancers should exclude `disk`, because reads and
+    /// deletes still work when the disk is full.
+    #[param(pattern = "^(running|store|member|leader|caught_up|fsync|state|disk)$")]
+    exclude: Option<String>,
+}
+
+/// Check liveness
+#[utoipa::path(
+    get, path = "/livez", tag = "health", operation_id = "livez",
+    params(ReportQuery),
+    responses(
+        (
+            status = 200,
+            description = "The process is responding",
+            body = String,
+            content_type = "text/plain"
+        ),
+        HealthErrors,
+    ),
+)]
+pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
+    let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
+    Ok(health_response(is_verbose, &[("process", Ok(()))]))
+}
+
+/// Check readiness
+///
+/// Checks whether this node can serve store requests, and lists the failing checks. With `verbose`,
+/// every check has a line: `[+]name ok` or `[-]name failed: reason`.
+#[utoipa::path(
+    get, path = "/readyz", tag = "health", operation_id = "readyz",
+    params(ReportQuery, ExcludeQuery),
+    responses(
+        (
+            status = 200,
+            description = "The node is ready",
+            body = String,
+            content_type = "text/plain"
+        ),
+        (
+            status = 503,
+            description = "The node is not ready. The body lists the failing checks",
+            body = String,
+            content_type = "text/plain"
+        ),
+        HealthErrors,
+    ),
+)]
+pub async fn ready(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+    let params = Parameters::parse_with_repeated(&uri, &["verbose", "exclude"], &["exclude"])?;
+    let is_verbose = is_verbose(&params)?;
+    let excluded: Vec<&str> = params.get_all("exclude").collect();
+    if let Some(unknown) = excluded.iter().find(|name| !CHECK_NAMES.contains(name)) {
+        return Err(invalid_parameter(format!(
+            "exclude: {unknown:?} is not one of {}",
+            CHECK_NAMES.join(", ")
+        )));
+    }
+    let mut checks = ready_checks(&app).await;
+    checks.retain(|(name, _)| !excluded.contains(name));
+    Ok(health_response(is_verbose, &checks))
+}
+
+fn is_verbose(params: &Parameters) -> Result<bool, Problem> {
+    match params.get("verbose") {
+        Some("") => Ok(true),
+        _ => params.flag("verbose"),
+    }
+}
+
+/// Check whether this node is the leader
+///
+/// A leader that has lost contact with a quorum does not count. The body is the name of the leader,
+/// or `none`.
+#[utoipa::path(
+    get, path = "/leader", tag = "health", operation_id = "leader",
+    responses(
+        (
+            status = 200,
+            description = "This node is the leader",
+            body = String,
+            content_type = "text/plain"
+        ),
+        (
+            status = 503,
+            description = "This node is not the leader",
+            body = String,
+            content_type = "text/plain"
+        ),
+        HealthErrors,
+    ),
+)]
+pub async fn leader(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+    reject_query(&uri)?;
+    let node = app.store.get().map(|store| store.status());
+    let is_leader = node.as_ref().is_some_and(|node| node.is_leader);
+    let is_isolated = is_leader && leader_contact_error(&app).await.is_some();
+    let status = match is_leader && !is_isolated && !app.is_stopping() {
+        true => StatusCode::OK,
+        false => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    let known_leader = node.and_then(|node| node.leader).filter(|_| !is_isolated);
+    let name = known_leader.map_or("none".to_owned(), |(_, name)| name);
+    Ok((status, format!("{name}\n")).into_response())
+}
+
+fn health_response(is_verbose: bool, checks: &[Check]) -> Response {
+    let failing = checks.iter().any(|(_, result)| result.is_err());
+    let reported = checks.iter().filter(|(_, result)| is_verbose || result.is_err());
+    let mut text: String = reported.map(format_check).collect();
+    if failing {
+        return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
+    }
+    text.push_str("ok\n");
+    text.into_response()
+}

@@ -1,0 +1,349 @@
+//! `/v1/kv`: paginated listing of a range of keys, and deletion of keys by prefix.
+
+use std::borrow::Cow;
+
+use axum::Json;
+use axum::http::Uri;
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use hearth_api::encoding::Base64;
+use hearth_api::headers::HEARTH_REVISION;
+use hearth_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX, PrefixItem};
+use hearth_node::request::admission::Work;
+use hearth_node::request::caller::{Caller, Consistency, ResultSize};
+use hearth_node::request::pacer::Cost;
+use hearth_node::request::problem::{Code, Problem};
+use hearth_node::server::parameters::{Parameters, invalid_parameter};
+use hearth_raft::{
+    CommonPrefix, KEY_BYTES_MAX, Key, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage, RangeRequest,
+    Reply, Rollup, Store, View,
+};
+use utoipa::IntoParams;
+
+use crate::api::txn::read_memory_bytes;
+use crate::extract::consistency::{ReadQuery, RevisionQuery, read_view};
+use crate::extract::range::{RangeQuery, Selection};
+use crate::extract::write::{WriteHeaders, WriteOptions};
+use crate::extract::{RequestHead, path};
+use crate::openapi::errors;
+use crate::response::{PAGE_BYTES_MAX, content_type, data_headers, json_string_bytes};
+
+const LIMIT_DEFAULT: u64 = 100;
+/// In `next` and `after`, precedes the Base64 of a key that is not UTF-8. It is within the prefix
+/// of internal keys, so no client's key starts with it.
+const BINARY_CURSOR_PREFIX: &str = "\0hearth/base64/";
+/// Upper bounds on the JSON size of a page without its entries, of an item without its key, media
+/// type and value, and of a common prefix without its name.
+const PAGE_JSON_BYTES: usize = 112;
+const ITEM_JSON_BYTES: usize = 232;
+const PREFIX_JSON_BYTES: usize = 48;
+/// Maximum number of keys visited to estimate the cost of `count=true`.
+const COUNT_PROBE_KEYS_MAX: usize = 8192;
+/// Number of keys that can be counted for the cost of one operation.
+const COUNTED_KEYS_PER_COST: usize = 32;
+/// Number of common prefixes that can be skipped for the cost of one operation. Each takes a seek.
+const SKIPPED_PREFIXES_PER_COST: usize = 4;
+
+errors!(ListErrors: InvalidParameter, FutureRevision, Compacted, KeyTooLong, Overloaded, NoLeader,
+    RevisionNotReached, ReadFailed);
+errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge, KeyTooLong,
+    IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
+
+/// The query parameters of a list request, in addition to the shared ones.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
+pub(crate) struct ListQuery {
+    /// Lists one level of a hierarchy. Keys that contain this string after `prefix` are grouped
+    /// into `prefixes` instead of being listed. Cannot be combined with `start` or `end`.
+    #[param(min_length = 1)]
+    delimiter: Option<String>,
+    /// List only the entries after this one, in list order. Pass the previous page's `next`.
+    after: Option<String>,
+    /// Maximum number of keys and common prefixes to return. A page also ends once it exceeds
+    /// 4 MiB.
+    #[param(minimum = 1, maximum = 1000, default = 100)]
+    limit: Option<u64>,
+    /// Whether to include the values.
+    #[param(default = false)]
+    values: Option<bool>,
+    /// Whether to list the keys in descending order.
+    #[param(default = false)]
+    reverse: Option<bool>,
+    /// Whether to return `count`, the exact number of selected keys, and a `count` for each
+    /// common prefix.
+    #[param(default = false)]
+    count: Option<bool>,
+    /// Minimum revision that the response must reflect. Unlike `revision`, it permits newer data
+    /// and is not affected by compaction.
+    at: Option<u64>,
+}
+
+/// The query parameters of a prefix delete.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
+pub(crate) struct DeleteQuery {
+    /// The prefix of the keys to delete, 1 to 16,384 bytes.
+    #[param(min_length = 1)]
+    prefix: String,
+}
+
+/// List keys
+///
+/// Returns the selected keys in byte order, starting after `after`. To paginate, pass each page's
+/// `next` as `after`. Every key that exists throughout the pagination is returned exactly once. For
+/// a consistent snapshot, also pass the first page's `revision` as `revision`.
+///
+/// With `delimiter`, the keys that share a part up to the next delimiter are returned as one common
+/// prefix, like a folder.
+#[utoipa::path(
+    get, path = "/v1/kv", tag = "keys", operation_id = "kv_list",
+    params(RangeQuery, ListQuery, RevisionQuery, ReadQuery),
+    responses((status = 200, description = "A page of keys", body = KeyPage<'static>), ListErrors),
+)]
+pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    const LIST_PARAMETERS: [&str; 11] = [
+        "prefix",
+        "delimiter",
+        "start",
+        "end",
+        "after",
+        "limit",
+        "values",
+        "reverse",
+        "count",
+        "revision",
+        "at",
+    ];
+    let known = [&LIST_PARAMETERS[..], &Consistency::PARAMETERS].concat();
+    let params = Parameters::parse(&uri, &known)?;
+    let limit = params.limit(LIMIT_DEFAULT, PAGE_KEYS_MAX.into())?;
+    let values = params.flag("values")?;
+    let request = &RangeRequest {
+        range: Selection::from_query(&uri)?.range,
+        rollup: parse_rollup(&params)?,
+        after: params.get("after").map(parse_cursor).transpose()?,
+        revision: params.number("revision", 1, u64::MAX)?,
+        limit,
+        bytes_max: PAGE_BYTES_MAX,
+        count_values: values,
+        reverse: params.flag("reverse")?,
+        count: params.flag("count")?,
+    };
+    let min_revision = params.number("at", 0, u64::MAX)?.unwrap_or(0);
+    let consistency = Consistency::from_parameters(&params)?;
+    let store = caller.store().await?;
+    caller.pace(scan_cost(store, request)).await?;
+    let scan_permit = match request.count || request.revision.is_some() {
+        true => Some(caller.admit(Work::Scan).await?),
+        false => None,
+    };
+    let (mut view, mut headers) = read_view(&caller, consistency, request.revision).await?;
+    if view.revision() < min_revision {
+        drop(view);
+        view = caller.view_at_least(min_revision).await?;
+    }
+    let read = |view: View| async move {
+        let page = store.range(view, request.clone()).await?;
+        let bytes = page_memory_bytes(request, &page);
+        Ok::<_, Problem>(((page, bytes), ResultSize::unpaced(bytes)))
+    };
+    let ((page, bytes), reservation) = caller.read_and_reserve(view, read).await?;
+    let seeks = page.prefixes.len() / SKIPPED_PREFIXES_PER_COST;
+    caller.pace(Cost(Cost::of_bytes(bytes).0 + seeks)).await?;
+    drop(scan_permit);
+    let values = match values {
+        true => {
+            let records = page.records.iter().map(|(_, record)| record.clone());
+            store.read_values(records.collect()).await?
+        }
+        false => Vec::new(),
+    };
+    headers.insert(HEARTH_REVISION, page.revision.into());
+    let body = to_key_page(request, &page, &values, store.now_ms());
+    Ok((headers, reservation.into_response(&body)?).into_response())
+}
+
+/// Parses `delimiter`. A common prefix always begins with `prefix`, so it reveals nothing outside
+/// the range that the permission check has accepted.
+fn parse_rollup(params: &Parameters) -> Result<Option<Rollup>, Problem> {
+    let Some(delimiter) = params.get("delimiter") else {
+        return Ok(None);
+    };
+    if params.get("start").or(params.get("end")).is_some() {
+        return Err(invalid_parameter(
+            "delimiter: cannot be combined with start or end. Use prefix and after",
+        ));
+    }
+    let prefix = params.get("prefix").unwrap_or_default();
+    match Rollup::new(prefix.as_bytes(), delimiter.as_bytes()) {
+        Some(rollup) if delimiter.len() <= KEY_BYTES_MAX => Ok(Some(rollup)),
+        _ => Err(invalid_parameter(format!(
+            "delimiter: {} bytes. Use 1 to {KEY_BYTES_MAX} bytes, or omit the parameter",
+            delimiter.len()
+        ))),
+    }
+}
+
+/// Returns the key or common prefix after which the next page starts.
+fn last_entry<'a>(request: &RangeRequest, page: &'a RangePage) -> Option<&'a Key> {
+    let key = page.records.last().map(|(key, _)| key);
+    let prefix = page.prefixes.last().map(|entry| &entry.prefix);
+    let candidates = key.into_iter().chain(prefix);
+    match request.reverse {
+        true => candidates.min(),
+        false => candidates.max(),
+    }
+}
+
+/// Returns the `next` that continues a listing after `key`.
+fn to_cursor(key: &Key) -> Cow<'_, str> {
+    match str::from_utf8(key) {
+        Ok(text) => text.into(),
+        Err(_) => {
+            let encoded = BASE64_URL_SAFE_NO_PAD.encode(key);
+            format!("{BINARY_CURSOR_PREFIX}{encoded}").into()
+        }
+    }
+}
+
+/// The inverse of [`to_cursor`].
+fn parse_cursor(after: &str) -> Result<Key, Problem> {
+    let Some(encoded) = after.strip_prefix(BINARY_CURSOR_PREFIX) else {
+        return Ok(after.into());
+    };
+    let key = BASE64_URL_SAFE_NO_PAD.decode(encoded).map_err(|error| {
+        invalid_parameter(format!(
+            "after: {after:?} is malformed ({error}). Pass the previous page's next unchanged"
+        ))
+    })?;
+    Ok(key.into())
+}
+
+/// Estimates the cost of a count and of reading past records, from the local state.
+fn scan_cost(store: &Store, request: &RangeRequest) -> Cost {
+    // Each key of the page that changed since the revision needs a read from disk.
+    let newer_revisions = request.revision.map_or(0, |past| store.revision().saturating_sub(past));
+    let mut cost = usize::try_from(newer_revisions).unwrap_or(usize::MAX).min(request.limit);
+    if request.count {
+        let view = store.unchecked_view();
+        let keys = view.range(&request.range).take(COUNT_PROBE_KEYS_MAX).count();
+        // The keys of the listed common prefixes are counted a second time.
+        let passes = 1 + usize::from(request.rollup.is_some());
+        cost += passes * keys / COUNTED_KEYS_PER_COST;
+    }
+    Cost(cost)
+}
+
+/// Returns an upper bound on the page's size as JSON, plus the values to be read for it.
+fn page_memory_bytes(request: &RangeRequest, page: &RangePage) -> usize {
+    let item = |(key, record): &(Key, PinnedRecord)| {
+        let value_bytes = if request.count_values { record.value_bytes() } else { 0 };
+        ITEM_JSON_BYTES
+            + key_json_bytes(key)
+            + json_string_bytes(&*record.content_type)
+            + read_memory_bytes(value_bytes as u64)
+    };
+    let prefix = |entry: &CommonPrefix| PREFIX_JSON_BYTES + key_json_bytes(&entry.prefix);
+    PAGE_JSON_BYTES
+        + last_entry(request, page).map_or(0, key_json_bytes)
+        + page.records.iter().map(item).sum::<usize>()
+        + page.prefixes.iter().map(prefix).sum::<usize>()
+}
+
+/// Returns an upper bound on the JSON size of a key or prefix, in an entry or as `next`.
+pub(super) fn key_json_bytes(key: &Key) -> usize {
+    // A replacement character adds at most two bytes per byte, and Base64 less than two. The
+    // constant covers the padding, and the field name or the cursor's prefix.
+    json_string_bytes(key) + key.as_binary().map_or(0, |key| 4 * key.len() + 32)
+}
+
+/// `values` has one entry per record, or is empty if the values were not requested.
+fn to_key_page<'a>(
+    request: &RangeRequest,
+    page: &'a RangePage,
+    values: &'a [Bytes],
+    now_ms: u64,
+) -> KeyPage<'a> {
+    let items = page.records.iter().enumerate().map(|(index, (key, record))| KeyItem {
+        key: key.to_string_lossy(),
+        key_base64: key.as_binary().map(|key| Base64(key.into())),
+        revision: record.revision,
+        created_revision: record.created_revision,
+        version: record.version,
+        size: record.value_bytes(),
+        content_type: content_type(record).map(Into::into),
+        expires_in_ms: record.expires_in_ms(now_ms),
+        session: record.session(),
+        value: values.get(index).map(|value| Base64(value[..].into())),
+    });
+    let prefixes = page.prefixes.iter().map(|entry| PrefixItem {
+        prefix: entry.prefix.to_string_lossy(),
+        prefix_base64: entry.prefix.as_binary().map(|prefix| Base64(prefix.into())),
+        count: entry.count,
+    });
+    let last = last_entry(request, page).filter(|_| page.has_more);
+    KeyPage {
+        revision: page.revision,
+        items: items.collect(),
+        prefixes: request.rollup.is_some().then(|| prefixes.collect()),
+        next: last.map(to_cursor),
+        count: page.count,
+    }
+}
+
+/// Delete keys by prefix
+///
+/// Atomically deletes all keys with the prefix. If the prefix matches more keys than one request
+/// may delete, nothing is deleted.
+#[utoipa::path(
+    delete, path = "/v1/kv", tag = "keys", operation_id = "kv_delete_prefix",
+    params(DeleteQuery, WriteHeaders),
+    responses(
+        (status = 200, description = "The keys were deleted", body = DeletePrefixResponse),
+        DeleteErrors
+    ),
+)]
+pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    let params = Parameters::parse(&head.uri, &["prefix"])?;
+    let prefix = match params.get("prefix") {
+        None | Some("") => {
+            return Err(invalid_parameter(
+                "prefix: missing or empty. Specify the prefix of the keys to delete",
+            ));
+        }
+        Some(prefix) => path::validate_key("prefix", prefix.to_owned())?,
+    };
+    let too_large = |keys_max: u64| {
+        let detail = format!(
+            "prefix: {prefix:?} matches more than {keys_max} keys. Delete them in parts, using \
+             longer prefixes"
+        );
+        Problem::new(Code::PrefixTooLarge, detail)
+    };
+    let mut options = WriteOptions::new(&head)?;
+    let store = caller.store().await?;
+    let view = caller.linearizable_view().await?;
+    let keys = view.count_prefix(&prefix);
+    let is_retry = (options.idempotency_key.as_ref())
+        .is_some_and(|key| view.has_cached_reply(caller.principal_name(), key));
+    if keys > PREFIX_KEYS_MAX && !is_retry {
+        let headers = data_headers(store, view.revision());
+        return Err(too_large(PREFIX_KEYS_MAX as u64).with_headers(headers));
+    }
+    drop(view);
+    caller.pace(Cost(keys)).await?;
+    let (written, headers) =
+        options.write(&caller, &Op::DeletePrefix { prefix: Key::from(&prefix) }).await?;
+    match written.reply {
+        Reply::PrefixDeleted { keys } => {
+            let body = Json(DeletePrefixResponse { deleted: keys, revision: written.revision });
+            Ok((headers, body).into_response())
+        }
+        Reply::PrefixTooLarge { keys_max } => Err(too_large(keys_max).with_headers(headers)),
+        _ => Err(Problem::unexpected_response()),
+    }
+}

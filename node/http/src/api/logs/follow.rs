@@ -1,0 +1,248 @@
+//! Merges the logs of several members into one stream.
+//!
+//! There is no queue. hyper polls for the next chunk once the client has consumed the previous one,
+//! and only then are the members queried. A client that reads more slowly than the logs grow loses
+//! lines, and is told how many.
+//!
+//! **Ordering.** Members are queried concurrently but respond at different times, so one member may
+//! return a line that is newer than a line which another returns only in the next poll. Lines
+//! logged after a poll started are therefore deferred to the next chunk. This keeps the stream in
+//! time order, as far as the members' clocks agree.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use hearth_monitoring::logs::recent::{LogPosition, LogSelection, timestamp};
+use hearth_node::request::app::App;
+use serde::Serialize;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+
+use crate::api::logs::rpc;
+use crate::api::logs::rpc::Filter;
+
+/// Interval at which members are polled for new lines.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for a member's response. The other members' lines are delayed until then.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which an unreachable member is skipped while following.
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(5);
+/// Maximum number of lines per member in one chunk while following.
+const CHUNK_LINES_MAX: usize = 10_000;
+
+/// Returns the current time in the format of log timestamps.
+fn now_timestamp() -> String {
+    humantime::format_rfc3339_micros(SystemTime::now()).to_string()
+}
+
+/// Determines when a stream ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StreamMode {
+    /// Ends after the newest existing line.
+    UntilNow,
+    /// Continues until the client disconnects or the node stops.
+    Follow,
+}
+
+/// Reads the logs of all members, or of a single member.
+pub(super) struct LogReader {
+    app: Arc<App>,
+    _permit: OwnedSemaphorePermit,
+    /// The only member to read, if any.
+    member_filter: Option<String>,
+    filter: Filter,
+    /// Maximum number of lines in the first chunk.
+    limit: usize,
+    mode: StreamMode,
+    sources: Vec<MemberLog>,
+    /// Lines deferred to the next chunk.
+    deferred: Vec<String>,
+    /// Time at which the last chunk was produced, or `None` before the first.
+    last_sent: Option<Instant>,
+}
+
+/// The read state of one member's log.
+struct MemberLog {
+    name: String,
+    /// The position up to which the log has been read.
+    position: Option<LogPosition>,
+    /// Time of the last poll, if that poll failed.
+    failed_at: Option<Instant>,
+}
+
+/// The result of polling one member.
+#[derive(Default)]
+struct PollResult {
+    /// The new lines, each terminated by a newline.
+    lines: String,
+    /// Notices about this member's log, formatted as log lines.
+    notices: Vec<String>,
+}
+
+/// A synthetic log line that reports the state of a member's log.
+#[derive(Serialize)]
+struct Notice<'a> {
+    timestamp: String,
+    level: &'static str,
+    target: &'static str,
+    node: &'a str,
+    message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreachable: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missed: Option<u64>,
+}
+
+impl LogReader {
+    pub(super) fn new(
+        app: Arc<App>,
+        permit: OwnedSemaphorePermit,
+        member_filter: Option<String>,
+        filter: Filter,
+        limit: usize,
+        mode: StreamMode,
+    ) -> Self {
+        Self {
+            app,
+            _permit: permit,
+            member_filter,
+            filter,
+            limit,
+            mode,
+            sources: Vec::new(),
+            deferred: Vec::new(),
+            last_sent: None,
+        }
+    }
+
+    /// Returns the next chunk of lines, or `None` at the end of the stream.
+    pub(super) async fn next_chunk(&mut self) -> Option<String> {
+        let Some(last_sent) = self.last_sent else {
+            let chunk = self.poll_members(self.limit, self.limit).await;
+            self.last_sent = Some(Instant::now());
+            return Some(chunk);
+        };
+        while self.mode == StreamMode::Follow && !self.app.is_stopping() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let mut chunk = self.poll_members(CHUNK_LINES_MAX, usize::MAX).await;
+            if chunk.is_empty() && last_sent.elapsed() >= self.app.streams.heartbeat_interval() {
+                chunk.push('\n');
+            }
+            if !chunk.is_empty() {
+                self.last_sent = Some(Instant::now());
+                return Some(chunk);
+            }
+        }
+        None
+    }
+
+    /// Returns the new lines in time order: at most `member_lines_max` per member, and the newest
+    /// `total_lines_max` overall.
+    async fn poll_members(&mut self, member_lines_max: usize, total_lines_max: usize) -> String {
+        self.refresh_members();
+        let polled_at = now_timestamp();
+        let (app, filter) = (&self.app, &self.filter);
+        let reads =
+            self.sources.iter_mut().map(|source| source.poll_lines(app, filter, member_lines_max));
+        let results = join_all(reads).await;
+        let lines =
+            results.iter().flat_map(|result| result.lines.split_inclusive('\n')).map(str::to_owned);
+        let is_due = |line: &String| {
+            self.mode == StreamMode::UntilNow || timestamp(line) < polled_at.as_str()
+        };
+        let (mut due, later): (Vec<String>, Vec<String>) = lines.partition(is_due);
+        due.extend(std::mem::replace(&mut self.deferred, later));
+        // Stable: lines of one member stay in their order.
+        due.sort_by(|left, right| timestamp(left).cmp(timestamp(right)));
+        due.drain(..due.len().saturating_sub(total_lines_max));
+        // Notices are exempt from the limit, and are newer than all other lines.
+        due.extend(results.into_iter().flat_map(|result| result.notices));
+        due.concat()
+    }
+
+    /// Updates the sources, because the membership can change while logs are followed.
+    fn refresh_members(&mut self) {
+        let names = match &self.member_filter {
+            Some(name) => vec![name.clone()],
+            None => self.app.member_names(),
+        };
+        self.sources.retain(|source| names.contains(&source.name));
+        for name in names {
+            if !self.sources.iter().any(|source| source.name == name) {
+                self.sources.push(MemberLog { name, position: None, failed_at: None });
+            }
+        }
+    }
+}
+
+impl MemberLog {
+    async fn poll_lines(
+        &mut self,
+        app: &Arc<App>,
+        filter: &Filter,
+        lines_max: usize,
+    ) -> PollResult {
+        if self.failed_at.is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF) {
+            return PollResult::default();
+        }
+        let response = async {
+            let request = rpc::encode_request(filter, self.position, lines_max)?;
+            let response = match self.name == app.name {
+                true => rpc::handle_request(&app.diagnostics.recent_logs, &request)?,
+                false => app.call_member(&self.name, rpc::TOPIC, request, RESPONSE_TIMEOUT).await?,
+            };
+            rpc::decode_response(&response)
+        };
+        let (node, mut notices) = (self.name.as_str(), Vec::new());
+        let lines = match response.await {
+            Ok(LogSelection { lines, position, missed }) => {
+                self.position = Some(position);
+                if self.failed_at.take().is_some() {
+                    notices.push(Notice::new("INFO", node, "logs are available again".to_owned()));
+                }
+                if missed > 0 {
+                    let message = format!(
+                        "{missed} lines were dropped because they were logged faster than they \
+                         were read"
+                    );
+                    notices.push(Notice {
+                        missed: Some(missed),
+                        ..Notice::new("WARN", node, message)
+                    });
+                }
+                lines
+            }
+            Err(reason) => {
+                if self.failed_at.replace(Instant::now()).is_none() {
+                    let message = format!("logs are unavailable: {reason}");
+                    notices.push(Notice {
+                        unreachable: Some(reason),
+                        ..Notice::new("WARN", node, message)
+                    });
+                }
+                String::new()
+            }
+        };
+        PollResult { lines, notices: notices.iter().map(Notice::to_json_line).collect() }
+    }
+}
+
+impl<'a> Notice<'a> {
+    fn new(level: &'static str, node: &'a str, message: String) -> Self {
+        Self {
+            timestamp: now_timestamp(),
+            level,
+            target: "hearth_node::logs",
+            node,
+            message,
+            unreachable: None,
+            missed: None,
+        }
+    }
+
+    fn to_json_line(&self) -> String {
+        // Serializing strings and numbers cannot fail.
+        serde_json::to_string(self).unwrap_or_default() + "\n"
+    }
+}

@@ -1,0 +1,265 @@
+//! `/v1/tokens`: API tokens, which are valid on all nodes.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::time::{Duration, SystemTime};
+
+use axum::body::Body;
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use hearth_api::tokens::{CreatedToken, NewToken, Role, TokenInfo, TokenList, TokenSource, redact};
+use hearth_node::addresses;
+use hearth_node::request::app::App;
+use hearth_node::request::caller::Caller;
+use hearth_node::request::problem::{Code, Problem};
+use hearth_node::security::tokens::{Token, TokenRecord};
+use hearth_node::server::parameters::{parse_duration, percent_decode, reject_query};
+use hearth_raft::{Grant, KEY_BYTES_MAX, LEVEL_9, Op, Rejection, Reply};
+
+use crate::api::kv::validate_ttl;
+use crate::extract::RequestHead;
+use crate::extract::body::{invalid_body, receive_json};
+use crate::extract::write::WriteOptions;
+use crate::openapi::errors;
+use crate::response::AuditObject;
+
+/// Topic of the member RPC that returns the roles which it took from certificates, by name.
+pub(crate) const UNIT_ROLES_TOPIC: &str = "unit_roles";
+const UNIT_ROLES_TIMEOUT: Duration = Duration::from_secs(1);
+/// Memory for one listed token, excluding its name and prefixes.
+const ITEM_BYTES: usize = 256;
+/// Maximum number of prefixes of one token.
+const PREFIXES_MAX: usize = 32;
+
+errors!(CreateErrors: InvalidParameter, InvalidBody, Forbidden, NameTaken, TokensFull,
+    BodyTooLarge, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
+errors!(ListErrors: InvalidParameter, Overloaded, NoLeader);
+errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigured, Overloaded,
+    NoLeader, OutcomeUnknown);
+
+/// Create a token
+///
+/// All nodes accept the token immediately.
+#[utoipa::path(
+    post, path = "/v1/tokens", tag = "cluster", operation_id = "token_create",
+    request_body(content = NewToken),
+    responses(
+        (status = 201, description = "The token, with its secret", body = CreatedToken),
+        CreateErrors
+    ),
+)]
+pub async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
+    reject_query(&head.uri)?;
+    let (grant, ttl_ms) = validate_token_request(receive_json(&caller, &head, body).await?)?;
+    if configured_tokens(&caller.app).any(|known| known.name == grant.name) {
+        return Err(Rejection::TokenNameTaken.into());
+    }
+    let token = Token::generate();
+    let stored = serde_json::to_vec(&TokenRecord::new(grant.clone(), &token))
+        .map_err(|error| Problem::serialization_failed(&error))?;
+    let op = Op::CreateToken {
+        id: token.id.clone(),
+        name: grant.name.clone(),
+        ttl_ms,
+        data: stored.into(),
+    };
+    WriteOptions::new(&head)?.write(&caller, &op).await?;
+    let object = Extension(AuditObject(format!("token {}, role {}", grant.name, grant.role)));
+    let info =
+        token_info(token.id.clone(), grant, ttl_ms.map(NonZeroU64::get), TokenSource::Cluster);
+    Ok((StatusCode::CREATED, object, Json(CreatedToken { info, token: token.reveal() }))
+        .into_response())
+}
+
+/// List tokens
+///
+/// Secrets are not included, because the cluster does not store them.
+#[utoipa::path(
+    get, path = "/v1/tokens", tag = "cluster", operation_id = "token_list",
+    responses((status = 200, description = "All tokens", body = TokenList), ListErrors),
+)]
+pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    reject_query(&uri)?;
+    let store = caller.store().await?;
+    let mut items: Vec<TokenInfo> = configured_tokens(&caller.app).collect();
+    if store.feature_level() < LEVEL_9 {
+        add_unit_roles(&caller.app, &mut items).await;
+    }
+    let view = caller.linearizable_view().await?;
+    let size_bytes = |view: &hearth_raft::State| {
+        view.tokens().map(|token| ITEM_BYTES + 2 * token.data.len()).sum()
+    };
+    let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
+    let clock_ms = store.clock_ms(&view);
+    for token in view.tokens() {
+        let id = token.id.to_owned();
+        let remaining_ms = token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(clock_ms));
+        items.push(match serde_json::from_slice::<TokenRecord>(token.data) {
+            Ok(stored) => token_info(id, stored.grant, remaining_ms, TokenSource::Cluster),
+            Err(_) => TokenInfo {
+                name: token.name.to_owned(),
+                expired: token.has_expired(clock_ms),
+                id,
+                role: None,
+                prefixes: Vec::new(),
+                expires_in_ms: remaining_ms,
+                source: TokenSource::Cluster,
+            },
+        });
+    }
+    items.sort_by(|a, b| a.name.cmp(&b.name));
+    reservation.into_response(&TokenList { revision: view.revision(), items })
+}
+
+/// Revoke a token
+///
+/// No node accepts the token afterwards.
+#[utoipa::path(
+    delete, path = "/v1/tokens/{token}", tag = "cluster", operation_id = "token_revoke",
+    params(("token" = String, Path, description = "The token's name or ID", min_length = 1)),
+    responses((status = 204, description = "The token was revoked"), RevokeErrors),
+)]
+pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    reject_query(&head.uri)?;
+    let raw = head.uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
+    let name_or_id = percent_decode("token", Code::InvalidName, raw)?;
+    // The text may be a secret, which must reach neither the Raft log nor an error.
+    let is_match =
+        |token: hearth_raft::StoredToken<'_>| token.id == name_or_id || token.name == name_or_id;
+    if caller.linearizable_view().await?.tokens().any(is_match) {
+        let op = Op::RevokeToken { name_or_id: name_or_id.to_string() };
+        let (written, _) = WriteOptions::new(&head)?.write(&caller, &op).await?;
+        if written.reply == (Reply::Deleted { existed: true }) {
+            let object = Extension(AuditObject(format!("token {name_or_id}")));
+            return Ok((StatusCode::NO_CONTENT, object).into_response());
+        }
+    }
+    if configured_tokens(&caller.app)
+        .any(|known| known.id == name_or_id || known.name == name_or_id)
+    {
+        let detail = format!(
+            "{name_or_id} is in the nodes' security.tokens file. Run `hearth security revoke` and \
+             copy tokens.toml to every node"
+        );
+        return Err(Problem::new(Code::TokenConfigured, detail));
+    }
+    let detail = "token: no API token has this name or ID. See `hearth token list`. To end a login, \
+        change the user's password";
+    Err(Problem::new(Code::TokenNotFound, detail))
+}
+
+fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
+    let file = app.access.file.load();
+    let remaining_ms = |expires_at: SystemTime| {
+        let remaining = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+        u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX)
+    };
+    let tokens = file.tokens.iter().map(|(id, listed)| {
+        let (grant, expires_in_ms) =
+            (listed.record.grant.clone(), listed.expires_at.map(remaining_ms));
+        token_info(id.clone(), grant, expires_in_ms, TokenSource::Configuration)
+    });
+    let certificates = file.certificates.iter().filter(|it| !file.is_certificate_revoked(&it.name));
+    let certificates =
+        certificates.map(|it| certificate_info(it.name.clone(), it.role, TokenSource::Certificate));
+    Vec::from_iter(tokens.chain(certificates)).into_iter()
+}
+
+/// Adds the certificates that a member has admitted by their unit, and that still have no binding.
+async fn add_unit_roles(app: &App, items: &mut Vec<TokenInfo>) {
+    let members = app.member_names();
+    let calls = members
+        .iter()
+        .map(|name| app.call_member(name, UNIT_ROLES_TOPIC, Bytes::new(), UNIT_ROLES_TIMEOUT));
+    // A member that is down or outdated also prevents the upgrade for which this list is made.
+    let responses = join_all(calls).await.into_iter().flatten();
+    let seen = responses.flat_map(|json| serde_json::from_slice::<BTreeMap<String, Role>>(&json));
+    let file = app.access.file.load();
+    for (name, role) in BTreeMap::from_iter(seen.flatten()) {
+        let is_user = app.store.get().is_some_and(|store| store.policy().user(&name).is_some());
+        if !is_user && file.certificate_role(&name).is_none() && !file.is_certificate_revoked(&name)
+        {
+            items.push(certificate_info(name, Some(role), TokenSource::CertificateUnit));
+        }
+    }
+}
+
+fn certificate_info(name: String, role: Option<Role>, source: TokenSource) -> TokenInfo {
+    let grant = Grant { name, role: String::new(), prefixes: Vec::new() };
+    TokenInfo { role, ..token_info(String::new(), grant, None, source) }
+}
+
+fn token_info(
+    id: String,
+    grant: Grant,
+    expires_in_ms: Option<u64>,
+    source: TokenSource,
+) -> TokenInfo {
+    let Grant { name, role, prefixes } = grant;
+    TokenInfo {
+        id,
+        name,
+        role: role.parse().ok(),
+        prefixes,
+        expires_in_ms,
+        expired: expires_in_ms == Some(0),
+        source,
+    }
+}
+
+fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64>), Problem> {
+    let name = addresses::parse_name(&request.name)
+        .map_err(|error| invalid_body(format!("name: {error}")))?;
+    if redact(&name) != name {
+        return Err(invalid_body("name: looks like a token, and names are logged. Choose another"));
+    }
+    if request.role == Role::Admin && !request.prefixes.is_empty() {
+        return Err(invalid_body(
+            "prefixes: not allowed for the admin role, which has access to everything",
+        ));
+    }
+    if request.prefixes.len() > PREFIXES_MAX {
+        return Err(invalid_body(format!(
+            "prefixes: {} prefixes; the limit is {PREFIXES_MAX}",
+            request.prefixes.len()
+        )));
+    }
+    if let Some(bad) =
+        request.prefixes.iter().find(|prefix| !(1..=KEY_BYTES_MAX).contains(&prefix.len()))
+    {
+        return Err(invalid_body(format!(
+            "prefixes: a prefix has {} bytes; each must have 1 to {KEY_BYTES_MAX}",
+            bad.len()
+        )));
+    }
+    let ttl = request
+        .ttl
+        .as_deref()
+        .map(parse_duration)
+        .transpose()
+        .map_err(|error| invalid_body(format!("ttl: {error}")))?;
+    let grant = Grant { name, role: request.role.to_string(), prefixes: request.prefixes };
+    Ok((grant, ttl.map(validate_ttl).transpose()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::extract::body::parse_json;
+
+    #[test]
+    fn parses_new_token() {
+        let validated = |body: &str| validate_token_request(parse_json(body.as_bytes())?);
+        let (grant, ttl_ms) =
+            validated(r#"{"name":"ci","role":"write","prefixes":["app/"],"ttl":"30d"}"#).unwrap();
+        assert_eq!(
+            (grant.role, grant.prefixes, ttl_ms.unwrap().get()),
+            ("write".into(), vec!["app/".into()], 2_592_000_000)
+        );
+        let name = format!("login.YXBw.{}", "aB".repeat(22));
+        assert!(validated(&format!(r#"{{"name":"{name}","role":"read"}}"#)).is_err());
+    }
+}

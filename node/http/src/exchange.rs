@@ -1,0 +1,179 @@
+//! Handling common to all requests of the HTTP API: request ID, authorization, standard response
+//! headers and metrics.
+//!
+//! This is the hot path, so it allocates little: metric handles and header values are cached, IDs
+//! come from a thread-local generator, and there are no tower layers unless CORS is enabled.
+
+use axum::extract::Request;
+use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, ETAG};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use hearth_api::headers::HEARTH_CLUSTER_ID;
+use hearth_monitoring::traces::{self, Span};
+use hearth_node::request::access::authentication::Secret;
+use hearth_node::request::problem::{Code, Problem};
+use hearth_node::request::record::{Completion, RequestRecord};
+use hearth_node::server::connection::Connection;
+use hearth_node::server::parameters::first_value;
+use hearth_node::server::request_id::{HEARTH_REQUEST_ID, request_id};
+use hearth_raft::Action;
+
+use crate::endpoint::is_mutating;
+use crate::extract::EarliestSendTime;
+use crate::permissions::{KeySource, Permission};
+use crate::response::AuditObject;
+use crate::route::Route;
+use crate::{problem_details, request_span, revocable};
+
+const HEARTH_NODE: HeaderName = HeaderName::from_static("hearth-node");
+
+/// Decrements the gauge on drop, even if the client disconnects before the response.
+struct InFlightGuard<'a>(&'a prometheus::IntGauge);
+
+impl Drop for InFlightGuard<'_> {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+/// Handles a routed request, records its outcome and adds the standard response headers.
+pub(super) async fn handle_request(route: &Route, mut request: Request) -> Response {
+    let Some(connection) = Connection::take(&mut request) else {
+        // Unreachable: only the server calls the router.
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    };
+    let (app, metrics) = (&connection.server.app, &route.metrics);
+    app.http_metrics.in_flight.inc();
+    let _in_flight = InFlightGuard(&app.http_metrics.in_flight);
+    let request_id = request_id(request.headers());
+    let method = request.method().clone();
+    let record = RequestRecord::new(
+        request_id.to_str().unwrap_or_default(),
+        connection.client_address(request.headers()),
+        method.as_str(),
+        &metrics.template,
+    );
+    let read_delay = connection.read_delay_max(record.started.into());
+    // Rare: the request may have waited to be read.
+    if !read_delay.is_zero() {
+        let sent_at = EarliestSendTime(record.started - read_delay);
+        request.extensions_mut().insert(sent_at);
+    }
+
+    let tracer = app.tracer.as_ref();
+    let span = tracer
+        .and_then(|tracer| request_span::start(tracer, &request, &metrics.template, &request_id));
+    let trace = span.as_ref().map(Span::context);
+    let mut response = match trace {
+        None => authorize_and_handle(&connection, &record, route, request).await,
+        // Boxed so that this branch does not enlarge the future of untraced requests.
+        Some(trace) => {
+            let response = authorize_and_handle(&connection, &record, route, request);
+            Box::pin(traces::with_context(trace, response)).await
+        }
+    };
+
+    if let Some(AuditObject(object)) = response.extensions_mut().remove() {
+        record.audit(object);
+    }
+    let (status, problem) = (response.status(), response.extensions().get::<Problem>());
+    let completion = Completion {
+        status,
+        code: problem.map(Problem::code),
+        reason: problem.map_or("", Problem::detail),
+        limit: problem.and_then(Problem::limit),
+        requested_wait: response.extensions().get().copied().unwrap_or_default(),
+    };
+    let elapsed = record.finish(app, &connection.throttle, completion).await;
+    drop(record);
+    metrics.record(Some(&method), status, elapsed);
+    problem_details::render_body(&mut response, &request_id);
+    if let (Some(tracer), Some(span)) = (tracer, span) {
+        request_span::end(tracer, span, &mut response);
+    }
+
+    let headers = response.headers_mut();
+    headers.insert(HEARTH_NODE, route.node_name.clone());
+    if let Some(cluster_id) = app.cluster_id.get() {
+        headers.insert(HEARTH_CLUSTER_ID, cluster_id.clone());
+    }
+    headers.insert(HEARTH_REQUEST_ID, request_id);
+    headers.insert(CACHE_CONTROL, cache_control(&method, status, headers));
+    response
+}
+
+/// Validates, authenticates and authorizes a request, and runs its handler.
+async fn authorize_and_handle(
+    connection: &Connection,
+    record: &RequestRecord<'_>,
+    route: &Route,
+    mut request: Request,
+) -> Response {
+    let (server, app) = (&connection.server, &connection.server.app);
+    let (method, uri, headers) = (request.method(), request.uri(), request.headers());
+    if let Err(problem) = server.validate_headers(&request, is_mutating(method, uri.path())) {
+        return problem.into_response();
+    }
+    let Some(requirements) = &route.requirements else {
+        return route.respond_without_endpoint(method, uri);
+    };
+    let permission = requirements.permission;
+    if !route.serves_operators && matches!(permission, Permission::Operator(_)) {
+        let detail = format!("{} is served only on http.admin_listen", uri.path());
+        return Problem::new(Code::NotFound, detail).into_response();
+    }
+    let admitted = async {
+        let admitted = connection.admit(record, find_secret(headers), permission.action()).await?;
+        permission.check(app, &admitted, uri, headers).await.map(|()| admitted)
+    };
+    let authorization = match admitted.await {
+        Ok(authorization) => authorization,
+        Err(problem) => return problem.into_response(),
+    };
+    // The rest of the URI may have a misplaced secret. A handler names its object once it is known.
+    match permission {
+        Permission::Operator(Action::Administer | Action::IssueToken) => {
+            let mut parts = uri.path().split('/');
+            let member = parts.find(|part| app.member_names().iter().any(|name| name == part));
+            record.audit(
+                member.map_or_else(|| "cluster".to_owned(), |name| format!("member {name}")),
+            );
+        }
+        Permission::Keys(Action::Write, KeySource::Prefix) => {
+            if let Ok(prefix) = first_value(uri, "prefix") {
+                record.audit(format!("prefix {}", prefix.unwrap_or_default().escape_debug()));
+            }
+        }
+        _ => {}
+    }
+    request.extensions_mut().insert(authorization.clone());
+    revocable::wrap(requirements.check_and_run(request, app).await, app, authorization)
+}
+
+/// Returns the secret in `Authorization`.
+fn find_secret(headers: &HeaderMap) -> Secret<'_> {
+    let mut values = headers.get_all(AUTHORIZATION).iter();
+    let Some(value) = values.next() else { return Secret::None };
+    if values.next().is_some() {
+        // A proxy may have checked a different header than this node would.
+        return Secret::Malformed("Authorization: the header must appear only once");
+    }
+    match value.to_str().ok().and_then(|text| text.split_once(' ')) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+            Secret::Token(token.trim())
+        }
+        Some((scheme, pair)) if scheme.eq_ignore_ascii_case("basic") => Secret::Basic(pair.trim()),
+        _ => Secret::Malformed("Authorization: the scheme must be Bearer or Basic"),
+    }
+}
+
+/// Returns the `Cache-Control` value. Caches may store a response that has an entity tag, but must
+/// revalidate it on every use.
+fn cache_control(method: &Method, status: StatusCode, headers: &HeaderMap) -> HeaderValue {
+    let is_read = method == Method::GET || method == Method::HEAD;
+    let can_revalidate = is_read && matches!(status, StatusCode::OK | StatusCode::NOT_MODIFIED);
+    match can_revalidate && headers.contains_key(ETAG) {
+        true => HeaderValue::from_static("no-cache"),
+        false => HeaderValue::from_static("no-store"),
+    }
+}

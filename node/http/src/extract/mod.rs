@@ -1,0 +1,57 @@
+//! Request parsing and validation. Input is read once and checked against its limits, and errors
+//! name the invalid field.
+
+pub(crate) mod body;
+pub(crate) mod consistency;
+pub(crate) mod operation;
+pub(crate) mod path;
+pub(crate) mod preconditions;
+pub(crate) mod range;
+pub(crate) mod session;
+pub(crate) mod write;
+
+use std::convert::Infallible;
+use std::time::Instant;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Uri};
+
+/// Input that is rejected unless the endpoint declares it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Input {
+    /// A body of any media type.
+    RawBody,
+    JsonBody,
+    /// `If-Match` and `If-None-Match`.
+    EntityTags,
+    /// `If-Fence` and the idempotency key.
+    WriteHeaders,
+}
+
+/// URI and headers of a request. They are moved out of the request, whereas axum's own extractors
+/// clone them.
+pub(crate) struct RequestHead {
+    pub(crate) uri: Uri,
+    pub(crate) headers: HeaderMap,
+    /// Earliest time at which the client may have sent the request.
+    pub(crate) sent_at: Instant,
+}
+
+/// Request extension with the earliest possible send time. Present if the request may have waited
+/// to be read.
+#[derive(Clone, Copy)]
+pub(crate) struct EarliestSendTime(pub(crate) Instant);
+
+impl<S: Sync> FromRequestParts<S> for RequestHead {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        let sent = parts.extensions.get().map_or_else(Instant::now, |EarliestSendTime(sent)| *sent);
+        Ok(Self {
+            uri: std::mem::take(&mut parts.uri),
+            headers: std::mem::take(&mut parts.headers),
+            sent_at: sent,
+        })
+    }
+}
