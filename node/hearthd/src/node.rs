@@ -480,8 +480,13 @@ mod tests {
             This page is generated from the route tables.\n\n\
             | Route or RPC | JSON gateway | Action |\n|---|---|---|\n"
             .to_owned();
-        for it in routes::all().unwrap() {
-            page += &format!("| `{} {}` | | {:?} |\n", it.method, it.path, it.permission.action());
+        for it in routes::all() {
+            page += &format!(
+                "| `{} {}` | | {:?} |\n",
+                it.method,
+                it.documented_path(),
+                it.permission.action()
+            );
         }
         for (path, gateway, action) in hearth_etcd::methods::actions() {
             let gateway = gateway.map(|path| format!("`/v3/{path}` ")).unwrap_or_default();

@@ -2,15 +2,11 @@
 
 use std::sync::Arc;
 
-use anyhow::Context;
 use axum::extract::Request;
 use axum::http::Method;
 use axum::response::Response;
 use futures_util::future::BoxFuture;
 use hearth_node::request::app::App;
-use utoipa::openapi::path::Operation;
-use utoipa::openapi::{RefOr, Schema};
-use utoipa_axum::router::UtoipaMethodRouter;
 
 use crate::extract::Input;
 use crate::permissions::Permission;
@@ -26,38 +22,23 @@ pub(crate) fn is_mutating(method: &Method, path: &str) -> bool {
 /// Runs the extractors of an axum handler, and then the handler.
 pub(crate) type HandlerFn = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;
 
-/// Handler, OpenAPI description and required permission of one method on one path.
+/// The handler and the required permission of one method on one path.
 pub struct Endpoint {
-    pub path: String,
     pub method: Method,
-    pub(crate) operation: Operation,
-    /// Schemas that the operation references, by name.
-    pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
+    /// In axum's syntax, where `{*name}` matches the rest of the path, including slashes.
+    pub(crate) path: &'static str,
+    pub(crate) handler: HandlerFn,
     pub permission: Permission,
     pub(crate) inputs: &'static [Input],
-    pub(crate) handler: HandlerFn,
+    /// The handler's OpenAPI operation, and the schemas that it references.
+    #[cfg(test)]
+    pub(crate) annotation: utoipa_axum::router::UtoipaMethodRouter<Arc<App>>,
 }
 
 impl Endpoint {
-    /// Takes the result of `utoipa_axum::routes!` for a single handler, and that handler.
-    pub fn new(
-        (schemas, mut paths, _): UtoipaMethodRouter<Arc<App>>,
-        handler: HandlerFn,
-        permission: Permission,
-        inputs: &'static [Input],
-    ) -> anyhow::Result<Self> {
-        let (path, item) = paths.paths.pop_first().context("a handler has no path")?;
-        let operations = [
-            (Method::GET, item.get),
-            (Method::PUT, item.put),
-            (Method::POST, item.post),
-            (Method::DELETE, item.delete),
-        ];
-        let (method, operation) = operations
-            .into_iter()
-            .find_map(|(method, operation)| Some((method, operation?)))
-            .with_context(|| format!("{path}: the method must be GET, PUT, POST or DELETE"))?;
-        Ok(Self { path, method, operation, schemas, permission, inputs, handler })
+    /// Returns the path as it is documented. OpenAPI has no wildcard parameters.
+    pub fn documented_path(&self) -> String {
+        self.path.replace("{*", "{")
     }
 }
 

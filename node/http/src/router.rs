@@ -1,5 +1,4 @@
-//! Builds the axum router of the HTTP API. Paths and methods come from the handlers' OpenAPI
-//! annotations, so the router and the document cannot disagree.
+//! Builds the axum router of the HTTP API from the table of [`routes`].
 //!
 //! Every route, including the fallbacks, is a plain service that calls [`handle_request`]. A tower
 //! layer would clone and box services for each request. The call must happen inside the router,
@@ -15,7 +14,7 @@ use axum::http::HeaderValue;
 use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, any_service};
 use futures_util::FutureExt;
-use hearth_node::request::app::{App, LazyDocument};
+use hearth_node::request::app::App;
 use hearth_node::request::metrics::UNKNOWN_ROUTE;
 use hearth_node::server::parameters::has_wait;
 use hearth_node::server::{self, ApiSurface};
@@ -24,8 +23,7 @@ use tower::Service;
 use crate::endpoint::allowed_methods;
 use crate::exchange::handle_request;
 use crate::route::{Requirements, Route};
-use crate::routes::WILDCARD_PATHS;
-use crate::{cors, openapi, routes};
+use crate::{cors, routes};
 
 /// The routes that the latency rules in `monitoring/prometheus/rules.yml` select.
 const LATENCY_ALERT_PREFIXES: [&str; 3] = ["/age", "/v1/kv", "/v1/txn"];
@@ -33,7 +31,7 @@ const LATENCY_ALERT_PREFIXES: [&str; 3] = ["/age", "/v1/kv", "/v1/txn"];
 /// Returns the HTTP API, for a server to serve.
 ///
 /// # Errors
-/// Fails if a handler has an unsupported method, or an origin is not a valid header value.
+/// Fails if an origin is not a valid header value.
 ///
 /// # Panics
 /// Panics if two endpoints have the same method and path.
@@ -42,11 +40,7 @@ pub fn service(
     surface: ApiSurface,
     cors_origins: &[String],
 ) -> anyhow::Result<server::Service> {
-    let mut endpoints = routes::all()?;
-    // Rendering would slow down every start, and most nodes are never asked for the document.
-    let requires_auth = app.access.is_configured;
-    let render = move || Ok(openapi::render_json(&routes::all()?, requires_auth)?.into());
-    app.openapi_document.get_or_init(|| LazyDocument::new(Box::new(render)));
+    let mut endpoints = routes::all();
     let node_name = HeaderValue::from_str(&app.name)?;
     let new_route = |metrics, allow, requirements| {
         route_service(Route {
@@ -59,10 +53,10 @@ pub fn service(
     };
     let unknown = Arc::new(app.http_metrics.for_route(UNKNOWN_ROUTE));
     let mut router = Router::new().fallback_service(any_service(new_route(unknown, None, None)));
-    endpoints.sort_by(|a, b| a.path.cmp(&b.path));
+    endpoints.sort_by_key(|endpoint| endpoint.path);
     for endpoints in endpoints.chunk_by(|a, b| a.path == b.path) {
-        let template = route_template(&endpoints[0].path);
-        let metrics = Arc::new(app.http_metrics.for_route(&template));
+        let template = endpoints[0].path;
+        let metrics = Arc::new(app.http_metrics.for_route(template));
         let allow = HeaderValue::try_from(allowed_methods(endpoints))?;
         let route =
             |requirements| new_route(Arc::clone(&metrics), Some(allow.clone()), requirements);
@@ -75,7 +69,7 @@ pub fn service(
             methods = methods.on_service(filter, route(Some(Requirements::new(endpoint))));
         }
         // Unlike a fallback, `any_service` stops axum from adding an `Allow` that omits OPTIONS.
-        router = router.route(&template, methods.merge(any_service(route(None))));
+        router = router.route(template, methods.merge(any_service(route(None))));
     }
     if !cors_origins.is_empty() {
         router = router.layer(cors::layer(cors_origins)?);
@@ -90,12 +84,4 @@ fn route_service(
 ) -> impl Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone {
     let route: &'static Route = Box::leak(Box::new(route));
     tower::service_fn(move |request| handle_request(route, request).map(Ok))
-}
-
-/// Converts an OpenAPI path to axum's syntax. OpenAPI has no wildcard parameters.
-fn route_template(path: &str) -> String {
-    match path.rsplit_once('{') {
-        Some((start, name)) if WILDCARD_PATHS.contains(&path) => format!("{start}{{*{name}"),
-        _ => path.to_owned(),
-    }
 }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use axum::handler::Handler;
+use axum::http::Method;
 use bytes::Bytes;
 use hearth_node::request::app::{App, ETCD_URL_TOPIC};
 use hearth_raft::Action::{
     Administer, Compute, IssueToken, Lease, Monitor, Public, Read, RunProgram, Write,
 };
-use utoipa_axum::routes;
 
 use crate::api::logs::rpc;
 use crate::api::{
@@ -20,78 +20,78 @@ use crate::extract::Input;
 use crate::permissions::KeySource::{Key, Lock, Name, Prefix, Range};
 use crate::permissions::Permission::{Keys, Only, Operator};
 
-/// Paths whose last parameter matches the rest of the path, including slashes.
-pub(crate) const WILDCARD_PATHS: [&str; 4] =
-    ["/age/{name}", "/v1/kv/{key}", "/v1/locks/{name}", "/v1/elections/{name}"];
-
-/// Describes the endpoint of an annotated handler.
-macro_rules! endpoint {
-    ($handler:path, $permission:expr $(, $input:ident)*) => {
-        Endpoint::new(
-            routes!($handler),
-            |request, app| Handler::call($handler, request, app),
-            $permission,
-            &[$(Input::$input),*],
-        )
+macro_rules! endpoints {
+    ($($method:ident $path:literal => $handler:path, $permission:expr $(, $input:ident)*;)*) => {
+        vec![$(Endpoint {
+            method: Method::$method,
+            path: $path,
+            handler: |request, app| Handler::call($handler, request, app),
+            permission: $permission,
+            inputs: &[$(Input::$input),*],
+            #[cfg(test)]
+            annotation: utoipa_axum::routes!($handler),
+        }),*]
     };
 }
 
-/// Returns all endpoints with their required permissions and accepted inputs. Paths and methods
-/// come from the handlers' annotations. See [`openapi`](crate::openapi) for how to add one.
-pub fn all() -> anyhow::Result<Vec<Endpoint>> {
-    [
-        endpoint!(compute::cpu, Only(Compute)),
-        endpoint!(compute::local_program, Only(RunProgram)),
-        endpoint!(age::append, Only(Write), JsonBody, WriteHeaders),
-        endpoint!(age::list, Keys(Read, Name), EntityTags),
-        endpoint!(age::delete, Keys(Write, Name), EntityTags, WriteHeaders),
-        endpoint!(list::list, Keys(Read, Range)),
-        endpoint!(list::delete, Keys(Write, Prefix), WriteHeaders),
-        endpoint!(txn::apply, Only(Write), JsonBody, WriteHeaders),
-        endpoint!(batch::apply, Only(Write), JsonBody, WriteHeaders),
-        endpoint!(kv::get, Keys(Read, Key), EntityTags),
-        endpoint!(kv::put, Keys(Write, Key), RawBody, EntityTags, WriteHeaders),
-        endpoint!(kv::delete, Keys(Write, Key), EntityTags, WriteHeaders),
-        endpoint!(watch::watch, Keys(Read, Range)),
-        endpoint!(compact::compact, Operator(Administer), JsonBody, WriteHeaders),
-        endpoint!(sessions::open, Only(Lease), WriteHeaders),
-        endpoint!(sessions::list, Only(Read)),
-        endpoint!(sessions::get, Only(Read)),
-        endpoint!(sessions::end, Only(Lease), WriteHeaders),
-        endpoint!(sessions::keepalive, Only(Lease)),
-        endpoint!(locks::list, Keys(Read, Prefix)),
-        endpoint!(locks::get, Keys(Read, Lock)),
-        endpoint!(locks::put, Keys(Write, Lock), WriteHeaders),
-        endpoint!(locks::delete, Keys(Write, Lock), WriteHeaders),
-        endpoint!(locks::elections::get, Keys(Read, Lock)),
-        endpoint!(locks::elections::put, Keys(Write, Lock), RawBody, WriteHeaders),
-        endpoint!(locks::elections::delete, Keys(Write, Lock), WriteHeaders),
-        endpoint!(cluster::status, Only(Monitor)),
-        endpoint!(cluster::members::add, Operator(Administer), JsonBody),
-        endpoint!(cluster::members::remove, Operator(Administer)),
-        endpoint!(cluster::members::promote, Operator(Administer)),
-        endpoint!(cluster::members::demote, Operator(Administer)),
-        endpoint!(cluster::members::update_address, Operator(Administer), JsonBody),
-        endpoint!(cluster::leader::transfer, Operator(Administer), JsonBody),
-        endpoint!(cluster::upgrade::upgrade, Operator(Administer)),
-        endpoint!(tokens::create, Operator(IssueToken), JsonBody),
-        endpoint!(tokens::list, Operator(Administer)),
-        endpoint!(tokens::revoke, Operator(Administer)),
-        endpoint!(logs::logs, Operator(Administer)),
-        endpoint!(diagnose::diagnose, Operator(Administer)),
-        endpoint!(backup::backup, Operator(Administer)),
-        endpoint!(cluster::verify::verify, Operator(Administer)),
-        endpoint!(health::live, Only(Public)),
-        endpoint!(health::ready, Only(Public)),
-        endpoint!(health::leader, Only(Public)),
-        endpoint!(metrics::scrape, Operator(Monitor)),
-        endpoint!(docs::document, Only(Public)),
-        endpoint!(docs::page, Only(Public)),
-        endpoint!(console::page, Only(Public)),
-        endpoint!(console::file, Only(Public)),
-    ]
-    .into_iter()
-    .collect()
+/// Returns all endpoints with their required permissions and accepted inputs. The module `openapi`
+/// describes how to add one.
+pub fn all() -> Vec<Endpoint> {
+    endpoints! {
+        GET "/cpu" => compute::cpu, Only(Compute);
+        GET "/local_program" => compute::local_program, Only(RunProgram);
+        PUT "/age" => age::append, Only(Write), JsonBody, WriteHeaders;
+        GET "/age/{*name}" => age::list, Keys(Read, Name), EntityTags;
+        DELETE "/age/{*name}" => age::delete, Keys(Write, Name), EntityTags, WriteHeaders;
+        GET "/v1/kv" => list::list, Keys(Read, Range);
+        DELETE "/v1/kv" => list::delete, Keys(Write, Prefix), WriteHeaders;
+        POST "/v1/txn" => txn::apply, Only(Write), JsonBody, WriteHeaders;
+        POST "/v1/batch" => batch::apply, Only(Write), JsonBody, WriteHeaders;
+        GET "/v1/kv/{*key}" => kv::get, Keys(Read, Key), EntityTags;
+        PUT "/v1/kv/{*key}" => kv::put, Keys(Write, Key), RawBody, EntityTags, WriteHeaders;
+        DELETE "/v1/kv/{*key}" => kv::delete, Keys(Write, Key), EntityTags, WriteHeaders;
+        GET "/v1/watch" => watch::watch, Keys(Read, Range);
+        POST "/v1/compact" => compact::compact, Operator(Administer), JsonBody, WriteHeaders;
+        POST "/v1/sessions" => sessions::open, Only(Lease), WriteHeaders;
+        GET "/v1/sessions" => sessions::list, Only(Read);
+        GET "/v1/sessions/{id}" => sessions::get, Only(Read);
+        DELETE "/v1/sessions/{id}" => sessions::end, Only(Lease), WriteHeaders;
+        POST "/v1/sessions/{id}/keepalive" => sessions::keepalive, Only(Lease);
+        GET "/v1/locks" => locks::list, Keys(Read, Prefix);
+        GET "/v1/locks/{*name}" => locks::get, Keys(Read, Lock);
+        PUT "/v1/locks/{*name}" => locks::put, Keys(Write, Lock), WriteHeaders;
+        DELETE "/v1/locks/{*name}" => locks::delete, Keys(Write, Lock), WriteHeaders;
+        GET "/v1/elections/{*name}" => locks::elections::get, Keys(Read, Lock);
+        PUT "/v1/elections/{*name}" => locks::elections::put,
+            Keys(Write, Lock), RawBody, WriteHeaders;
+        DELETE "/v1/elections/{*name}" => locks::elections::delete, Keys(Write, Lock), WriteHeaders;
+        GET "/v1/cluster" => cluster::status, Only(Monitor);
+        POST "/v1/cluster/members" => cluster::members::add, Operator(Administer), JsonBody;
+        DELETE "/v1/cluster/members/{member}" => cluster::members::remove, Operator(Administer);
+        POST "/v1/cluster/members/{member}/promote" => cluster::members::promote,
+            Operator(Administer);
+        POST "/v1/cluster/members/{member}/demote" => cluster::members::demote,
+            Operator(Administer);
+        PUT "/v1/cluster/members/{member}/address" => cluster::members::update_address,
+            Operator(Administer), JsonBody;
+        POST "/v1/cluster/leader" => cluster::leader::transfer, Operator(Administer), JsonBody;
+        POST "/v1/cluster/upgrade" => cluster::upgrade::upgrade, Operator(Administer);
+        POST "/v1/tokens" => tokens::create, Operator(IssueToken), JsonBody;
+        GET "/v1/tokens" => tokens::list, Operator(Administer);
+        DELETE "/v1/tokens/{token}" => tokens::revoke, Operator(Administer);
+        GET "/v1/logs" => logs::logs, Operator(Administer);
+        GET "/v1/diagnose" => diagnose::diagnose, Operator(Administer);
+        GET "/v1/backup" => backup::backup, Operator(Administer);
+        POST "/v1/cluster/verify" => cluster::verify::verify, Operator(Administer);
+        GET "/livez" => health::live, Only(Public);
+        GET "/readyz" => health::ready, Only(Public);
+        GET "/leader" => health::leader, Only(Public);
+        GET "/metrics" => metrics::scrape, Operator(Monitor);
+        GET "/openapi.json" => docs::document, Only(Public);
+        GET "/docs" => docs::page, Only(Public);
+        GET "/" => console::page, Only(Public);
+        GET "/console/{file}" => console::file, Only(Public);
+    }
 }
 
 /// Handles an RPC from another member.

@@ -2,13 +2,12 @@
 //! metrics.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
 use hearth_compute::cpu::CpuPriority;
 use hearth_compute::endpoints::Compute;
 use hearth_monitoring::registry;
@@ -85,13 +84,7 @@ pub struct App {
     pub tracer: Option<Arc<Tracer>>,
     pub http_metrics: HttpMetrics,
     pub timeouts: Timeouts,
-    /// The body of `/openapi.json`.
-    pub openapi_document: OnceLock<LazyDocument>,
 }
-
-/// A document that is rendered when it is first read.
-pub type LazyDocument = LazyLock<Rendered, Box<dyn FnOnce() -> Rendered + Send>>;
-type Rendered = anyhow::Result<Bytes>;
 
 impl App {
     pub fn new(
@@ -129,7 +122,6 @@ impl App {
             tracer,
             http_metrics,
             timeouts,
-            openapi_document: OnceLock::new(),
         }))
     }
 

@@ -44,6 +44,7 @@ errors!(DeleteErrors: InvalidName, InvalidParameter, InvalidHeader, Precondition
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// The OpenAPI schema of a list response: `[[name, age], …]`.
+#[allow(dead_code, reason = "only the test that generates the document uses it")]
 struct Ages;
 
 impl utoipa::PartialSchema for Ages {

@@ -38,6 +38,7 @@ pub(crate) struct CpuQuery {
 }
 
 /// The OpenAPI schema of the `/cpu` response: one sum or an array of sums.
+#[allow(dead_code, reason = "only the test that generates the document uses it")]
 struct Sums;
 
 impl PartialSchema for Sums {

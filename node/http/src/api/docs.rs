@@ -7,10 +7,10 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_O
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use hearth_node::request::app::App;
-use hearth_node::request::problem::{Code, Problem};
+use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::reject_query;
 
-use crate::openapi::errors;
+use crate::openapi::{DOCUMENT, OPEN_DOCUMENT, errors};
 
 const PAGE: &str = include_str!("docs.html");
 /// The content security policy of the page. It allows only inline scripts and styles, and
@@ -29,12 +29,10 @@ errors!(DocsErrors: InvalidParameter);
 )]
 pub(crate) async fn document(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
-    let json = match app.openapi_document.get().map(|document| &**document) {
-        Some(Ok(json)) => json.clone(),
-        failed => {
-            let detail = format!("cannot render the OpenAPI document: {failed:?}");
-            return Err(Problem::new(Code::Internal, detail));
-        }
+    let json = if app.access.is_configured {
+        DOCUMENT
+    } else {
+        OPEN_DOCUMENT.as_deref().map_err(|error| Problem::serialization_failed(error))?
     };
     Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
 }

@@ -1,44 +1,21 @@
-//! The OpenAPI document, generated from the handlers.
-//!
-//! **To add a route**, write the handler and annotate it:
-//!
-//! ```text
-//! errors!(PutErrors: InvalidKey, BodyTooLarge, NoLeader, Overloaded, OutcomeUnknown);
-//!
-//! /// Put a key                       (the summary)
-//! ///
-//! /// Explanation for users.          (the description)
-//! #[utoipa::path(
-//!     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
-//!     params(("key" = String, Path, description = "1 to 16,384 bytes of UTF-8")),
-//!     responses(
-//!         (status = 200, description = "Overwritten", body = PutResponse),
-//!         PutErrors,
-//!     ),
-//! )]
-//! pub(crate) async fn put(…) -> Result<Response, Problem> { … }
-//! ```
-//!
-//! Then add the handler, its required permission and its inputs to the list in
-//! [`routes`](crate::routes). The path, method and `body` schemas are taken from the
-//! annotation. If the last path parameter may contain slashes, also add the path to
-//! `WILDCARD_PATHS` there. This module adds the parts common to all routes: the `Hearth-` headers,
-//! `X-Request-Id`, the errors that any request can return, HEAD for each GET, and OPTIONS.
-//! Finally, call the operation in `cluster/acceptance/generated_client.py`.
+//! Generates the OpenAPI document, and compares it with the committed file.
+
+use std::collections::BTreeSet;
 
 use axum::http::Method;
-use hearth_api::headers::PROBLEM_JSON;
 use hearth_node::request::problem::{self, Code};
 use hearth_raft::Action;
+use serde_json::Value;
 use utoipa::OpenApi;
-use utoipa::openapi::header::Header;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::response::ResponseBuilder;
 use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, Schema, Type};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
-use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponsesBuilder};
+use utoipa::openapi::{RefOr, Required, ResponsesBuilder};
 
+use super::{header, problems};
 use crate::endpoint::{Endpoint, is_mutating};
+use crate::routes;
 
 /// Name of the security scheme in the document.
 const SECURITY_SCHEME: &str = "token";
@@ -99,70 +76,28 @@ const COMMON_HEADERS: [(&str, &str); 4] = [
 )]
 struct Document;
 
-/// Declares a handler's error responses, for use in `responses(…)`:
-/// `errors!(GetErrors: KeyNotFound, NoLeader)`.
-macro_rules! errors {
-    ($name:ident: $($code:ident),+ $(,)?) => {
-        pub(super) struct $name;
-
-        impl utoipa::IntoResponses for $name {
-            fn responses() -> std::collections::BTreeMap<
-                String,
-                utoipa::openapi::RefOr<utoipa::openapi::response::Response>,
-            > {
-                let codes = [$(hearth_node::request::problem::Code::$code),+];
-                crate::openapi::problems(&codes).responses
-            }
-        }
-    };
-}
-pub(super) use errors;
-
-/// Returns the error responses for `codes`, one per status.
-pub(super) fn problems(codes: &[Code]) -> utoipa::openapi::Responses {
-    let mut statuses: Vec<_> = codes.iter().map(|code| code.status()).collect();
-    statuses.sort_unstable();
-    statuses.dedup();
-    let mut responses = ResponsesBuilder::new();
-    for status in statuses {
-        let descriptions = codes.iter().filter(|code| code.status() == status);
-        let descriptions: Vec<_> =
-            descriptions.map(|code| format!("`{}`: {}", code.as_str(), code.title())).collect();
-        let content = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
-        let mut response = ResponseBuilder::new()
-            .description(descriptions.join("; "))
-            .content(PROBLEM_JSON, content);
-        if [Code::Overloaded.status(), Code::NoLeader.status()].contains(&status) {
-            let seconds = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
-            response =
-                response.header("retry-after", header(seconds, "Seconds to wait before retrying"));
-        }
-        responses = responses.response(status.as_str(), response);
-    }
-    responses.build()
-}
-
-/// Renders the document as JSON.
-///
-/// `requires_auth` is whether the node authenticates clients.
-pub(super) fn render_json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow::Result<Vec<u8>> {
+fn render_json() -> String {
     let mut document = Document::openapi();
     let components = document.components.get_or_insert_default();
-    if requires_auth {
-        let bearer =
-            Http::builder().scheme(HttpAuthScheme::Bearer).bearer_format("hearth_ID_SECRET");
-        components.add_security_scheme(SECURITY_SCHEME, SecurityScheme::Http(bearer.build()));
-    }
-    for endpoint in endpoints {
-        let Endpoint { path, method, permission, .. } = endpoint;
-        let mut operation = endpoint.operation.clone();
-        components.schemas.extend(endpoint.schemas.iter().cloned());
+    let bearer = Http::builder().scheme(HttpAuthScheme::Bearer).bearer_format("hearth_ID_SECRET");
+    components.add_security_scheme(SECURITY_SCHEME, SecurityScheme::Http(bearer.build()));
+    for endpoint in routes::all() {
+        let path = &endpoint.documented_path();
+        let Endpoint { ref method, permission, annotation: (schemas, paths, _), .. } = endpoint;
+        let operation = paths.paths.get(path).and_then(|item| match *method {
+            Method::GET => item.get.clone(),
+            Method::PUT => item.put.clone(),
+            Method::POST => item.post.clone(),
+            _ => item.delete.clone(),
+        });
+        let Some(mut operation) = operation else {
+            panic!("the handler of {method} {path} is annotated with another method or path");
+        };
+        components.schemas.extend(schemas);
         let action = permission.action();
         if action != Action::Public {
             // A node may have to learn the policy first.
             merge_responses(&mut operation, problems(&[Code::NoLeader]));
-        }
-        if requires_auth && action != Action::Public {
             merge_responses(
                 &mut operation,
                 problems(&[Code::Unauthenticated, Code::Forbidden, Code::TooManyAttempts]),
@@ -192,7 +127,14 @@ pub(super) fn render_json(endpoints: &[Endpoint], requires_auth: bool) -> anyhow
     for (path, item) in &mut document.paths.paths {
         item.options = Some(options_operation(path));
     }
-    Ok(document.to_json()?.into_bytes())
+    // One line for each operation and schema keeps the diffs readable.
+    let json = document.to_json().unwrap();
+    let names = document.components.iter().flat_map(|components| components.schemas.keys());
+    let methods = ["get", "put", "post", "delete", "options", "head"];
+    let json = names.map(String::as_str).chain(methods).fold(json, |json, name| {
+        json.replace(&format!(",\"{name}\":{{"), &format!(",\n\"{name}\":{{"))
+    });
+    json.replace(",\"/", ",\n\"/") + "\n"
 }
 
 /// Sets `additionalProperties: false` on each variant of an enum. utoipa does this only for
@@ -324,42 +266,27 @@ fn string_schema() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::String)
 }
 
-fn header(schema: impl Into<RefOr<Schema>>, description: &str) -> Header {
-    let mut header = Header::new(schema);
-    header.description = Some(description.to_owned());
-    header
+#[test]
+fn openapi_reference_is_current() {
+    hearth_testing::golden::compare("node/http/openapi.json", &render_json()).unwrap();
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use serde_json::Value;
-
-    use super::*;
-    use crate::routes;
-
-    #[test]
-    fn operations_have_unique_ids_and_document_errors() {
-        let json = render_json(&routes::all().unwrap(), true).unwrap();
-        let document: Value = serde_json::from_slice(&json).unwrap();
-        let mut ids = BTreeSet::new();
-        for (path, item) in document["paths"].as_object().unwrap() {
-            for (method, operation) in item.as_object().unwrap() {
-                let id = operation["operationId"].as_str().unwrap_or_default();
-                assert!(!id.is_empty() && ids.insert(id.to_owned()), "{method} {path}: {id:?}");
-                for status in ["400", "414", "431"] {
-                    assert!(
-                        operation["responses"][status].is_object(),
-                        "{method} {path}: {status}"
-                    );
-                }
-                for (status, response) in operation["responses"].as_object().unwrap() {
-                    assert!(
-                        response["headers"]["hearth-request-id"].is_object(),
-                        "{method} {path}: {status}"
-                    );
-                }
+#[test]
+fn operations_have_unique_ids_and_document_errors() {
+    let document: Value = serde_json::from_str(&render_json()).unwrap();
+    let mut ids = BTreeSet::new();
+    for (path, item) in document["paths"].as_object().unwrap() {
+        for (method, operation) in item.as_object().unwrap() {
+            let id = operation["operationId"].as_str().unwrap_or_default();
+            assert!(!id.is_empty() && ids.insert(id.to_owned()), "{method} {path}: {id:?}");
+            for status in ["400", "414", "431"] {
+                assert!(operation["responses"][status].is_object(), "{method} {path}: {status}");
+            }
+            for (status, response) in operation["responses"].as_object().unwrap() {
+                assert!(
+                    response["headers"]["hearth-request-id"].is_object(),
+                    "{method} {path}: {status}"
+                );
             }
         }
     }
