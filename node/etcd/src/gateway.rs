@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use hearth_etcd_api::proto::RangeResponse;
-use hearth_etcd_api::{JsonScanner, Message};
+use hearth_etcd_api::{DecodeError, JsonScanner, Message};
 use hearth_node::request::body::ChunkBuffer;
 use hearth_node::request::buffers::Reservation;
 use hearth_node::request::pacer::Cost;
@@ -30,9 +30,8 @@ use crate::error::{Error, EtcdError};
 use crate::kv::read::UnreadPairs;
 use crate::pieces;
 
-/// Receives the request of a unary call. An empty body is the default message. Its memory stays
-/// reserved through [`Call::hold`].
-pub(super) async fn read_request<M: Message>(call: &Call, mut body: Body) -> Result<M, Error> {
+/// Receives the request of a unary call. Its memory stays reserved through [`Call::hold`].
+pub(super) async fn read_request(call: &Call, mut body: Body) -> Result<Bytes, Error> {
     let mut text = RequestText::new();
     text.reserve(call, usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX)).await?;
     while let Some(data) = call.receive(text.started, next_data(&mut body)).await? {
@@ -40,18 +39,29 @@ pub(super) async fn read_request<M: Message>(call: &Call, mut body: Body) -> Res
     }
     // Before parsing, which is expensive even if the request is then rejected.
     call.pace(Cost::of_bytes(text.bytes)).await?;
-    let (request, reservation) = text.parse().map_err(|error| match call.record.route {
+    if let Some(reservation) = text.reservation {
+        call.hold(reservation);
+    }
+    Ok(text.chunks.into_bytes())
+}
+
+/// Parses a request. An empty `text` is the default message.
+pub(super) fn parse<M: Message>(call: &Call, text: &[u8]) -> Result<M, Error> {
+    if text.trim_ascii().is_empty() {
+        return Ok(M::default());
+    }
+    M::from_json(text).map_err(|error| parse_error(call, error))
+}
+
+fn parse_error(call: &Call, error: DecodeError) -> Error {
+    match call.record.route {
         // The parser quotes its input.
         "Authenticate" | "UserAdd" | "UserChangePassword" => {
             let message = "malformed message: expected JSON with the strings name and password";
             Error::new(Code::InvalidArgument, message)
         }
-        _ => error,
-    })?;
-    if let Some(reservation) = reservation {
-        call.hold(reservation);
+        _ => error.into(),
     }
-    Ok(request)
 }
 
 /// Returns the requests of a streaming call. The client may pause between them indefinitely.
@@ -68,7 +78,7 @@ pub(super) fn request_stream<M: Message>(
             pending = data;
         }
         let text = read_object(&call, &mut body, &mut pending).await?;
-        let (request, _reservation) = text.parse()?;
+        let request = parse(&call, &text.chunks.into_bytes())?;
         Ok(Some((request, (call, body, pending))))
     });
     requests.boxed()
@@ -168,15 +178,6 @@ impl RequestText {
         self.bytes += data.len();
         self.chunks.push(data);
         self.reserve(call, self.bytes).await
-    }
-
-    /// Returns the request, and the reservation that covers it and the work on it.
-    fn parse<M: Message>(self) -> Result<(M, Option<Reservation>), Error> {
-        let request = match self.chunks.into_bytes() {
-            text if text.trim_ascii().is_empty() => M::default(),
-            text => M::from_json(&text)?,
-        };
-        Ok((request, self.reservation))
     }
 }
 

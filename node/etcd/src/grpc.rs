@@ -54,7 +54,7 @@ pub(super) fn is_grpc(request: &Request) -> bool {
 }
 
 /// Receives the only message of a unary call. Its memory stays reserved through [`Call::hold`].
-pub(super) async fn read_request<M: Message>(call: &Call, body: Body) -> Result<M, Error> {
+pub(super) async fn read_request(call: &Call, body: Body) -> Result<Bytes, Error> {
     let mut reader = MessageReader::new(body);
     let (message, reservation) = reader.read(call).await?;
     if call.receive(Instant::now(), reader.wait_for_data()).await? {
@@ -64,7 +64,7 @@ pub(super) async fn read_request<M: Message>(call: &Call, body: Body) -> Result<
     if let Some(reservation) = reservation {
         call.hold(reservation);
     }
-    Ok(M::from_protobuf(message)?)
+    Ok(message)
 }
 
 /// Returns the messages of a streaming call. The client may pause between messages indefinitely.
@@ -183,11 +183,15 @@ fn encode<M: Message>(message: &M, more_bytes: usize) -> Result<Bytes, Error> {
 
 /// Returns the response of a unary call.
 pub(super) fn response<M: Message>(call: &Call, message: &M) -> Result<Response, Error> {
-    let data = call.charge(encode(message, 0)?);
-    Ok(match data.len() {
+    Ok(encoded_response(call, encode(message, 0)?))
+}
+
+fn encoded_response(call: &Call, data: Bytes) -> Response {
+    let data = call.charge(data);
+    match data.len() {
         ..=PIECE_BYTES_MAX => respond_with(stream::iter([Ok(data)])),
         _ => respond_with(pieces::split(call, stream::iter([Ok(data)]).boxed(), false)),
-    })
+    }
 }
 
 /// Returns the response that consists of `head` and `pairs`. Protobuf merges consecutive messages.

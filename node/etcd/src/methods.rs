@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hearth_etcd_api::path;
 use hearth_raft::Action::{self, Administer, Discover, Lease, Probe, Public, Read, Write};
@@ -30,7 +31,8 @@ pub(super) struct Method {
 
 /// Receives the requests of a call, runs its handler and encodes the responses.
 pub(super) enum Handler {
-    Unary(for<'a> fn(&'a Call, Transport, Body) -> ResponseFuture<'a>),
+    /// Takes the result of [`Transport::read_request`].
+    Unary(for<'a> fn(&'a Call, Transport, Bytes) -> ResponseFuture<'a>),
     Stream(fn(Arc<Call>, Transport, Body) -> ResponseFuture<'static>),
 }
 
@@ -41,9 +43,9 @@ macro_rules! unary {
         unary!($handler, response)
     };
     ($handler:path, $encode:ident) => {
-        Handler::Unary(|call, transport, body| {
+        Handler::Unary(|call, transport, request| {
             Box::pin(async move {
-                let response = $handler(call, transport.read_request(call, body).await?).await?;
+                let response = $handler(call, transport.decode(call, request)?).await?;
                 transport.$encode(call, response)
             })
         })
@@ -55,7 +57,8 @@ macro_rules! waiting {
     ($handler:path) => {
         Handler::Stream(|call, transport, body| {
             Box::pin(async move {
-                let response = $handler(&call, transport.read_request(&call, body).await?).await?;
+                let request = transport.read_request(&call, body).await?;
+                let response = $handler(&call, transport.decode(&call, request)?).await?;
                 transport.response(&call, response)
             })
         })
@@ -77,7 +80,7 @@ macro_rules! stream {
 /// A stream that ends by itself, and is subject to the limits of a unary call.
 const RANGE_STREAM: Handler = Handler::Stream(|call, transport, body| {
     Box::pin(async move {
-        let request = transport.read_request(&call, body).await?;
+        let request = transport.decode(&call, transport.read_request(&call, body).await?)?;
         Ok(grpc::chunked_response(&call, kv::range_stream(Arc::clone(&call), request).await?))
     })
 });

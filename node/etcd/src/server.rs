@@ -143,7 +143,10 @@ impl Server {
             connection.certificate().filter(|_| method.action == Action::Public).cloned();
         let result = match (prepare(&call, surface, method).await, &method.handler) {
             (Err(error), _) => Err(error),
-            (Ok(()), Handler::Unary(handler)) => handler(&call, transport, body).await,
+            (Ok(()), Handler::Unary(handler)) => match transport.read_request(&call, body).await {
+                Ok(request) => handler(&call, transport, request).await,
+                Err(error) => Err(error),
+            },
             (Ok(()), Handler::Stream(handler)) => {
                 let call = Arc::new(call);
                 let result = handler(Arc::clone(&call), transport, body).await;

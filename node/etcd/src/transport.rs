@@ -5,6 +5,7 @@ use std::task::{Poll, ready};
 
 use axum::body::Body;
 use axum::response::Response;
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use hearth_etcd_api::Message;
@@ -26,19 +27,25 @@ pub(super) enum Transport {
 }
 
 impl Transport {
-    /// Receives the request of a unary call.
-    pub(super) async fn read_request<M: Message>(
-        self,
-        call: &Call,
-        body: Body,
-    ) -> Result<M, Error> {
-        let request: M = match self {
-            Self::Grpc => grpc::read_request(call, body).await?,
+    /// Receives the request of a unary call. It is not generic, so that all methods share its code.
+    pub(super) async fn read_request(self, call: &Call, body: Body) -> Result<Bytes, Error> {
+        match self {
+            Self::Grpc => {
+                let request = grpc::read_request(call, body).await?;
+                call.pace(Cost::of_bytes(request.len())).await?;
+                Ok(request)
+            }
             // Boxed, so that it does not enlarge the future of every gRPC call.
-            Self::Gateway => Box::pin(gateway::read_request(call, body)).await?,
-        };
-        call.pace(Cost::of_bytes(request.encoded_len())).await?;
-        Ok(request)
+            Self::Gateway => Box::pin(gateway::read_request(call, body)).await,
+        }
+    }
+
+    /// Decodes the result of [`Transport::read_request`].
+    pub(super) fn decode<M: Message>(self, call: &Call, request: Bytes) -> Result<M, Error> {
+        match self {
+            Self::Grpc => Ok(M::from_protobuf(request)?),
+            Self::Gateway => gateway::parse(call, &request),
+        }
     }
 
     pub(super) fn response<M: Message>(self, call: &Call, message: M) -> Result<Response, Error> {
