@@ -1,23 +1,18 @@
-//! Exports spans to the collector in batches, using OTLP over HTTP.
+//! Exports spans to the collector in batches.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use http::Uri;
 use http::uri::Scheme;
 use opentelemetry::KeyValue;
-use opentelemetry_http::hyper::HyperClient;
-use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
-use opentelemetry_otlp::{Protocol, RetryPolicy, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor,
 };
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
-use tokio::runtime::Handle;
 
 /// Maximum number of queued spans, about 4 MiB.
 const QUEUE_SPANS_MAX: usize = 8192;
@@ -25,8 +20,6 @@ const QUEUE_SPANS_MAX: usize = 8192;
 const BATCH_SPANS_MAX: usize = 512;
 /// Maximum time that a span waits for its batch to be sent.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for one request to the collector.
-const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default port and path for OTLP over HTTP:
 /// <https://opentelemetry.io/docs/specs/otlp/#otlphttp-request>.
 const DEFAULT_PORT: u16 = 4318;
@@ -43,18 +36,6 @@ pub struct TraceOptions {
     pub node: String,
     /// The version of the binary.
     pub version: &'static str,
-}
-
-/// An error from setting up tracing.
-#[derive(Debug, thiserror::Error)]
-pub enum TraceError {
-    /// The exporter rejected its settings, some of which may come from `OTEL_EXPORTER_OTLP_…`
-    /// variables.
-    #[error("failed to create the trace exporter: {0}")]
-    Exporter(#[from] opentelemetry_otlp::ExporterBuildError),
-    /// A metric with the same name is already registered.
-    #[error(transparent)]
-    Metrics(#[from] prometheus::Error),
 }
 
 /// Parses `http://HOST[:DEFAULT_PORT][/DEFAULT_PATH]` into a complete collector URL, using the
@@ -100,7 +81,11 @@ pub(super) struct SpanQueue {
 }
 
 impl SpanQueue {
-    pub(super) fn new(options: &TraceOptions, registry: &Registry) -> Result<Self, TraceError> {
+    pub(super) fn new(
+        options: &TraceOptions,
+        exporter: impl SpanExporter + 'static,
+        registry: &Registry,
+    ) -> prometheus::Result<Self> {
         let spans = IntCounterVec::new(
             Opts::new(
                 "hearth_trace_spans_total",
@@ -118,19 +103,6 @@ impl SpanQueue {
             is_failing: AtomicBool::new(false),
             endpoint: options.endpoint.clone(),
         });
-        let client = RuntimeHttpClient {
-            client: HyperClient::with_default_connector(COLLECTOR_TIMEOUT, None),
-            runtime: Handle::current(),
-        };
-        let exporter = opentelemetry_otlp::SpanExporter::builder()
-            .with_http()
-            .with_http_client(client)
-            .with_protocol(Protocol::HttpBinary)
-            .with_endpoint(&options.endpoint)
-            .with_timeout(COLLECTOR_TIMEOUT)
-            // Retry only once, because retries delay both the next batch and shutdown.
-            .with_retry_policy(RetryPolicy::default().with_max_retries(1))
-            .build()?;
         let batch_config = BatchConfigBuilder::default()
             .with_max_queue_size(QUEUE_SPANS_MAX)
             .with_max_export_batch_size(BATCH_SPANS_MAX)
@@ -168,12 +140,12 @@ impl SpanQueue {
 
 /// An exporter that counts sent and failed spans.
 #[derive(Debug)]
-struct CountingExporter {
-    exporter: opentelemetry_otlp::SpanExporter,
+struct CountingExporter<E> {
+    exporter: E,
     stats: Arc<ExportStats>,
 }
 
-impl SpanExporter for CountingExporter {
+impl<E: SpanExporter> SpanExporter for CountingExporter<E> {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len();
         let result = self.exporter.export(batch).await;
@@ -206,21 +178,5 @@ impl SpanExporter for CountingExporter {
 
     fn set_resource(&mut self, resource: &Resource) {
         self.exporter.set_resource(resource);
-    }
-}
-
-/// An HTTP client that runs its requests on the Tokio runtime, because the batch export thread has
-/// none.
-#[derive(Debug)]
-struct RuntimeHttpClient {
-    client: HyperClient,
-    runtime: Handle,
-}
-
-#[async_trait]
-impl HttpClient for RuntimeHttpClient {
-    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let client = self.client.clone();
-        self.runtime.spawn(async move { client.send_bytes(request).await }).await?
     }
 }

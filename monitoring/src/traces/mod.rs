@@ -32,11 +32,11 @@ use opentelemetry::trace::{
 use opentelemetry::{Context, InstrumentationScope, KeyValue, Value};
 use opentelemetry_http::HeaderExtractor;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
+use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter, SpanLinks};
 use prometheus::Registry;
 
 use crate::traces::export::SpanQueue;
-pub use crate::traces::export::{TraceError, TraceOptions, parse_collector_url};
+pub use crate::traces::export::{TraceOptions, parse_collector_url};
 
 /// The header that carries a request's trace ID and sampling decision:
 /// <https://www.w3.org/TR/trace-context/>.
@@ -85,15 +85,18 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    /// Creates a tracer that exports spans to the collector using the current Tokio runtime.
-    /// Registers `hearth_trace_spans_total{result}`.
+    /// Creates a tracer that passes its spans to `exporter`. Registers
+    /// `hearth_trace_spans_total{result}`.
     ///
     /// # Errors
-    /// See [`TraceError`]. An unreachable collector is detected only when the first spans are
-    /// exported.
-    pub fn new(options: &TraceOptions, registry: &Registry) -> Result<Arc<Self>, TraceError> {
+    /// Fails if that metric is already registered.
+    pub fn new(
+        options: &TraceOptions,
+        exporter: impl SpanExporter + 'static,
+        registry: &Registry,
+    ) -> prometheus::Result<Arc<Self>> {
         Ok(Arc::new(Self {
-            export_queue: SpanQueue::new(options, registry)?,
+            export_queue: SpanQueue::new(options, exporter, registry)?,
             sample_percent: options.sample_percent,
             propagator: TraceContextPropagator::new(),
             scope: InstrumentationScope::builder("hearth").with_version(options.version).build(),

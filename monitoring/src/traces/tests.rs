@@ -1,18 +1,29 @@
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
+use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use prometheus::Registry;
 
 use super::*;
 use crate::registry;
 
+/// An exporter whose collector is slow and then fails.
+#[derive(Debug)]
+struct Unreachable;
+
+impl SpanExporter for Unreachable {
+    async fn export(&self, _: Vec<SpanData>) -> OTelSdkResult {
+        std::thread::sleep(Duration::from_millis(100));
+        Err(OTelSdkError::Timeout(Duration::from_millis(100)))
+    }
+}
+
 fn tracer(percent: f64) -> (Arc<Tracer>, Registry) {
     let registry = Registry::new();
-    // No collector listens on this port.
     let endpoint = parse_collector_url("http://127.0.0.1:9").unwrap();
     let options =
         TraceOptions { endpoint, sample_percent: percent, node: "n1".to_owned(), version: "1.2.3" };
-    (Tracer::new(&options, &registry).unwrap(), registry)
+    (Tracer::new(&options, Unreachable, &registry).unwrap(), registry)
 }
 
 fn headers_with(traceparent: &'static str) -> HeaderMap {

@@ -14,5 +14,6 @@ mod backups;
 pub mod config;
 pub mod dev;
 pub mod node;
+mod otlp;
 pub mod reaper;
 pub mod recovery;

@@ -246,8 +246,10 @@ fn new_app(
         request_timeout: options.store.request_timeout,
         slow_request_threshold: options.slow_request_threshold,
     };
-    let traces = options.traces.as_ref();
-    let tracer = traces.map(|traces| Tracer::new(traces, &registry)).transpose()?;
+    let tracer = match &options.traces {
+        Some(traces) => Some(Tracer::new(traces, crate::otlp::exporter(traces)?, &registry)?),
+        None => None,
+    };
     let telemetry = Telemetry { registry, tracer };
     let name = options.name.clone();
     Ok(App::new(name, access, compute, streams, diagnostics, telemetry, timeouts)?)
