@@ -18,7 +18,7 @@ use hearth_raft::{
 };
 use tokio::runtime::Handle;
 
-use crate::backups::location::{BackupLocation, OpenBackup};
+use crate::backups::location::BackupLocation;
 
 /// The arguments of `hearthd bootstrap`.
 #[derive(Debug, clap::Args)]
@@ -144,7 +144,7 @@ pub(crate) async fn restore_at_startup(
 
 /// The input of a restore.
 enum Source {
-    Backup(Box<OpenBackup>),
+    Backup(Box<hearth_raft::BackupReader>),
     EtcdSnapshot(File),
 }
 

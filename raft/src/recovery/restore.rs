@@ -1,7 +1,7 @@
 //! Restores a backup as a single-member cluster.
 
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ const EMPTY_NODE_FILES: [&str; 8] = [
 /// invalid backup leaves the contents of the directory as they were. After an interruption, such as
 /// an I/O error or a stream that ends early, the node refuses to start until a restore succeeds.
 pub async fn restore(
-    backup: BackupReader<impl Read>,
+    backup: BackupReader,
     data_dir: &Path,
     member: Member,
     tokens: TokenPolicy,
@@ -66,7 +66,7 @@ pub async fn restore(
 
 /// Reads and verifies the entire backup, and writes its large values to the staging directory.
 fn stage(
-    backup: BackupReader<impl Read>,
+    backup: BackupReader,
     dir: &Arc<DataDir>,
 ) -> Result<(StagedCluster, State), RecoveryError> {
     let header = &backup.header;

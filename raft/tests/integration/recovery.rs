@@ -312,8 +312,8 @@ async fn invalid_backup_leaves_directory_unchanged() {
 #[tokio::test]
 async fn interrupted_restore_never_becomes_an_empty_cluster() {
     let backup = include_bytes!("../fixtures/0.2.0/backup");
-    let restore_from = async |bytes: &[u8], dir: &Path| {
-        let stream = BackupReader::new(bytes, "stdin".to_owned()).unwrap();
+    let restore_from = async |bytes: &'static [u8], dir: &Path| {
+        let stream = BackupReader::new(Box::new(bytes), "stdin".to_owned()).unwrap();
         restore(stream, dir, Member::new("n1", "h:1"), TokenPolicy::Drop).await
     };
     for has_waited in [false, true] {

@@ -13,9 +13,6 @@ use hearth_s3::{Location, Url, is_url};
 
 use crate::backups::s3::{self, DownloadReader};
 
-/// An open backup from any source.
-pub(crate) type OpenBackup = BackupReader<Box<dyn Read + Send>>;
-
 /// A path or an `s3://` URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackupLocation {
@@ -69,7 +66,7 @@ impl BackupLocation {
 
     /// Opens the backup at this location or, for a directory or prefix, the newest scheduled backup
     /// in it. The path `-` is standard input.
-    pub(crate) async fn open(&self) -> anyhow::Result<(OpenBackup, String)> {
+    pub(crate) async fn open(&self) -> anyhow::Result<(BackupReader, String)> {
         let (input, source): (Box<dyn Read + Send>, String) = match self {
             Self::Path(path) if path.as_os_str() == "-" => {
                 (Box::new(io::stdin()), "stdin".to_owned())

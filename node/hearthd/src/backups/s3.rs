@@ -61,7 +61,7 @@ pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<()
             .with_context(|| format!("{object} is missing after its upload"))?;
         let (input, source) = (DownloadReader::new(download), object.to_string());
         let verify = move || {
-            let reader = BackupReader::new(input, source.clone())?;
+            let reader = BackupReader::new(Box::new(input), source.clone())?;
             ensure!(reader.header == header, "{source} is not the backup that was uploaded");
             Ok(reader.verify()?)
         };

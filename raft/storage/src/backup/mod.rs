@@ -283,7 +283,7 @@ impl Backup {
         renamed.map_err(io_error_for(path))
     }
 
-    fn write_blocking(&self, out: &mut impl Write) -> io::Result<()> {
+    fn write_blocking(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut out = ChecksumStream::new(out);
         let needs_newest = self.view.keys.iter().any(|(_, it)| it.is_small_but_stored());
         let format = if needs_newest { FORMAT } else { 2 };
@@ -302,30 +302,32 @@ impl Backup {
 }
 
 /// Reads and verifies a backup in one pass, so the input may be a pipe or a download.
-pub struct BackupReader<R> {
+pub struct BackupReader {
     /// The path or URL, for errors.
     source: String,
     /// Metadata of the backup. It is not verified until the rest has been read.
     pub header: BackupHeader,
-    input: ChecksumStream<BufReader<R>>,
+    input: Input,
 }
 
-impl BackupReader<File> {
+/// Not generic, so that the reader is optimised even if its caller is not.
+type Input = ChecksumStream<BufReader<Box<dyn Read + Send>>>;
+
+impl BackupReader {
     /// Opens the file at `path` and reads its header.
     ///
     /// # Errors
     /// See [`BackupReader::new`].
     pub fn open(path: &Path) -> Result<Self, BackupError> {
-        Self::new(File::open(path).map_err(io_error_for(path))?, path.display().to_string())
+        let file = File::open(path).map_err(io_error_for(path))?;
+        Self::new(Box::new(file), path.display().to_string())
     }
-}
 
-impl<R: Read> BackupReader<R> {
     /// Reads the header from `input`. `source` identifies the backup in errors.
     ///
     /// # Errors
     /// Fails if the input cannot be read, is not a backup, or has another format.
-    pub fn new(input: R, source: String) -> Result<Self, BackupError> {
+    pub fn new(input: Box<dyn Read + Send>, source: String) -> Result<Self, BackupError> {
         let mut input = ChecksumStream::new(BufReader::with_capacity(1 << 18, input));
         let first_line = input.read_line().map_err(|error| input.classify_error(&source, error))?;
         let format = str::from_utf8(&first_line)
@@ -379,7 +381,7 @@ impl<R: Read> BackupReader<R> {
 
     fn read_with<T>(
         self,
-        read_items: impl FnOnce(&mut ChecksumStream<BufReader<R>>) -> io::Result<T>,
+        read_items: impl FnOnce(&mut Input) -> io::Result<T>,
     ) -> Result<T, BackupError> {
         let Self { source, mut input, .. } = self;
         let result = read_items(&mut input).and_then(|items| {
