@@ -8,7 +8,7 @@ PATH=$tools/etcd/bin:$PATH:$tools/conda/bin:/usr/sbin:/sbin
 export HEARTH_IMAGE=${HEARTH_IMAGE:-hearth:ci}
 
 fail() {
-  echo "$(basename "$0"): FAILED: $*" >&2
+  echo "$(basename "$0" .sh): FAILED: $*" >&2
   exit 1
 }
 

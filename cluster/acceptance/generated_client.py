@@ -1,7 +1,7 @@
 """Generates a client with openapi-python-client and calls every operation on a real cluster.
 
 The generator exits with 0 even if it omits an operation or a response, so any warning fails the
-check, as does an operation that was not called. `.ci/checks/openapi` runs this file.
+check, as does an operation that was not called. `openapi.sh` runs this file.
 """
 
 import importlib

@@ -5,14 +5,14 @@ import urllib.parse
 from etcd_scenarios.sandbox import ensure, ensure_equal
 
 from .chromium import FIND
-from .node import Node
+from .client import Console
 
 PAGE_ROWS = 100
 ROWS = "() => [...document.querySelectorAll('.keys tbody a')].map(link => link.textContent)"
 
 
 def check(sandbox, browser):
-    node = Node(sandbox, "browsing")
+    node = Console(sandbox, "browsing")
     page = browser.open(f"{node.url}#keys")
     for step in many_keys, links, line_breaks, writes, keyboard, narrow_window, tabs:
         step(node, page)

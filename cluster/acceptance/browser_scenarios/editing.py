@@ -2,7 +2,7 @@
 
 from etcd_scenarios.sandbox import ensure, ensure_equal, wait_until
 
-from .node import Node
+from .client import Console
 
 # The nearest JavaScript number is one less.
 LARGE_SESSION = 2**53 + 1
@@ -10,7 +10,7 @@ MARKUP = "<img src=x onerror=window.ran=1><script>window.ran=1</script>"
 
 
 def check(sandbox, browser):
-    node = Node(sandbox, "editing")
+    node = Console(sandbox, "editing")
     page = browser.open(f"{node.url}#keys")
     for step in expiry, text, names, files, conflicts, late_response, prompts, history, markup:
         step(sandbox, node, page)

@@ -6,7 +6,7 @@ import json
 from etcd_scenarios.sandbox import ensure, ensure_equal
 
 from .browsing import PAGE_ROWS, shows_rows
-from .node import Node
+from .client import Console
 from .outcomes import drop
 
 TXN_KEYS = 128
@@ -14,7 +14,7 @@ TXN_KEYS = 128
 
 def check(sandbox, browser):
     lock = f"VERY_IMPORTANT_LOCK={sandbox.write('program.lock', '')}"
-    node = Node(sandbox, "inspecting", "--compute-local-program-env", lock)
+    node = Console(sandbox, "inspecting", "--compute-local-program-env", lock)
     page = browser.open(f"{node.url}#keys")
     for step in (
         invalid_json, hex_view, binary_keys, search, folder_delete, folder_conflicts, sessions,

@@ -13,7 +13,7 @@ import threading
 
 from etcd_scenarios.sandbox import ensure, ensure_equal
 
-from .node import Node
+from .client import Console
 
 SECRET = "swordfish"
 # Valid request bodies, so that a request can fail only because of its origin.
@@ -185,7 +185,7 @@ def check(sandbox, browser):
     site_port = serve(Site, sandbox.address())
     allowed_origin = f"http://app.example:{site_port}"
     program_marker = sandbox.directory / "ran"
-    node = Node(
+    node = Console(
         sandbox, "origins", "--http-cors-origins", allowed_origin,
         "--compute-local-program-path", "/usr/bin/touch",
         f"--compute-local-program-args={program_marker}",

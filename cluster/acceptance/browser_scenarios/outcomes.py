@@ -6,9 +6,9 @@ import json
 import signal
 
 from etcd_scenarios.cluster import NODES, Cluster
-from etcd_scenarios.sandbox import ensure, ensure_equal, kill, wait_until
+from etcd_scenarios.sandbox import ensure, ensure_equal, wait_until
 
-from .node import Client, Node
+from .client import Client, Console
 
 # The first attempt and the automatic retries.
 ATTEMPTS = 3
@@ -16,13 +16,13 @@ IS_SETTLED = "() => !/Sending|Retrying/.test(document.querySelector('[role=statu
 
 
 def check(sandbox, browser):
-    node = Node(sandbox, "outcomes")
+    node = Console(sandbox, "outcomes")
     page = browser.open(node.url)
     lost_responses(sandbox, node, page)
     automatic_resend(sandbox, node, page)
     page.click("Members")
     page.shows("This node is ready.")
-    kill(node.process)
+    node.server.kill()
     page.shows("This node is not responding.", "#banner")
     page.until("the readiness to be cleared", lambda: "is ready" not in page.text())
     sandbox.passed("the console reports that its node is down")
@@ -156,7 +156,7 @@ def tokens(sandbox, browser):
         entries += ["[[token]]", *(f"{name} = '{value}'" for name, value in fields.items())]
     file = sandbox.write("tokens.toml", "\n".join(entries))
     file.chmod(0o600)
-    node = Node(sandbox, "tokens", "--security-tokens", file)
+    node = Console(sandbox, "tokens", "--security-tokens", file)
     node.headers = {"authorization": f"Bearer {tokens['write']}"}
     node.put("motto", "hello")
     page = browser.open(f"{node.url}#keys?key=motto")
@@ -183,7 +183,7 @@ def tokens(sandbox, browser):
 
 
 def passwords(sandbox, browser):
-    node, password = Node(sandbox, "passwords"), " s3cret:€ "
+    node, password = Console(sandbox, "passwords"), " s3cret:€ "
     node.put("motto", "hello")
     node.etcd.call("POST", "/v3/auth/user/add", {"name": "root", "password": password})
     node.etcd.call("POST", "/v3/auth/user/grant", {"user": "root", "role": "root"})

@@ -7,7 +7,7 @@ import time
 
 from etcd_scenarios.cluster import Cluster
 
-from .node import Client
+from .client import Client
 from .outcomes import ATTEMPTS, drop
 
 CHART_SECONDS = 59

@@ -18,6 +18,8 @@ import threading
 
 import requests
 
+from hearth_node import Node
+
 from .cluster import Cluster
 from .routes import LEASE, MALFORMED, PASSED, ROOT, RPCS, UNAVAILABLE, Client, all_routes
 from .sandbox import beside_hearthd, ensure, ensure_equal, kill, run, wait_until
@@ -107,33 +109,24 @@ class Relay:
             sink.shutdown(socket.SHUT_RDWR)
 
 
-class Node:
+class RelayedNode(Node):
+    """Its peers reach it through `relay`."""
+
     def __init__(self, sandbox, name, *flags, files=()):
-        self.sandbox, self.name, self.flags, self.process = sandbox, name, flags, None
-        self.http, self.etcd, self.listen, self.peer = (sandbox.address() for _ in range(4))
-        self.relay, self.data_dir = Relay(self.peer, self.listen), sandbox.directory / name
+        self.advertised = sandbox.address()
+        super().__init__(
+            sandbox, name, f"--peer-advertise={self.advertised}",
+            "--compute-local-program-path=/bin/true", "--storage-checkpoint-interval=1d", *flags)
+        self.relay = Relay(self.advertised, self.peer)
         self.anonymous = Client(self.http, self.etcd, files=files)
 
-    def start(self, *flags, hearthd=None):
+    def restart(self, *flags, hearthd=None):
+        """Starts the node with an empty log. Waits for readiness only with `PATIENT`."""
         self.kill()
-        self.sandbox.write(f"{self.name}.log", "")
-        self.process = self.sandbox.start(
-            self.name, hearthd or beside_hearthd("hearthd"), f"--name={self.name}",
-            f"--data-dir={self.name}", f"--http-listen={self.http}", f"--etcd-listen={self.etcd}",
-            f"--peer-listen={self.listen}", f"--peer-advertise={self.peer}", "--compute-cpu-pool=0",
-            "--compute-local-program-pool=0", "--compute-local-program-path=/bin/true",
-            "--storage-checkpoint-interval=1d", *self.flags, *flags)
+        self.log.write_text("")
+        self.start(*flags, hearthd=hearthd)
         path = "/readyz" if PATIENT in flags else "/livez"
-        wait_until(f"{path} of {self.name}", lambda: self.process.poll() is not None
-                   or self.anonymous.send("GET", path)[0] == 200)
-        ensure(self.process.poll() is None, f"{self.name} exited")
-
-    def await_log(self, text):
-        wait_until(f"{self.name} to log '{text}'", lambda: text in self.sandbox.log(self.name))
-
-    def kill(self):
-        if self.process:
-            kill(self.process)
+        self.wait_until(f"to answer {path}", lambda: self.anonymous.send("GET", path)[0] == 200)
 
 
 class Survey:
@@ -145,9 +138,9 @@ class Survey:
         sandbox.write("tokens.toml", tokens + '[[certificate]]\nname="bound"\nrole="read"\nrevoked=false')
         for name in "root", "app", "stranger", "bound":
             self.hearth("security", "client", name, "--role=admin", "--dir", files)
-        self.voter = Node(sandbox, "n1")
-        join = f"--join={self.voter.peer}", "--cluster-role=learner"
-        self.learners = Node(sandbox, "n2", *join), Node(
+        self.voter = RelayedNode(sandbox, "n1")
+        join = f"--join={self.voter.advertised}", "--cluster-role=learner"
+        self.learners = RelayedNode(sandbox, "n2", *join), RelayedNode(
             sandbox, "n3", *join, f"--security-tls-cert={files}/n3/server.crt",
             f"--security-tls-key={files}/n3/server.key", f"--security-client-ca={files}/ca.crt",
             "--security-client-cert-auth", "--security-tokens=tokens.toml", files=[files / "ca.crt"])
@@ -160,7 +153,7 @@ class Survey:
         for node in self.learners:
             node.kill()
             node.relay.is_narrow, node.relay.has_dropped = is_narrow, False
-            node.start(*flags)
+            node.restart(*flags)
             if is_narrow:
                 node.await_log("the store is open")
                 wait_until("a large transfer", lambda: node.relay.has_dropped)
@@ -237,7 +230,7 @@ class Survey:
 
 def enable_and_crash(survey):
     voter = survey.voter
-    voter.start(PATIENT)
+    voter.restart(PATIENT)
     add_keys(voter.anonymous)
     add_users(voter.anonymous)
     survey.start_learners(PATIENT)
@@ -273,7 +266,7 @@ def restore(survey):
                   "--name=n1", f"--data-dir={voter.data_dir}")
     for node in survey.learners:
         node.kill()
-    voter.start(PATIENT)
+    voter.restart(PATIENT)
     add_keys(survey.root)
     # A restored cluster has no log from which a member could catch up.
     survey.start_learners(IMPATIENT, is_narrow=True)
@@ -289,7 +282,7 @@ def migrate(survey):
     add_keys(source)
     add_users(source)
     call(source, "/v3/auth/enable")
-    voter.start(PATIENT)
+    voter.restart(PATIENT)
     # A joining node stalls at this entry, before the one that enables the users.
     call(voter.anonymous, "/v3/kv/txn", failure=[{"request_put": {"key": b"k", "value": os.urandom(200_000)}}])
     migration = sandbox.start(
@@ -330,7 +323,7 @@ def upgrade(survey):
     voter = survey.voter
     voter.data_dir.mkdir()
     run("tar", "-xzof", ROOT / "raft/tests/fixtures/0.3.0/data.tar.gz", cwd=voter.data_dir)
-    voter.start(PATIENT, hearthd=os.environ.get("BASELINE_HEARTHD"))
+    voter.restart(PATIENT, hearthd=os.environ.get("BASELINE_HEARTHD"))
     add_keys(voter.anonymous)
     add_users(voter.anonymous)
     call(voter.anonymous, "/v3/auth/enable")
@@ -346,7 +339,7 @@ def upgrade(survey):
     node = survey.learners[1]
     node.flags = [flag for flag in node.flags if flag != "--security-client-cert-auth"]
     for it in voter, node:
-        it.start(PATIENT)
+        it.restart(PATIENT)
     outdated = Client(node.http, node.etcd, files=files), survey.root
     ensure_equal("at level 8", [200, 200], [it.send("GET", "/v1/kv?limit=1")[0] for it in outdated])
     commit = (beside_hearthd("hearth"), "--endpoints", voter.http, "--token", survey.tokens["admin"],
@@ -354,7 +347,7 @@ def upgrade(survey):
     notes = run(*commit, status=1)
     ensure("certificate unit will lose" in notes and "API token admin-token" in notes, notes)
     # The node forgets that it has seen the certificate.
-    node.start(PATIENT)
+    node.restart(PATIENT)
     wait_until("the upgrade", lambda: run(*commit))
     ensure_equal("at level 9", [403, 401], [it.send("GET", "/v1/kv?limit=1")[0] for it in outdated])
 

@@ -1,11 +1,12 @@
-"""A Hearth node and the requests that the scenarios make outside the browser."""
+"""The requests that the scenarios make outside the browser."""
 
 import base64
 import http.client
 import json
 import urllib.parse
 
-from etcd_scenarios.sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, wait_until
+from etcd_scenarios.sandbox import TIMEOUT_SECONDS, ensure
+from hearth_node import Node
 
 # Unlike a loopback address, this name is not a secure context, so browsers withhold some APIs.
 CONSOLE_HOST = "console.example"
@@ -55,20 +56,19 @@ class Client:
         return self.call("POST", f"/v1/sessions?ttl=1h&name={urllib.parse.quote(name)}")["session"]
 
 
-class Node(Client):
-    """A single-node cluster. `url` is its console, and `etcd` a client of its etcd gateway."""
+class Console(Client):
+    """A client of a new single-node cluster, `server`.
+
+    `url` is its console, and `etcd` a client of its etcd gateway.
+    """
 
     def __init__(self, sandbox, name, *flags):
-        super().__init__(sandbox.address())
-        self.port, self.etcd = self.address.split(":")[1], Client(sandbox.address())
+        self.server = Node(sandbox, "n1", "--http-hosts", CONSOLE_HOST, *flags, data_dir=name)
+        super().__init__(self.server.http)
+        self.port, self.etcd = self.address.split(":")[1], Client(self.server.etcd)
         self.url = f"http://{CONSOLE_HOST}:{self.port}/"
-        self.process = sandbox.start(
-            name, beside_hearthd("hearthd"), "--data-dir", name, "--http-listen", self.address,
-            "--peer-listen", sandbox.address(), "--etcd-listen", self.etcd.address,
-            "--http-hosts", CONSOLE_HOST, "--compute-cpu-pool", "0",
-            "--compute-local-program-pool", "0", *flags,
-        )
-        wait_until(f"{name} to be ready", lambda: self.request("GET", "/readyz")[0] == 200)
+        self.server.start()
+        self.server.await_ready()
 
     def put_binary(self, key, value, lease=0):
         """Writes a key that need not be UTF-8, which only the etcd API accepts."""

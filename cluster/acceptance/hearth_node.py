@@ -1,0 +1,57 @@
+"""One hearthd process in a sandbox. Needs only the standard library."""
+
+import http.client
+
+from etcd_scenarios.sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, kill, wait_until
+
+
+class Node:
+    """A node that is stopped until `start`. Its log has the name of its data directory.
+
+    `http`, `etcd` and `peer` are its addresses, and `flags` apply to every start. The compute pools
+    take CPU time to fill, so they are off unless `has_pools` is set.
+    """
+
+    def __init__(self, sandbox, name, *flags, data_dir=None, addresses=None, has_pools=False):
+        self.sandbox, self.name, self.process = sandbox, name, None
+        self.http, self.etcd, self.peer = addresses or (sandbox.address() for _ in range(3))
+        self.data_dir = sandbox.directory / (data_dir or name)
+        self.log = sandbox.directory / f"{self.data_dir.name}.log"
+        self.flags = list(flags)
+        if not has_pools:
+            self.flags += "--compute-cpu-pool=0", "--compute-local-program-pool=0"
+
+    def start(self, *flags, hearthd=None):
+        """Starts the process without waiting for it."""
+        self.process = self.sandbox.start(
+            self.log.stem, hearthd or beside_hearthd("hearthd"), f"--name={self.name}",
+            f"--data-dir={self.data_dir}", f"--http-listen={self.http}",
+            f"--etcd-listen={self.etcd}", f"--peer-listen={self.peer}", *self.flags, *flags,
+        )
+
+    def is_ready(self):
+        connection = http.client.HTTPConnection(self.http, timeout=5)
+        connection.request("GET", "/readyz")
+        return connection.getresponse().status == 200
+
+    def wait_until(self, description, condition):
+        """Waits for `condition`, but fails at once if the process exits."""
+        wait_until(
+            f"{self.name} {description}", lambda: self.process.poll() is not None or condition()
+        )
+        ensure(self.process.poll() is None, f"{self.name} exited with {self.process.returncode}")
+
+    def await_ready(self):
+        self.wait_until("to be ready", self.is_ready)
+
+    def await_log(self, text):
+        self.wait_until(f"to log '{text}'", lambda: text in self.sandbox.log(self.log.stem))
+
+    def stop(self):
+        self.process.terminate()
+        status = self.process.wait(TIMEOUT_SECONDS)
+        ensure(status == 0, f"{self.name} exited with {status} after SIGTERM")
+
+    def kill(self):
+        if self.process:
+            kill(self.process)
