@@ -14,9 +14,18 @@ use crate::testing::fixtures::*;
 use crate::testing::model::{config, run_steps, step};
 use crate::testing::seed::seed;
 
+/// Makes the state on this thread use small buffers and value files, so that one checkpoint has
+/// several of them.
+fn use_small_sizes() {
+    if cfg!(debug_assertions) {
+        hearth_state::simulation::start(seed());
+    }
+}
+
 /// Every change is persisted, even if an item changes several times between two checkpoints.
 #[test]
 fn checkpoint_captures_all_changes() {
+    use_small_sizes();
     let mut rng = StdRng::seed_from_u64(seed());
     let dir = TempDir::new().unwrap();
     let (mut checkpoints, _) = open_checkpoints(dir.path());
@@ -108,6 +117,7 @@ proptest! {
     #![proptest_config(config(12))]
     #[test]
     fn checkpoints_preserve_state(steps in vec(step(), 20..60)) {
+        use_small_sizes();
         let dir = TempDir::new().unwrap();
         let mut checkpoints = Some(open_checkpoints(dir.path()).0);
         let mut number = 0;
