@@ -536,8 +536,8 @@ impl Store {
     }
 
     /// Shuts the store down within `timeout`. Writes a final checkpoint, so that the next startup
-    /// is fast, and closes everything. Call this after [`Store::transfer_leadership`] and after the
-    /// last request has completed.
+    /// is fast and sled holds all of a small index, and closes everything. Call this after
+    /// [`Store::transfer_leadership`] and after the last request has completed.
     ///
     /// # Errors
     /// Returns [`CloseError`] if the disk is stalled or too slow. The process should then exit

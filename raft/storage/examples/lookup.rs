@@ -1,43 +1,59 @@
-//! Looks up a key in a base, using only sled, bincode and serde.
+//! Looks up a key, or the ages of a name, in a node's data directory. Uses only sled, bincode and
+//! serde.
 //!
 //! ```text
-//! cargo run -p hearth-storage --example lookup -- DATA_DIR/state/base-00000001 KEY
+//! cargo run -p hearth-storage --example lookup -- DATA_DIR key greeting
+//! cargo run -p hearth-storage --example lookup -- DATA_DIR ages Lukas
 //! ```
 //!
-//! A base holds one range of keys as of some checkpoint. Later changes are in the journals next to
-//! it, so the result may be out of date.
+//! Each `state/base-*` is a sled database with one range of keys as of some checkpoint. Later
+//! changes are in the journals next to it and in the Raft log. A small node that has stopped
+//! cleanly has no such changes.
 //!
 //! sled writes to every directory that it opens, and a node refuses to start if a base has changed.
-//! This program therefore opens a temporary copy.
+//! This program therefore opens temporary copies.
 
 use std::error::Error;
+use std::ffi::OsString;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::{env, fs, process};
 
 use bincode::Options;
 use serde::Deserialize;
 
-/// A value in the tree `keys`. It is stored under the first 256 bytes of its first key.
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// A value in the tree `keys` or `ages`. It is stored under the first 256 bytes of its first name.
 #[derive(Deserialize)]
-enum Row {
-    /// Neighbouring keys, in ascending order.
-    Items(Vec<Item>),
+enum Row<'a> {
+    /// Neighbouring items, in ascending order.
+    Items(#[serde(borrow)] Vec<Item<'a>>),
     /// A large row, split across these entries of the tree `overflow`.
     Overflow(Range<u64>),
 }
 
-/// The other trees hold other variants.
 #[derive(Deserialize)]
-enum Item {
-    Key { key: Vec<u8>, record: Record },
+enum Item<'a> {
+    Key {
+        key: &'a [u8],
+        record: Record<'a>,
+    },
+    /// Occurs only in backups.
+    KeyWithValue,
+    /// A long list has several of these in one row.
+    Ages {
+        name: &'a [u8],
+        _revisions: [u64; 2],
+        ages: &'a [u8],
+    },
 }
 
 #[derive(Deserialize)]
-struct Record {
+struct Record<'a> {
     revision: u64,
     created_revision: u64,
     version: u64,
@@ -45,13 +61,13 @@ struct Record {
     expiry: Option<u64>,
     /// The addresses of this change and of an earlier one in the value log.
     _history: [u64; 2],
-    content_type: String,
-    value: Value,
+    content_type: &'a str,
+    value: Value<'a>,
 }
 
 #[derive(Deserialize)]
-enum Value {
-    Inline(Vec<u8>),
+enum Value<'a> {
+    Inline(&'a [u8]),
     /// A reference into the value log, whose files are named `values-*`.
     Stored {
         address: u64,
@@ -60,26 +76,63 @@ enum Value {
     },
 }
 
-fn main() -> Result<ExitCode, Box<dyn Error>> {
-    let arguments: Vec<_> = env::args_os().skip(1).collect();
-    let [base, key] = &arguments[..] else {
-        eprintln!("usage: lookup BASE_DIRECTORY KEY");
-        return Ok(ExitCode::from(2));
+fn main() -> Result<ExitCode> {
+    let arguments: Vec<OsString> = env::args_os().skip(1).collect();
+    let (data_dir, tree, name) = match &arguments[..] {
+        [data_dir, kind, name] if kind == "key" => (Path::new(data_dir), "keys", name),
+        [data_dir, kind, name] if kind == "ages" => (Path::new(data_dir), "ages", name),
+        _ => {
+            eprintln!("usage: lookup DATA_DIR key KEY\n       lookup DATA_DIR ages NAME");
+            return Ok(ExitCode::from(2));
+        }
     };
-    let copy = env::temp_dir().join(format!("hearth-lookup-{}", process::id()));
-    fs::DirBuilder::new().mode(0o700).create(&copy)?;
-    let found = open_copy(Path::new(base), &copy).and_then(|db| lookup(&db, key.as_bytes()));
-    fs::remove_dir_all(&copy)?;
+    if !list(data_dir, "journal-")?.is_empty() {
+        eprintln!(
+            "warning: there are journals newer than the bases; the result may be out of date"
+        );
+    }
+    let copies = env::temp_dir().join(format!("hearth-lookup-{}", process::id()));
+    fs::DirBuilder::new().mode(0o700).create(&copies)?;
+    let found = lookup(data_dir, &copies, tree, name.as_bytes());
+    fs::remove_dir_all(&copies)?;
     let Some(description) = found? else {
-        eprintln!("the key is not in this base");
+        eprintln!("no base has {}", name.display());
         return Ok(ExitCode::FAILURE);
     };
     println!("{description}");
     Ok(ExitCode::SUCCESS)
 }
 
-/// Copies the files of `base` into the empty directory `copy`, and opens that.
-pub fn open_copy(base: &Path, copy: &Path) -> Result<sled::Db, Box<dyn Error>> {
+/// Lists the entries of `state/` whose names start with `prefix`, oldest first.
+pub fn list(data_dir: &Path, prefix: &str) -> Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(data_dir.join("state"))? {
+        let entry = entry?;
+        // An extension marks a temporary file.
+        if entry.file_name().as_bytes().starts_with(prefix.as_bytes())
+            && entry.path().extension().is_none()
+        {
+            paths.push(entry.path());
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
+
+/// Describes `name` in `tree` of the newest base that has it. `copies` must be an empty directory.
+pub fn lookup(data_dir: &Path, copies: &Path, tree: &str, name: &[u8]) -> Result<Option<String>> {
+    for (number, base) in list(data_dir, "base-")?.iter().enumerate().rev() {
+        let db = open_copy(base, &copies.join(number.to_string()))?;
+        if let Some(description) = find(&db, tree, name)? {
+            return Ok(Some(description));
+        }
+    }
+    Ok(None)
+}
+
+/// Copies the files of `base` into the directory `copy`, and opens that.
+pub fn open_copy(base: &Path, copy: &Path) -> Result<sled::Db> {
+    fs::create_dir_all(copy)?;
     for entry in fs::read_dir(base)? {
         let entry = entry?;
         if entry.file_type()?.is_file() {
@@ -93,14 +146,14 @@ pub fn open_copy(base: &Path, copy: &Path) -> Result<sled::Db, Box<dyn Error>> {
     }
 }
 
-/// Returns a description of the record of `key`, or `None` if the base does not hold the key.
-pub fn lookup(db: &sled::Db, key: &[u8]) -> Result<Option<String>, Box<dyn Error>> {
-    let Some(entry) = db.open_tree("keys")?.range(..=key).next_back() else {
+/// Describes `name` in `tree`, or returns `None` if the base does not have it.
+pub fn find(db: &sled::Db, tree: &str, name: &[u8]) -> Result<Option<String>> {
+    let Some((_, row)) = db.open_tree(tree)?.range(..=name).next_back().transpose()? else {
         return Ok(None);
     };
-    let mut row = decode(&entry?.1)?;
+    let (mut row, mut joined) = (decode(&row)?, Vec::new());
     if let Row::Overflow(numbers) = row {
-        let (overflow, mut joined) = (db.open_tree("overflow")?, Vec::new());
+        let overflow = db.open_tree("overflow")?;
         for number in numbers {
             let part = overflow.get(number.to_be_bytes())?;
             joined.extend_from_slice(&part.ok_or("a part of the row is missing")?);
@@ -110,17 +163,26 @@ pub fn lookup(db: &sled::Db, key: &[u8]) -> Result<Option<String>, Box<dyn Error
     let Row::Items(items) = row else {
         return Err("the row holds no items".into());
     };
-    let mut items = items.iter();
-    Ok(items.find_map(|Item::Key { key: found, record }| (found == key).then(|| describe(record))))
+    let mut all_ages = Vec::new();
+    for item in items {
+        match item {
+            Item::Key { key, record } if key == name => return Ok(Some(describe(&record))),
+            Item::Ages { name: found, ages, .. } if found == name => {
+                all_ages.extend_from_slice(ages);
+            }
+            _ => {}
+        }
+    }
+    Ok((!all_ages.is_empty()).then(|| format!("{all_ages:?}")))
 }
 
 /// Decodes a row: the format byte 2, followed by bincode with variable-length integers.
-fn decode(row: &[u8]) -> Result<Row, Box<dyn Error>> {
+fn decode(row: &[u8]) -> Result<Row<'_>> {
     let body = row.strip_prefix(&[2]).ok_or("unknown row format")?;
     Ok(bincode::DefaultOptions::new().deserialize(body)?)
 }
 
-fn describe(record: &Record) -> String {
+fn describe(record: &Record<'_>) -> String {
     const SESSION_FLAG: u64 = 1 << 63;
     const TIMES_END: u64 = 1 << 46;
     let expiry = match record.expiry {

@@ -99,6 +99,13 @@ impl HashChecks {
     }
 }
 
+/// Returns whether the contents of `view` still match its hash. Is not throttled.
+pub(crate) fn is_memory_intact(view: &State) -> bool {
+    let throttle_control = ThrottleControl::default();
+    throttle_control.disable();
+    digest(view, &throttle_control, || true).is_some_and(StateDigest::is_consistent)
+}
+
 /// Hashes all of `view`. Returns `None` if `should_continue` returns false first.
 fn digest(
     view: &State,

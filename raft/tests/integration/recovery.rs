@@ -82,18 +82,14 @@ async fn missing_file_is_reported_or_harmless() {
     let old_copy = copy_dir(dir.path());
     let registry = Registry::new();
     let store = open_with(dir.path(), &registry).await.unwrap();
-    // If the checkpoint thread falls behind, a checkpoint of many keys becomes a base. The last
-    // phase changes only one key since the previous checkpoint, so it always leaves a journal.
-    for keys in [30..120, 0..1, 0..1] {
-        let start_index = store.applied_index() as f64;
-        for round in 0.. {
-            write(&store, keys.clone()).await;
-            if metric(&store, &registry, "hearth_raft_purged_index") > start_index {
-                break;
-            }
-            assert!(round < 6000, "the log was not purged");
-            tokio::time::sleep(Duration::from_millis(10)).await;
+    let start_index = store.applied_index() as f64;
+    for round in 0.. {
+        write(&store, 30..120).await;
+        if metric(&store, &registry, "hearth_raft_purged_index") > start_index {
+            break;
         }
+        assert!(round < 6000, "the log was not purged");
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let expected = store.linearizable_view().await.unwrap();
     close(store).await;
@@ -136,12 +132,24 @@ async fn missing_file_is_reported_or_harmless() {
     for needed in ["state", "state/manifest"] {
         assert!(required_files.iter().any(|name| name == needed), "started without {needed}");
     }
-    assert!(required_files.iter().any(|name| name.contains("state/journal-")));
+    assert!(required_files.iter().any(|name| name.contains("state/base-")));
     // The final checkpoint covers the whole log.
     assert!(
         !required_files.iter().any(|name| name.starts_with("log") || name == "identity.json"),
         "{required_files:?}"
     );
+
+    // A store that is low on disk space leaves a journal when it closes.
+    let (copy, (listener, address)) = (copy_dir(dir.path()), listen().await);
+    let low = StoreOptions { disk_free_min: 1 << 60, ..options(copy.path(), &address) };
+    let store = Store::open(low, listener, &Registry::new()).await.unwrap();
+    store.write(&Op::delete("k0")).await.unwrap();
+    close(store).await;
+    let mut files = walk(&copy.path().join("state")).into_iter();
+    let journal = files.find(|path| path.to_string_lossy().contains("/journal-")).unwrap();
+    remove(&journal);
+    let error = open(copy.path()).await.err().unwrap().to_string();
+    assert!(error.contains(journal.to_str().unwrap()) && error.contains("--rejoin"), "{error}");
 
     // Remove several files at once.
     let combinations: [&[&str]; 5] = [

@@ -19,7 +19,7 @@ const LARGE_BYTES: usize = 2048;
 /// The largest value that is stored in journals and bases.
 const SMALL_BYTES: usize = 512;
 /// Slightly less than the size of the journals at which a node merges them into a base.
-const JOURNAL_BYTES: u64 = 1700 << 10;
+const JOURNAL_BYTES: u64 = 700 << 10;
 /// The number of further journals that are certain to reach that size.
 const JOURNALS_MAX: usize = 4;
 /// The size of the values that fill the log.
@@ -136,27 +136,25 @@ impl Scenario {
         run.cluster.add_flag(LEADER, CHECKPOINT_FLAG);
         run.start(LEADER).await?;
         run.put("inline/", 2, SMALL_BYTES).await?;
+        let base = files_of_type(run.data_dir(), FileType::Base)?;
         while total_bytes(run, FileType::Journal)? < JOURNAL_BYTES {
-            let has_base = total_bytes(run, FileType::Base)? > 0;
-            ensure!(!has_base, "a base exists already: lower JOURNAL_BYTES");
+            let is_same_base = files_of_type(run.data_dir(), FileType::Base)? == base;
+            ensure!(is_same_base, "the journals were merged already: lower JOURNAL_BYTES");
             write_journal(run).await?;
         }
         collect_garbage(run).await?;
-        run.stop(LEADER).await?;
+        kill_with_journals(run).await?;
         let long_journals = SavedState::save(run, path("long-journals"))?;
 
         run.start(LEADER).await?;
         write_base(run).await?;
-        run.stop(LEADER).await?;
-        run.cluster.remove_flag(LEADER, CHECKPOINT_FLAG);
-        run.cluster.restart(LEADER).await?;
         // The rest of the base stays live.
         run.delete("small/").await?;
         run.put("checkpointed/", 2, LARGE_BYTES).await?;
-        run.compact().await?;
-        run.stop(LEADER).await?;
+        collect_garbage(run).await?;
+        kill_with_journals(run).await?;
+        run.cluster.remove_flag(LEADER, CHECKPOINT_FLAG);
         run.cluster.restart(LEADER).await?;
-        wait_collected(run).await?;
         run.put("logged/", 2, LARGE_BYTES).await?;
         let backup = run.send(LEADER, "GET /v1/backup", "").await?;
         fs::write(path("backup"), backup)?;
@@ -320,6 +318,12 @@ fn total_bytes(run: &Run, file_type: FileType) -> Result<u64> {
     Ok(files_of_type(run.data_dir(), file_type)?.values().sum())
 }
 
+/// Kills the leader after a checkpoint. A graceful shutdown would merge its journals into a base.
+async fn kill_with_journals(run: &mut Run) -> Result<()> {
+    run.wait_checkpoint(LEADER).await?;
+    run.cluster.kill(LEADER)
+}
+
 /// Writes a journal of about 128 KiB.
 async fn write_journal(run: &mut Run) -> Result<()> {
     let prefix = format!("small/{}", "k".repeat(SMALL_BYTES));
@@ -330,8 +334,9 @@ async fn write_journal(run: &mut Run) -> Result<()> {
 /// Writes journals until a base has replaced them.
 async fn write_base(run: &mut Run) -> Result<()> {
     let old = files_of_type(run.data_dir(), FileType::Journal)?;
+    let old_base = files_of_type(run.data_dir(), FileType::Base)?;
     for _ in 0..JOURNALS_MAX {
-        if total_bytes(run, FileType::Base)? == 0 {
+        if files_of_type(run.data_dir(), FileType::Base)? == old_base {
             write_journal(run).await?;
         }
     }
@@ -354,13 +359,9 @@ async fn put_filler(run: &mut Run) -> Result<()> {
     Ok(())
 }
 
+/// Compacts the history, and waits until the value files hold little more than the current values.
 async fn collect_garbage(run: &mut Run) -> Result<()> {
     run.compact().await?;
-    wait_collected(run).await
-}
-
-/// Waits until the value files hold little more than the current values.
-async fn wait_collected(run: &mut Run) -> Result<()> {
     let large = run.values.values().filter(|v| v.len() > SMALL_BYTES);
     // Less than a third of a file is garbage.
     let bytes_max = 2 * large.map(|value| value.len() as u64).sum::<u64>();

@@ -12,7 +12,7 @@ use crate::fixture::{put_eventually, read_log, start_cluster, wait_for_count, wa
 
 const STARTUP_DAMAGE: &str = "the data on disk is corrupt";
 
-/// Starts a cluster whose nodes have a journal and a value file, and have purged their logs.
+/// Starts a cluster whose nodes have a base, a journal and value files, and have purged their logs.
 async fn start(nodes: usize, scrub_interval: &str) -> Cluster {
     let flags = [
         "--storage-checkpoint-interval=300ms",
@@ -20,6 +20,8 @@ async fn start(nodes: usize, scrub_interval: &str) -> Cluster {
         &format!("--storage-scrub-interval={scrub_interval}"),
     ];
     let mut cluster = start_cluster(Options::new(nodes).flags(flags)).await;
+    // The first checkpoint with data becomes a base.
+    write_checkpoint(&mut cluster, "base").await;
     write_checkpoint(&mut cluster, "first").await;
     cluster
 }

@@ -45,6 +45,7 @@ mod memory_quota;
 mod nemesis;
 mod operations;
 mod peer_port;
+mod plain_sled;
 #[cfg(target_os = "linux")]
 mod power_loss;
 mod reads;

@@ -10,6 +10,10 @@
 //! space and leave none for a new base. Compaction is then also due once the index has shrunk,
 //! because the journal of a delete is much smaller than the space that it frees in a base.
 //!
+//! **Small indexes.** An index below [`index_bytes_min`] may take hours to reach the trigger. It
+//! is also compacted as a whole after its first checkpoint and at shutdown, so that sled alone can
+//! read it. The checkpoint is durable by then, so this step is skipped if space is short.
+//!
 //! **Selection.** The base with the highest lag is rewritten from a checkpoint's view, covering as
 //! much of its range as fits in one base. The remainder of the old base stays live and is compacted
 //! next. After a restart, all of this can be derived from the manifest.
@@ -23,6 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hearth_state::command::key::Key;
+use hearth_state::simulation;
 use hearth_state::snapshot::items;
 use hearth_state::snapshot::items::ItemKindV1;
 use hearth_state::state::contents::{State, View};
@@ -31,11 +36,13 @@ use hearth_state::sys::is_disk_full_error;
 
 use crate::checkpoint::base_builder::{BaseBuilder, target_base_bytes};
 use crate::checkpoint::live_files::LiveFiles;
-use crate::checkpoint::{Checkpoints, SPACE_POLL_INTERVAL};
+use crate::checkpoint::position::CheckpointPosition;
+use crate::checkpoint::{Checkpoints, SPACE_POLL_INTERVAL, SPACE_RESERVE_BYTES};
+use crate::hash_check::is_memory_intact;
 
 /// Lower bound on the assumed index size, because a sled directory takes at least half a megabyte.
 fn index_bytes_min() -> u64 {
-    if cfg!(test) || hearth_state::simulation::is_active() { 32 << 10 } else { 4 << 20 }
+    if cfg!(test) || simulation::is_active() { 32 << 10 } else { 4 << 20 }
 }
 
 /// Each journal is weighted as at least the index size divided by this, which limits the number of
@@ -106,6 +113,45 @@ impl Checkpoints {
         let live = self.live();
         live.manifest.oldest_journal() < self.compact_through.load(Ordering::Relaxed)
             || live.needs_compaction(if is_disk_low { LOW_DISK_MULTIPLIER } else { 1 })
+    }
+
+    /// Returns whether [`Checkpoints::compact_small_index`] must follow the checkpoint of `view`.
+    pub(super) fn needs_small_compaction(&self, view: &State) -> bool {
+        let index_bytes = CheckpointPosition::from(view).index_bytes;
+        // sled has threads of its own, which a simulation cannot schedule.
+        if index_bytes >= index_bytes_min()
+            || self.is_disk_low.load(Ordering::Relaxed)
+            || simulation::is_active()
+        {
+            return false;
+        }
+        let is_shutting_down = self.throttle_control.is_disabled();
+        let has_base = self.live().manifest.bases.iter().any(|base| !base.files.is_empty());
+        is_shutting_down || (index_bytes > 0 && !has_base)
+    }
+
+    /// Replaces the journals with bases, if the last checkpoint is that of `view` and there is
+    /// enough space. Blocks on disk I/O.
+    pub(super) fn compact_small_index(&self, view: &State) -> io::Result<()> {
+        let _write_guard = self.write_lock.lock();
+        drop(self.begin_commit()?);
+        let live = self.live();
+        if live.manifest.meta != view.into() || live.manifest.journals.is_empty() {
+            return Ok(());
+        }
+        // A restart must be able to undo a bit flip in memory.
+        if !is_memory_intact(view) {
+            return Ok(());
+        }
+        let last = &live.position;
+        let space = self.value_directory.check_space(2 * last.index_bytes + SPACE_RESERVE_BYTES);
+        match space.and_then(|()| self.write_bases(view, last, Vec::new())) {
+            Err(error) if is_disk_full_error(&error) => {
+                tracing::warn!(%error, "not enough disk space for compaction");
+                Ok(())
+            }
+            written => written,
+        }
     }
 
     /// Makes compaction due if disk space is low and the index has shrunk as of the new `journal`.

@@ -21,7 +21,8 @@
 //! **Compaction.** Journals may grow to half the size of the key index; see [`compaction`]. In the
 //! background, one key range at a time gets a new base from a checkpoint's view, and a journal is
 //! deleted once every base includes it. Checkpoints never wait for compaction. A range is at most
-//! an eighth of the key index, so compaction needs little extra space.
+//! an eighth of the key index, so compaction needs little extra space. A small index is also
+//! compacted after its first checkpoint and at shutdown, so that sled holds it.
 //!
 //! **A snapshot** consists of the files of the last durable checkpoint; see [`outgoing`].
 //!
@@ -71,7 +72,7 @@ use hearth_state::state::contents::{State, View};
 use hearth_state::state::dirty_set::DirtySet;
 use hearth_state::state::record::Record;
 use hearth_state::sys::is_disk_full_error;
-use hearth_state::threads::background;
+use hearth_state::threads::background::{self, Priority};
 use hearth_state::threads::throttle::ThrottleControl;
 use hearth_state::types::raft::LogId;
 use hearth_state::value_log::{self, ValueDirectory, ValueFile, ValueLog};
@@ -234,15 +235,26 @@ impl Checkpoints {
         self.live_files.load_full()
     }
 
-    /// Runs [`Checkpoints::write_blocking`] on a low-priority thread, then starts compaction if it
-    /// is due.
+    /// Runs [`Checkpoints::write_blocking`] on another thread. Then compacts a small index at once,
+    /// or starts compaction, if either is due.
     pub async fn write(
         self: &Arc<Self>,
         frozen: FrozenState,
     ) -> io::Result<Arc<CheckpointPosition>> {
         let checkpoints = Arc::clone(self);
-        let position =
-            background::run("checkpoint", move || checkpoints.write_blocking(frozen)).await?;
+        let write = move || {
+            let is_due = checkpoints.needs_small_compaction(&frozen.view);
+            let view = is_due.then(|| Arc::clone(&frozen.view));
+            let position = checkpoints.write_blocking(frozen)?;
+            if let Some(view) = view {
+                checkpoints.compact_small_index(&view)?;
+            }
+            Ok(position)
+        };
+        // A shutdown has a timeout, and no requests to yield to.
+        let priority =
+            if self.throttle_control.is_disabled() { Priority::Normal } else { Priority::Low };
+        let position = background::run_with_priority("checkpoint", priority, write).await?;
         if self.compaction_input.lock().is_some() {
             let checkpoints = Arc::clone(self);
             // Compaction runs detached.
@@ -351,7 +363,7 @@ impl Checkpoints {
         );
         // Do not take the remaining space from the log only to give up.
         self.value_directory.check_space(frozen.view.index_bytes())?;
-        self.write_bases(&frozen.view, new_files)
+        self.write_bases(&frozen.view, last, new_files)
     }
 
     /// Adds a journal with the changes since the previous one.
@@ -391,12 +403,17 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Replaces all bases and journals with new bases that hold `view`.
-    fn write_bases(&self, view: &State, new_files: Vec<Arc<ValueFile>>) -> io::Result<()> {
+    /// Replaces all bases and journals of the checkpoint at `last` with new bases that hold `view`.
+    fn write_bases(
+        &self,
+        view: &State,
+        last: &CheckpointPosition,
+        new_files: Vec<Arc<ValueFile>>,
+    ) -> io::Result<()> {
         let staged = StagedBases::from_state(self.directories(), &self.throttle_control, view)?;
         let mut commit = self.begin_commit()?;
         let live = self.live();
-        if live.position.is_discarded || !self.is_needed(view, &live.position) {
+        if !std::ptr::eq(&*live.position, last) {
             // A snapshot took its place in the meantime.
             return Ok(());
         }

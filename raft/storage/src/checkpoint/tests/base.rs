@@ -94,7 +94,7 @@ fn avoids_blob_files_and_write_amplification() {
         let copy = TempDir::new().unwrap();
         let db = example::open_copy(&path, copy.path()).unwrap();
         for number in (0..8).chain(2 * keys - 4..2 * keys + 2) {
-            let found = example::lookup(&db, &key(number)).unwrap();
+            let found = example::find(&db, "keys", &key(number)).unwrap();
             let is_present = number % 2 == 0 && (2..=2 * keys).contains(&number);
             assert_eq!(
                 found.as_deref().and_then(|text| text.lines().next()),
@@ -145,7 +145,7 @@ fn example_looks_up_keys_in_a_checkpoint() {
             let copy = TempDir::new().unwrap();
             let db = example::open_copy(&dir.path().join(name), copy.path()).unwrap();
             for key in state.keys.iter().map(|(key, _)| key) {
-                found.extend(example::lookup(&db, key).unwrap().map(|text| (&**key, text)));
+                found.extend(example::find(&db, "keys", key).unwrap().map(|text| (&**key, text)));
             }
         }
     }
@@ -161,6 +161,68 @@ fn example_looks_up_keys_in_a_checkpoint() {
     let stored = state.get("005").unwrap().stored_value().unwrap();
     let reference = format!("value: 9000 bytes at address {} ", stored.address);
     assert!(found[&b"005"[..]].contains(&reference), "{found:?}");
+    assert!(read_files(dir.path()) == before);
+}
+
+/// Sled holds a small index as of its first checkpoint, and then as of the shutdown.
+#[tokio::test]
+async fn small_index_is_compacted_after_first_checkpoint_and_at_shutdown() {
+    let data_dir = TempDir::new().unwrap();
+    let dir = data_dir.path().join("state");
+    let checkpoints = Arc::new(open(&dir).unwrap().0);
+    let lookup = |tree, name: &str| {
+        let copies = TempDir::new().unwrap();
+        example::lookup(data_dir.path(), copies.path(), tree, name.as_bytes()).unwrap()
+    };
+    let mut state = state_after([age("Lukas", 31)]);
+    checkpoints.write(state.freeze()).await.unwrap();
+    assert_eq!(checkpoints.journal_count(), 0);
+
+    apply_next(&mut state, age("Lukas", 32));
+    apply_next(&mut state, put("greeting", b"hello"));
+    checkpoints.write(state.freeze()).await.unwrap();
+    assert_eq!(checkpoints.journal_count(), 1);
+    assert_eq!(lookup("ages", "Lukas").unwrap(), "[31]");
+    assert_eq!(lookup("keys", "greeting"), None);
+
+    // Nothing was applied since the last checkpoint.
+    checkpoints.unthrottle_permanently();
+    checkpoints.write(state.freeze()).await.unwrap();
+    checkpoints.close();
+    assert_eq!(file_names(&dir), ["base-00000002", "manifest", "values-00000001"]);
+    assert_eq!(lookup("ages", "Lukas").unwrap(), "[31, 32]");
+    assert!(lookup("keys", "greeting").unwrap().ends_with("value: \"hello\""));
+    assert_same_state(&reopen(&dir).unwrap().1, &state);
+}
+
+#[tokio::test]
+async fn shutdown_keeps_journals_if_index_is_large_or_corrupt_or_disk_is_low() {
+    let mut corrupt = sample_state();
+    corrupt.hash ^= 1;
+    for (mut state, is_disk_low) in
+        [(large_state(), false), (corrupt, false), (sample_state(), true)]
+    {
+        let (_dir, checkpoints) = create();
+        let checkpoints = Arc::new(checkpoints);
+        checkpoints.set_disk_low(is_disk_low);
+        checkpoints.unthrottle_permanently();
+        checkpoints.write(state.freeze()).await.unwrap();
+        checkpoints.close();
+        assert_eq!(checkpoints.journal_count(), 1);
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn small_compaction_is_skipped_on_a_full_disk_or_for_another_view() {
+    let (dir, checkpoints) = create();
+    let mut state = sample_state();
+    checkpoints.save(&mut state);
+    let before = read_files(dir.path());
+    fill_disk_at(&dir.path().join("manifest.new"));
+    checkpoints.compact_small_index(&state).unwrap();
+    apply_next(&mut state, put("postponed", b"v"));
+    checkpoints.compact_small_index(&state).unwrap();
     assert!(read_files(dir.path()) == before);
 }
 
