@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::storage_error::is_corruption;
 use hearth_state::types::join_message::JoinRequest;
 use hearth_storage::checkpoint::verify::stored_membership;
 use hearth_storage::disk::data_dir::{
@@ -167,7 +168,7 @@ async fn find_corruption(
     match quarantine::read_marker(&data_dir.join(QUARANTINE_FILE)) {
         Ok(None) => {}
         Ok(Some(cause)) => return Ok(Some(cause.to_string())),
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+        Err(error) if is_corruption(&error) => {
             return Ok(Some(error.to_string()));
         }
         Err(error) => return Err(OpenError::Storage(error).into()),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hearth_state::command::reply::Rejection;
 use hearth_state::state::event::EventId;
+use hearth_state::storage_error::is_corruption;
 use hearth_storage::disk::data_dir::DataDirError;
 use hearth_storage::log::lost_entries::LostEntries;
 use hearth_storage::quarantine::Divergence;
@@ -247,10 +248,7 @@ pub enum WatchError {
     Read(#[from] ReadError),
 }
 
-/// Converts an error from reading a marker file in the data directory into an [`OpenError`].
-pub(crate) fn marker_read_error(error: std::io::Error) -> OpenError {
-    match error.kind() {
-        std::io::ErrorKind::InvalidData => OpenError::Corrupt(error),
-        _ => OpenError::Storage(error),
-    }
+/// Converts an error from the files in the data directory into an [`OpenError`].
+pub(crate) fn to_open_error(error: std::io::Error) -> OpenError {
+    if is_corruption(&error) { OpenError::Corrupt(error) } else { OpenError::Storage(error) }
 }

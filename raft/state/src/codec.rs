@@ -280,11 +280,6 @@ fn frame_checksum(body: &[u8], address: u64) -> [u8; 4] {
     checksum.finalize().to_le_bytes()
 }
 
-/// Returns the error for data that is corrupt.
-pub fn invalid_data(reason: impl Into<String>) -> std::io::Error {
-    std::io::Error::new(std::io::ErrorKind::InvalidData, reason.into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,6 +10,7 @@
 //! | `sys` | operating system calls |
 //! | `threads` | background threads, throttling and request coalescing |
 //! | `codec` | versioned bincode encoding |
+//! | `storage_error` | corruption, and the context of errors from files |
 //! | `command` | operations, their validation and encoding, and their replies |
 //! | `types` | members, log IDs and openraft's type configuration |
 //! | `value_log` | the files that hold history and large values, their cache and collection |
@@ -34,6 +35,7 @@ pub mod mvcc;
 pub mod simulation;
 pub mod snapshot;
 pub mod state;
+pub mod storage_error;
 pub mod sys;
 #[cfg(test)]
 #[path = "../../testing/mod.rs"]

@@ -10,12 +10,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_state::storage_error::corruption;
 use hearth_state::threads::blocking::blocking;
 use hearth_storage::disk::data_dir::LOG_REGRESSION_FILE;
 use hearth_storage::disk::marker;
 use tokio::sync::watch;
 
-use crate::store::errors::{OpenError, marker_read_error};
+use crate::store::errors::{OpenError, to_open_error};
 use crate::transport::handshake::registry::PeerRegistry;
 
 const MAGIC: &[u8; 8] = b"HEARTHL\x01";
@@ -28,9 +29,7 @@ pub(crate) fn check_marker(data_dir: &Path) -> Result<(), OpenError> {
     if is_downgrade_guard(data_dir) {
         return Ok(());
     }
-    match marker::read::<1>(&data_dir.join(LOG_REGRESSION_FILE), MAGIC)
-        .map_err(marker_read_error)?
-    {
+    match marker::read::<1>(&data_dir.join(LOG_REGRESSION_FILE), MAGIC).map_err(to_open_error)? {
         Some([member_id]) => Err(regression_error(data_dir, member_id)),
         None => Ok(()),
     }
@@ -79,7 +78,7 @@ fn regression_error(data_dir: &Path, member_id: u64) -> OpenError {
          the disk lost writes",
         data_dir.display()
     );
-    OpenError::Corrupt(io::Error::new(io::ErrorKind::InvalidData, reason))
+    OpenError::Corrupt(corruption(reason))
 }
 
 #[cfg(test)]

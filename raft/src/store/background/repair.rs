@@ -21,6 +21,7 @@ use hearth_state::state::contents::State;
 use hearth_state::state::event::EventId;
 use hearth_state::state::prefetch::Prefetch;
 use hearth_state::state::record::PinnedRecord;
+use hearth_state::storage_error::is_corruption;
 use hearth_state::sys::remove_if_exists;
 use hearth_state::threads::background::{Priority, run_with_priority};
 use hearth_state::threads::blocking::blocking;
@@ -191,7 +192,7 @@ impl Repairer {
                 Err(error) => unreadable.push(UnreadableValue {
                     value: *value,
                     record: owner.record(&view, *value).filter(|_| segment.holds(*value)),
-                    is_corrupt: error.kind() == io::ErrorKind::InvalidData,
+                    is_corrupt: is_corruption(&error),
                     // The messages of a whole file would take much memory. The first was logged.
                     error: error.kind().into(),
                 }),
@@ -326,9 +327,8 @@ impl Repairer {
         }
         // Bytes are given up only if they stay unreadable, and are gone or known to other members.
         let has_peers = view.membership.nodes().count() > 1;
-        let may_discard = |error: &io::Error| {
-            repair.is_retry && (has_peers || error.kind() == io::ErrorKind::InvalidData)
-        };
+        let may_discard =
+            |error: &io::Error| repair.is_retry && (has_peers || is_corruption(error));
         let output = match self.copy(view, segment, patches, may_discard) {
             Ok(output) => output,
             Err(error) => {

@@ -24,6 +24,7 @@ use std::{fs, io};
 
 use hearth_state::codec;
 use hearth_state::state::contents::View;
+use hearth_state::storage_error::is_corruption;
 use hearth_state::sys::remove_if_exists;
 use hearth_state::threads::blocking::blocking;
 use hearth_storage::checkpoint::{Checkpoints, load, verify};
@@ -391,7 +392,7 @@ fn open_copy(dir: &Path) -> io::Result<Checkpoints> {
         storage::open_state(dir, INSPECTION_CACHE_BYTES, &metrics)
     };
     let opened = match open() {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+        Err(error) if is_corruption(&error) => {
             remove_if_exists(dir)?;
             open()
         }

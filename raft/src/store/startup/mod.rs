@@ -11,6 +11,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use hearth_state::command::level::LEVEL_LATEST;
 use hearth_state::state::contents::View;
+use hearth_state::storage_error::is_corruption;
 use hearth_state::threads::blocking::BlockingPool;
 use hearth_state::types::join_message::JoinRequest;
 use hearth_state::watch::Watches;
@@ -45,7 +46,7 @@ use crate::membership::join::JoinClient;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::api::read::SCANS_MAX;
 use crate::store::background::{log_regression, superseded};
-use crate::store::errors::{OpenError, marker_read_error};
+use crate::store::errors::{OpenError, to_open_error};
 use crate::store::leader_router::LeaderRouter;
 use crate::store::metrics::{RaftGauges, RepairMetrics};
 use crate::store::options::{self, StoreOptions};
@@ -483,7 +484,7 @@ fn create_election_gate(
         elections.block(ElectionBlocker::LostEntries);
     }
     let marker = node.data_dir.path().join(QUARANTINE_FILE);
-    if let Some(cause) = quarantine::read_marker(&marker).map_err(marker_read_error)? {
+    if let Some(cause) = quarantine::read_marker(&marker).map_err(to_open_error)? {
         // This must happen before the first election, which starts a few hundred milliseconds
         // after startup.
         elections.block(ElectionBlocker::Quarantine);
@@ -496,7 +497,7 @@ fn load_clock(data_dir: &Path, checkpoints: &Checkpoints) -> Result<Clock, OpenE
     let clock_anchor_path = data_dir.join(CLOCK_FILE);
     let clock_anchor = match ClockAnchor::read(&clock_anchor_path) {
         // The clock is then estimated as after a restore, and the file is written again.
-        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+        Err(error) if is_corruption(&error) => {
             tracing::warn!(%error, "ignoring the clock file");
             checkpoints.record_repair(CLOCK_FILE);
             None

@@ -6,18 +6,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hearth_state::state::contents::{State, View};
+use hearth_state::storage_error::{corrupt_file, corruption, is_corruption, with_message};
 use hearth_state::threads;
 use hearth_state::types::raft::{LogId, StoredMembership};
 use hearth_storage::checkpoint::{Checkpoints, load, verify};
 use hearth_storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_DIR};
-use hearth_storage::disk::files::corrupt_file_error;
 use hearth_storage::log::salvage::CheckpointEnd;
 use hearth_storage::log::{LogOptions, LogStore};
 use prometheus::Registry;
 
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::store::background::log_regression::forbid_downgrade;
-use crate::store::errors::OpenError;
+use crate::store::errors::{OpenError, to_open_error};
 
 /// Size of the value cache for a state that is only inspected.
 pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;
@@ -58,7 +58,7 @@ pub(crate) async fn check(data_dir: &Path) -> Result<(), OpenError> {
     let log_dir = data_dir.join(LOG_DIR);
     let log = run_blocking(move || {
         let log = open_log(&log_dir, &registry)?;
-        log.lost_entries().map_or(Ok(log), |lost| Err(corrupt_file_error(&log_dir, lost)))
+        log.lost_entries().map_or(Ok(log), |lost| Err(corrupt_file(&log_dir, lost)))
     });
     let log = log.await?;
     let opened = open_checkpoint(data_dir, &log, INSPECTION_CACHE_BYTES, &metrics).await?;
@@ -78,17 +78,17 @@ pub(super) async fn load_log(
     let (data_dir, registry) = (data_dir.to_owned(), registry.clone());
     run_blocking(move || {
         let damage = match open_log(&log_dir, &registry) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
+            Err(error) if is_corruption(&error) => error,
             opened => return Ok((opened?, false)),
         };
         tracing::error!(error = %damage, "the log is corrupt; salvaging its intact entries");
         let checkpoint = match verify::stored_log_id(&state_dir) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => CheckpointEnd::Unreadable,
+            Err(error) if is_corruption(&error) => CheckpointEnd::Unreadable,
             stored => CheckpointEnd::At(stored?),
         };
         forbid_downgrade(&data_dir)?;
         LogStore::salvage(&log_dir, checkpoint).map_err(|error| {
-            io::Error::new(error.kind(), format!("{damage}; cannot salvage the log: {error}"))
+            with_message(&error, format!("{damage}; cannot salvage the log: {error}"))
         })?;
         Ok((open_log(&log_dir, &registry)?, true))
     })
@@ -146,7 +146,7 @@ fn check_continuity(
         index(applied),
         index(purged)
     );
-    Err(io::Error::new(io::ErrorKind::InvalidData, reason))
+    Err(corruption(reason))
 }
 
 /// Returns the latest membership in the checkpoint. Modifies nothing.
@@ -157,17 +157,12 @@ pub(crate) async fn load_membership(data_dir: Arc<DataDir>) -> Result<StoredMemb
     run_blocking(move || verify::stored_membership(&data_dir.path().join(STATE_DIR))).await
 }
 
-/// Runs `work` on a blocking thread, and reports `InvalidData` as corruption.
+/// Runs `work` on a blocking thread, and tells corruption from other errors.
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, OpenError> {
     let result = threads::blocking::blocking(work).await;
-    result.map_err(|error| OpenError::Storage(io::Error::other(error)))?.map_err(
-        |error| match error.kind() {
-            io::ErrorKind::InvalidData => OpenError::Corrupt(error),
-            _ => OpenError::Storage(error),
-        },
-    )
+    result.map_err(|error| OpenError::Storage(io::Error::other(error)))?.map_err(to_open_error)
 }
 
 fn open_log(dir: &Path, registry: &Registry) -> io::Result<LogStore> {
@@ -186,10 +181,12 @@ pub(super) fn open_state(
         metrics.checkpoint_duration_seconds.clone(),
         metrics.checkpoint_written_unix_seconds.clone(),
     );
-    opened.map_err(|error| match error.kind() {
+    opened.map_err(|error| {
         // The error already names the corrupt file.
-        io::ErrorKind::InvalidData => error,
-        kind => io::Error::new(kind, format!("{STATE_DIR} in {}: {error}", dir.display())),
+        if is_corruption(&error) {
+            return error;
+        }
+        with_message(&error, format!("{STATE_DIR} in {}: {error}", dir.display()))
     })
 }
 
@@ -197,13 +194,15 @@ pub(super) fn open_state(
 /// even if it was wrapped, because it must not lead anyone to discard data.
 fn classify_error(component: &str, path: &Path, error: io::Error) -> io::Error {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, Other, UnexpectedEof};
-    let kind = match error.kind() {
-        InvalidInput | NotFound | Other | UnexpectedEof if error.raw_os_error().is_none() => {
-            InvalidData
+    let message = format!("{component} in {}: {error}", path.display());
+    match error.kind() {
+        InvalidData | InvalidInput | NotFound | Other | UnexpectedEof
+            if error.raw_os_error().is_none() =>
+        {
+            corruption(message)
         }
-        kind => kind,
-    };
-    io::Error::new(kind, format!("{component} in {}: {error}", path.display()))
+        _ => with_message(&error, message),
+    }
 }
 
 #[cfg(test)]
@@ -225,6 +224,7 @@ mod tests {
         ] {
             let classified = classify_error(LOG_DIR, Path::new("/d/log"), error);
             assert_eq!(classified.kind(), kind);
+            assert_eq!(is_corruption(&classified), kind == io::ErrorKind::InvalidData);
             assert!(
                 classified.to_string().starts_with("log in /d/log: Permission denied"),
                 "{classified}"
@@ -232,7 +232,7 @@ mod tests {
         }
         for error in [wrapped(os_error.kind()), os_error] {
             let classified = classify_error(LOG_DIR, Path::new("/d/log"), error);
-            assert_ne!(classified.kind(), io::ErrorKind::InvalidData);
+            assert!(!is_corruption(&classified));
         }
     }
 }

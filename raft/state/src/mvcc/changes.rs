@@ -19,7 +19,7 @@ const CURSORS_PER_CHANGE: usize = 8;
 
 /// Reads the changes after the compacted revision of the state that owns the log.
 ///
-/// Every method returns `InvalidData`, naming the file, if a change is corrupt. Other errors come
+/// Every method reports corruption, naming the file, if a change is corrupt. Other errors come
 /// from the file system.
 pub struct ChangeReader<'a> {
     log: &'a ValueLog,

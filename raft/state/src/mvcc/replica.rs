@@ -14,12 +14,14 @@ use std::io;
 use bytes::Bytes;
 
 use crate::codec;
+use crate::command::key::Key;
 use crate::mvcc::changes::{ChangeReader, EventBatch, EventCursor, to_event, unreadable};
 use crate::mvcc::range::local_record;
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
 use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1, Removal};
 use crate::state::record::{Record, RecordV1, ValueV1};
+use crate::storage_error::is_corruption;
 use crate::value_log::ValueLog;
 use crate::value_log::replicas::ReplicaRequestV1;
 
@@ -42,7 +44,7 @@ pub fn respond(state: &State, request: &ReplicaRequestV1) -> io::Result<Option<B
         return Err(io::Error::new(io::ErrorKind::WouldBlock, reason));
     }
     match read(state, request) {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
+        Err(error) if is_corruption(&error) => Ok(None),
         result => result,
     }
 }
@@ -83,17 +85,25 @@ fn read(state: &State, request: &ReplicaRequestV1) -> io::Result<Option<Bytes>> 
             Some(codec::encode("keys", &keys)?.into())
         }
         ReplicaRequestV1::Values { records, .. } => {
-            let values = records.iter().map_while(|(key, revision)| {
+            let mut values = Vec::new();
+            for (key, revision) in records {
                 let at = oldest.max(*revision).min(state.revision());
-                let record =
-                    local_record(state, key, at).ok()?.filter(Record::is_small_but_stored)?;
-                state.pin_record(key, &record).read_uncached().ok()
-            });
-            let values: Vec<Bytes> = values.collect();
+                match read_small_value(state, key, at) {
+                    Ok(Some(value)) => values.push(value),
+                    Err(error) if values.is_empty() => return Err(error),
+                    // The rest is requested again, and then fails with its own error.
+                    Ok(None) | Err(_) => break,
+                }
+            }
             (!values.is_empty()).then_some(codec::encode("values", &values)?.into())
         }
         ReplicaRequestV1::Record { .. } => None,
     })
+}
+
+fn read_small_value(state: &State, key: &Key, revision: u64) -> io::Result<Option<Bytes>> {
+    let record = local_record(state, key, revision)?.filter(Record::is_small_but_stored);
+    record.map(|record| state.pin_record(key, &record).read_uncached()).transpose()
 }
 
 /// Returns `record` without this node's addresses. No log has the address that its value gets.

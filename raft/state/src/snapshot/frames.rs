@@ -4,6 +4,7 @@
 use std::io::{self, Read, Write};
 
 use crate::codec::RECORD_BYTES_MAX;
+use crate::storage_error::corruption;
 
 /// Writes one frame and returns its checksum.
 pub fn write(out: &mut impl Write, body: &[u8]) -> io::Result<u32> {
@@ -24,7 +25,7 @@ pub(crate) fn encoded_len(body: &[u8]) -> u64 {
 /// frame's checksum.
 ///
 /// # Errors
-/// Returns `InvalidData` with the offset if the frame is corrupt, too long or truncated.
+/// Reports corruption with the offset if the frame is corrupt, too long or truncated.
 pub fn read(input: &mut impl Read, offset: u64, body: &mut Vec<u8>) -> io::Result<u32> {
     let mut header = [0; 8];
     input.read_exact(&mut header).map_err(|error| map_eof(offset, error))?;
@@ -56,5 +57,5 @@ pub(crate) fn map_eof(offset: u64, error: io::Error) -> io::Error {
 
 /// Returns an error that reports corruption at `offset`.
 pub fn corruption_error(offset: u64, reason: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("offset {offset}: {reason}"))
+    corruption(format!("offset {offset}: {reason}"))
 }

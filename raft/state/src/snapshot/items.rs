@@ -354,7 +354,7 @@ impl<R: Read> ItemReader<R> {
     /// after it returns `None`.
     ///
     /// # Errors
-    /// Returns `InvalidData`, with the offset, if the stream is corrupt or truncated. Propagates
+    /// Reports corruption, with the offset, if the stream is corrupt or truncated. Propagates
     /// errors from the underlying reader.
     pub fn next_item(&mut self) -> io::Result<Option<ItemV2<'_>>> {
         let (offset, items, checksum) =

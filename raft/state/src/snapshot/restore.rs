@@ -4,7 +4,6 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::codec::invalid_data;
 use crate::command::key::Key;
 use crate::snapshot::items::{ItemV2, MetaV3};
 use crate::state::ages::AgeList;
@@ -13,6 +12,7 @@ use crate::state::hash;
 use crate::state::history::History;
 use crate::state::memory;
 use crate::state::record::Record;
+use crate::storage_error::corruption;
 use crate::types::raft::StoredMembership;
 
 /// A partially restored state.
@@ -35,7 +35,7 @@ impl RestoredRange {
     /// Adds an item of a base.
     ///
     /// # Errors
-    /// Returns `InvalidData` if the item cannot appear in a base.
+    /// Reports corruption if the item cannot appear in a base.
     pub fn add(&mut self, item: ItemV2<'_>) -> io::Result<()> {
         let ItemV2::Key { key, record } = item else {
             return self.rest.add_list_or_response(item);
@@ -57,11 +57,11 @@ impl StateBuilder {
     /// Adds a chunk of an age list or a cached response.
     ///
     /// # Errors
-    /// Returns `InvalidData` for any other item.
+    /// Reports corruption for any other item.
     pub fn add_list_or_response(&mut self, item: ItemV2<'_>) -> io::Result<()> {
         match item {
             ItemV2::Ages { .. } | ItemV2::CachedResponse { .. } => self.apply_change(item),
-            _ => Err(invalid_data("unexpected kind of item")),
+            _ => Err(corruption("unexpected kind of item")),
         }
     }
 
@@ -88,7 +88,7 @@ impl StateBuilder {
     /// Applies an incremental change to the state restored so far.
     ///
     /// # Errors
-    /// Returns `InvalidData` if the item is not a change.
+    /// Reports corruption if the item is not a change.
     pub fn apply_change(&mut self, item: ItemV2<'_>) -> io::Result<()> {
         self.state.keys.extend(std::mem::take(&mut self.keys));
         match item {
@@ -110,7 +110,7 @@ impl StateBuilder {
             | ItemV2::StoredValue
             | ItemV2::Meta(_)
             | ItemV2::End { .. } => {
-                return Err(invalid_data("expected a change, found another kind of item"));
+                return Err(corruption("expected a change, found another kind of item"));
             }
         }
         Ok(())
@@ -119,7 +119,7 @@ impl StateBuilder {
     /// Returns the restored state with `history`, after verifying both against `meta`.
     ///
     /// # Errors
-    /// Returns `InvalidData`, with the actual and expected totals, if the state does not match
+    /// Reports corruption, with the actual and expected totals, if the state does not match
     /// `meta`.
     pub fn finish(mut self, meta: &MetaV3, history: History) -> io::Result<State> {
         self.state.keys.extend(self.keys);
@@ -153,7 +153,7 @@ impl StateBuilder {
                 describe(&found),
                 describe(meta)
             );
-            return Err(invalid_data(reason));
+            return Err(corruption(reason));
         }
         Ok(state)
     }

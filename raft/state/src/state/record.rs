@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::state::hash::splitmix64;
+use crate::storage_error::{corruption, with_message};
 use crate::value_log::builder::ValueImporter;
 use crate::value_log::replicas::ReplicaRequestV1;
 use crate::value_log::segment::OpenFile;
@@ -333,7 +334,7 @@ impl PinnedRecord {
     /// Reads and verifies this node's copy of the value, through the cache. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, if the value is corrupt. Other errors come from the
+    /// Reports corruption, naming the file, if the value is corrupt. Other errors come from the
     /// file system.
     pub fn read_blocking(&self) -> io::Result<Bytes> {
         self.read_with(Segment::read_value)
@@ -383,7 +384,7 @@ impl PinnedRecord {
     pub(crate) fn unreadable(&self, cause: &io::Error) -> io::Error {
         let key = self.stored_key().map(Key::to_string_lossy);
         let key = key.unwrap_or_default();
-        io::Error::new(cause.kind(), format!("cannot read the value of {key:?}: {cause}"))
+        with_message(cause, format!("cannot read the value of {key:?}: {cause}"))
     }
 
     fn read_with(
@@ -393,10 +394,9 @@ impl PinnedRecord {
         match (self.stored_value(), self.segment()) {
             (None, _) => Ok(Bytes::copy_from_slice(self.payload())),
             (Some(value), Some(segment)) => read(segment, value),
-            (Some(ValueRef { address, .. }), None) => Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("no value file covers address {address}"),
-            )),
+            (Some(ValueRef { address, .. }), None) => {
+                Err(corruption(format!("no value file covers address {address}")))
+            }
         }
     }
 }

@@ -219,7 +219,7 @@ impl Rewrite {
     /// if there are no live values. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns `InvalidData` if a value is corrupt, and any file system error. A later attempt
+    /// Reports corruption if a value is corrupt, and any file system error. A later attempt
     /// succeeds once the file is repaired, or the value is known to be lost.
     pub fn copy_live_values(
         &mut self,

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec;
+use crate::storage_error::{corrupt_file, with_path};
 use crate::sys::{is_disk_full_error, write_behind};
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::index::SegmentIndex;
@@ -178,7 +179,7 @@ impl ValueFile {
     /// Verifies the whole of a finished file against its hash. Calls `pause` after each read.
     ///
     /// # Errors
-    /// Returns `InvalidData` if the file has changed. Other errors come from the file system.
+    /// Reports corruption if the file has changed. Other errors come from the file system.
     pub fn verify(&self, mut pause: impl FnMut()) -> io::Result<()> {
         let (file, expected) = (self.open_for_reading()?, self.descriptor());
         let (mut chunk, mut hasher, mut offset) = (vec![0; SCRUB_CHUNK_BYTES], Xxh3::new(), 0);
@@ -232,8 +233,7 @@ impl ValueFile {
     }
 
     pub(super) fn corruption_error(&self, reason: impl fmt::Display) -> io::Error {
-        let message = format!("{}: {reason}", self.path.display());
-        io::Error::new(io::ErrorKind::InvalidData, message)
+        corrupt_file(&self.path, reason)
     }
 
     /// Separates corruption from failures that may pass, such as `EIO`.
@@ -241,12 +241,8 @@ impl ValueFile {
         match error.kind() {
             io::ErrorKind::NotFound => self.corruption_error("the file is missing"),
             io::ErrorKind::UnexpectedEof => self.corruption_error("the file is truncated"),
-            _ => self.with_path(error),
+            _ => with_path(&self.path, error),
         }
-    }
-
-    fn with_path(&self, error: &io::Error) -> io::Error {
-        io::Error::new(error.kind(), format!("{}: {error}", self.path.display()))
     }
 }
 
@@ -346,7 +342,9 @@ impl FileWriter {
         });
         match written {
             Ok(()) => {}
-            Err(error) if is_disk_full_error(&error) => return Err(self.handle.with_path(&error)),
+            Err(error) if is_disk_full_error(&error) => {
+                return Err(with_path(&self.handle.path, &error));
+            }
             Err(error) => return Err(self.fail(&error)),
         }
         self.hasher.update(bytes);
@@ -362,7 +360,7 @@ impl FileWriter {
     }
 
     fn fail(&mut self, error: &io::Error) -> io::Error {
-        let failure = self.handle.with_path(error).to_string();
+        let failure = with_path(&self.handle.path, error).to_string();
         io::Error::other(self.failure.insert(failure).clone())
     }
 }

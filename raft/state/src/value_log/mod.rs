@@ -75,7 +75,7 @@ impl ValueLog {
     /// after `compacted_revision`. Reads only the index of each file.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, if a file is missing, has the wrong size, or has a
+    /// Reports corruption, naming the file, if a file is missing, has the wrong size, or has a
     /// corrupt index, and `Unsupported` if a newer release wrote it. Other errors come from the
     /// file system.
     pub fn open(

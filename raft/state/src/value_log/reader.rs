@@ -5,6 +5,7 @@ use std::io;
 use serde::Deserialize;
 
 use crate::codec::{self, FRAME_HEADER_BYTES};
+use crate::storage_error::corruption;
 use crate::value_log::ValueLog;
 use crate::value_log::segment::OpenFile;
 
@@ -31,7 +32,7 @@ impl<'a> FrameReader<'a> {
     /// the frame.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, if the frame is corrupt. Other errors come from the
+    /// Reports corruption, naming the file, if the frame is corrupt. Other errors come from the
     /// file system. Either marks the file as suspect.
     pub fn read<'b, T: Deserialize<'b>>(&'b mut self, address: u64) -> io::Result<(T, u64)> {
         let log = self.log;
@@ -87,9 +88,6 @@ impl<'a> FrameReader<'a> {
 pub fn corruption_error(log: &ValueLog, address: u64, reason: &str) -> io::Error {
     match log.segment_at(address) {
         Some(segment) => segment.corruption_error(address, reason),
-        None => io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("value log address {address}: {reason}"),
-        ),
+        None => corruption(format!("value log address {address}: {reason}")),
     }
 }

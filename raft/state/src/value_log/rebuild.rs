@@ -9,6 +9,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::storage_error::is_corruption;
 use crate::value_log::builder::SegmentBuilder;
 use crate::value_log::segment::OpenFile;
 use crate::value_log::{Segment, ValueDirectory, ValueFileV1, ValueLog, ValueRef};
@@ -67,7 +68,7 @@ impl ValueLog {
             let mut bytes = match read {
                 Some(Ok(bytes)) => bytes.into(),
                 // The bytes may be intact, so the file must stay.
-                Some(Err(error)) if error.kind() != io::ErrorKind::InvalidData => {
+                Some(Err(error)) if !is_corruption(&error) => {
                     return Err(error);
                 }
                 Some(Err(_)) | None => Vec::new(),

@@ -11,6 +11,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
+use crate::storage_error::corruption;
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::file::{DATA_OFFSET, FileWriter, ValueFile};
 use crate::value_log::index::{ChangeSummary, Extent, Mark, SegmentIndex, ValueRef};
@@ -325,10 +326,7 @@ impl Segment {
         let offset = self.contents.read().index.offset_of(address).unwrap_or(0);
         match self.file() {
             Some(file) => file.corruption_error(format!("offset {offset}: {reason}")),
-            None => io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("value log address {address}: {reason}"),
-            ),
+            None => corruption(format!("value log address {address}: {reason}")),
         }
     }
 
@@ -370,7 +368,7 @@ impl Segment {
     /// Reads and verifies a value, with one retry. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, if the value is corrupt. Other errors come from the
+    /// Reports corruption, naming the file, if the value is corrupt. Other errors come from the
     /// file system. Either marks the file as suspect.
     pub fn read_value_uncached(
         &self,

@@ -14,6 +14,7 @@ use crate::command::op::Op;
 use crate::mvcc::changes::ChangeReader;
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
+use crate::storage_error::is_corruption;
 use crate::testing::disk::{CACHE_BYTES, Disk, descriptors, has_suspect_file, overwrite, plan};
 use crate::testing::fixtures::{apply_next, dump_state, put, state_after, value_of};
 use crate::testing::golden;
@@ -68,7 +69,7 @@ fn dump_after_reopening(disk: &Disk, state: &mut State, compacted_revision: u64)
 #[track_caller]
 fn assert_corrupt<T: fmt::Debug>(result: io::Result<T>) {
     let error = result.unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
+    assert!(is_corruption(&error), "{error}");
     assert!(error.to_string().contains("values-00000001"), "{error}");
 }
 

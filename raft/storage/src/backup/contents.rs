@@ -63,7 +63,7 @@ pub(super) fn write(state: &State, activity: &Activity, out: &mut impl Write) ->
 /// Passes each item of a body to `visit`, holding one in memory at a time. Returns the metadata.
 ///
 /// # Errors
-/// Returns `InvalidData` with the offset if the data is corrupt or truncated, or any error from
+/// Reports corruption with the offset if the data is corrupt or truncated, or any error from
 /// `input` or `visit`.
 pub(super) fn read_items(
     input: impl Read,
@@ -82,7 +82,7 @@ pub(super) fn read_items(
 /// the log that holds them.
 ///
 /// # Errors
-/// See [`read_items`]. Also returns `InvalidData` if the state does not match its metadata.
+/// See [`read_items`]. Also reports corruption if the state does not match its metadata.
 pub(super) fn read_state(
     input: impl Read,
     mut import: impl FnMut(&[u8], Metadata, &[u8], usize) -> io::Result<Record>,

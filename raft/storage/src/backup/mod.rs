@@ -31,9 +31,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_state::codec::invalid_data;
 use hearth_state::state::contents::{State, View};
 use hearth_state::state::record::Record;
+use hearth_state::storage_error::{corruption, is_malformed};
 use hearth_state::threads::background;
 use hearth_state::threads::throttle::Activity;
 use hearth_state::types::id_codec::LogIdV1;
@@ -388,7 +388,7 @@ impl BackupReader {
             let (expected, mut found) = (checksum_line(&input.hasher), [0; CHECKSUM_LINE_BYTES]);
             input.read_exact(&mut found)?;
             if found != expected.as_bytes() || !input.inner.fill_buf()?.is_empty() {
-                return Err(invalid_data("its checksum does not match"));
+                return Err(corruption("its checksum does not match"));
             }
             Ok(items)
         });
@@ -422,12 +422,12 @@ impl<R: BufRead> ChecksumStream<R> {
     /// Classifies an error that occurred while reading `source`.
     fn classify_error(&self, source: &str, error: io::Error) -> BackupError {
         let path = source.to_owned();
-        match error.kind() {
-            _ if self.is_at_end => BackupError::Truncated { path },
-            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-                BackupError::Damaged { path, reason: error.to_string() }
-            }
-            _ => BackupError::Io { path, source: error },
+        if self.is_at_end {
+            BackupError::Truncated { path }
+        } else if is_malformed(&error) {
+            BackupError::Damaged { path, reason: error.to_string() }
+        } else {
+            BackupError::Io { path, source: error }
         }
     }
 }

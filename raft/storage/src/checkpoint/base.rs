@@ -38,6 +38,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use hearth_state::codec;
 use hearth_state::snapshot::items::{ItemKindV1, ItemSink, ItemV2};
+use hearth_state::storage_error::{corrupt_file, is_corruption, with_path};
 use hearth_state::sys::is_disk_full_error;
 use hearth_state::threads::background;
 use hearth_state::threads::throttle::{Throttle, ThrottleControl};
@@ -45,9 +46,7 @@ use serde::Deserialize;
 use sled::IVec;
 
 use crate::checkpoint::manifest::FileV1;
-use crate::disk::files::{
-    RemoveOnDrop, corrupt_file_error, hash_file, sync_directory, verify_file,
-};
+use crate::disk::files::{RemoveOnDrop, hash_file, sync_directory, verify_file};
 use crate::disk::lock::retry_while_locked;
 
 /// The only entry of the default tree.
@@ -156,7 +155,7 @@ impl<'a> BaseWriter<'a> {
         })?;
         if found != self.items {
             let reason = format!("wrote {} items, but read back {found}", self.items);
-            return Err(corrupt_file_error(path, reason));
+            return Err(corrupt_file(path, reason));
         }
         Ok((self.directory, files))
     }
@@ -310,7 +309,7 @@ fn sync_files(dir: &Path) -> io::Result<Vec<FileV1>> {
 /// `visit` in ascending order.
 ///
 /// # Errors
-/// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come from
+/// Reports corruption, naming the file, if a file is corrupt or missing. Other errors come from
 /// the file system, sled or `visit`.
 pub(super) fn read(
     path: &Path,
@@ -370,10 +369,11 @@ fn read_and_verify(
     }
     match verify_files(path, files) {
         Ok(()) => result,
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(io::Error::other(format!(
-            "{}: a read failed while sled opened the directory. Check the disk, and try again",
-            path.display()
-        ))),
+        Err(error) if is_corruption(&error) => {
+            let reason =
+                "a read failed while sled opened the directory. Check the disk, and try again";
+            Err(with_path(path, &io::Error::other(reason)))
+        }
         Err(error) => Err(error),
     }
 }
@@ -381,8 +381,8 @@ fn read_and_verify(
 fn read_unverified(path: &Path, visit: impl FnMut(ItemV2<'_>) -> io::Result<()>) -> io::Result<()> {
     // sled 0.34.7 panics if the fsync in its destructor fails. The caller discards what it has read.
     catch_unwind(AssertUnwindSafe(|| read_items(path, visit))).unwrap_or_else(|_| {
-        let path = path.display();
-        Err(io::Error::other(format!("{path}: sled failed to close the directory. Check the disk")))
+        let reason = "sled failed to close the directory. Check the disk";
+        Err(with_path(path, &io::Error::other(reason)))
     })
 }
 
@@ -390,7 +390,7 @@ fn read_items(path: &Path, mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>) 
     let db = open_sled(path)?;
     if db.get(FORMAT_KEY).map_err(sled_error)?.as_deref() != Some(MAGIC) {
         let reason = "the directory is not a base, or another version of Hearth wrote it";
-        return Err(corrupt_file_error(path, reason));
+        return Err(corrupt_file(path, reason));
     }
     let overflow = db.open_tree(OVERFLOW_TREE).map_err(sled_error)?;
     for name in ITEM_TREES {
@@ -405,7 +405,7 @@ fn read_items(path: &Path, mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>) 
                 row = codec::decode_v2("row", &joined)?;
             }
             let RowV1::Items(items) = row else {
-                return Err(corrupt_file_error(path, "an overflow row holds no items"));
+                return Err(corrupt_file(path, "an overflow row holds no items"));
             };
             items.into_iter().try_for_each(&mut visit)?;
         }
@@ -416,7 +416,7 @@ fn read_items(path: &Path, mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>) 
 /// Opens or creates a sled directory.
 ///
 /// # Errors
-/// Returns `InvalidData`, naming the directory, if it is corrupt.
+/// Reports corruption, naming the directory, if it is corrupt.
 fn open_sled(path: &Path) -> io::Result<sled::Db> {
     let config = sled::Config::new()
         .path(path)
@@ -446,10 +446,8 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
     };
     HAS_OPENED.store(true, Ordering::Relaxed);
     opened.map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
-            corrupt_file_error(path, error)
-        }
-        kind => io::Error::new(kind, format!("{}: {error}", path.display())),
+        io::ErrorKind::InvalidData => corrupt_file(path, error),
+        _ => with_path(path, &error),
     })
 }
 

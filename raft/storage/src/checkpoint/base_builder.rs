@@ -4,10 +4,10 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use hearth_state::codec::invalid_data;
 use hearth_state::snapshot::items;
 use hearth_state::snapshot::items::{ItemKindV1, ItemSink, ItemV2, Position};
 use hearth_state::state::contents::State;
+use hearth_state::storage_error::corruption;
 use hearth_state::threads::throttle::ThrottleControl;
 
 use crate::checkpoint::base;
@@ -104,7 +104,7 @@ impl ItemSink for BaseBuilder<'_> {
     fn put(&mut self, item: &ItemV2<'_>) -> io::Result<()> {
         let last = (self.last_position.0, &*self.last_position.1);
         let position = item.position().filter(|position| *position >= last);
-        let position = position.ok_or_else(|| invalid_data("the state items are out of order"))?;
+        let position = position.ok_or_else(|| corruption("the state items are out of order"))?;
         if position > last {
             let is_full = self.is_full();
             self.last_position.0 = position.0;

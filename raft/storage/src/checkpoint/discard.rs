@@ -25,12 +25,13 @@ use std::{fs, io};
 
 use hearth_state::snapshot::items;
 use hearth_state::state::contents::State;
+use hearth_state::storage_error::with_path;
 
 use crate::checkpoint::Checkpoints;
 use crate::checkpoint::live_files::LiveFiles;
 use crate::checkpoint::manifest::{self, BaseV1, ManifestV3};
 use crate::checkpoint::position::CheckpointPosition;
-use crate::disk::files::{sync_directory, with_path};
+use crate::disk::files::sync_directory;
 
 /// Returns the path to which the manifest in `dir` is renamed.
 pub(super) fn path(dir: &Path) -> PathBuf {
@@ -44,7 +45,7 @@ pub(super) fn load(dir: &Path) -> io::Result<Option<(ManifestV3, State)>> {
         return Ok(None);
     }
     let loaded = fs::read(&path).and_then(|bytes| placeholder(&ManifestV3::parse(&bytes)?));
-    loaded.map(Some).map_err(|error| with_path(&path, error))
+    loaded.map(Some).map_err(|error| with_path(&path, &error))
 }
 
 fn placeholder(old: &ManifestV3) -> io::Result<(ManifestV3, State)> {

@@ -22,8 +22,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearth_state::codec::invalid_data;
 use hearth_state::state::contents::View;
+use hearth_state::storage_error::corruption;
 use hearth_state::sys::{free_disk_bytes, is_disk_full_error};
 use hearth_state::value_log::{ValueFileV1, ValueLog};
 use xxhash_rust::xxh3::Xxh3;
@@ -134,7 +134,7 @@ impl IncomingSnapshot {
         let mut syncs = Vec::new();
         while !bytes.is_empty() {
             let Some(current) = &mut self.current else {
-                return Err(invalid_data("the snapshot is longer than its manifest states"));
+                return Err(corruption("the snapshot is longer than its manifest states"));
             };
             let room = usize::try_from(current.id.bytes - current.written).unwrap_or(usize::MAX);
             let part;
@@ -440,14 +440,14 @@ impl Checkpoints {
 fn total_bytes(manifest: &ManifestV3) -> io::Result<u64> {
     let files = all_files(manifest);
     if files.len() > FILES_MAX {
-        return Err(invalid_data(format!(
+        return Err(corruption(format!(
             "the snapshot has {} files, but at most {FILES_MAX} are allowed",
             files.len()
         )));
     }
     let mut sizes = files.iter().map(|(id, _)| id.bytes);
     let total = sizes.try_fold(0, u64::checked_add);
-    total.ok_or_else(|| invalid_data("the file sizes in the snapshot's manifest are invalid"))
+    total.ok_or_else(|| corruption("the file sizes in the snapshot's manifest are invalid"))
 }
 
 /// The offset from which each file must be sent, and the incomplete files with their positions.

@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 
 use hearth_state::snapshot::frozen_state::FrozenState;
 use hearth_state::snapshot::items::{ItemReader, ItemSink, ItemV2, ItemWriter, StreamKind};
+use hearth_state::storage_error::corrupt_file;
 use hearth_state::threads::throttle::{Throttle, ThrottleControl};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::checkpoint::manifest::JournalV1;
-use crate::disk::files::{MANIFEST_MISMATCH, corrupt_file_error, missing_file_error};
+use crate::disk::files::{MANIFEST_MISMATCH, missing_file_error};
 
 /// Size of a single write. The writer may be throttled after each one.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -69,7 +70,7 @@ pub(super) fn write(
 /// Passes each change in `journal` to `apply`.
 ///
 /// # Errors
-/// Returns `InvalidData` if the file is corrupt, missing or not the one that `journal` describes.
+/// Reports corruption if the file is corrupt, missing or not the one that `journal` describes.
 /// Other errors come from the file system or `apply`.
 pub(super) fn read(
     dir: &Path,
@@ -91,7 +92,7 @@ pub(super) fn read(
     }
     drop(reader);
     if (bytes, hasher.digest()) != (journal.bytes, journal.hash) {
-        return Err(corrupt_file_error(&path, MANIFEST_MISMATCH));
+        return Err(corrupt_file(&path, MANIFEST_MISMATCH));
     }
     Ok(())
 }

@@ -14,18 +14,18 @@ use std::{io, thread};
 use hearth_state::snapshot::restore::{RestoredRange, StateBuilder};
 use hearth_state::state::contents::State;
 use hearth_state::state::history::History;
+use hearth_state::storage_error::{is_corruption, with_path};
 use hearth_state::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
 
 use crate::checkpoint::manifest::{self, BaseV1, ManifestV3};
 use crate::checkpoint::{base, discard, journal};
-use crate::disk::files::with_path;
 use crate::spare::SpareFiles;
 
 /// Loads the state in `dir` even if value files are damaged, in order to copy its current values.
 /// Also returns whether a node would refuse to start from these files. Modifies nothing.
 ///
 /// # Errors
-/// Returns `InvalidData`, naming the file, if the manifest, a base or a journal is corrupt or
+/// Reports corruption, naming the file, if the manifest, a base or a journal is corrupt or
 /// missing. Other errors come from the file system.
 pub fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)> {
     use io::ErrorKind::{OutOfMemory, PermissionDenied, Unsupported};
@@ -61,9 +61,8 @@ pub fn rebuild(dir: &Path, spares: &SpareFiles, cache_bytes: u64) -> io::Result<
     // A new file must not take the name of a missing one.
     let old: BTreeSet<u64> = manifest.value_files.iter().map(|it| it.number).collect();
     while old.last().is_some_and(|last| values.allocate() < *last) {}
-    let is_damage = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
     let state = load(dir, dir, &values, &manifest, |values, files, end, compacted| {
-        ValueLog::salvage(values, files, end, compacted, is_damage)
+        ValueLog::salvage(values, files, end, compacted, is_corruption)
     })?;
     let revisions = (state.compacted_revision(), state.revision());
     let log = &state.history.log;
@@ -97,7 +96,7 @@ pub fn keep_unlisted_if_outdated(
 /// `journal_dir` and its value files in `values`.
 ///
 /// # Errors
-/// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come from
+/// Reports corruption, naming the file, if a file is corrupt or missing. Other errors come from
 /// the file system.
 pub(super) fn load(
     dir: &Path,
@@ -121,14 +120,14 @@ pub(super) fn load(
                 Ok(())
             }
         });
-        replayed.map_err(|error| with_path(&journal::path(journal_dir, journal.number), error))?;
+        replayed.map_err(|error| with_path(&journal::path(journal_dir, journal.number), &error))?;
     }
     let meta = &manifest.meta;
     let (log, deletions) =
         open_value_log(values, &manifest.value_files, meta.value_log_end, meta.compacted_revision)?;
     builder
         .finish(meta, History::open(log, meta.compacted_revision, deletions))
-        .map_err(|error| with_path(&manifest::path(dir), error))
+        .map_err(|error| with_path(&manifest::path(dir), &error))
 }
 
 fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<StateBuilder> {
@@ -140,7 +139,7 @@ fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<StateBuilder> {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(base) = bases.get(index) else { return };
             let result = load_base(dir, base, bases.get(index + 1));
-            let result = result.map_err(|error| with_path(&base::path(dir, base.number), error));
+            let result = result.map_err(|error| with_path(&base::path(dir, base.number), &error));
             // The receiver is dropped after an error.
             if sender.send((index, result)).is_err() {
                 return;

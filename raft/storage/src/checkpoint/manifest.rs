@@ -7,10 +7,10 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use hearth_state::codec::invalid_data;
 use hearth_state::codec::{self, MIGRATION_ADVICE};
 use hearth_state::snapshot::frames;
 use hearth_state::snapshot::items::{self, ItemKindV1, MetaV3, Position};
+use hearth_state::storage_error::{corruption, with_path};
 use hearth_state::value_log::ValueFileV1;
 use serde::{Deserialize, Serialize};
 
@@ -111,7 +111,7 @@ impl ManifestV3 {
     /// Reads the manifest in `dir`.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, if it is missing or corrupt. Other errors come from
+    /// Reports corruption, naming the file, if it is missing or corrupt. Other errors come from
     /// the file system.
     pub(super) fn read(dir: &Path) -> io::Result<Self> {
         let path = path(dir);
@@ -121,17 +121,16 @@ impl ManifestV3 {
             }
             other => other?,
         };
-        Self::parse(&bytes)
-            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+        Self::parse(&bytes).map_err(|error| with_path(&path, &error))
     }
 
     /// Decodes the output of [`ManifestV3::to_bytes`], which may come from a peer.
     ///
     /// # Errors
-    /// Returns `InvalidData` if the bytes are corrupt, have another format or violate an invariant.
+    /// Fails if the bytes are corrupt, have another format or violate an invariant.
     pub(super) fn parse(bytes: &[u8]) -> io::Result<Self> {
         if bytes.starts_with(OLDER_MAGIC) {
-            return Err(invalid_data(format!(
+            return Err(corruption(format!(
                 "an older Hearth wrote this manifest; it was left untouched. {MIGRATION_ADVICE}"
             )));
         }
@@ -145,7 +144,7 @@ impl ManifestV3 {
         frames::read(&mut frame, MAGIC.len() as u64, &mut body)?;
         let manifest = codec::decode_v2::<Self>("manifest", &body)?;
         if !frame.is_empty() || !manifest.is_valid() {
-            return Err(invalid_data("the manifest is corrupt"));
+            return Err(corruption("the manifest is corrupt"));
         }
         Ok(manifest)
     }

@@ -164,7 +164,7 @@ impl Checkpoints {
     /// cached in memory.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, if a file is corrupt or missing. Other errors come
+    /// Reports corruption, naming the file, if a file is corrupt or missing. Other errors come
     /// from the file system.
     pub fn open(
         dir: &Path,

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearth_state::codec::invalid_data;
+use hearth_state::storage_error::{corruption, is_malformed, with_path};
 use hearth_state::sys::is_media_error;
 use hearth_state::threads::background;
 use hearth_state::types::raft::SnapshotMeta;
@@ -21,7 +21,7 @@ use hearth_state::value_log::ValueFile;
 use crate::checkpoint::live_files::LiveFiles;
 use crate::checkpoint::manifest::ManifestV3;
 use crate::checkpoint::{Checkpoints, base, journal};
-use crate::disk::files::{MANIFEST_MISMATCH, hash_file, with_path};
+use crate::disk::files::{MANIFEST_MISMATCH, hash_file};
 
 /// Identifies the contents of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -185,13 +185,13 @@ impl OutgoingFiles {
     /// disk I/O.
     ///
     /// # Errors
-    /// Returns `InvalidData`, naming the file, if it is corrupt. Other errors come from the file
+    /// Reports corruption, naming the file, if it is corrupt. Other errors come from the file
     /// system.
     pub fn verify(&self, index: usize) -> io::Result<()> {
         let file = self.file(index)?;
         let expected = (file.id.bytes, file.id.hash);
         let verified = hash_file(&file.path).and_then(|found| {
-            if found == expected { Ok(()) } else { Err(invalid_data(MANIFEST_MISMATCH)) }
+            if found == expected { Ok(()) } else { Err(corruption(MANIFEST_MISMATCH)) }
         });
         verified.map_err(|error| self.handle_read_error(file, error))
     }
@@ -202,11 +202,10 @@ impl OutgoingFiles {
     }
 
     fn handle_read_error(&self, file: &OutgoingFile, error: io::Error) -> io::Error {
-        use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
-        if matches!(error.kind(), InvalidData | NotFound | UnexpectedEof) || is_media_error(&error)
+        if is_malformed(&error) || error.kind() == io::ErrorKind::NotFound || is_media_error(&error)
         {
             if let Some(value_file) = &file.value_file {
-                return value_file.report_damage(with_path(&file.path, error));
+                return value_file.report_damage(with_path(&file.path, &error));
             } else if !self.is_index_corrupt.swap(true, Ordering::Relaxed) {
                 tracing::error!(
                     %error,
@@ -215,6 +214,6 @@ impl OutgoingFiles {
                 );
             }
         }
-        with_path(&file.path, error)
+        with_path(&file.path, &error)
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::{fs, io};
 
+use hearth_state::storage_error::{corrupt_file, is_corruption, with_path};
 use hearth_state::sys::is_media_error;
 use hearth_state::types::id_codec::LogIdV1;
 use hearth_state::types::raft::StoredMembership;
@@ -15,7 +16,7 @@ use prometheus::IntCounter;
 
 use crate::checkpoint::manifest::{self, ManifestV3};
 use crate::checkpoint::{Checkpoints, base, journal};
-use crate::disk::files::{verify_file, with_path};
+use crate::disk::files::verify_file;
 
 /// A file that a manifest lists, with its size and hash.
 type ListedFile = (PathBuf, (u64, u64));
@@ -41,11 +42,11 @@ pub fn is_corrupt(dir: &Path) -> io::Result<bool> {
         let values = values.map(|file| (dir.join(file_name(file.number)), (file.bytes, file.hash)));
         let mut files = index_files(dir, &manifest).into_iter().chain(values);
         files.try_for_each(|(path, expected)| {
-            verify_file(&path, expected).map_err(|error| with_path(&path, error))
+            verify_file(&path, expected).map_err(|error| with_path(&path, &error))
         })
     });
     match verified {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
+        Err(error) if is_corruption(&error) => {}
         verified => return verified.map(|()| false),
     }
     let path = manifest::path(dir);
@@ -58,7 +59,7 @@ pub fn is_corrupt(dir: &Path) -> io::Result<bool> {
             );
             Err(io::Error::new(io::ErrorKind::Unsupported, reason))
         }
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(with_path(&path, error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(with_path(&path, &error)),
         _ => Ok(true),
     }
 }
@@ -74,9 +75,10 @@ pub fn has_intact_index(dir: &Path) -> bool {
 /// Returns the membership in the manifest in `dir`, without loading the state.
 ///
 /// # Errors
-/// Returns `InvalidData` if the manifest is missing or corrupt, or any file system error.
+/// Reports corruption if the manifest is missing or corrupt, or any file system error.
 pub fn stored_membership(dir: &Path) -> io::Result<StoredMembership> {
-    Ok(ManifestV3::read(dir)?.meta.membership.try_into()?)
+    let membership = StoredMembership::try_from(ManifestV3::read(dir)?.meta.membership);
+    membership.map_err(|error| corrupt_file(&manifest::path(dir), error))
 }
 
 /// Returns the log index of the last entry in the checkpoint in `dir`, or 0 if there is none.
@@ -121,7 +123,7 @@ impl Checkpoints {
             return Ok(());
         }
         match verify().or_else(|_| verify()) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData || is_media_error(&error) => {
+            Err(error) if is_corruption(&error) || is_media_error(&error) => {
                 self.is_index_corrupt.store(true, Ordering::Relaxed);
                 tracing::error!(
                     %error,
@@ -130,7 +132,7 @@ impl Checkpoints {
                 );
                 Ok(())
             }
-            verified => verified.map_err(|error| with_path(path, error)),
+            verified => verified.map_err(|error| with_path(path, &error)),
         }
     }
 

@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 
 use hearth_state::codec::MIGRATION_ADVICE;
 use hearth_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
+use hearth_state::storage_error::{corruption, is_corruption};
 use hearth_state::threads::blocking::blocking;
 use hearth_state::types::member::Member;
 use rustix::fs::{FlockOperation, flock};
@@ -567,8 +568,7 @@ fn read_identity_json(dir: &Path) -> io::Result<String> {
         .is_ok_and(|file| file["format"].as_u64() > Some(LEVEL_LATEST.into()));
     match read_identity_copy(dir).filter(|_| !is_newer) {
         Some(copy) => Ok(copy),
-        None => String::from_utf8(bytes)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
+        None => String::from_utf8(bytes).map_err(corruption),
     }
 }
 
@@ -587,7 +587,7 @@ pub fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError> {
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         // A single flipped bit can make the file invalid UTF-8.
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(damaged(error.to_string())),
+        Err(error) if is_corruption(&error) => Err(damaged(error.to_string())),
         Err(error) => Err(DataDirError::io_in(&path)(error)),
     }
 }

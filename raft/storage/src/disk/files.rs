@@ -1,10 +1,10 @@
-//! Syncing, hashing, errors and cleanup for the files in the data directory.
+//! Syncing, hashing and cleanup for the files in the data directory.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use hearth_state::codec::invalid_data;
+use hearth_state::storage_error::corrupt_file;
 use hearth_state::sys::remove_if_exists;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -40,29 +40,14 @@ pub(crate) fn hash_rest(file: &mut fs::File, hasher: &mut Xxh3) -> io::Result<u6
 pub(crate) fn verify_file(path: &Path, expected: (u64, u64)) -> io::Result<()> {
     match hash_file(path) {
         Ok(found) if found == expected => Ok(()),
-        Ok(_) => Err(corrupt_file_error(path, MANIFEST_MISMATCH)),
+        Ok(_) => Err(corrupt_file(path, MANIFEST_MISMATCH)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing_file_error(path)),
         Err(error) => Err(error),
     }
 }
 
 pub(crate) fn missing_file_error(path: &Path) -> io::Error {
-    corrupt_file_error(path, "the file is missing")
-}
-
-pub fn corrupt_file_error(path: &Path, reason: impl std::fmt::Display) -> io::Error {
-    invalid_data(format!("{}: {reason}", path.display()))
-}
-
-/// Adds `path` to `error`, unless the message already contains it. The error kind distinguishes
-/// disk failures from corruption, and a truncated file counts as corruption.
-pub(crate) fn with_path(path: &Path, error: io::Error) -> io::Error {
-    let kind = match error.kind() {
-        io::ErrorKind::UnexpectedEof => io::ErrorKind::InvalidData,
-        kind => kind,
-    };
-    let (text, path) = (error.to_string(), path.display().to_string());
-    if text.contains(&path) { error } else { io::Error::new(kind, format!("{path}: {text}")) }
+    corrupt_file(path, "the file is missing")
 }
 
 /// Guard that removes a file or directory on drop.

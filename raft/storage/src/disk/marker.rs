@@ -9,7 +9,9 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
-use crate::disk::files::{corrupt_file_error, sync_directory};
+use hearth_state::storage_error::{corrupt_file, with_path};
+
+use crate::disk::files::sync_directory;
 
 /// Atomically and durably replaces the file at `path`. Blocks on disk I/O.
 pub fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
@@ -34,18 +36,16 @@ pub fn write<const N: usize>(path: &Path, magic: &[u8; 8], numbers: [u64; N]) ->
 /// Reads the marker at `path`, or returns `None` if it does not exist.
 ///
 /// # Errors
-/// Returns `InvalidData` if the file is corrupt or has a different magic, and otherwise the I/O
+/// Reports corruption if the file is corrupt or has a different magic, and otherwise the I/O
 /// error. Both include the path.
 pub fn read<const N: usize>(path: &Path, magic: &[u8; 8]) -> io::Result<Option<[u64; N]>> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => {
-            return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
-        }
+        Err(error) => return Err(with_path(path, &error)),
     };
     parse(&bytes, magic).map(Some).ok_or_else(|| {
-        corrupt_file_error(path, "the file is corrupt, or another version of Hearth wrote it")
+        corrupt_file(path, "the file is corrupt, or another version of Hearth wrote it")
     })
 }
 
@@ -64,6 +64,7 @@ fn parse<const N: usize>(bytes: &[u8], magic: &[u8; 8]) -> Option<[u64; N]> {
 
 #[cfg(test)]
 mod tests {
+    use hearth_state::storage_error::is_corruption;
     use tempfile::TempDir;
 
     use super::*;
@@ -90,7 +91,7 @@ mod tests {
             for bytes in [&good[..offset], &flipped] {
                 fs::write(&path, bytes).unwrap();
                 let error = read::<2>(&path, MAGIC).unwrap_err();
-                assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+                assert!(is_corruption(&error), "{error}");
                 assert!(error.to_string().contains("marker: the file is corrupt"), "{error}");
             }
         }

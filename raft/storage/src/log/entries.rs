@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use hearth_state::storage_error::corruption;
 use hearth_state::types::id_codec::LogIdV1;
 use hearth_state::types::payload_codec::payload_size_bytes;
 use hearth_state::types::raft::{Entry, Payload};
@@ -286,8 +287,7 @@ impl EntryLookup {
     /// not be called with the log's lock held.
     ///
     /// # Errors
-    /// Returns the I/O error, or `InvalidData` if a record is corrupt. Both include the file and
-    /// offset.
+    /// Reports an I/O error or a corrupt record, with the file and offset.
     pub(super) fn read(self) -> io::Result<Vec<Entry>> {
         if self.on_disk.is_empty() {
             return Ok(self.cached);
@@ -311,7 +311,7 @@ impl ReadBatch {
                 "log: entry {} is in segment {}, which no longer exists",
                 self.first_index, first.segment
             );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+            return Err(corruption(reason));
         };
         let start = u64::from(first.offset);
         let mut bytes = vec![0; usize::try_from(last.end() - start).map_err(io::Error::other)?];

@@ -21,12 +21,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hearth_state::codec;
+use hearth_state::storage_error::with_path;
 use hearth_state::sys;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::disk::files::{sync_directory, with_path};
+use crate::disk::files::sync_directory;
 use crate::log::entries::Position;
 use crate::log::frame::SECTOR_LEN;
 use crate::log::segment::{Segment, write_exact};
@@ -76,7 +77,7 @@ impl LogMetadataV1 {
         for path in paths(dir) {
             let bytes = match fs::read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                read => read.map_err(|error| with_path(&path, error))?,
+                read => read.map_err(|error| with_path(&path, &error))?,
             };
             match Self::decode(&bytes) {
                 Some(copy) if newest.as_ref().is_some_and(|it| it.sequence >= copy.sequence) => {}
@@ -160,7 +161,7 @@ impl MetadataFiles {
         change(&mut current.metadata);
         current.metadata.sequence += 1;
         write_exact(&current.files[0], &current.metadata.encode()?, 0)
-            .map_err(|error| with_path(&self.paths[0], error))
+            .map_err(|error| with_path(&self.paths[0], &error))
     }
 
     /// Writes and syncs both copies.
@@ -198,7 +199,7 @@ impl MetadataFiles {
             if file.metadata()?.nlink() == 0 {
                 *file = open_copy(path)?;
             }
-            write_exact(file, &copy.encode()?, 0).map_err(|error| with_path(path, error))?;
+            write_exact(file, &copy.encode()?, 0).map_err(|error| with_path(path, &error))?;
         }
         Ok(files.clone())
     }
@@ -206,7 +207,7 @@ impl MetadataFiles {
 
 fn open_copy(path: &Path) -> io::Result<Arc<File>> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(path);
-    let file = file.map_err(|error| with_path(path, error))?;
+    let file = file.map_err(|error| with_path(path, &error))?;
     if file.metadata()?.len() == 0 {
         path.parent().map_or(Ok(()), sync_directory)?;
     }

@@ -81,8 +81,8 @@ use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use hearth_monitoring::metrics::histogram;
-use hearth_state::codec::invalid_data;
 use hearth_state::command::batch::CommandBatch;
+use hearth_state::storage_error::corruption;
 use hearth_state::sys::boot_id;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
 use hearth_state::types::raft::{Entry, LogId, Payload, TypeConfig, Vote};
@@ -209,11 +209,11 @@ impl LogStore {
     /// Opens the log in `dir`, discarding a torn last write.
     ///
     /// # Errors
-    /// Returns `InvalidData` if a record is corrupt or a file is missing, or any file system error.
+    /// Reports corruption if a record is corrupt or a file is missing, or any file system error.
     pub fn open(dir: &Path, options: &LogOptions, registry: &Registry) -> io::Result<Self> {
         let lock = match lock_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(invalid_data("the directory is missing"));
+                return Err(corruption("the directory is missing"));
             }
             lock => lock?,
         };
@@ -266,7 +266,7 @@ impl LogStore {
     /// Rewrites a damaged log so that it can be opened. Check [`LogStore::lost_entries`] afterwards.
     ///
     /// # Errors
-    /// Returns `InvalidData` if the vote is lost or a newer version wrote the log, or any file
+    /// Reports corruption if the vote is lost or a newer version wrote the log, or any file
     /// system error.
     pub fn salvage(dir: &Path, checkpoint: salvage::CheckpointEnd) -> io::Result<()> {
         std::fs::create_dir_all(dir)?;

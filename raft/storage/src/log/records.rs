@@ -10,8 +10,8 @@
 use std::io;
 
 use bytes::Bytes;
-use hearth_state::codec::invalid_data;
 use hearth_state::codec::{self, FORMAT_V1, RECORD_BYTES_MAX};
+use hearth_state::storage_error::corruption;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
 use hearth_state::types::payload_codec::{payload_from_parts, payload_parts};
 use hearth_state::types::raft::Entry;
@@ -141,19 +141,19 @@ pub(super) fn peek(bytes: &[u8]) -> Option<(usize, bool)> {
 /// Returns the kind and the body of the first record in `bytes`.
 ///
 /// # Errors
-/// Returns `InvalidData` if the record is corrupt or truncated.
+/// Reports corruption if the record is corrupt or truncated.
 pub(super) fn verify(bytes: &[u8]) -> io::Result<(u8, &[u8])> {
     let (header, rest) = bytes
         .split_first_chunk::<HEADER_BYTES>()
-        .ok_or_else(|| invalid_data("truncated record header"))?;
+        .ok_or_else(|| corruption("truncated record header"))?;
     let [kind, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
     let len = u32::from_le_bytes([l0, l1, l2, l3]);
     if u64::from(len) > BODY_BYTES_MAX {
         return Err(record_too_large(len as usize));
     }
-    let body = rest.get(..len as usize).ok_or_else(|| invalid_data("truncated record body"))?;
+    let body = rest.get(..len as usize).ok_or_else(|| corruption("truncated record body"))?;
     if u32::from_le_bytes([c0, c1, c2, c3]) != checksum(&header[..5], [body, &[]]) {
-        return Err(invalid_data("record checksum mismatch"));
+        return Err(corruption("record checksum mismatch"));
     }
     Ok((kind, body))
 }
@@ -162,10 +162,14 @@ pub(super) fn verify(bytes: &[u8]) -> io::Result<(u8, &[u8])> {
 /// after it.
 ///
 /// # Errors
-/// Returns `InvalidData` if the record is corrupt or truncated, or a newer version wrote it.
+/// Reports corruption if the record is corrupt or truncated, or a newer version wrote it.
 pub fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
     let (kind, body) = verify(bytes)?;
-    let record = match kind {
+    Ok((decode(kind, body).map_err(corruption)?, HEADER_BYTES + body.len()))
+}
+
+fn decode(kind: u8, body: &[u8]) -> io::Result<Record> {
+    Ok(match kind {
         PRIOR_STATE => Record::PriorState(codec::decode("prior log state", body)?),
         ENTRY => Record::Entry(decode_entry(body)?),
         VOTE => Record::Vote(codec::decode("vote", body)?),
@@ -173,18 +177,17 @@ pub fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
         TRUNCATED => Record::Truncated(codec::decode("truncation", body)?),
         PURGED => Record::Purged(codec::decode("purged log ID", body)?),
         other => {
-            return Err(invalid_data(format!(
+            return Err(corruption(format!(
                 "record kind {other} is not supported; a newer Hearth wrote it"
             )));
         }
-    };
-    Ok((record, HEADER_BYTES + body.len()))
+    })
 }
 
 fn decode_entry(body: &[u8]) -> io::Result<Entry> {
     let (header, payload) = body
         .split_first_chunk::<ENTRY_HEADER_BYTES>()
-        .ok_or_else(|| invalid_data("truncated entry header"))?;
+        .ok_or_else(|| corruption("truncated entry header"))?;
     let [format, kind, numbers @ ..] = header;
     if *format != FORMAT_V1 {
         return Err(codec::CodecError::UnknownFormat {
@@ -207,7 +210,7 @@ fn decode_entry(body: &[u8]) -> io::Result<Entry> {
 }
 
 fn record_too_large(bytes: usize) -> io::Error {
-    invalid_data(format!(
+    corruption(format!(
         "record size of {bytes} bytes exceeds the maximum of {BODY_BYTES_MAX} bytes"
     ))
 }

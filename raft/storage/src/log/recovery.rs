@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearth_state::codec::invalid_data;
+use hearth_state::storage_error::corruption;
 
 use crate::log::entries::{EntryIndex, Position};
 use crate::log::frame::{HEADER_BYTES, Header, SECTOR_BYTES, SECTOR_LEN, TAG};
@@ -42,14 +42,14 @@ pub(super) struct RecoveredLog {
 /// afterwards.
 ///
 /// # Errors
-/// Returns `InvalidData` if a file is missing or corrupt, or any file system error.
+/// Reports corruption if a file is missing or corrupt, or any file system error.
 pub(super) fn recover(
     dir: &Path,
     marker_path: &Path,
     cache_bytes_max: u64,
 ) -> io::Result<RecoveredLog> {
     let Some(newest) = SegmentMarker::read(marker_path)? else {
-        return Err(invalid_data(format!("{} is missing", marker_path.display())));
+        return Err(corruption(format!("{} is missing", marker_path.display())));
     };
     let (files, last_segment_number) = list_segments(dir, newest.segment)?;
     // Segments before a gap were salvaged, or were purged but a crash undid their deletion.
@@ -105,14 +105,14 @@ pub(super) fn recover(
     let first = replay.entries.first_index();
     if replay.hard_state.purged.map_or(0, |purged| purged.index + 1) < first {
         let purged = replay.hard_state.purged.map(|purged| purged.index);
-        return Err(invalid_data(format!(
+        return Err(corruption(format!(
             "a segment is missing: entries up to index {} were not found, but the last purged \
              index is {purged:?}",
             first - 1
         )));
     }
     let (Some(number), Some(newest)) = (replay.last_frame_number, segments.back().cloned()) else {
-        return Err(invalid_data("the log segments contain no frames"));
+        return Err(corruption("the log segments contain no frames"));
     };
 
     let mut metadata = match LogMetadataV1::read(dir)? {
@@ -125,7 +125,7 @@ pub(super) fn recover(
             LogMetadataV1::default()
         }
         None if replay.has_first_frame && files.len() > segments.len() + obsolete_files.len() => {
-            return Err(invalid_data("the log was salvaged, and its metadata is missing"));
+            return Err(corruption("the log was salvaged, and its metadata is missing"));
         }
         stored => stored.unwrap_or_default(),
     };
@@ -172,18 +172,15 @@ fn check_end(newest: &Segment, metadata: &LogMetadataV1) -> io::Result<()> {
 fn list_segments(dir: &Path, number_min: u32) -> io::Result<(BTreeMap<u32, PathBuf>, u32)> {
     let files = match segment::list_files(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(invalid_data("the directory is missing"));
+            return Err(corruption("the directory is missing"));
         }
         files => files?,
     };
     let Some(last_segment_number) = files.keys().next_back().copied() else {
-        return Err(invalid_data("the directory contains no segment files"));
+        return Err(corruption("the directory contains no segment files"));
     };
     if last_segment_number < number_min {
-        return Err(invalid_data(format!(
-            "{} is missing",
-            segment::path(dir, number_min).display()
-        )));
+        return Err(corruption(format!("{} is missing", segment::path(dir, number_min).display())));
     }
     Ok((files, last_segment_number))
 }
@@ -192,7 +189,7 @@ fn list_segments(dir: &Path, number_min: u32) -> io::Result<(BTreeMap<u32, PathB
 /// The file may be growing.
 ///
 /// # Errors
-/// Returns `InvalidData` if a frame is corrupt, `NotFound` if the file is missing, or any file
+/// Reports corruption if a frame is corrupt, `NotFound` if the file is missing, or any file
 /// system error.
 pub(super) fn verify_segment(segment: &Segment) -> io::Result<bool> {
     let reopened = Segment::open(segment.number, segment.path.to_path_buf());

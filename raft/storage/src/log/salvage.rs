@@ -15,7 +15,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use hearth_state::codec::invalid_data;
+use hearth_state::storage_error::{corruption, is_corruption};
 use hearth_state::sys::is_disk_full_error;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
 use hearth_state::types::raft::Entry;
@@ -41,20 +41,20 @@ pub enum CheckpointEnd {
 /// Rewrites the log in `dir`.
 ///
 /// # Errors
-/// Returns `InvalidData`, and changes nothing, if the vote is lost or a newer version wrote the
+/// Reports corruption, and changes nothing, if the vote is lost or a newer version wrote the
 /// log. Also returns any file system error.
 pub(super) fn rewrite(dir: &Path, checkpoint: CheckpointEnd) -> io::Result<()> {
     let stored = LogMetadataV1::read(dir)?;
     let mut metadata = stored.clone().unwrap_or_default();
     let marker_path = segment_marker::path(dir);
     let marked_end = match SegmentMarker::read(&marker_path) {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+        Err(error) if is_corruption(&error) => None,
         marker => marker?.map(SegmentMarker::position),
     };
     let durable_end = metadata.end.max(marked_end.unwrap_or_default());
     let scan = Scan::read(dir, &metadata, durable_end)?;
     if stored.is_none() && (marked_end.is_none() || !scan.is_vote_known || scan.is_rewritten) {
-        return Err(invalid_data("no intact copy of the vote is left"));
+        return Err(corruption("no intact copy of the vote is left"));
     }
 
     let base = scan.hard_state.purged.max(match checkpoint {

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use hearth_state::storage_error::{corruption, is_corruption};
 use hearth_state::sys::{is_media_error, remove_if_exists};
 use hearth_state::types::raft::Entry;
 
@@ -22,18 +23,17 @@ impl LogStore {
         let marker_path = segment_marker::path(&self.shared.dir);
         let mut verify = || {
             if SegmentMarker::read(&marker_path)?.is_none() {
-                let reason = format!("{} is missing", marker_path.display());
-                return Err(io::Error::new(io::ErrorKind::NotFound, reason));
+                return Err(corruption(format!("{} is missing", marker_path.display())));
             }
             segments.iter().try_for_each(|segment| self.scrub_segment(segment).map(|()| pause()))
         };
         match verify().or_else(|_| verify()) {
             Ok(()) => Ok(None),
-            Err(error) => match error.kind() {
-                io::ErrorKind::InvalidData | io::ErrorKind::NotFound => Ok(Some(error.to_string())),
-                _ if is_media_error(&error) => Ok(Some(error.to_string())),
-                _ => Err(error),
-            },
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(error.to_string())),
+            Err(error) if is_corruption(&error) || is_media_error(&error) => {
+                Ok(Some(error.to_string()))
+            }
+            Err(error) => Err(error),
         }
     }
 

@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearth_state::codec::invalid_data;
+use hearth_state::storage_error::{corruption, with_message, with_path};
 use hearth_state::sys::is_disk_full_error;
 
 use crate::disk::files::sync_directory;
@@ -80,9 +80,7 @@ impl Segment {
         // reference it.
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(true).open(&path);
-        let file = file.map_err(|error| {
-            io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-        })?;
+        let file = file.map_err(|error| with_path(&path, &error))?;
         Ok(Self {
             number,
             path: path.into(),
@@ -140,11 +138,11 @@ impl Segment {
 
     /// Adds the segment path and `offset` to `error`.
     pub(super) fn annotate_error(&self, offset: u64, error: &io::Error) -> io::Error {
-        io::Error::new(error.kind(), format!("{} at offset {offset}: {error}", self.path.display()))
+        with_message(error, format!("{} at offset {offset}: {error}", self.path.display()))
     }
 
     pub(super) fn corruption_error(&self, offset: u64, reason: &str) -> io::Error {
-        self.annotate_error(offset, &invalid_data(reason))
+        self.annotate_error(offset, &corruption(reason))
     }
 }
 

@@ -4,7 +4,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::disk::files::corrupt_file_error;
+use hearth_state::storage_error::corrupt_file;
+
 use crate::disk::marker;
 use crate::log::entries::Position;
 
@@ -30,7 +31,7 @@ impl SegmentMarker {
         let Some([segment, durable_end]) = marker::read(path, MAGIC)? else {
             return Ok(None);
         };
-        let segment = u32::try_from(segment).map_err(|error| corrupt_file_error(path, error))?;
+        let segment = u32::try_from(segment).map_err(|error| corrupt_file(path, error))?;
         Ok(Some(Self { segment, durable_end }))
     }
 

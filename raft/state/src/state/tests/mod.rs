@@ -5,7 +5,6 @@ mod ranges;
 mod stored_values;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::command::reply::TxnResult;
+use crate::storage_error::is_corruption;
 use crate::testing::disk::{Disk, has_suspect_file, overwrite};
 
 /// Returns a transaction that sets `equal` if `k` has `value`, and `different` otherwise.
@@ -47,7 +48,7 @@ fn corrupt_value_fails_apply_instead_of_changing_result() {
         let events = events_of(&mut state, &compare(&[8; 600]));
         assert_eq!(events[0].key, "different");
         let error = try_apply(&mut state, &plain(&op)).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
+        assert!(is_corruption(&error), "{error}");
         assert!(has_suspect_file(&state.history.log));
     }
 }

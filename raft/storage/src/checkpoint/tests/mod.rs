@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use hearth_state::command::op::Op;
 use hearth_state::snapshot::items::ItemKindV1;
 use hearth_state::state::record::Record;
+use hearth_state::storage_error::is_corruption;
 use hearth_state::value_log::ValueFileV1;
 use hearth_state::value_log::collection::Rewrite;
 use rand::rngs::StdRng;
@@ -475,7 +476,7 @@ fn detects_and_names_corrupt_files() {
                 let error = reopen(dir.path())
                     .err()
                     .unwrap_or_else(|| panic!("{path:?} at {offset}: corruption was not detected"));
-                assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
+                assert!(is_corruption(&error), "{error}");
                 assert!(error.to_string().contains(path.to_str().unwrap()), "{path:?}: {error}");
                 assert!(fs::read(path).unwrap() == *corrupted, "the corrupt file was modified");
             }

@@ -1,6 +1,8 @@
 //! Tests that recovery discards torn writes, and that it reports corrupt or missing data without
 //! modifying any file.
 
+use hearth_state::storage_error::is_corruption;
+
 use super::*;
 
 /// Only a torn tail is discarded. A flipped bit anywhere, including in the preallocated zeros, is
@@ -28,7 +30,7 @@ async fn bit_flip_is_never_mistaken_for_torn_write() {
             fs::write(&file, &damaged).unwrap();
             let opened = open_default(dir.path());
             let error = opened.err().unwrap_or_else(|| panic!("bit {bit} of byte {at} of {used}"));
-            assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+            assert!(is_corruption(&error), "{error}");
             assert!(error.to_string().contains("at offset"), "{error}");
             assert_eq!(fs::read(&file).unwrap(), damaged);
         }
@@ -98,7 +100,7 @@ async fn missing_sectors_are_torn_write_or_corruption() {
                 let error = opened_log
                     .err()
                     .unwrap_or_else(|| panic!("without {missing:b}: corruption not detected"));
-                assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+                assert!(is_corruption(&error), "{error}");
                 assert_eq!(fs::read(&file).unwrap(), bytes);
             }
         }
@@ -177,7 +179,7 @@ async fn detects_missing_files() {
             let error = open(&copy).err();
             let error = error.unwrap_or_else(|| panic!("{case}: not detected"));
             assert!(error.to_string().contains(message), "{case}: {error}");
-            assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+            assert!(is_corruption(&error), "{error}");
         }
         open(&copy_log(source)).unwrap();
     }
