@@ -56,6 +56,11 @@ impl Commit<'_> {
             position.last_applied >= old.position.last_applied,
             "a checkpoint must not replace a newer one"
         );
+        assert_eq!(
+            manifest.meta.last_applied,
+            position.last_applied.map(Into::into),
+            "the log must be purged only as far as the manifest reaches"
+        );
         assert!(
             !value_files.iter().any(|file| file.is_obsolete()),
             "a manifest must not list a file that will be deleted"

@@ -108,7 +108,7 @@ impl Writer {
         let mut purged_segments = Vec::new();
         {
             let mut wal = shared.lock();
-            debug_assert_eq!((end.segment, end.offset), (self.segment.number, self.segment.end));
+            assert_eq!((end.segment, end.offset), (self.segment.number, self.segment.end));
             wal.entries.set_written(end);
             shared.in_flight_sync.set_backlog(wal.closed_groups.len());
             wal.lost = wal.lost.filter(|lost| group.state.last < Some(*lost));
@@ -117,7 +117,7 @@ impl Writer {
                 Some(last) if last.number == self.segment.number => *last = self.segment.clone(),
                 previous => {
                     if let Some(previous) = previous {
-                        debug_assert!(previous.number < self.segment.number);
+                        assert!(previous.number < self.segment.number);
                         previous.file_len = previous.end;
                     }
                     wal.segments.push_back(self.segment.clone());
@@ -131,6 +131,8 @@ impl Writer {
             {
                 let first_index = wal.entries.first_index();
                 assert!(purged < first_index, "cannot delete the segment of entry {first_index}");
+                let recorded = group.state.purged.map(|id| id.index);
+                assert!(recorded >= Some(purged), "the purge must be durable before the deletion");
                 purged_segments.extend(wal.segments.pop_front());
             }
         }
@@ -177,7 +179,11 @@ impl Writer {
     /// A vote in the metadata may precede the log, but a position must follow it.
     fn append_with_metadata(&mut self, group: &WriteGroup, shared: &SharedLog) -> io::Result<()> {
         if group.starts_term {
-            shared.metadata.update(|metadata| metadata.vote = group.state.vote)?;
+            shared.metadata.update(|metadata| {
+                let [old, new] = [metadata.vote, group.state.vote].map(|it| it.map(|it| it.term));
+                assert!(old <= new, "cannot go back from term {old:?} to {new:?}");
+                metadata.vote = group.state.vote;
+            })?;
             shared.metadata.sync_with(|| self.append(group, shared))?;
         } else {
             self.append(group, shared)?;
