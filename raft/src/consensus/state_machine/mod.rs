@@ -452,10 +452,10 @@ impl StateHandle {
 
     fn lock(&self) -> io::Result<StateGuard<'_>> {
         let state = self.lock_unchecked();
-        match self.0.has_failed.load(Ordering::Relaxed) {
-            false => Ok(state),
-            true => Err(io::Error::other("applying an entry failed")),
+        if self.0.has_failed.load(Ordering::Relaxed) {
+            return Err(io::Error::other("applying an entry failed"));
         }
+        Ok(state)
     }
 }
 

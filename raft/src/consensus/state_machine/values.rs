@@ -58,8 +58,9 @@ pub(super) async fn prefetch(
         for (stored, value) in stored.zip(values?) {
             if bytes + value.len() <= PREFETCHED_BYTES_MAX {
                 let value_bytes = value.len();
-                let is_new = prefetched.insert(stored.address, value).is_none();
-                bytes += usize::from(is_new) * value_bytes;
+                if prefetched.insert(stored.address, value).is_none() {
+                    bytes += value_bytes;
+                }
             }
         }
     }

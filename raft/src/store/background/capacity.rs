@@ -175,10 +175,12 @@ impl CapacityMonitor {
             tried.push(successor);
             transferred_at = Some(Instant::now());
             self.stall_transfers.inc();
-            let cause = match is_blocked {
-                _ if is_discarded => "the state was discarded",
-                true => "the apply loop is blocked",
-                false => "the disk is nearly full",
+            let cause = if is_discarded {
+                "the state was discarded"
+            } else if is_blocked {
+                "the apply loop is blocked"
+            } else {
+                "the disk is nearly full"
             };
             tracing::warn!(successor, "transferring leadership because {cause}");
         }

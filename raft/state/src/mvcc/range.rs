@@ -157,7 +157,9 @@ pub fn read_page(state: &State, request: &RangeRequest) -> io::Result<RangePage>
         }
         let record = record_of(key, source)?;
         bytes += key.len() + record.content_type.len();
-        bytes += usize::from(request.count_values) * record.value_bytes();
+        if request.count_values {
+            bytes += record.value_bytes();
+        }
         records.push((key.clone(), PinnedRecord::new(key, record, &state.history.log)));
     }
     Ok(RangePage {
@@ -202,9 +204,10 @@ fn count_at(state: &State, range: &KeyRange, revision: u64) -> u64 {
     if range.is_single() {
         return keys_at(state, range, revision, false, None).count() as u64;
     }
-    let (created_max, deleted) = match revision == state.revision() {
-        true => (u64::MAX, 0),
-        false => (revision, deleted_keys(state, range, revision, false).count()),
+    let (created_max, deleted) = if revision == state.revision() {
+        (u64::MAX, 0)
+    } else {
+        (revision, deleted_keys(state, range, revision, false).count())
     };
     let surviving = |part| state.keys.count_created(&part, created_max);
     let [low, high] = range.without_internal_keys().map(surviving);

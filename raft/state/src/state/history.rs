@@ -122,9 +122,10 @@ impl History {
         let summaries = positions.clone().zip(&chunk.pending);
         let summaries = summaries.map(|(position, change)| change.summary(revision, position));
         // The open chunk keeps its buffer for the next command.
-        let bytes = match chunk.is_closed {
-            true => Cow::Owned(std::mem::take(&mut chunk.bytes)),
-            false => Cow::Borrowed(&chunk.bytes[..]),
+        let bytes = if chunk.is_closed {
+            Cow::Owned(std::mem::take(&mut chunk.bytes))
+        } else {
+            Cow::Borrowed(&chunk.bytes[..])
         };
         self.log.append(bytes, summaries.clone(), clock_ms);
         // Ascending keys leave the tree's nodes half full, so every second key is inserted later.

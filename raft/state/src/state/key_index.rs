@@ -372,9 +372,10 @@ mod tests {
             let old = expected.clone().filter(|(_, record)| record.created_revision <= revision);
             assert_eq!(index.count_created(&range, revision), old.count());
             for _ in 0..=model.len() {
-                match rng.random() {
-                    true => assert_eq!(found.next(), expected.next()),
-                    false => assert_eq!(found.next_back(), expected.next_back()),
+                if rng.random() {
+                    assert_eq!(found.next(), expected.next());
+                } else {
+                    assert_eq!(found.next_back(), expected.next_back());
                 }
             }
         }

@@ -60,7 +60,7 @@ pub(super) fn key_bytes(
         length => 32 + name_bytes(length),
     };
     // The expiry index has its own copy of the key.
-    let expiry = u64::from(is_expiring) * (EXPIRY_ENTRY_BYTES + name_bytes(key));
+    let expiry = if is_expiring { EXPIRY_ENTRY_BYTES + name_bytes(key) } else { 0 };
     record + content_type + INDEX_ENTRY_BYTES + name_bytes(key) + expiry
 }
 

@@ -10,29 +10,46 @@ const INTERNAL_RECORD_BYTES: u64 = 1024;
 /// Maximum length of a counter's value and content type.
 const COUNTER_BYTES_MAX: usize = 20;
 
+/// What determines the memory of a key after a put.
+struct Put {
+    /// `None` keeps the value.
+    value_bytes: Option<usize>,
+    content_type_bytes: usize,
+    /// `None` keeps the TTL or session.
+    is_expiring: Option<bool>,
+}
+
+impl Put {
+    fn growth_bytes(self, key: &[u8], state: Option<&State>) -> u64 {
+        let old = state.and_then(|state| state.get(key));
+        let value_bytes = self.value_bytes.unwrap_or(old.map_or(0, Record::value_bytes));
+        let inline_bytes_max = state.map_or(INLINE_VALUE_BYTES_MAX, State::inline_bytes_max);
+        let inline_bytes = (value_bytes <= inline_bytes_max).then_some(value_bytes);
+        let was_expiring = old.is_none_or(|old| old.expires_at_ms.is_some());
+        let is_expiring = self.is_expiring.unwrap_or(was_expiring);
+        let new_bytes = key_bytes(key.len(), inline_bytes, self.content_type_bytes, is_expiring);
+        new_bytes.saturating_sub(old.map_or(0, |old| record_bytes(key, old)))
+    }
+}
+
 /// Returns the maximum number of bytes by which `op` raises [`State::memory_bytes`] of `state`.
 /// Without a state, every key counts as new, which needs no lookup.
 ///
 /// All branches of a transaction count, because its conditions may change before it is applied.
 pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
     let old = |key: &[u8]| state.and_then(|state| state.get(key));
-    let inline_bytes_max = state.map_or(INLINE_VALUE_BYTES_MAX, State::inline_bytes_max);
-    // `None` keeps the key's value or expiry.
-    let put = |key: &[u8], value: Option<usize>, content_type: usize, expires: Option<bool>| {
-        let old = old(key);
-        let value = value.unwrap_or_else(|| old.map_or(0, Record::value_bytes));
-        let expires = expires.unwrap_or_else(|| old.is_none_or(|old| old.expires_at_ms.is_some()));
-        key_bytes(key.len(), (value <= inline_bytes_max).then_some(value), content_type, expires)
-            .saturating_sub(old.map_or(0, |old| record_bytes(key, old)))
-    };
     let add = |key: &[u8]| match old(key) {
         Some(_) => 0,
         None => key_bytes(key.len(), Some(COUNTER_BYTES_MAX), COUNTER_BYTES_MAX, false),
     };
     match op {
         Op::Put { key, value, content_type, expiry, .. } => {
-            let expires = (*expiry != Expiry::Keep).then_some(*expiry != Expiry::Never);
-            put(key, Some(value.len()), content_type.len(), expires)
+            let put = Put {
+                value_bytes: Some(value.len()),
+                content_type_bytes: content_type.len(),
+                is_expiring: (*expiry != Expiry::Keep).then_some(*expiry != Expiry::Never),
+            };
+            put.growth_bytes(key, state)
         }
         Op::Add { key, .. } => add(key),
         Op::AgeAppend { name, .. } => {
@@ -44,18 +61,25 @@ pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
         Op::Txn(txn) => {
             let growth = txn.all_ops().into_iter().map(|op| match op {
                 TxnOp::Put { key, value, content_type, ttl_ms, session } => {
-                    let expires = ttl_ms.is_some() || session.is_some();
-                    put(key, Some(value.len()), content_type.len(), Some(expires))
+                    let put = Put {
+                        value_bytes: Some(value.len()),
+                        content_type_bytes: content_type.len(),
+                        is_expiring: Some(ttl_ms.is_some() || session.is_some()),
+                    };
+                    put.growth_bytes(key, state)
                 }
                 TxnOp::Set { key, value, session, .. } => {
                     let kept = old(key).filter(|_| value.is_none());
-                    let content_type = kept.map_or(0, |old| old.content_type.len());
-                    let expires = match session {
-                        Attachment::Unchanged => None,
-                        Attachment::Detached => Some(false),
-                        Attachment::Session(_) => Some(true),
+                    let put = Put {
+                        value_bytes: value.as_ref().map(|value| value.len()),
+                        content_type_bytes: kept.map_or(0, |old| old.content_type.len()),
+                        is_expiring: match session {
+                            Attachment::Unchanged => None,
+                            Attachment::Detached => Some(false),
+                            Attachment::Session(_) => Some(true),
+                        },
                     };
-                    put(key, value.as_ref().map(|value| value.len()), content_type, expires)
+                    put.growth_bytes(key, state)
                 }
                 TxnOp::Add { key, .. } => add(key),
                 TxnOp::Delete { .. }
@@ -66,10 +90,17 @@ pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
             });
             growth.sum()
         }
-        Op::Import { puts, .. } => puts
-            .iter()
-            .map(|it| put(&it.key, Some(it.value.len()), 0, Some(it.session.is_some())))
-            .sum(),
+        Op::Import { puts, .. } => {
+            let growth = puts.iter().map(|entry| {
+                let put = Put {
+                    value_bytes: Some(entry.value.len()),
+                    content_type_bytes: 0,
+                    is_expiring: Some(entry.session.is_some()),
+                };
+                put.growth_bytes(&entry.key, state)
+            });
+            growth.sum()
+        }
         _ => {
             internal_value_bytes(op, state).map_or(0, |bytes| INTERNAL_RECORD_BYTES + bytes as u64)
         }

@@ -73,9 +73,10 @@ impl<'a> Selection<'a> {
         let has_room = self.in_order.len() < query.limit && self.bytes < self.bytes_max.max(1);
         self.bytes += entry_bytes(key, record, query.keys_only);
         if query.sort_by == SortKey::Key {
-            match has_room {
-                true => self.in_order.push((key.clone(), record.clone())),
-                false => self.first_excluded = Some(rank),
+            if has_room {
+                self.in_order.push((key.clone(), record.clone()));
+            } else {
+                self.first_excluded = Some(rank);
             }
             return;
         }
@@ -98,5 +99,6 @@ impl<'a> Selection<'a> {
 
 /// Returns the number of bytes that an entry counts towards the size of a result.
 pub(super) fn entry_bytes(key: &[u8], record: &Record, keys_only: bool) -> usize {
-    ENTRY_OVERHEAD_BYTES + key.len() + usize::from(!keys_only) * record.value_bytes()
+    let value_bytes = if keys_only { 0 } else { record.value_bytes() };
+    ENTRY_OVERHEAD_BYTES + key.len() + value_bytes
 }

@@ -245,9 +245,10 @@ impl Record {
         if let Some(expires_at_ms) = self.expires_at_ms {
             hash = splitmix64(hash ^ expires_at_ms.get());
         }
-        match self.is_stored() {
-            true => xxh3_64_with_seed(&self.payload()[..VALUE_IDENTITY_BYTES], !hash),
-            false => xxh3_64_with_seed(self.payload(), hash),
+        if self.is_stored() {
+            xxh3_64_with_seed(&self.payload()[..VALUE_IDENTITY_BYTES], !hash)
+        } else {
+            xxh3_64_with_seed(self.payload(), hash)
         }
     }
 

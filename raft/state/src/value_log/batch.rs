@@ -32,11 +32,12 @@ pub(crate) fn read_batch<'a>(
     located.sort_unstable_by_key(|(file, range, ..)| (file.number, range.start));
     for in_file in located.chunk_by_mut(|a, b| a.0.number == b.0.number) {
         let (handle, open_files) = (in_file[0].0, &in_file[0].0.directory.open_files);
-        let file = match may_block {
-            true => handle.open_for_reading().ok().map(Arc::new).inspect(|file| {
+        let file = if may_block {
+            handle.open_for_reading().ok().map(Arc::new).inspect(|file| {
                 open_files.insert(handle.number, Arc::clone(file));
-            }),
-            false => open_files.get(&handle.number),
+            })
+        } else {
+            open_files.get(&handle.number)
         };
         let Some(file) = file else { continue };
         let runs = in_file.chunk_by_mut(|(_, previous, ..), (_, next, value, _)| {
@@ -45,9 +46,10 @@ pub(crate) fn read_batch<'a>(
         for run in runs {
             let (start, end) = (run[0].1.start, run.iter().fold(0, |end, it| it.1.end.max(end)));
             let mut buffer = vec![0; end - start];
-            let is_read = match may_block {
-                true => handle.read_at(&file, &mut buffer, start as u64).is_ok(),
-                false => try_read_at(&file, &mut buffer, start as u64),
+            let is_read = if may_block {
+                handle.read_at(&file, &mut buffer, start as u64).is_ok()
+            } else {
+                try_read_at(&file, &mut buffer, start as u64)
             };
             if !is_read {
                 break;

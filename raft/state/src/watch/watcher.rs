@@ -109,9 +109,10 @@ impl Watcher {
             }
             match ready!(self.poll_batch(cx, events_max)) {
                 Ok(batch) => {
-                    match self.queue.is_empty() {
-                        true => self.queue = batch.events.into(),
-                        false => self.queue.extend(batch.events),
+                    if self.queue.is_empty() {
+                        self.queue = batch.events.into();
+                    } else {
+                        self.queue.extend(batch.events);
                     }
                     self.scanned = batch.scanned;
                 }

@@ -208,10 +208,12 @@ pub(crate) async fn accept(
     if stream.peek(&mut first_byte).await? == 0 {
         return Err(io::ErrorKind::ConnectionAborted.into());
     }
-    match first_byte == [TLS_HANDSHAKE_BYTE] {
-        true => security.accept(stream).await.map(AcceptOutcome::Allowed),
-        false if security.allow_plaintext => plaintext_stream(stream).map(AcceptOutcome::Allowed),
-        false => plaintext_stream(stream).map(AcceptOutcome::TlsRequired),
+    if first_byte == [TLS_HANDSHAKE_BYTE] {
+        security.accept(stream).await.map(AcceptOutcome::Allowed)
+    } else if security.allow_plaintext {
+        plaintext_stream(stream).map(AcceptOutcome::Allowed)
+    } else {
+        plaintext_stream(stream).map(AcceptOutcome::TlsRequired)
     }
 }
 
