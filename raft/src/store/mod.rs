@@ -48,7 +48,7 @@ use hearth_state::threads::blocking::{BlockingPool, blocking};
 use hearth_state::types::member::Member;
 use hearth_state::types::member_change::{ChangeOutcome, ChangeRequest, cluster_feature_level};
 use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::types::write_outcome::{CommittedWrite, ProposeError};
+use hearth_state::types::write_outcome::{CommittedWrite, ProposeError, ProposeResult};
 use hearth_state::watch::Watches;
 use hearth_storage::backup::Backup;
 use hearth_storage::checkpoint::Checkpoints;
@@ -83,10 +83,52 @@ use crate::transport::rpc::admin::AdminDispatcher;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The retry policy for a command whose outcome is unknown.
-#[derive(PartialEq)]
 enum Delivery {
     AtMostOnce,
     Idempotent,
+}
+
+/// The result of sending a command to the leader once.
+enum Attempt {
+    Applied(CommittedWrite),
+    /// The command had no effect, and a retry would be refused too.
+    Refused(WriteError),
+    /// The command did not reach a leader, so a retry is safe.
+    NotProposed,
+    /// The command may have been applied. Contains the reason why that is unknown.
+    OutcomeUnknown(String),
+}
+
+impl From<ProposeResult> for Attempt {
+    fn from(result: ProposeResult) -> Self {
+        let error = match result {
+            Ok(CommittedWrite { reply: Reply::Rejected(rejection), .. }) => {
+                WriteError::Rejected(rejection)
+            }
+            Ok(written) => return Self::Applied(written),
+            Err(ProposeError::NotLeader(_)) => return Self::NotProposed,
+            Err(ProposeError::OutcomeUnknown(reason)) => return Self::OutcomeUnknown(reason),
+            Err(ProposeError::Invalid { field, reason }) => {
+                WriteError::Invalid(format!("{field}: {reason}"))
+            }
+            Err(ProposeError::Unreadable(reason)) => WriteError::Unreadable(reason),
+            Err(ProposeError::Overloaded) => WriteError::Overloaded,
+            Err(ProposeError::StorageFull { data_bytes_max }) => {
+                WriteError::Rejected(Rejection::QuotaExceeded(data_bytes_max))
+            }
+            Err(ProposeError::MemoryFull { memory_bytes_max }) => {
+                WriteError::MemoryFull { memory_bytes_max }
+            }
+            Err(ProposeError::LowDiskSpace { free_bytes, free_min }) => {
+                WriteError::LowDiskSpace { free_bytes, disk_free_min: free_min }
+            }
+            Err(ProposeError::IdempotencyTableFull { cached_responses, expires_in_ms }) => {
+                let retry_after = Duration::from_millis(expires_in_ms);
+                WriteError::IdempotencyTableFull { cached_responses, retry_after }
+            }
+        };
+        Self::Refused(error)
+    }
 }
 
 /// The replicated store of one node.
@@ -319,58 +361,26 @@ impl Store {
         // Set once an attempt may have been applied. A later rejection does not make the outcome
         // known again.
         let mut unknown_outcome_reason = None;
-        loop {
+        let error = loop {
             let command = encode().map_err(|error| WriteError::Invalid(error.to_string()))?;
-            let error = match self.router.try_write(command, deadline).await {
-                Ok(CommittedWrite { reply: Reply::Rejected(rejection), .. }) => {
-                    Some(WriteError::Rejected(rejection))
-                }
-                Ok(written) => return Ok(written),
-                Err(ProposeError::NotLeader(_)) => None,
-                Err(ProposeError::OutcomeUnknown(reason)) if delivery == Delivery::Idempotent => {
-                    unknown_outcome_reason = Some(reason);
-                    None
-                }
-                Err(ProposeError::OutcomeUnknown(reason)) => {
-                    Some(WriteError::OutcomeUnknown { reason })
-                }
-                Err(ProposeError::Invalid { field, reason }) => {
-                    Some(WriteError::Invalid(format!("{field}: {reason}")))
-                }
-                Err(ProposeError::Unreadable(reason)) => Some(WriteError::Unreadable(reason)),
-                Err(ProposeError::Overloaded) => Some(WriteError::Overloaded),
-                Err(ProposeError::StorageFull { data_bytes_max }) => {
-                    Some(WriteError::Rejected(Rejection::QuotaExceeded(data_bytes_max)))
-                }
-                Err(ProposeError::MemoryFull { memory_bytes_max }) => {
-                    Some(WriteError::MemoryFull { memory_bytes_max })
-                }
-                Err(ProposeError::LowDiskSpace { free_bytes, free_min }) => {
-                    Some(WriteError::LowDiskSpace { free_bytes, disk_free_min: free_min })
-                }
-                Err(ProposeError::IdempotencyTableFull { cached_responses, expires_in_ms }) => {
-                    let retry_after = Duration::from_millis(expires_in_ms);
-                    Some(WriteError::IdempotencyTableFull { cached_responses, retry_after })
-                }
-            };
-            let timed_out = error.is_none()
-                && tokio::time::timeout_at(deadline, self.router.wait_before_retry())
-                    .await
-                    .is_err();
-            match (error, unknown_outcome_reason.take()) {
-                (None, reason) if !timed_out && self.membership.removal_reason().is_none() => {
-                    unknown_outcome_reason = reason
-                }
-                (_, Some(reason)) => return Err(WriteError::OutcomeUnknown { reason }),
-                (Some(error), None) => return Err(error),
-                (None, None) => {
-                    return Err(match self.membership.removal_reason() {
-                        Some(reason) => WriteError::Removed(reason),
-                        None => WriteError::NoLeader { waited: started.elapsed() },
-                    });
-                }
+            match Attempt::from(self.router.try_write(command, deadline).await) {
+                Attempt::Applied(written) => return Ok(written),
+                Attempt::Refused(error) => break error,
+                Attempt::NotProposed => {}
+                Attempt::OutcomeUnknown(reason) => match delivery {
+                    Delivery::AtMostOnce => return Err(WriteError::OutcomeUnknown { reason }),
+                    Delivery::Idempotent => unknown_outcome_reason = Some(reason),
+                },
             }
-        }
+            let waited = tokio::time::timeout_at(deadline, self.router.wait_before_retry()).await;
+            if let Some(reason) = self.membership.removal_reason() {
+                break WriteError::Removed(reason);
+            }
+            if waited.is_err() {
+                break WriteError::NoLeader { waited: started.elapsed() };
+            }
+        };
+        Err(unknown_outcome_reason.map_or(error, |reason| WriteError::OutcomeUnknown { reason }))
     }
 
     /// Prepares a backup of `view`, without writing it yet.
