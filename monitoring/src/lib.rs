@@ -28,6 +28,7 @@
 //! - Two processes with different values of `log.files_max` must not share a log directory, because
 //!   each deletes the oldest `hearthd.*.log` files according to its own limit.
 
+pub mod log_throttle;
 pub mod logs;
 pub mod metrics;
 pub mod registry;

@@ -7,6 +7,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_monitoring::log_throttle::LogThrottle;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -26,8 +27,6 @@ use crate::server::{Server, http1, http2};
 
 /// Delay before accepting again after an error such as too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// Minimum interval between warnings about the connection limit or accept errors.
-const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Number of headers that hyper parses without allocating.
 const HYPER_INLINE_HEADERS_MAX: usize = 100;
 /// Size of a connection's buffers: large enough to read a big value in a few calls, small enough to
@@ -80,10 +79,10 @@ async fn serve(
     };
     let graceful = GracefulShutdown::new();
     let builder = http1_builder(&server.limits);
-    let (mut limit_warning, mut error_warning) = (LogThrottle::default(), LogThrottle::default());
+    let warnings = LogThrottle::default();
     loop {
         let accepted = async {
-            if permits.available_permits() == 0 && limit_warning.should_log() {
+            if permits.available_permits() == 0 && warnings.should_log("limit") {
                 tracing::warn!(
                     connections_max,
                     "client connection limit reached; new connections are queued"
@@ -107,7 +106,7 @@ async fn serve(
                 )
             }
             Err(error) => {
-                if error_warning.should_log() {
+                if warnings.should_log("accept") {
                     tracing::warn!(%error, "cannot accept connections; retrying");
                 }
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -260,23 +259,6 @@ impl AcceptQueue {
                 now - self.pause_detector.total_paused(now).saturating_sub(paused);
         }
         accepted
-    }
-}
-
-/// Rate limiter for a recurring warning.
-#[derive(Default)]
-struct LogThrottle {
-    logged_at: Option<Instant>,
-}
-
-impl LogThrottle {
-    /// Returns whether the warning should be logged now, and if so, restarts the interval.
-    fn should_log(&mut self) -> bool {
-        let is_due = self.logged_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
-        if is_due {
-            self.logged_at = Some(Instant::now());
-        }
-        is_due
     }
 }
 

@@ -38,7 +38,6 @@
 
 pub(crate) mod frame;
 pub(crate) mod handshake;
-mod log_throttle;
 pub(crate) mod metrics;
 pub(crate) mod peers;
 pub(crate) mod rpc;

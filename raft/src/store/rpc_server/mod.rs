@@ -114,7 +114,7 @@ pub(crate) async fn serve(listener: TcpListener, service: Arc<RpcServer>) {
             && let Some(oldest) = unidentified.pop_front()
         {
             oldest.task.abort();
-            if service.peers.registry.log_throttle.should_log("unidentified peers".to_owned()) {
+            if service.peers.registry.log_throttle.should_log("unidentified peers") {
                 tracing::warn!(
                     connections_max = UNIDENTIFIED_CONNECTIONS_MAX,
                     "too many unidentified connections on the peer port; closing the oldest"

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
+use hearth_monitoring::log_throttle::LogThrottle;
 use hearth_state::codec;
 
 use crate::transport::frame;
@@ -19,7 +20,6 @@ use crate::transport::handshake::message::{
     NodeInfoV1,
 };
 use crate::transport::handshake::registry::PeerRegistry;
-use crate::transport::log_throttle::LogThrottle;
 use crate::transport::socket::stream::{PeerReader, PeerWriter};
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
 use crate::transport::socket::tls;
@@ -65,7 +65,7 @@ pub(crate) async fn accept_handshake(
         // connection and just closes the other.
         if let Err(error) = &accepted
             && error.kind() == io::ErrorKind::InvalidData
-            && registry.log_throttle.should_log("TLS".to_owned())
+            && registry.log_throttle.should_log("TLS")
         {
             tracing::warn!(%address, %error, "rejected a connection on the peer port");
         }
@@ -78,14 +78,12 @@ pub(crate) async fn accept_handshake(
         let frame = reader.next_frame().await;
         match frame.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref()) {
             Some(foreign @ ForeignProtocol::HttpRequest) => {
-                if registry.log_throttle.should_log("HTTP".to_owned()) {
+                if registry.log_throttle.should_log("HTTP") {
                     tracing::warn!(%address, "rejected a connection: {foreign}");
                 }
                 return writer.write_all(WRONG_PORT_RESPONSE).await.map(|()| None);
             }
-            Some(foreign @ ForeignProtocol::Tls)
-                if registry.log_throttle.should_log("TLS".to_owned()) =>
-            {
+            Some(foreign @ ForeignProtocol::Tls) if registry.log_throttle.should_log("TLS") => {
                 tracing::warn!(%address, "rejected a connection on the peer port: {foreign}");
             }
             _ => {}
@@ -93,7 +91,7 @@ pub(crate) async fn accept_handshake(
         let Some(frame) = frame? else { return Ok(None) };
         if is_plaintext {
             // Do not decode anything from a plaintext caller.
-            if registry.log_throttle.should_log("plaintext".to_owned()) {
+            if registry.log_throttle.should_log("plaintext") {
                 tracing::warn!(
                     %address,
                     "rejected a peer that does not use TLS. Configure the cluster's \

@@ -8,12 +8,12 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hearth_monitoring::log_throttle::LOG_REPEAT_INTERVAL;
 use hearth_state::types::member::Member;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::transport::handshake::message::Channel;
-use crate::transport::log_throttle::LOG_REPEAT_INTERVAL;
 
 /// A peer is considered unreachable once a channel to it has failed continuously for this long.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);

@@ -50,6 +50,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use hearth_monitoring::log_throttle::LogThrottle;
 use hearth_state::command::level::LEVEL_OLDEST;
 use hearth_state::types::id_codec::VoteV1;
 use hearth_state::types::member::Member;
@@ -65,7 +66,6 @@ use crate::transport::handshake::client::{
 use crate::transport::handshake::message::{
     Channel, HandshakeRejection, HandshakeV1, NodeInfoV1, ProcessV1,
 };
-use crate::transport::log_throttle::LogThrottle;
 use crate::transport::socket::endpoint::Endpoint;
 use crate::transport::socket::tls::PeerSecurity;
 

@@ -7,19 +7,19 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Minimum interval between log messages with the same subject.
-pub(crate) const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+pub const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum number of tracked subjects. Unidentified peers can influence subjects, so new ones are
 /// suppressed beyond this limit until older ones expire.
 const SUBJECTS_MAX: usize = 64;
 
 /// Records when each subject was last logged.
 #[derive(Debug, Default)]
-pub(crate) struct LogThrottle(Mutex<HashMap<String, Instant>>);
+pub struct LogThrottle(Mutex<HashMap<String, Instant>>);
 
 impl LogThrottle {
     /// Returns whether `subject` should be logged now. If so, it is recorded as logged.
-    pub(crate) fn should_log(&self, subject: String) -> bool {
-        self.should_log_at(subject, Instant::now())
+    pub fn should_log(&self, subject: impl Into<String>) -> bool {
+        self.should_log_at(subject.into(), Instant::now())
     }
 
     fn should_log_at(&self, subject: String, now: Instant) -> bool {
