@@ -21,7 +21,7 @@ RUN mkdir /skeleton \
       echo '#![allow(warnings)] fn main() {}' >"/skeleton/$root"; \
     done \
  && find . -name Cargo.toml -exec cp --parents -t /skeleton {} + \
- && cp --parents -r Cargo.lock .cargo raft/patches /skeleton
+ && cp --parents -r Cargo.lock .cargo cluster/build /skeleton
 
 FROM rust:1.95-slim-trixie AS dependencies
 WORKDIR /src
@@ -37,8 +37,8 @@ ARG PROFILE
 COPY . .
 # Cargo compares modification times: workspace sources must look new, and patched dependencies must
 # not. Line tables make up most of an executable, and backtraces can read them compressed.
-RUN find client-cli monitoring node raft/src raft/state raft/storage -name '*.rs' -exec touch {} + \
- && find raft/patches .cargo/patches -exec touch -d 2000-01-01 {} + \
+RUN find client-cli monitoring node raft -name '*.rs' -exec touch {} + \
+ && find cluster/build -exec touch -d 2000-01-01 {} + \
  && cargo build --profile $PROFILE --locked \
  && mkdir /programs \
  && mv target/*/hearthd target/*/hearth target/*/very_important_value /programs/ \
