@@ -62,7 +62,7 @@ curl --silent --fail "http://$http/openapi.json" >"$directory/openapi.json"
 # - A write with a large Idempotency-Key-Age correctly gets 504 `outcome_unknown`, so the age is 0.
 # - Membership changes are dry runs, because generated members would remain in this single-node
 #   cluster. Real changes are covered by node/hearthd/tests/integration/transcripts.rs and
-#   cluster/testing/tests/integration/membership.rs.
+#   node/hearthd/tests/slow/membership.rs.
 cat >"$directory/schemathesis.toml" <<'END'
 parameters = { "header.Idempotency-Key-Age" = "0" }
 

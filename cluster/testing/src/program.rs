@@ -11,7 +11,7 @@ use crate::binary;
 /// Arguments that every subcommand accepts.
 #[derive(Debug, clap::Args)]
 pub struct GlobalArguments {
-    /// Server executable to run [default: build it from this workspace].
+    /// Server executable to run [default: the hearthd next to this program].
     #[arg(long, global = true, value_name = "PATH")]
     hearthd: Option<PathBuf>,
 }

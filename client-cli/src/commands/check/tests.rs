@@ -1,5 +1,5 @@
 //! Tests of `hearth check` that need no cluster. The others are in
-//! `cluster/testing/tests/integration/check.rs`.
+//! `node/hearthd/tests/slow/check.rs`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -19,7 +19,7 @@ impl Cluster {
     /// order, which must not matter.
     ///
     /// # Errors
-    /// Fails if the server cannot be built or the storage for its data cannot be created.
+    /// Fails if the server is missing or the storage for its data cannot be created.
     pub fn prepare(options: Options) -> Result<Self> {
         binary::hearthd()?;
         seed::seed();

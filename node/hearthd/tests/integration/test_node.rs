@@ -3,13 +3,13 @@
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use hearth_testing::http::raw;
 use hearth_testing::process::Process;
-use hearth_testing::{Cluster, Options, binary, wait};
+use hearth_testing::{Cluster, Options, wait};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use tempfile::TempPath;
 
@@ -198,7 +198,6 @@ impl TestNode {
 }
 
 fn prepare_cluster(nodes: usize, flags: &[&str]) -> Cluster {
-    binary::use_hearthd(Path::new(env!("CARGO_BIN_EXE_hearthd"))).unwrap();
     let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     Cluster::prepare(Options { nodes, flags, ..Options::default() }).unwrap()
 }

@@ -5,7 +5,6 @@
 mod example;
 
 use hearth_testing::Options;
-use hearth_testing::http::Outcome;
 use tempfile::TempDir;
 
 use crate::fixture::start_cluster;
@@ -15,7 +14,7 @@ use crate::value_files::stop_all;
 async fn sled_holds_the_examples_of_the_readme() {
     let mut cluster = start_cluster(Options::new(3)).await;
     let clients = cluster.clients();
-    assert_eq!(clients[0].put_age_idempotent("Lukas", 31, "lukas-1").await, Outcome::Acknowledged);
+    clients[0].send_ok("PUT /age", r#"{"name":"Lukas","age":31}"#).await;
     clients[1].assert_put("greeting", "hello").await;
     stop_all(&mut cluster).await;
 

@@ -1,4 +1,4 @@
-//! Integration tests on clusters of `hearthd` processes.
+//! The tests of clusters that `cargo test` leaves to `.ci/run`, because they take long.
 
 #![allow(
     clippy::unwrap_used,
