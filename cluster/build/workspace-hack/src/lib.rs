@@ -1,5 +1,6 @@
-//! An empty crate that unifies the features of the dependencies shared by `hearthd` and `hearth`.
+//! An empty crate that unifies the features of the dependencies shared by `hearthd`, `hearth` and
+//! the tests.
 //!
-//! Cargo resolves features for the selected packages only. Without this crate, building one program
-//! after the other would recompile tokio, hyper, rustls and everything that depends on them.
+//! Cargo resolves features for the selected packages only. Without this crate, building one after
+//! the other would recompile tokio, hyper, rustls and everything that depends on them.
 //! `.ci/checks/features` names any dependency that is missing from the manifest.
