@@ -117,3 +117,8 @@ client = socket.create_connection(server.getsockname())
 server.accept()[0].close()
 print(server.getsockname()[1])'
 }
+
+# Selects all code for clippy. `--all-targets` would leave out the slow tests, and `--benches` selects
+# the unit tests.
+# shellcheck disable=SC2034 # Used by the scripts that source this file.
+all_targets=(--lib --bins --examples --benches --test '*' --features hearth-testing/programs)

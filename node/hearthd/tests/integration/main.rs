@@ -8,7 +8,10 @@
 )]
 
 mod access;
+mod cluster;
 mod descriptors;
+#[path = "../common/fixture.rs"]
+mod fixture;
 mod http2;
 mod input;
 mod lifecycle;

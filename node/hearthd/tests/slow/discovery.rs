@@ -13,7 +13,11 @@ use hearth_testing::membership::{remove_member, wait_for_members};
 use crate::fixture::{WAIT_TIMEOUT, join_nodes, put_eventually, start_cluster, wait_until};
 
 async fn wait_for_endpoints(client: &Client, expected: &[Endpoint]) {
-    let is_current = async || client.known_endpoints() == expected;
+    let is_current = async || {
+        // The order is that of the member IDs, which nodes that join together get in any order.
+        let known = client.known_endpoints();
+        known.len() == expected.len() && expected.iter().all(|endpoint| known.contains(endpoint))
+    };
     wait_until("the client knows the current members", is_current).await;
 }
 

@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use crate::capacity::wait_rejected;
 use crate::fixture::{
-    leader_and_followers, put_eventually, read_log, start_cluster, value_file_bytes, wait_for_text,
-    wait_reclaimed, wait_until,
+    leader_and_followers, put_eventually, read_log, start_cluster, stop_all, value_file_bytes,
+    wait_for_text, wait_reclaimed, wait_until,
 };
-use crate::value_files::{damage, stop_all, stop_all_with_purged_logs, value_of};
+use crate::value_files::{damage, stop_all_with_purged_logs, value_of};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const MIB: u64 = 1 << 20;

@@ -7,16 +7,12 @@
     reason = "tests fail by panicking"
 )]
 
-mod ages;
 mod audit;
-mod backup;
 mod bit_rot;
 mod budgets;
 mod capacity;
 mod catch_up;
 mod check;
-mod command_line;
-mod compute;
 mod coordination;
 mod corrupt_checkpoint;
 mod crash_loop;
@@ -25,18 +21,15 @@ mod diagnostics;
 mod disaster;
 mod discovery;
 mod etcd;
-mod exactly_once;
 #[cfg(target_os = "linux")]
 mod fault_sweep;
+#[path = "../common/fixture.rs"]
 mod fixture;
-mod formats;
 mod full_disk;
 mod hash_check;
 mod history;
 mod injection;
-mod keys;
 mod leadership;
-mod linearizable;
 mod lock_waits;
 mod lost_disk;
 mod lost_peer;
@@ -45,14 +38,10 @@ mod memory_quota;
 mod nemesis;
 mod operations;
 mod peer_port;
-mod plain_sled;
 #[cfg(target_os = "linux")]
 mod power_loss;
-mod reads;
 mod recovery;
 mod revocation;
-mod rolling_restart;
-mod secure_cluster;
 mod security;
 mod snapshot;
 mod stalled_disk;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::fixture::{
     ThreeNodes, assert_contains, assert_error, hearth, hearth_on_data_dir, next_event, read_log,
-    start_single_node, value_file_bytes, wait_for_text, wait_reclaimed, wait_until,
+    start_single_node, stop_all, value_file_bytes, wait_for_text, wait_reclaimed, wait_until,
 };
 
 const SCRUB_OFF_FLAG: &str = "--storage-scrub-interval=0s";
@@ -76,16 +76,6 @@ async fn stopped_cluster_with(nodes: usize, keys: &[&str]) -> Cluster {
         cluster.add_flag(i, "--request-timeout=15s");
     }
     cluster
-}
-
-/// Stops the nodes once they have applied every write.
-pub(crate) async fn stop_all(cluster: &mut Cluster) {
-    for node in cluster.nodes() {
-        node.client.patient().revision().await.unwrap();
-    }
-    for i in 0..cluster.nodes().len() {
-        assert!(cluster.terminate(i).await.unwrap().success());
-    }
 }
 
 /// Like [`stop_all`], but leaves no copy of a value in the logs.

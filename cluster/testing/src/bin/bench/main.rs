@@ -1,6 +1,7 @@
 //! Benchmarks, one per subcommand. `docs/benchmarks.md` has the results.
 //!
 //! ```text
+//! cargo build --release
 //! cargo run --release -p hearth-testing -F programs --bin bench -- --help
 //! ```
 

@@ -1,6 +1,7 @@
 //! Long-running fault tests, one per subcommand. `docs/internals/testing.md` describes them.
 //!
 //! ```text
+//! cargo build --release
 //! cargo run --release -p hearth-testing -F programs --bin chaos -- --help
 //! ```
 

@@ -12,13 +12,13 @@ use hearth_etcd_api::proto::{
 };
 use hearth_etcd_api::{Code, Message, path};
 use hearth_testing::cluster::Cluster;
+use hearth_testing::etcd_requests::{put_request, range};
 use hearth_testing::http::Client as HttpClient;
 use http::Request;
 use tokio::time::timeout;
 
 use super::server::{assert_fails, single_node, watch};
-use super::{put_request, range, start_with};
-use crate::fixture::wait_until;
+use crate::fixture::{start_etcd_with, wait_until};
 
 /// Only a deadlock takes this long.
 const DEADLINE: Duration = Duration::from_secs(180);
@@ -63,7 +63,7 @@ async fn read(response: ResponseFuture, mut bytes_min: usize) -> Option<String> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bursts_wait_instead_of_failing() {
-    let (cluster, clients) = start_with(single_node(&[
+    let (cluster, clients) = start_etcd_with(single_node(&[
         "--http-buffer-bytes-max=8MiB",
         "--http-queue-timeout=10ms",
         "--raft-proposals-max=64",
@@ -90,7 +90,7 @@ async fn bursts_wait_instead_of_failing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_readers_harm_no_other_call() {
     let flags = ["--http-buffer-bytes-max=32MiB", "--http-write-timeout=1s"];
-    let (cluster, clients) = start_with(single_node(&flags)).await;
+    let (cluster, clients) = start_etcd_with(single_node(&flags)).await;
     let (client, http, sender) = (&clients[0], cluster.client(0), connect(&cluster).await);
     for key in 0..4 {
         client.put(put_request(key.to_string(), vec![0; 1_400_000], 0)).await.unwrap();
@@ -115,7 +115,7 @@ async fn stalled_readers_harm_no_other_call() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_connection_carries_many_streams_and_renewals() {
     let flags = ["--watch-streams-max=10000", "--request-timeout=60s"];
-    let (cluster, clients) = start_with(single_node(&flags)).await;
+    let (cluster, clients) = start_etcd_with(single_node(&flags)).await;
     let (client, http) = (&clients[0], cluster.client(0));
     client.lease_grant(LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
     let sender = connect(&cluster).await;

@@ -6,12 +6,12 @@ use hearth_etcd_api::proto::{
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, NameRequest,
 };
 use hearth_etcd_api::{Client, Code, path};
+use hearth_testing::etcd_requests::{delete_range, put_request, range};
 use hearth_testing::process::{Process, log_tail};
 use hearth_testing::{Cluster, Options, binary};
 use rustix::process::Signal;
 
 use super::users::{change, enable_users, log_in};
-use super::{delete_range, put_request, range};
 use crate::fixture::{
     Printed, WAIT_TIMEOUT, assert_contains, hearth, hearth_command, start_cluster, wait_for_text,
     wait_until,
@@ -25,7 +25,7 @@ struct Store {
 
 impl Store {
     async fn start() -> Self {
-        let (cluster, mut clients) = super::start(1).await;
+        let (cluster, mut clients) = crate::fixture::start_etcd(1).await;
         let client = clients.remove(0);
         Self { cluster, client }
     }
@@ -308,7 +308,8 @@ async fn fails_while_the_source_has_a_writer() {
 #[tokio::test]
 async fn quota_is_checked_before_the_first_change() {
     let options = super::server::single_node(&["--storage-data-bytes-max=2MiB"]);
-    let (source, (target, clients)) = tokio::join!(Store::start(), super::start_with(options));
+    let (source, (target, clients)) =
+        tokio::join!(Store::start(), crate::fixture::start_etcd_with(options));
     for key in ["a", "b", "c"] {
         source.put(key, vec![0; 1 << 20], 0).await;
     }

@@ -15,11 +15,13 @@ use hearth_etcd_api::{Client, Code, Status, Streaming, path};
 use hearth_testing::cluster::Cluster;
 use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
 use hearth_testing::credentials;
+use hearth_testing::etcd_requests::{put_request, range};
 use hearth_testing::http::raw;
 use http::Request;
 
-use super::{put_request, range, start, start_with};
-use crate::fixture::{assert_contains, leader_and_followers, wait_for, wait_for_audit};
+use crate::fixture::{
+    assert_contains, leader_and_followers, start_etcd, start_etcd_with, wait_for, wait_for_audit,
+};
 
 fn put(key: &'static str, value_bytes: usize) -> PutRequest {
     put_request(key, vec![b'x'; value_bytes], 0)
@@ -50,7 +52,7 @@ pub(super) fn single_node(flags: &[&str]) -> Options {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_members_moves_the_leader_and_ends_streams() {
-    let (mut cluster, clients) = start(3).await;
+    let (mut cluster, clients) = start_etcd(3).await;
     let urls: Vec<Vec<String>> = cluster
         .nodes()
         .iter()
@@ -101,7 +103,7 @@ async fn reports_members_moves_the_leader_and_ends_streams() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_unimplemented_oversized_and_cross_site_calls() {
-    let (cluster, clients) = start_with(single_node(&[])).await;
+    let (cluster, clients) = start_etcd_with(single_node(&[])).await;
     let (client, node) = (&clients[0], cluster.node(0));
     let path = "/etcdserverpb.Maintenance/Downgrade";
     let result = client.unary::<_, StatusResponse>(path, StatusRequest::default());
@@ -143,7 +145,7 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
 /// The body timeout applies to a message, and not to the pause between two messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_messages_and_abandoned_streams_are_released() {
-    let (cluster, clients) = start_with(single_node(&["--http-body-timeout=1s"])).await;
+    let (cluster, clients) = start_etcd_with(single_node(&["--http-body-timeout=1s"])).await;
     let node = cluster.node(0);
     let wait_for_streams =
         |count| node.client.wait_metric("hearth_watch_streams", move |open| open == count);
@@ -184,7 +186,7 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
     let options = Options { authentication: true, ..single_node(&["--log-format=json"]) };
-    let (cluster, clients) = start_with(options).await;
+    let (cluster, clients) = start_etcd_with(options).await;
     let (anonymous, http) = (&clients[0], &cluster.node(0).client);
     let tenant = http.create_tenant("app").await;
     let secret = tenant.token().unwrap().to_owned();

@@ -6,14 +6,14 @@ use hearth_etcd_api::proto::{
     CompactionRequest, EmptyRequest, HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest,
     LockRequest, MemberAddRequest, MemberRequest, MemberUpdateRequest, UnlockRequest,
 };
+use hearth_testing::etcd_requests::{put_request, range};
 
 use super::server::assert_fails;
-use super::{put_request, range, start};
-use crate::fixture::{value_file_bytes, wait_for, wait_until};
+use crate::fixture::{start_etcd, value_file_bytes, wait_for, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_skips_waiters_that_cancel_or_lose_their_lease() {
-    let (_cluster, clients) = start(3).await;
+    let (_cluster, clients) = start_etcd(3).await;
     let client = &clients[0];
     let wait_for_keys = async |count| {
         wait_until("the queue", async || {
@@ -45,7 +45,7 @@ async fn lock_skips_waiters_that_cancel_or_lose_their_lease() {
 /// The steps of `kubeadm join`, which keeps the ID from the first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn added_learner_keeps_its_id_until_it_is_promoted_and_removed() {
-    let (mut cluster, clients) = start(1).await;
+    let (mut cluster, clients) = start_etcd(1).await;
     let (client, new) = (&clients[0], cluster.add_node("n2", &[]).unwrap());
     let add = MemberAddRequest { peer_urls: vec!["http://127.0.0.1:1".into()], is_learner: true };
     let id = client.member_add(add.clone()).await.unwrap().member.unwrap().id;
@@ -84,7 +84,7 @@ async fn added_learner_keeps_its_id_until_it_is_promoted_and_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hashes_agree_and_defragmentation_frees_space() {
-    let (cluster, clients) = start(3).await;
+    let (cluster, clients) = start_etcd(3).await;
     let (client, mut hashes) = (&clients[0], Vec::new());
     for n in 0..8 {
         client.put(put_request("k", vec![n; 500_000], 0)).await.unwrap();

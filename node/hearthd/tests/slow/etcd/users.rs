@@ -11,10 +11,12 @@ use hearth_etcd_api::proto::{
 use hearth_etcd_api::{Client, Code, Message, Status, path};
 use hearth_testing::Options;
 use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
+use hearth_testing::etcd_requests::{put_request, range, txn};
 
 use super::server::{assert_fails, single_node, watch};
-use super::{put_request, range, start, start_with, txn};
-use crate::fixture::{hearth, hearth_on_data_dir, read_log, wait_until};
+use crate::fixture::{
+    hearth, hearth_on_data_dir, read_log, start_etcd, start_etcd_with, wait_until,
+};
 
 pub(super) async fn change(client: &Client, path: &'static str, request: impl Message) {
     client.unary::<_, EmptyResponse>(path, request).await.unwrap();
@@ -58,7 +60,7 @@ fn assert_denied<T: std::fmt::Debug>(result: Result<T, Status>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permissions_apply_to_both_apis_until_they_are_revoked() {
-    let (mut cluster, clients) = start(3).await;
+    let (mut cluster, clients) = start_etcd(3).await;
     let mut anonymous = watch(&clients[2], "a").await;
     enable_users(&clients[0]).await;
     let root = log_in(&clients[0], "root", "pw").await.unwrap();
@@ -141,7 +143,7 @@ async fn permissions_apply_to_both_apis_until_they_are_revoked() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_honours_a_change_that_was_acknowledged() {
     let options = Options { network: NetworkMode::Simulated, ..Options::new(3) };
-    let (mut cluster, clients) = start_with(options.flags(STABLE_LEADER_FLAGS)).await;
+    let (mut cluster, clients) = start_etcd_with(options.flags(STABLE_LEADER_FLAGS)).await;
     let leader = cluster.leader().await.unwrap();
     let (anonymous, node) = (&clients[(leader + 1) % 3], cluster.node((leader + 1) % 3));
     enable_users(&clients[leader]).await;
@@ -165,7 +167,7 @@ async fn lagging_node_honours_a_change_that_was_acknowledged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_wait_ends_with_its_write_permission() {
-    let (_cluster, clients) = start(1).await;
+    let (_cluster, clients) = start_etcd(1).await;
     enable_users(&clients[0]).await;
     let root = log_in(&clients[0], "root", "pw").await.unwrap();
     let app = log_in(&clients[0], "app", "pw").await.unwrap();
@@ -182,7 +184,8 @@ async fn lock_wait_ends_with_its_write_permission() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disabling_the_users_does_not_open_a_configured_listener() {
-    let (cluster, clients) = start_with(Options { authentication: true, ..single_node(&[]) }).await;
+    let (cluster, clients) =
+        start_etcd_with(Options { authentication: true, ..single_node(&[]) }).await;
     enable_users(&clients[0].clone().with_token(cluster.node(0).client.token().unwrap()).unwrap())
         .await;
     let root = log_in(&clients[0], "root", "pw").await.unwrap();
@@ -193,7 +196,7 @@ async fn disabling_the_users_does_not_open_a_configured_listener() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_snapshot_has_the_keys_leases_and_users() {
-    let (mut cluster, clients) = start(1).await;
+    let (mut cluster, clients) = start_etcd(1).await;
     clients[0].lease_grant(LeaseGrantRequest { id: -7, ttl: 600 }).await.unwrap();
     for (key, bytes, lease) in [("a", 1, 0), ("a1", 700_000, -7), ("a", 0, 0)] {
         clients[0].put(put_request(key, vec![1; bytes], lease)).await.unwrap();

@@ -7,14 +7,14 @@ use hearth_etcd_api::proto::{
 };
 use hearth_etcd_api::{Client, Status, Streaming};
 use hearth_testing::cluster::options::Options;
+use hearth_testing::etcd_requests::{delete_range, put_request, txn};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{delete_range, put_request, start_with, txn};
 use crate::fixture::{
-    WAIT_TIMEOUT, assert_contains, leader_and_followers, put_eventually, wait_for, wait_for_text,
-    wait_until,
+    WAIT_TIMEOUT, assert_contains, leader_and_followers, put_eventually, start_etcd_with, wait_for,
+    wait_for_text, wait_until,
 };
 
 const PROGRESS: WatchCommand = WatchCommand::Progress(WatchProgressRequest {});
@@ -141,7 +141,7 @@ async fn compact(client: &Client, revision: i64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_of_one_stream_select_events_from_both_apis() {
-    let (cluster, clients) = start_with(single_node("--watch-streams-max=3")).await;
+    let (cluster, clients) = start_etcd_with(single_node("--watch-streams-max=3")).await;
     let (client, http) = (&clients[0], &cluster.node(0).client);
     let first = put(client, ["a"], "1").await;
     let mut stream = Stream::open(client).await;
@@ -201,7 +201,7 @@ async fn watches_of_one_stream_select_events_from_both_apis() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_see_no_forbidden_or_internal_key_and_report_progress() {
-    let (cluster, clients) = start_with(Options {
+    let (cluster, clients) = start_etcd_with(Options {
         authentication: true,
         ..single_node("--etcd-progress-notify-interval=20ms")
     })
@@ -244,7 +244,7 @@ async fn large_revisions_stay_whole_and_an_unread_watch_is_compacted() {
     /// Their keys outnumber the events that a node keeps in memory.
     const TRANSACTIONS: usize = 66;
     const KEYS: usize = 128;
-    let (cluster, clients) = start_with(single_node("--http-write-timeout=10m")).await;
+    let (cluster, clients) = start_etcd_with(single_node("--http-write-timeout=10m")).await;
     let (client, node) = (&clients[0], cluster.node(0));
     let own_connection = node.etcd_client().await;
     let mut unread = Stream::open(&own_connection.unwrap()).await;
@@ -297,7 +297,7 @@ async fn large_revisions_stay_whole_and_an_unread_watch_is_compacted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn progress_is_exact_under_writes_and_watches_resume_after_the_leader_is_killed() {
     const WATCHES: usize = 20;
-    let (mut cluster, clients) = start_with(Options::default()).await;
+    let (mut cluster, clients) = start_etcd_with(Options::default()).await;
     let [leader, survivors @ ..] = leader_and_followers(&mut cluster).await;
     let survivor = &clients[survivors[0]];
     let first = put(survivor, ["k"], "").await;
@@ -311,7 +311,7 @@ async fn progress_is_exact_under_writes_and_watches_resume_after_the_leader_is_k
     let check_progress = async {
         let mut progress = 0;
         for _ in 0..30 {
-            let read = clients[leader].range(super::range("k", ""));
+            let read = clients[leader].range(hearth_testing::etcd_requests::range("k", ""));
             let read_revision = read.await.unwrap().header.unwrap().revision;
             stream.send(PROGRESS);
             progress = loop {
@@ -364,14 +364,17 @@ async fn progress_is_exact_under_writes_and_watches_resume_after_the_leader_is_k
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_quiet_watches_resume_from_before_an_automatic_compaction() {
-    let (mut cluster, clients) = start_with(single_node("--history-retention=1s")).await;
+    let (mut cluster, clients) = start_etcd_with(single_node("--history-retention=1s")).await;
     let client = &clients[0];
     let start = put(client, ["quiet/a", "deleted/a", "written/a"], "1").await + 1;
     delete(client, "deleted/a", "").await;
     let revision = put(client, ["written/a"], "2").await;
     wait_until("a compaction", async || {
         put(client, ["other"], "").await;
-        client.range(RangeRequest { revision, ..super::range("other", "") }).await.is_err()
+        client
+            .range(RangeRequest { revision, ..hearth_testing::etcd_requests::range("other", "") })
+            .await
+            .is_err()
     })
     .await;
     // The first restart replays the log, and the second loads a checkpoint.
@@ -380,7 +383,10 @@ async fn only_quiet_watches_resume_from_before_an_automatic_compaction() {
     cluster.restart(0).await.unwrap();
     assert!(cluster.terminate(0).await.unwrap().success());
     cluster.restart(0).await.unwrap();
-    wait_for("a connection", async || client.range(super::range("other", "")).await).await;
+    wait_for("a connection", async || {
+        client.range(hearth_testing::etcd_requests::range("other", "")).await
+    })
+    .await;
 
     let last = put(client, ["quiet/a"], "2").await;
     let resume = async |key, range_end| {

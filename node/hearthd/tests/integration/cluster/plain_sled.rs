@@ -1,14 +1,13 @@
 //! After a clean stop, plain sled and bincode read the state of every node.
 
-#[path = "../../../../raft/storage/examples/lookup.rs"]
+#[path = "../../../../../raft/storage/examples/lookup.rs"]
 #[allow(dead_code, reason = "the test does not call the example's `main`")]
 mod example;
 
 use hearth_testing::Options;
 use tempfile::TempDir;
 
-use crate::fixture::start_cluster;
-use crate::value_files::stop_all;
+use crate::fixture::{start_cluster, stop_all};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sled_holds_the_examples_of_the_readme() {

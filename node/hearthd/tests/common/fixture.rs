@@ -1,6 +1,8 @@
 //! Clusters with authentication and long timeouts, and the waits and
 //! assertions that several test files need.
 
+#![allow(dead_code, reason = "neither test executable uses all of it")]
+
 use std::fmt::Display;
 use std::net::TcpStream;
 use std::ops::Range;
@@ -358,4 +360,30 @@ pub const LONG_TIMEOUT_FLAGS: [&str; 3] = [
 pub async fn start_on_disks(options: Options) -> Cluster {
     let options = options.flags(["--storage-disk-free-min=8MiB"]);
     start_cluster(Options { disk_bytes: Some(128 << 20), ..options }).await
+}
+
+/// Stops the nodes once they have applied every write.
+pub async fn stop_all(cluster: &mut Cluster) {
+    for node in cluster.nodes() {
+        node.client.patient().revision().await.unwrap();
+    }
+    for i in 0..cluster.nodes().len() {
+        assert!(cluster.terminate(i).await.unwrap().success());
+    }
+}
+
+/// Starts `nodes` nodes that serve the etcd API, and connects a client to each.
+pub async fn start_etcd(nodes: usize) -> (Cluster, Vec<hearth_etcd_api::Client>) {
+    start_etcd_with(Options::new(nodes).flags(STABLE_LEADER_FLAGS)).await
+}
+
+/// Like [`start_etcd`], with other options. The clients send no token.
+pub async fn start_etcd_with(options: Options) -> (Cluster, Vec<hearth_etcd_api::Client>) {
+    let options = Options { etcd_api: true, ..options };
+    let cluster = start_cluster(options).await;
+    let mut clients = Vec::new();
+    for node in cluster.nodes() {
+        clients.push(node.etcd_client().await.unwrap());
+    }
+    (cluster, clients)
 }

@@ -8,9 +8,9 @@ use hearth_etcd_api::proto::{
 use hearth_etcd_api::{Client, Code, Status};
 use hearth_testing::Options;
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearth_testing::etcd_requests::{put_request, range, txn};
 
-use super::{put_request, range, start, start_with, txn};
-use crate::fixture::{leader_and_followers, wait_until};
+use crate::fixture::{leader_and_followers, start_etcd, start_etcd_with, wait_until};
 
 async fn grant(client: &Client, id: i64, ttl: i64) -> Result<(i64, i64), Status> {
     let granted = client.lease_grant(LeaseGrantRequest { id, ttl }).await?;
@@ -41,7 +41,7 @@ async fn count_keys(client: &Client) -> i64 {
 #[tokio::test]
 async fn lease_with_chosen_id_is_a_session() {
     const YEAR: i64 = 365 * 24 * 3600;
-    let (cluster, clients) = start(1).await;
+    let (cluster, clients) = start_etcd(1).await;
     let client = &clients[0];
     assert_eq!(grant(client, -7, YEAR).await.unwrap(), (-7, YEAR));
     assert_eq!(grant(client, 4, 600).await.unwrap(), (4, 600));
@@ -83,7 +83,7 @@ async fn lease_with_chosen_id_is_a_session() {
 
 #[tokio::test]
 async fn lease_does_not_revive_an_ended_http_session() {
-    let (cluster, clients) = start(1).await;
+    let (cluster, clients) = start_etcd(1).await;
     let http = cluster.node(0).client.patient();
     let id = http.open_session().await.cast_signed();
     let keepalive = format!("POST /v1/sessions/{id}/keepalive");
@@ -97,7 +97,7 @@ async fn lease_does_not_revive_an_ended_http_session() {
 
 #[tokio::test]
 async fn only_the_latest_ttl_of_an_id_applies_also_after_a_failover() {
-    let (mut cluster, clients) = start_with(Options::new(3)).await;
+    let (mut cluster, clients) = start_etcd_with(Options::new(3)).await;
     let [leader, survivors @ ..] = leader_and_followers(&mut cluster).await;
     let client = &clients[survivors[0]];
     let wait_expired = async |id| {
@@ -134,9 +134,11 @@ async fn only_the_latest_ttl_of_an_id_applies_also_after_a_failover() {
 
 #[tokio::test]
 async fn restricted_client_reaches_no_foreign_lease_or_key() {
-    let (cluster, clients) =
-        start_with(Options { authentication: true, ..Options::new(1).flags(STABLE_LEADER_FLAGS) })
-            .await;
+    let (cluster, clients) = start_etcd_with(Options {
+        authentication: true,
+        ..Options::new(1).flags(STABLE_LEADER_FLAGS)
+    })
+    .await;
     let http = &cluster.node(0).client;
     let tenant = http.create_tenant("app").await;
     let [admin, app] = [http.token(), tenant.token()]

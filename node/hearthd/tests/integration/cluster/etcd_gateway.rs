@@ -10,6 +10,7 @@ use hearth_etcd_api::proto::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, TxnRequest, WatchRequest,
 };
 use hearth_etcd_api::{Code, Message, Status, path};
+use hearth_testing::etcd_requests::range;
 use hearth_testing::http::{Client, raw};
 use hearth_testing::seed;
 use http::Request;
@@ -18,7 +19,7 @@ use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use super::{range, start};
+use crate::fixture::start_etcd;
 
 /// Returns the status and the body of a call with one response.
 async fn post(client: &Client, path: &str, body: impl Into<Bytes>) -> (u16, Value) {
@@ -55,7 +56,7 @@ fn open_stream(address: SocketAddr, path: &str, framing: &str) -> std::net::TcpS
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn serves_unary_calls_and_streams() {
-    let (cluster, _) = start(1).await;
+    let (cluster, _) = start_etcd(1).await;
     let address = cluster.node(0).etcd_address();
     let client = Client::new(address);
 
@@ -119,7 +120,7 @@ async fn soak_hostile_input_is_rejected_and_changes_nothing() {
 /// Sends requests that exceed the limits, and then `rounds` damaged requests per method and
 /// transport.
 async fn fuzz(rounds: usize) {
-    let (cluster, clients) = start(1).await;
+    let (cluster, clients) = start_etcd(1).await;
     let revision = async || {
         let request = range("a", "");
         clients[0].range(request).await.unwrap().header.unwrap().revision

@@ -10,11 +10,13 @@ use hearth_etcd_api::proto::{
 };
 use hearth_etcd_api::{Code, path};
 use hearth_testing::cluster::options::Options;
+use hearth_testing::etcd_requests::{delete_range, put_request, range, txn};
 use hearth_testing::http::encode;
 use serde_json::Value;
 
-use super::{delete_range, put_request, range, start, start_with, txn};
-use crate::fixture::{hearth, leader_and_followers, next_event, wait_for};
+use crate::fixture::{
+    hearth, leader_and_followers, next_event, start_etcd, start_etcd_with, wait_for,
+};
 
 fn put(key: &[u8], value: &[u8]) -> PutRequest {
     put_request(key.to_vec(), value.to_vec(), 0)
@@ -36,7 +38,7 @@ fn update(revision: i64, value: &[u8]) -> TxnRequest {
 
 #[tokio::test]
 async fn both_apis_share_keys_and_revisions() {
-    let (cluster, clients) = start(3).await;
+    let (cluster, clients) = start_etcd(3).await;
     let http = &cluster.node(0).client;
     http.request("PUT /v1/kv/a", &[], "from HTTP").await.unwrap();
     clients[1].put(put(b"b", b"from etcd")).await.unwrap();
@@ -77,7 +79,7 @@ async fn both_apis_share_keys_and_revisions() {
 
 #[tokio::test]
 async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
-    let (cluster, clients) = start(1).await;
+    let (cluster, clients) = start_etcd(1).await;
     let client = &clients[0];
     let lease = LeaseGrantRequest { ttl: 600, id: 7 };
     client.lease_grant(lease).await.unwrap();
@@ -112,7 +114,7 @@ async fn rejected_requests_change_nothing_and_internal_keys_stay_invisible() {
 
 #[tokio::test]
 async fn http_api_identifies_binary_keys_exactly() {
-    let (cluster, clients) = start(1).await;
+    let (cluster, clients) = start_etcd(1).await;
     let http = &cluster.node(0).client;
     let exact_key = |item: &Value| {
         let text = item["key"].as_str().unwrap();
@@ -156,7 +158,7 @@ async fn http_api_identifies_binary_keys_exactly() {
 
 #[tokio::test]
 async fn follower_applies_a_write_before_it_responds() {
-    let (mut cluster, clients) = start(3).await;
+    let (mut cluster, clients) = start_etcd(3).await;
     let client = &clients[leader_and_followers(&mut cluster).await[1]];
     for round in 0..200 {
         client.put(put(b"k", &[round])).await.unwrap();
@@ -168,7 +170,7 @@ async fn follower_applies_a_write_before_it_responds() {
 #[tokio::test]
 async fn members_apply_the_limits_of_the_leader() {
     let limits = ["--etcd-request-bytes-max=6MiB", "--etcd-txn-operations-max=200"];
-    let (mut cluster, clients) = start_with(Options::stable_leader().flags(limits)).await;
+    let (mut cluster, clients) = start_etcd_with(Options::stable_leader().flags(limits)).await;
     let follower = leader_and_followers(&mut cluster).await[1];
     cluster.kill(follower).unwrap();
     limits.iter().for_each(|flag| cluster.remove_flag(follower, flag));
@@ -189,7 +191,7 @@ async fn members_apply_the_limits_of_the_leader() {
 #[tokio::test]
 async fn one_revision_deletes_any_number_of_keys() {
     let flags = ["--etcd-txn-operations-max=4096", "--request-timeout=60s"];
-    let (mut cluster, clients) = start_with(Options::new(1).flags(flags)).await;
+    let (mut cluster, clients) = start_etcd_with(Options::new(1).flags(flags)).await;
     for batch in 0..26 {
         let puts = (0..4000).map(|n| TxnRequestOp::Put(put_request(format!("{batch}/{n}"), "", 0)));
         clients[0].txn(txn(puts)).await.unwrap();
@@ -202,7 +204,7 @@ async fn one_revision_deletes_any_number_of_keys() {
 
 #[tokio::test]
 async fn range_stream_merges_to_the_response_of_range() {
-    let (_cluster, clients) = start(1).await;
+    let (_cluster, clients) = start_etcd(1).await;
     let client = &clients[0];
     // More keys than one page has, and more bytes than one chunk.
     for round in 0..70 {

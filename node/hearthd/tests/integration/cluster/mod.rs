@@ -1,0 +1,18 @@
+//! The tests of clusters that are quick enough for `cargo test`. The others are in `tests/slow`.
+
+mod ages;
+mod backup;
+mod command_line;
+mod compute;
+mod etcd_gateway;
+mod etcd_kv;
+mod etcd_lease;
+mod exactly_once;
+mod formats;
+mod keys;
+mod linearizable;
+mod plain_sled;
+mod readme;
+mod reads;
+mod rolling_restart;
+mod secure_cluster;
