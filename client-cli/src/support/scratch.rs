@@ -19,12 +19,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The characters that can follow the prefix in a temporary key.
 const KEY_ALPHABET: &str = "0123456789/abcdefghijklmnopqrstuvwxyz";
 
-/// Returns the reachable endpoints, and prints a note for each unreachable one.
+/// Returns the reachable endpoints, and prints a note for each unreachable one. Also returns
+/// whether any of them is an unoptimised build.
 pub(crate) async fn reachable_endpoints(
     client: &Client,
     output: &mut Output<'_>,
-) -> Result<Vec<Endpoint>, Failure> {
-    let (mut endpoints, mut last_error) = (Vec::new(), None);
+) -> Result<(Vec<Endpoint>, bool), Failure> {
+    let (mut endpoints, mut last_error, mut is_unoptimised) = (Vec::new(), None, false);
     for endpoint in client.endpoints() {
         let call = Call::get(RequestKind::Read, "/livez");
         let result =
@@ -35,7 +36,10 @@ pub(crate) async fn reachable_endpoints(
                 })
             });
         match result {
-            Ok(_) => endpoints.push(endpoint.clone()),
+            Ok(response) => {
+                is_unoptimised |= response.headers.contains_key("hearth-build");
+                endpoints.push(endpoint.clone());
+            }
             Err(error) => {
                 output.note(&format!("skipping {endpoint}: {error}"));
                 last_error = Some(error);
@@ -44,7 +48,7 @@ pub(crate) async fn reachable_endpoints(
     }
     match last_error {
         Some(error) if endpoints.is_empty() => Err(error.into()),
-        _ => Ok(endpoints),
+        _ => Ok((endpoints, is_unoptimised)),
     }
 }
 

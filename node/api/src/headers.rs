@@ -26,6 +26,8 @@ pub const HEARTH_VERSION: HeaderName = HeaderName::from_static("hearth-version")
 pub const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-oldest-revision");
 /// On 409 `risky_change`: the name of the risk. The client sends it back to force the change.
 pub const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
+/// On `/livez`: `unoptimised` if the node is a debug build. Otherwise absent.
+pub const HEARTH_BUILD: HeaderName = HeaderName::from_static("hearth-build");
 /// Makes a write conditional on a lock, given as `name/token`.
 pub const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
 /// A client-chosen key under which a write is applied at most once.

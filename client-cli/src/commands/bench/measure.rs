@@ -34,7 +34,17 @@ pub(super) async fn run(
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let endpoints = reachable_endpoints(client, output).await?;
+    let (endpoints, is_node_unoptimised) = reachable_endpoints(client, output).await?;
+    for (program, is_unoptimised) in
+        [("hearthd", is_node_unoptimised), ("hearth", cfg!(debug_assertions))]
+    {
+        if is_unoptimised {
+            output.note(&format!(
+                "warning: {program} is an unoptimised build, so the results are far too low. Build \
+                 it with --release"
+            ));
+        }
+    }
     // Setup and cleanup also use only the reachable endpoints.
     let client = &Client::new(endpoints.clone(), client.options().clone())?;
     let result = measure_workload(&workload, &load, client, &endpoints).await;

@@ -47,3 +47,12 @@ async fn reports_run_as_json() {
     let report: serde_json::Value = serde_json::from_str(&run.stdout).unwrap();
     assert!(report["requests"][0]["answers"].as_u64() > Some(10), "{report}");
 }
+
+#[tokio::test]
+async fn warns_about_an_unoptimised_node() {
+    let unoptimised = json("{}").with_header("hearth-build: unoptimised");
+    for (probe, is_warned) in [(unoptimised, true), (json("{}"), false)] {
+        let notes = bench("ping", vec![probe]).await.stderr;
+        assert_eq!(notes.contains("hearthd is an unoptimised build"), is_warned, "{notes}");
+    }
+}

@@ -120,7 +120,7 @@ impl Check {
         cluster: Option<&Cluster>,
         output: &mut Output<'_>,
     ) -> Result<Verdict, Failure> {
-        let endpoints = reachable_endpoints(client, output).await?;
+        let (endpoints, _) = reachable_endpoints(client, output).await?;
         let seed = self.seed.unwrap_or_else(rand::random);
         let prefix = unique_prefix(&self.prefix);
         let checked = self.record_history(client, &endpoints, cluster, seed, &prefix).await;

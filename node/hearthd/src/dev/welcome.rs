@@ -64,6 +64,9 @@ impl WelcomeMessage {
         }
         lines.push(format!("  http://{first}/docs in a browser"));
         lines.push(format!("data is in {}; Ctrl-C stops all nodes", self.data_dir.display()));
+        if cfg!(debug_assertions) {
+            lines.push("this is an unoptimised build; to measure or deploy, use --release".into());
+        }
         lines.join("\n")
     }
 }
@@ -72,9 +75,6 @@ impl WelcomeMessage {
 /// which is installed next to the node.
 fn client_command(executable: &Path) -> String {
     let in_build_dir = executable.components().any(|part| part.as_os_str() == "target");
-    if in_build_dir {
-        "cargo run --release -p hearth-cli --".to_owned()
-    } else {
-        "hearth".to_owned()
-    }
+    let profile = if cfg!(debug_assertions) { "" } else { " --release" };
+    if in_build_dir { format!("cargo run{profile} -p hearth-cli --") } else { "hearth".to_owned() }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use hearth_api::headers::HEARTH_BUILD;
 use hearth_node::request::app::App;
 use hearth_node::request::health::{
     CHECK_NAMES, Check, format_check, leader_contact_error, ready_checks,
@@ -45,14 +46,17 @@ struct ExcludeQuery {
             status = 200,
             description = "The process is responding",
             body = String,
-            content_type = "text/plain"
+            content_type = "text/plain",
+            headers(("hearth-build" = String, description = "`unoptimised` in a debug build, \
+                otherwise absent"))
         ),
         HealthErrors,
     ),
 )]
 pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
     let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
-    Ok(health_response(is_verbose, &[("process", Ok(()))]))
+    let build = cfg!(debug_assertions).then_some([(HEARTH_BUILD, "unoptimised")]);
+    Ok((build, health_response(is_verbose, &[("process", Ok(()))])).into_response())
 }
 
 /// Check readiness
