@@ -42,6 +42,9 @@
 //! 7. Corrupt data is never served. A node whose log or checkpoint is corrupt at startup takes no
 //!    part in Raft until it has replaced that data.
 //!
+//! **Boxed futures.** An `async fn` is compiled in every crate that awaits it, at the optimisation
+//! level of that crate. Large functions that are called rarely return a boxed future instead.
+//!
 //! **Non-goals.** This crate contains no HTTP code. It does not use leader leases for reads,
 //! so their correctness does not depend on clocks.
 

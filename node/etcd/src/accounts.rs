@@ -71,8 +71,8 @@ fn succeed(old: &Accounts, new: &mut Accounts) -> Result<Bytes, Error> {
         check_root(new).map_err(|_| EtcdError::InvalidAuthChange)?;
     }
     new.revision = old.revision + 1;
-    let mut policy = Policy::default();
-    policy.accounts = Arc::new(Accounts { is_enabled: true, ..new.clone() });
+    let accounts = Arc::new(Accounts { is_enabled: true, ..new.clone() });
+    let policy = Policy { accounts, ..Policy::default() };
     for (name, user) in &mut new.users {
         let principal =
             Principal::User { name: name.clone(), password_id: None, is_admitted: false };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use hearth_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
@@ -118,28 +119,33 @@ impl<F: FnMut(&Key, &Record, &mut Vec<u8>) -> io::Result<()>> SnapshotKeys for V
 
 /// Creates a new cluster from a snapshot. Returns it, and a line that lists what was kept. Blocks
 /// on I/O.
-pub async fn restore(
+pub fn restore(
     file: File,
     data_dir: &Path,
     member: Member,
-) -> anyhow::Result<(NewCluster, String)> {
-    let mut reader = SnapshotReader::open(file)?;
-    let SnapshotState { revision, leases, accounts } = reader.state.clone();
-    let (users, roles) = (accounts.users.len(), accounts.roles.len());
-    let ttl_ms = |ttl_s: i64| ttl_s.max(0).cast_unsigned().saturating_mul(1000);
-    let state = ForeignState {
-        revision: revision.cast_unsigned(),
-        sessions: leases.iter().map(|(id, ttl_s)| (*id, ttl_ms(*ttl_s))).collect(),
-        accounts: accounts::from_message(&accounts)
-            .map_err(|error| anyhow::anyhow!("{}", error.status().message()))?,
-    };
-    let cluster = hearth_raft::restore_foreign(
-        state,
-        &mut |add| reader.read_keys(|pair| add(stored_entry(pair))),
-        data_dir,
-        member,
-    )
-    .await?;
-    let (keys, leases) = (cluster.counts.keys, leases.len());
-    Ok((cluster, format!("Kept: keys {keys}, leases {leases}, users {users}, roles {roles}.\n")))
+) -> LocalBoxFuture<'_, anyhow::Result<(NewCluster, String)>> {
+    Box::pin(async move {
+        let mut reader = SnapshotReader::open(file)?;
+        let SnapshotState { revision, leases, accounts } = reader.state.clone();
+        let (users, roles) = (accounts.users.len(), accounts.roles.len());
+        let ttl_ms = |ttl_s: i64| ttl_s.max(0).cast_unsigned().saturating_mul(1000);
+        let state = ForeignState {
+            revision: revision.cast_unsigned(),
+            sessions: leases.iter().map(|(id, ttl_s)| (*id, ttl_ms(*ttl_s))).collect(),
+            accounts: accounts::from_message(&accounts)
+                .map_err(|error| anyhow::anyhow!("{}", error.status().message()))?,
+        };
+        let cluster = hearth_raft::restore_foreign(
+            state,
+            &mut |add| reader.read_keys(|pair| add(stored_entry(pair))),
+            data_dir,
+            member,
+        )
+        .await?;
+        let (keys, leases) = (cluster.counts.keys, leases.len());
+        Ok((
+            cluster,
+            format!("Kept: keys {keys}, leases {leases}, users {users}, roles {roles}.\n"),
+        ))
+    })
 }

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use hearth_state::command::level::LEVEL_LATEST;
 use hearth_state::storage_error::is_corruption;
 use hearth_state::types::join_message::JoinRequest;
@@ -51,100 +52,104 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// Returns [`RecoveryError::ClusterUnavailable`], without changing anything, if no leader reserves
 /// a member ID. Also fails on I/O errors.
-pub async fn rejoin(options: &StoreOptions) -> Result<Option<PathBuf>, RecoveryError> {
-    let data_dir = &options.data_dir;
-    match staging_dir::recover_interrupted_replacement(data_dir) {
-        // An interrupted rejoin looks the same, and joining cannot create an empty cluster.
-        Err(DataDirError::IncompleteRestore { .. }) => {}
-        result => result?,
-    }
-    if let Some(replace) = &options.replace {
-        tracing::info!(
-            replace,
-            "rejoin: ignoring the replace setting; a rejoining node replaces only itself"
-        );
-    }
-    let is_superseded = || match superseded::check_marker(data_dir) {
-        Err(OpenError::Superseded { .. }) => Ok(true),
-        checked => checked.map(|()| false),
-    };
-    let replace_self = || Some(options.name.clone());
-    let (old_identity, damage, replaces) = match read_identity(data_dir) {
-        Ok(Some(identity)) if identity.name != options.name => {
-            // `open` reports the name mismatch.
-            DataDir::open(data_dir, &options.name)?;
-            return Ok(None);
+pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, RecoveryError>> {
+    Box::pin(async move {
+        let data_dir = &options.data_dir;
+        match staging_dir::recover_interrupted_replacement(data_dir) {
+            // An interrupted rejoin looks the same, and joining cannot create an empty cluster.
+            Err(DataDirError::IncompleteRestore { .. }) => {}
+            result => result?,
         }
-        Ok(Some(_)) if is_superseded()? => (
-            None,
-            format!("{}: an existing cluster supersedes this one", data_dir.display()),
-            replace_self(),
-        ),
-        Ok(Some(identity)) => match find_corruption(data_dir, &identity).await? {
-            Some(damage) => (Some(identity), damage, replace_self()),
-            None if is_removed(options, &identity).await? => {
-                let removed = "the cluster has removed this node".to_owned();
-                // Another member may have taken this name since, and must not be replaced.
-                (Some(identity), removed, None)
-            }
-            None => {
-                tracing::info!("rejoin: the data is intact, starting normally");
+        if let Some(replace) = &options.replace {
+            tracing::info!(
+                replace,
+                "rejoin: ignoring the replace setting; a rejoining node replaces only itself"
+            );
+        }
+        let is_superseded = || match superseded::check_marker(data_dir) {
+            Err(OpenError::Superseded { .. }) => Ok(true),
+            checked => checked.map(|()| false),
+        };
+        let replace_self = || Some(options.name.clone());
+        let (old_identity, damage, replaces) = match read_identity(data_dir) {
+            Ok(Some(identity)) if identity.name != options.name => {
+                // `open` reports the name mismatch.
+                DataDir::open(data_dir, &options.name)?;
                 return Ok(None);
             }
-        },
-        Ok(None) => {
-            (None, format!("{}: {IDENTITY_FILE} is missing", data_dir.display()), replace_self())
-        }
-        Err(error @ DataDirError::IdentityCorrupt { .. }) => {
-            (None, error.to_string(), replace_self())
-        }
-        Err(error) => return Err(error.into()),
-    };
-    tracing::warn!(damage, replaces, "rejoin: requesting a new member ID");
+            Ok(Some(_)) if is_superseded()? => (
+                None,
+                format!("{}: an existing cluster supersedes this one", data_dir.display()),
+                replace_self(),
+            ),
+            Ok(Some(identity)) => match find_corruption(data_dir, &identity).await? {
+                Some(damage) => (Some(identity), damage, replace_self()),
+                None if is_removed(options, &identity).await? => {
+                    let removed = "the cluster has removed this node".to_owned();
+                    // Another member may have taken this name since, and must not be replaced.
+                    (Some(identity), removed, None)
+                }
+                None => {
+                    tracing::info!("rejoin: the data is intact, starting normally");
+                    return Ok(None);
+                }
+            },
+            Ok(None) => (
+                None,
+                format!("{}: {IDENTITY_FILE} is missing", data_dir.display()),
+                replace_self(),
+            ),
+            Err(error @ DataDirError::IdentityCorrupt { .. }) => {
+                (None, error.to_string(), replace_self())
+            }
+            Err(error) => return Err(error.into()),
+        };
+        tracing::warn!(damage, replaces, "rejoin: requesting a new member ID");
 
-    // `open` creates the directory if it is missing.
-    let dir = match &old_identity {
-        None if !data_dir.exists() => DataDir::open(data_dir, &options.name)?.0,
-        _ => DataDir::lock(data_dir)?,
-    };
-    let dir = Arc::new(dir);
-    let client = prepare_join(options, Arc::clone(&dir), old_identity.as_ref(), replaces);
-    let path = || data_dir.display().to_string();
-    let rejected =
-        |reason: &str| RecoveryError::Rejected { path: path(), reason: reason.to_owned() };
-    if client.addresses.is_empty() {
-        return Err(rejected(
-            "no other member is known. Add --join with the peer address of a running member",
-        ));
-    }
-    let reserved = match client.request_reservation(RESERVE_TIMEOUT).await {
-        Ok(Ok(reserved)) => reserved,
-        Ok(Err(rejection)) => return Err(rejected(&rejection.to_string())),
-        Err(reason) => {
-            return Err(RecoveryError::ClusterUnavailable { path: path(), damage, reason });
+        // `open` creates the directory if it is missing.
+        let dir = match &old_identity {
+            None if !data_dir.exists() => DataDir::open(data_dir, &options.name)?.0,
+            _ => DataDir::lock(data_dir)?,
+        };
+        let dir = Arc::new(dir);
+        let client = prepare_join(options, Arc::clone(&dir), old_identity.as_ref(), replaces);
+        let path = || data_dir.display().to_string();
+        let rejected =
+            |reason: &str| RecoveryError::Rejected { path: path(), reason: reason.to_owned() };
+        if client.addresses.is_empty() {
+            return Err(rejected(
+                "no other member is known. Add --join with the peer address of a running member",
+            ));
         }
-    };
-    if old_identity.is_some_and(|old_identity| old_identity.cluster_id != reserved.cluster_id) {
-        return Err(rejected(
-            "another cluster responded. Correct join and initial_cluster, or, if the cluster was \
+        let reserved = match client.request_reservation(RESERVE_TIMEOUT).await {
+            Ok(Ok(reserved)) => reserved,
+            Ok(Err(rejection)) => return Err(rejected(&rejection.to_string())),
+            Err(reason) => {
+                return Err(RecoveryError::ClusterUnavailable { path: path(), damage, reason });
+            }
+        };
+        if old_identity.is_some_and(|old_identity| old_identity.cluster_id != reserved.cluster_id) {
+            return Err(rejected(
+                "another cluster responded. Correct join and initial_cluster, or, if the cluster was \
              restored or recovered, delete the contents of data_dir and restart",
-        ));
-    }
-    let replace_data = || -> io::Result<_> {
-        let staging = StagingDir::create(dir)?;
-        marker::write_atomically(
-            &staging.path().join(IDENTITY_FILE),
-            reserved.to_json().as_bytes(),
-        )?;
-        staging.commit()
-    };
-    let aside = replace_data().map_err(RecoveryError::io_in(data_dir))?;
-    tracing::warn!(
-        id = reserved.node_id,
-        aside = aside.as_ref().map(|aside| aside.display().to_string()),
-        "rejoin: reserved a new member ID and moved the old data aside"
-    );
-    Ok(aside)
+            ));
+        }
+        let replace_data = || -> io::Result<_> {
+            let staging = StagingDir::create(dir)?;
+            marker::write_atomically(
+                &staging.path().join(IDENTITY_FILE),
+                reserved.to_json().as_bytes(),
+            )?;
+            staging.commit()
+        };
+        let aside = replace_data().map_err(RecoveryError::io_in(data_dir))?;
+        tracing::warn!(
+            id = reserved.node_id,
+            aside = aside.as_ref().map(|aside| aside.display().to_string()),
+            "rejoin: reserved a new member ID and moved the old data aside"
+        );
+        Ok(aside)
+    })
 }
 
 /// Checks the data of a node with a valid identity. Returns a description of the corruption, if

@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use hearth_state::state::contents::State;
 use hearth_state::types::member::Member;
 use hearth_storage::backup::{BackupError, BackupReader};
@@ -38,30 +39,32 @@ const EMPTY_NODE_FILES: [&str; 8] = [
 /// Fails if the directory is not empty, the backup is invalid, or the disk returns an error. An
 /// invalid backup leaves the contents of the directory as they were. After an interruption, such as
 /// an I/O error or a stream that ends early, the node refuses to start until a restore succeeds.
-pub async fn restore(
+pub fn restore(
     backup: BackupReader,
     data_dir: &Path,
     member: Member,
     tokens: TokenPolicy,
-) -> Result<NewCluster, RecoveryError> {
-    check_empty(data_dir)?;
-    let original = OriginalDir::inspect(data_dir);
-    let dir = Arc::new(DataDir::open(data_dir, &member.name)?.0);
-    // Check again, now that the directory is locked.
-    check_empty(data_dir)?;
-    let is_file = backup.is_file();
-    let (staged, state) = stage(backup, &dir).inspect_err(|error| {
-        let is_invalid = match error {
-            RecoveryError::Backup(BackupError::Damaged { .. }) => true,
-            RecoveryError::Backup(BackupError::Truncated { .. }) => is_file,
-            _ => false,
-        };
-        if is_invalid && let Err(error) = original.reinstate() {
-            tracing::warn!(%error, "cannot clean up data_dir after the failed restore");
-        }
-    })?;
-    remove_empty_store(&dir).await?;
-    staged.commit(member, state, tokens).await
+) -> BoxFuture<'_, Result<NewCluster, RecoveryError>> {
+    Box::pin(async move {
+        check_empty(data_dir)?;
+        let original = OriginalDir::inspect(data_dir);
+        let dir = Arc::new(DataDir::open(data_dir, &member.name)?.0);
+        // Check again, now that the directory is locked.
+        check_empty(data_dir)?;
+        let is_file = backup.is_file();
+        let (staged, state) = stage(backup, &dir).inspect_err(|error| {
+            let is_invalid = match error {
+                RecoveryError::Backup(BackupError::Damaged { .. }) => true,
+                RecoveryError::Backup(BackupError::Truncated { .. }) => is_file,
+                _ => false,
+            };
+            if is_invalid && let Err(error) = original.reinstate() {
+                tracing::warn!(%error, "cannot clean up data_dir after the failed restore");
+            }
+        })?;
+        remove_empty_store(&dir).await?;
+        staged.commit(member, state, tokens).await
+    })
 }
 
 /// Reads and verifies the entire backup, and writes its large values to the staging directory.

@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use hearth_state::command::Command;
 use hearth_state::command::key::{INTERNAL_KEY_PREFIX, Key};
 use hearth_state::command::op::{Op, Txn, TxnOp};
@@ -86,62 +87,66 @@ impl SurvivingNode {
     /// # Errors
     /// Returns [`RecoveryError`] if, for example, the node is running or quarantined, or its key
     /// index is corrupt.
-    pub async fn inspect(data_dir: &Path) -> Result<Self, RecoveryError> {
-        staging_dir::recover_interrupted_replacement(data_dir)?;
-        let no_node = || RecoveryError::IdentityMissing { path: data_dir.display().to_string() };
-        let identity = read_identity(data_dir)?.ok_or_else(no_node)?;
-        let (dir, identity) = DataDir::open(data_dir, &identity.name)?;
-        let (dir, identity) = (Arc::new(dir), identity.ok_or_else(no_node)?);
-        let marker = quarantine::read_marker(&data_dir.join(QUARANTINE_FILE));
-        if let Some(cause) = marker.map_err(RecoveryError::io_in(data_dir))? {
-            let path = data_dir.display().to_string();
-            return Err(RecoveryError::Quarantined { path, cause });
-        }
-        let (mut log, view, has_damaged_files) = storage::open_for_recovery(dir.path()).await?;
-        if view.is_discarded {
-            let path = data_dir.display().to_string();
-            return Err(RecoveryError::Discarded { path });
-        }
-
-        let log_state = log.get_log_state().await.map_err(OpenError::Storage)?;
-        let committed = log.read_committed().await.map_err(OpenError::Storage)?;
-        let mut state = State::from_checkpointed(&view);
-        let end = log_state.last_log_id.map_or(0, |id| id.index + 1);
-        let mut replay = Replay::default();
-        while let start = state.last_applied.map_or(0, |id| id.index + 1)
-            && start < end
-        {
-            let entries = log.read_piece(start, end);
-            for entry in entries.map_err(OpenError::Storage)? {
-                replay.apply(&mut state, entry).map_err(OpenError::Corrupt)?;
+    pub fn inspect(data_dir: &Path) -> BoxFuture<'_, Result<Self, RecoveryError>> {
+        Box::pin(async move {
+            staging_dir::recover_interrupted_replacement(data_dir)?;
+            let no_node =
+                || RecoveryError::IdentityMissing { path: data_dir.display().to_string() };
+            let identity = read_identity(data_dir)?.ok_or_else(no_node)?;
+            let (dir, identity) = DataDir::open(data_dir, &identity.name)?;
+            let (dir, identity) = (Arc::new(dir), identity.ok_or_else(no_node)?);
+            let marker = quarantine::read_marker(&data_dir.join(QUARANTINE_FILE));
+            if let Some(cause) = marker.map_err(RecoveryError::io_in(data_dir))? {
+                let path = data_dir.display().to_string();
+                return Err(RecoveryError::Quarantined { path, cause });
             }
-        }
-        let damaged_keys = replay.omit_damaged_keys(&mut state);
-        let uncertain_keys = &replay.uncertain_keys - &damaged_keys;
-        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-        let membership = state.membership.membership();
-        let names = membership.voter_ids().filter_map(|id| membership.get_node(&id));
-        let summary = SurvivingState {
-            name: identity.name.clone(),
-            cluster_id: identity.cluster_id,
-            voters: names.map(|member| member.name.clone()).collect(),
-            is_sole_voter: *membership.get_joint_config() == [BTreeSet::from([identity.node_id])],
-            last_log_index: state.applied_index(),
-            last_log_term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
-            committed_index: index(committed.max(view.last_applied)),
-            clock_ms: state.clock_ms,
-            keys: (state.keys.len() - state.scan_prefix(INTERNAL_KEY_PREFIX).count()) as u64,
-            data_bytes: state.data_bytes,
-        };
-        Ok(Self {
-            summary,
-            damaged_keys,
-            uncertain_keys,
-            has_damaged_files,
-            lost_entries: log.lost_entries(),
-            dir,
-            identity,
-            state,
+            let (mut log, view, has_damaged_files) = storage::open_for_recovery(dir.path()).await?;
+            if view.is_discarded {
+                let path = data_dir.display().to_string();
+                return Err(RecoveryError::Discarded { path });
+            }
+
+            let log_state = log.get_log_state().await.map_err(OpenError::Storage)?;
+            let committed = log.read_committed().await.map_err(OpenError::Storage)?;
+            let mut state = State::from_checkpointed(&view);
+            let end = log_state.last_log_id.map_or(0, |id| id.index + 1);
+            let mut replay = Replay::default();
+            while let start = state.last_applied.map_or(0, |id| id.index + 1)
+                && start < end
+            {
+                let entries = log.read_piece(start, end);
+                for entry in entries.map_err(OpenError::Storage)? {
+                    replay.apply(&mut state, entry).map_err(OpenError::Corrupt)?;
+                }
+            }
+            let damaged_keys = replay.omit_damaged_keys(&mut state);
+            let uncertain_keys = &replay.uncertain_keys - &damaged_keys;
+            let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+            let membership = state.membership.membership();
+            let names = membership.voter_ids().filter_map(|id| membership.get_node(&id));
+            let summary = SurvivingState {
+                name: identity.name.clone(),
+                cluster_id: identity.cluster_id,
+                voters: names.map(|member| member.name.clone()).collect(),
+                is_sole_voter: *membership.get_joint_config()
+                    == [BTreeSet::from([identity.node_id])],
+                last_log_index: state.applied_index(),
+                last_log_term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
+                committed_index: index(committed.max(view.last_applied)),
+                clock_ms: state.clock_ms,
+                keys: (state.keys.len() - state.scan_prefix(INTERNAL_KEY_PREFIX).count()) as u64,
+                data_bytes: state.data_bytes,
+            };
+            Ok(Self {
+                summary,
+                damaged_keys,
+                uncertain_keys,
+                has_damaged_files,
+                lost_entries: log.lost_entries(),
+                dir,
+                identity,
+                state,
+            })
         })
     }
 
@@ -150,16 +155,26 @@ impl SurvivingNode {
     ///
     /// # Errors
     /// Returns [`RecoveryError`] if, for example, there is not enough free space.
-    pub async fn recover(self, tokens: TokenPolicy) -> Result<NewCluster, RecoveryError> {
-        let Self { dir, identity, mut state, .. } = self;
-        let member =
-            state.membership.membership().get_node(&identity.node_id).cloned().unwrap_or_default();
-        let items = state.keys.len() + state.ages.len() + state.cached_responses.len();
-        let mut staged = StagedCluster::create(Arc::clone(&dir), state.data_bytes, items as u64)?;
-        import_values(&mut state, &mut staged.importer)
-            .map_err(RecoveryError::io_in(dir.path()))?;
-        let member = Member::new(identity.name, member.peer);
-        staged.commit(member, state, tokens).await
+    pub fn recover(
+        self,
+        tokens: TokenPolicy,
+    ) -> BoxFuture<'static, Result<NewCluster, RecoveryError>> {
+        Box::pin(async move {
+            let Self { dir, identity, mut state, .. } = self;
+            let member = state
+                .membership
+                .membership()
+                .get_node(&identity.node_id)
+                .cloned()
+                .unwrap_or_default();
+            let items = state.keys.len() + state.ages.len() + state.cached_responses.len();
+            let mut staged =
+                StagedCluster::create(Arc::clone(&dir), state.data_bytes, items as u64)?;
+            import_values(&mut state, &mut staged.importer)
+                .map_err(RecoveryError::io_in(dir.path()))?;
+            let member = Member::new(identity.name, member.peer);
+            staged.commit(member, state, tokens).await
+        })
     }
 }
 

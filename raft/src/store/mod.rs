@@ -37,6 +37,7 @@ pub(crate) mod verification;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use hearth_state::codec::CodecError;
 use hearth_state::command::Command;
 use hearth_state::command::context::WriteContext;
@@ -415,20 +416,22 @@ impl Store {
     ///
     /// # Errors
     /// Every [`ChangeError`] except [`ChangeError::OutcomeUnknown`] means that nothing was changed.
-    pub async fn change_membership(
-        &self,
-        request: &ChangeRequest,
-    ) -> Result<ChangeOutcome, ChangeError> {
-        let deadline = Instant::now() + 2 * self.options.request_timeout;
-        loop {
-            match self.router.try_change_membership(&self.membership, request, deadline).await {
-                Err(ChangeError::NotLeader(_))
-                    if tokio::time::timeout_at(deadline, self.router.wait_before_retry())
-                        .await
-                        .is_ok() => {}
-                result => return result,
+    pub fn change_membership<'a>(
+        &'a self,
+        request: &'a ChangeRequest,
+    ) -> BoxFuture<'a, Result<ChangeOutcome, ChangeError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + 2 * self.options.request_timeout;
+            loop {
+                match self.router.try_change_membership(&self.membership, request, deadline).await {
+                    Err(ChangeError::NotLeader(_))
+                        if tokio::time::timeout_at(deadline, self.router.wait_before_retry())
+                            .await
+                            .is_ok() => {}
+                    result => return result,
+                }
             }
-        }
+        })
     }
 
     /// Returns this node's status.
@@ -462,48 +465,50 @@ impl Store {
     /// member that does not respond within half a second is reported with the error. Everything
     /// else is captured before the queries, so that the member list and the change-in-progress flag
     /// refer to the same moment.
-    pub async fn cluster_status(&self) -> ClusterStatus {
-        let node = self.status();
-        let metrics = self.raft.metrics().borrow_watched().clone();
-        let membership = metrics.membership_config.membership().clone();
-        let voters: Vec<u64> = membership.voter_ids().collect();
-        let reports = membership.nodes().map(|(id, member)| async {
-            let (report, repairs) = if *id == self.identity.node_id {
-                let repairs = self.repair_metrics.report();
-                (Ok(self.reporter.report().into()), Some(repairs))
-            } else {
-                let repairs = replicas::fetch_report(&self.router.peers, *id, member);
-                tokio::join!(self.router.fetch_report(*id, member), repairs)
-            };
-            let last_contact = metrics
-                .heartbeat
-                .as_ref()
-                .and_then(|heartbeats| heartbeats.get(id).cloned().flatten())
-                .map(|instant| instant.into_inner().elapsed());
-            // Read this after the report, which may have been the first contact with the member.
-            let level_max = if *id == self.identity.node_id {
-                Some(LEVEL_LATEST)
-            } else {
-                self.router.peers.registry.level_max(*id)
-            };
-            let voter = voters.contains(id);
-            MemberStatus {
-                id: *id,
-                member: member.clone(),
-                is_voter: voter,
-                feature_level_max: level_max,
-                report,
-                repairs,
-                last_contact,
+    pub fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus> {
+        Box::pin(async move {
+            let node = self.status();
+            let metrics = self.raft.metrics().borrow_watched().clone();
+            let membership = metrics.membership_config.membership().clone();
+            let voters: Vec<u64> = membership.voter_ids().collect();
+            let reports = membership.nodes().map(|(id, member)| async {
+                let (report, repairs) = if *id == self.identity.node_id {
+                    let repairs = self.repair_metrics.report();
+                    (Ok(self.reporter.report().into()), Some(repairs))
+                } else {
+                    let repairs = replicas::fetch_report(&self.router.peers, *id, member);
+                    tokio::join!(self.router.fetch_report(*id, member), repairs)
+                };
+                let last_contact = metrics
+                    .heartbeat
+                    .as_ref()
+                    .and_then(|heartbeats| heartbeats.get(id).cloned().flatten())
+                    .map(|instant| instant.into_inner().elapsed());
+                // Read this after the report, which may have been the first contact with the member.
+                let level_max = if *id == self.identity.node_id {
+                    Some(LEVEL_LATEST)
+                } else {
+                    self.router.peers.registry.level_max(*id)
+                };
+                let voter = voters.contains(id);
+                MemberStatus {
+                    id: *id,
+                    member: member.clone(),
+                    is_voter: voter,
+                    feature_level_max: level_max,
+                    report,
+                    repairs,
+                    last_contact,
+                }
+            });
+            ClusterStatus {
+                node,
+                feature_level: cluster_feature_level(membership.nodes().map(|(_, member)| member)),
+                is_change_in_progress: membership.get_joint_config().len() > 1
+                    || !metrics.committed_membership_config.voter_ids().eq(membership.voter_ids()),
+                members: futures_util::future::join_all(reports).await,
             }
-        });
-        ClusterStatus {
-            node,
-            feature_level: cluster_feature_level(membership.nodes().map(|(_, member)| member)),
-            is_change_in_progress: membership.get_joint_config().len() > 1
-                || !metrics.committed_membership_config.voter_ids().eq(membership.voter_ids()),
-            members: futures_util::future::join_all(reports).await,
-        }
+        })
     }
 
     /// Returns only the members from [`Store::cluster_status`].
@@ -552,60 +557,65 @@ impl Store {
     /// # Errors
     /// Returns [`CloseError`] if the disk is stalled or too slow. The process should then exit
     /// without dropping the store, because dropping it also waits for the disk.
-    pub async fn close(&self, timeout: Duration) -> Result<(), CloseError> {
-        let deadline = Instant::now() + timeout;
-        let timed_out = |waiting_for| move |_| CloseError { waiting_for, timeout };
-        // Drain the writes that peers forwarded before they learned of the new leader. Otherwise,
-        // their clients would never learn the outcome.
-        self.stopping.send_replace(true);
-        let drained = self.stopping.closed();
-        if tokio::time::timeout(DRAIN_TIMEOUT.min(timeout / 2), drained).await.is_err() {
-            tracing::warn!("forwarded writes are still in flight at shutdown; aborting them");
-        }
-        // Stop serving peers, so that they notice immediately. openraft also reports an error for
-        // any request after its shutdown.
-        self.tasks.iter().for_each(JoinHandle::abort);
-        // Stop throttling checkpoints, including the one in progress, which Raft waits for.
-        self.checkpoints.unthrottle_permanently();
-        let stopped = tokio::time::timeout_at(deadline, self.raft.try_shutdown()).await;
-        if let Err(error) = stopped.map_err(timed_out("Raft to stop"))? {
-            tracing::warn!(%error, "Raft did not stop cleanly");
-        }
-        let final_checkpoint = async {
-            let frozen = self.state.freeze()?;
-            self.checkpoints.write(frozen).await
-        };
-        let written = tokio::time::timeout_at(deadline, final_checkpoint).await;
-        if let Err(error) = written.map_err(timed_out("the final checkpoint"))? {
-            tracing::warn!(
-                %error,
-                "the final checkpoint failed; the missing changes remain in the log"
-            );
-        }
-        // openraft's tasks can outlive its shutdown by seconds, and must not write anything then.
-        let checkpoints = Arc::clone(&self.checkpoints);
-        let log = self.log.clone();
-        let closing = blocking(move || {
-            checkpoints.close();
-            if let Err(error) = log.mark_closed() {
-                tracing::warn!(%error, "failed to record that the log was closed");
+    pub fn close(&self, timeout: Duration) -> BoxFuture<'_, Result<(), CloseError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + timeout;
+            let timed_out = |waiting_for| move |_| CloseError { waiting_for, timeout };
+            // Drain the writes that peers forwarded before they learned of the new leader. Otherwise,
+            // their clients would never learn the outcome.
+            self.stopping.send_replace(true);
+            let drained = self.stopping.closed();
+            if tokio::time::timeout(DRAIN_TIMEOUT.min(timeout / 2), drained).await.is_err() {
+                tracing::warn!("forwarded writes are still in flight at shutdown; aborting them");
             }
-        });
-        let closed = tokio::time::timeout_at(deadline, closing).await;
-        if let Err(error) = closed.map_err(timed_out("the checkpoint storage to close"))? {
-            tracing::warn!(%error, "failed to close the checkpoint storage");
-        }
-        Ok(())
+            // Stop serving peers, so that they notice immediately. openraft also reports an error for
+            // any request after its shutdown.
+            self.tasks.iter().for_each(JoinHandle::abort);
+            // Stop throttling checkpoints, including the one in progress, which Raft waits for.
+            self.checkpoints.unthrottle_permanently();
+            let stopped = tokio::time::timeout_at(deadline, self.raft.try_shutdown()).await;
+            if let Err(error) = stopped.map_err(timed_out("Raft to stop"))? {
+                tracing::warn!(%error, "Raft did not stop cleanly");
+            }
+            let final_checkpoint = async {
+                let frozen = self.state.freeze()?;
+                self.checkpoints.write(frozen).await
+            };
+            let written = tokio::time::timeout_at(deadline, final_checkpoint).await;
+            if let Err(error) = written.map_err(timed_out("the final checkpoint"))? {
+                tracing::warn!(
+                    %error,
+                    "the final checkpoint failed; the missing changes remain in the log"
+                );
+            }
+            // openraft's tasks can outlive its shutdown by seconds, and must not write anything then.
+            let checkpoints = Arc::clone(&self.checkpoints);
+            let log = self.log.clone();
+            let closing = blocking(move || {
+                checkpoints.close();
+                if let Err(error) = log.mark_closed() {
+                    tracing::warn!(%error, "failed to record that the log was closed");
+                }
+            });
+            let closed = tokio::time::timeout_at(deadline, closing).await;
+            if let Err(error) = closed.map_err(timed_out("the checkpoint storage to close"))? {
+                tracing::warn!(%error, "failed to close the checkpoint storage");
+            }
+            Ok(())
+        })
     }
 
     /// If this node is the leader, transfers leadership to the most up-to-date voter and waits for
     /// completion, with a timeout. This prepares for shutdown: the node never campaigns again.
-    pub async fn transfer_leadership(&self) {
-        let (peers, leadership) = (Arc::clone(&self.router.peers), self.router.leadership.clone());
-        self.membership.election_gate().block(ElectionBlocker::Shutdown);
-        LeadershipTransfer::new(self.raft.clone(), peers, leadership)
-            .transfer_and_wait(&self.router)
-            .await;
+    pub fn transfer_leadership(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (peers, leadership) =
+                (Arc::clone(&self.router.peers), self.router.leadership.clone());
+            self.membership.election_gate().block(ElectionBlocker::Shutdown);
+            LeadershipTransfer::new(self.raft.clone(), peers, leadership)
+                .transfer_and_wait(&self.router)
+                .await;
+        })
     }
 }
 

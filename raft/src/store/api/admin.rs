@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use hearth_state::command::level::LEVEL_8;
 use hearth_state::command::op::{LARGE_TXN_READ_BYTES_MAX, TXN_READ_BYTES_MAX};
 use hearth_state::types::member::Member;
@@ -112,26 +113,28 @@ impl Store {
     /// # Errors
     /// Returns a short description if the member is unreachable, is too old to support queries, or
     /// rejects the query.
-    pub async fn query_member(
-        &self,
+    pub fn query_member<'a>(
+        &'a self,
         id: u64,
-        topic: &str,
+        topic: &'a str,
         payload: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, String> {
-        let response = async {
-            if id == self.identity.node_id {
-                return self.admin_dispatcher.handle(topic, payload).await;
-            }
-            let metrics = self.raft.metrics().borrow_watched().clone();
-            let member = metrics
-                .membership_config
-                .get_node(&id)
-                .ok_or("the node is not a cluster member")?;
-            self.router.query(id, member, topic, &payload, timeout).await
-        };
-        tokio::time::timeout(timeout, response)
-            .await
-            .map_err(|_| format!("no response within {timeout:?}"))?
+    ) -> BoxFuture<'a, Result<Bytes, String>> {
+        Box::pin(async move {
+            let response = async {
+                if id == self.identity.node_id {
+                    return self.admin_dispatcher.handle(topic, payload).await;
+                }
+                let metrics = self.raft.metrics().borrow_watched().clone();
+                let member = metrics
+                    .membership_config
+                    .get_node(&id)
+                    .ok_or("the node is not a cluster member")?;
+                self.router.query(id, member, topic, &payload, timeout).await
+            };
+            tokio::time::timeout(timeout, response)
+                .await
+                .map_err(|_| format!("no response within {timeout:?}"))?
+        })
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+
 use crate::store::Store;
 use crate::store::errors::WriteError;
 use crate::store::verification::verdict::Verification;
@@ -12,8 +14,10 @@ impl Store {
     ///
     /// # Errors
     /// Fails like [`Store::write`] if there is no leader.
-    pub async fn verify(&self) -> Result<Verification, WriteError> {
-        let stopped = || WriteError::NoLeader { waited: Duration::ZERO };
-        self.verifier.request().await.unwrap_or_else(|| Err(stopped()))
+    pub fn verify(&self) -> BoxFuture<'_, Result<Verification, WriteError>> {
+        Box::pin(async move {
+            let stopped = || WriteError::NoLeader { waited: Duration::ZERO };
+            self.verifier.request().await.unwrap_or_else(|| Err(stopped()))
+        })
     }
 }

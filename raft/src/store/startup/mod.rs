@@ -82,8 +82,6 @@ impl Store {
         listener: TcpListener,
         registry: &Registry,
     ) -> BoxFuture<'_, Result<Self, OpenError>> {
-        // The body of an `async fn` is compiled in every crate that awaits it, and this one
-        // instantiates all of openraft. Boxing it compiles it once, here.
         Box::pin(Self::load_and_start(options, listener, registry))
     }
 
@@ -95,43 +93,46 @@ impl Store {
     ///
     /// # Errors
     /// See [`Store::open`]. In particular, fails if this node was a member of an existing cluster.
-    pub async fn wait_until_ready_to_bootstrap(
-        options: &StoreOptions,
-        listener: &TcpListener,
-    ) -> Result<bool, OpenError> {
-        match staging_dir::recover_interrupted_replacement(&options.data_dir) {
-            // The caller repeats the interrupted restore.
-            Err(DataDirError::IncompleteRestore { .. }) => {}
-            result => result?,
-        }
-        let (dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
-        if identity.is_some() || !options.join.is_empty() {
-            return Ok(false);
-        }
-        let advertised = NodeAddresses {
-            peer: options.peer_advertise.clone(),
-            http: options.http_advertise.clone(),
-        };
-        let node = empty_node(
-            options,
-            Arc::new(dir),
-            None,
-            &PeerRegistry::new(advertised, options.peer_security.clone()),
-        )?;
-        if node
-            .members
-            .first()
-            .is_none_or(|(_, bootstrap_node)| bootstrap_node.name != options.name)
-        {
-            return Ok(false);
-        }
-        let policy = BootstrapPolicy { is_manual: false, ..options.bootstrap };
-        match bootstrap::wait_until_bootstrap_allowed(EmptyNode { policy, ..node }, listener).await
-        {
-            Ok(()) => Ok(true),
-            Err(BootstrapError::PeerRestored(_)) => Ok(false),
-            Err(error) => Err(error.into()),
-        }
+    pub fn wait_until_ready_to_bootstrap<'a>(
+        options: &'a StoreOptions,
+        listener: &'a TcpListener,
+    ) -> BoxFuture<'a, Result<bool, OpenError>> {
+        Box::pin(async move {
+            match staging_dir::recover_interrupted_replacement(&options.data_dir) {
+                // The caller repeats the interrupted restore.
+                Err(DataDirError::IncompleteRestore { .. }) => {}
+                result => result?,
+            }
+            let (dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
+            if identity.is_some() || !options.join.is_empty() {
+                return Ok(false);
+            }
+            let advertised = NodeAddresses {
+                peer: options.peer_advertise.clone(),
+                http: options.http_advertise.clone(),
+            };
+            let node = empty_node(
+                options,
+                Arc::new(dir),
+                None,
+                &PeerRegistry::new(advertised, options.peer_security.clone()),
+            )?;
+            if node
+                .members
+                .first()
+                .is_none_or(|(_, bootstrap_node)| bootstrap_node.name != options.name)
+            {
+                return Ok(false);
+            }
+            let policy = BootstrapPolicy { is_manual: false, ..options.bootstrap };
+            match bootstrap::wait_until_bootstrap_allowed(EmptyNode { policy, ..node }, listener)
+                .await
+            {
+                Ok(()) => Ok(true),
+                Err(BootstrapError::PeerRestored(_)) => Ok(false),
+                Err(error) => Err(error.into()),
+            }
+        })
     }
 
     async fn load_and_start(

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use hearth_state::threads::blocking::BlockingPool;
 use hearth_state::value_log::replicas::ReplicaCall;
 use hearth_storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
@@ -65,7 +66,8 @@ impl Store {
     }
 
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.push(tokio::spawn(task));
+        // Boxed, so that all tasks share one instance of tokio's task code.
+        self.tasks.push(tokio::spawn(Box::pin(task) as BoxFuture<'static, ()>));
     }
 
     /// Keeps a stalled, full, badly connected or quarantined node from leading.

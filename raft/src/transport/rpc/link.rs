@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use hearth_state::codec;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -310,15 +311,13 @@ impl Link {
     }
 
     /// Returns a connection attempt that can outlive its caller.
-    fn connect_attempt(
-        &self,
-    ) -> impl Future<Output = Result<Arc<LiveConnection>, ConnectError>> + use<> {
+    fn connect_attempt(&self) -> BoxFuture<'static, Result<Arc<LiveConnection>, ConnectError>> {
         let (address, handshake, registry) =
             (self.address.clone(), self.handshake.clone(), Arc::clone(&self.registry));
-        async move {
+        Box::pin(async move {
             let connection = registry.connect(&address, &handshake).await?;
             Ok(Arc::new(LiveConnection::start(connection, handshake.channel)))
-        }
+        })
     }
 }
 

@@ -35,6 +35,7 @@ pub fn run_with_priority<T: Send + 'static>(
     priority: Priority,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> impl Future<Output = io::Result<T>> + Send + 'static {
+    let work: Box<dyn FnOnce() -> io::Result<T> + Send> = Box::new(work);
     if simulation::is_active() {
         let done = tokio::spawn(async { work() });
         return Either::Left(async { done.await.map_err(io::Error::other)? });

@@ -9,6 +9,8 @@ use tokio::task::JoinHandle;
 
 /// Runs `work` on the blocking thread pool, so that it does not stall async tasks.
 pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    // Boxed, so that tasks with the same output share one instance of tokio's task code.
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     if crate::simulation::is_active() {
         return tokio::spawn(async { work() });
     }

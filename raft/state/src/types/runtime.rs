@@ -4,6 +4,7 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use rand::rngs::StdRng;
 
@@ -32,7 +33,8 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        // Boxed, so that tasks with the same output share one instance of tokio's task code.
+        TokioRuntime::spawn(Box::pin(future) as BoxFuture<'static, T::Output>)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
