@@ -6,10 +6,12 @@ use hearth_testing::fault_sweep::{Outcome, Stage, Sweep};
 use hearth_testing::seed;
 use rand::seq::IteratorRandom;
 
-/// The cases in which 0.2.0 lost data. In the second, sled opened the base itself.
-const KNOWN_CASES: [&str; 2] = [
+/// In the first two, 0.2.0 lost data. In the second, sled opened the base itself. The third leaves
+/// a vote without the first entry.
+const KNOWN_CASES: [&str; 3] = [
     "Collection: ENOSPC once at write ./#/state/manifest.new by collection, call 1",
     "Restart: EIO once at read ./#/state/base-#.new/db by background, call 4",
+    "Bootstrap: EIO once at write ./#/log/#.wal by raft-log, call 2",
 ];
 const CASES_PER_STAGE: usize = 1;
 const JOBS: usize = 8;

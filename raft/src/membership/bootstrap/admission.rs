@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use hearth_state::types::member::Member;
 use hearth_state::types::member_change::quorum;
-use hearth_state::types::raft::StoredMembership;
+use hearth_state::types::raft::{Entry, LogId, Payload, StoredMembership, Vote};
 use hearth_storage::disk::data_dir::{DataDir, Identity};
+use hearth_storage::log::LogStore;
+use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -108,13 +110,7 @@ impl BootstrapAdmission {
             if !identity.is_bootstrap_node() {
                 return;
             }
-            let with_feature_level =
-                |member: &Member| Member { level: identity.feature_level, ..member.clone() };
-            identity
-                .initial_members
-                .iter()
-                .map(|(id, member)| (*id, with_feature_level(member)))
-                .collect::<Vec<_>>()
+            initial_voters(&identity)
         };
         self.wait_for_members(&members, &state_handle, members.len() - quorum(members.len())).await;
         // An error means that Raft has stopped because the node is shutting down.
@@ -155,6 +151,30 @@ impl BootstrapAdmission {
                 tokio::time::timeout(WAIT_LOG_INTERVAL, pending_changes.changed()).await.is_err();
         }
     }
+}
+
+fn initial_voters(identity: &Identity) -> Vec<(u64, Member)> {
+    let with_level = |member: &Member| Member { level: identity.feature_level, ..member.clone() };
+    identity.initial_members.iter().map(|(id, member)| (*id, with_level(member))).collect()
+}
+
+/// Writes the first entry again if the bootstrap node stopped with only its first vote on disk.
+///
+/// The log's metadata is synced in parallel with the log, so the vote can overtake the entry.
+/// openraft 0.10.2 refuses to initialize a node that has voted, and a node without a membership
+/// never campaigns. A leader's entries are on its disk, so this node has not led.
+pub(crate) async fn rewrite_first_entry(identity: &Identity, log: &mut LogStore) -> io::Result<()> {
+    let is_interrupted = identity.is_bootstrap_node()
+        && log.lost_entries().is_none()
+        && log.read_vote().await? == Some(Vote::new(1, identity.node_id))
+        && log.get_log_state().await?.last_log_id.is_none();
+    if !is_interrupted {
+        return Ok(());
+    }
+    let voters: BTreeMap<u64, Member> = initial_voters(identity).into_iter().collect();
+    let payload = Payload::Membership(voters.into());
+    let entry = Entry { log_id: LogId::new_term_index(0, 0), payload };
+    log.blocking_append([entry]).await.map_err(io::Error::other)
 }
 
 /// Returns the `members` that have not joined but are still allowed to.

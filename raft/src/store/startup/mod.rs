@@ -40,6 +40,7 @@ use crate::consensus::proposer::{ProposalLimits, Proposer};
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::consensus::state_machine::{Raft, StateHandle, StateMachine, latest_membership};
+use crate::membership::bootstrap::admission::rewrite_first_entry;
 use crate::membership::bootstrap::policy::{BootstrapError, BootstrapPolicy, assign_ids};
 use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::JoinClient;
@@ -142,7 +143,7 @@ impl Store {
     ) -> Result<Self, OpenError> {
         let config = options::raft_config(&options)?;
         let node = establish_identity(&options, &listener).await?;
-        let (log, is_salvaged) = storage::load_log(node.data_dir.path(), registry).await?;
+        let (mut log, is_salvaged) = storage::load_log(node.data_dir.path(), registry).await?;
         // The election gate, which takes over this setting, exists only once Raft is running.
         let config =
             Arc::new(openraft::Config { enable_elect: log.lost_entries().is_none(), ..config });
@@ -151,6 +152,9 @@ impl Store {
             load_checkpoint(&options, &node, &log, &listener, &metrics).await?;
         if is_salvaged && log.lost_entries().is_none() {
             checkpoints.record_repair("log");
+        }
+        if view.last_applied.is_none() {
+            rewrite_first_entry(&node.identity, &mut log).await.map_err(OpenError::Storage)?;
         }
         let replica = start_raft(config, &node, log, Arc::new(checkpoints), view, &metrics).await?;
         let replica_calls = replica.checkpoints.value_directory().replicas.connect();
