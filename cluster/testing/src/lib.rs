@@ -1,6 +1,6 @@
 //! Runs clusters of real `hearthd` processes for tests and benchmarks.
 //!
-//! [`Cluster::start`] builds the server once, starts N processes on free ports with their data in a
+//! [`Cluster::start`] starts N processes of the [`binary`] on free ports with their data in a
 //! temporary directory, and waits until all are ready. A test can then kill, pause, terminate and
 //! restart nodes by index. It sends requests through [`http::Client`], which neither retries nor
 //! fails over, so the test knows which node sent each response.

@@ -1,5 +1,5 @@
 //! A byte-level implementation of the peer protocol, for sending messages that no real node would
-//! send. See `peer` in `hearth-raft`.
+//! send. See `raft/src/transport`.
 
 use std::net::SocketAddr;
 use std::time::Duration;

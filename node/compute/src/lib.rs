@@ -7,7 +7,7 @@
 //! while the node is idle.
 //!
 //! # Invariants
-//! - This module never accesses the store, and depends on neither `hearth-raft` nor HTTP.
+//! - This crate never accesses the store, and depends on neither `hearth-raft` nor HTTP.
 //! - Every queue has a configurable limit.
 //! - Compute never starves consensus. It runs on threads with a lower priority than the async
 //!   threads, and producers have the lowest priority. Only work that takes microseconds may run

@@ -4,7 +4,7 @@
 //! assigns its ID and checks its [`permissions`]. The handler is in [`api`], which has one file per
 //! resource. It parses its input with [`extract`] and makes a single call to the request layer or
 //! the compute endpoints. [`problem_details`] renders errors. [`routes`] lists all endpoints with
-//! their required permissions, and is the source of the OpenAPI document.
+//! their required permissions. A test generates `openapi.json` from it and the handlers.
 //!
 //! **Invariants.** Every response to a valid HTTP request, other than a [`cors`] preflight, carries
 //! `Hearth-Node` and `Hearth-Request-Id`, and every error in it is `application/problem+json` and

@@ -262,7 +262,7 @@ pub(super) async fn respond(
 
 /// Discards this node's state if it cannot apply an entry that a majority has applied, because
 /// no member has the deciding value any more. The leader then sends a snapshot. See
-/// `storage/checkpoint/discard.rs` for why this is safe.
+/// `hearth_storage::checkpoint::discard` for why this is safe.
 pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peers: Arc<Peers>) {
     loop {
         tokio::time::sleep(TIMEOUT).await;

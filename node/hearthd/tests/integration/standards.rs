@@ -1,6 +1,6 @@
 //! Conformance to the server requirements of RFC 9110 and RFC 9112, tested over raw sockets.
 //! These cases depend on `Date`, `Connection` or the framing of responses, which transcripts omit.
-//! The others are in `src/http/transcripts/standards.txt`. `docs/reference/http.md` lists both
+//! The others are in `node/http/transcripts/standards.txt`. `docs/reference/http.md` lists both
 //! sets, and a test keeps it in sync.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
 //! Golden transcripts of requests to a real node and its responses, stored in
-//! `src/http/transcripts/`.
+//! `node/http/transcripts/`.
 //!
 //! ```text
 //! # A comment.

@@ -292,7 +292,7 @@ impl StateHandle {
     }
 
     /// Discards the checkpoint and replaces the state with a placeholder until a snapshot arrives.
-    /// Blocks on I/O. See `storage/checkpoint/discard.rs` for when this is safe.
+    /// Blocks on I/O. See `hearth_storage::checkpoint::discard` for when this is safe.
     pub(crate) fn discard(&self, checkpoints: &Checkpoints, watches: &Watches) -> io::Result<()> {
         checkpoints.discard()?;
         self.replace(watches, |old| {

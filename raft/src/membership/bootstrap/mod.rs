@@ -36,7 +36,7 @@
 //! **Clusters whose membership has changed.** The argument above covers only the initial members.
 //! The bootstrap node therefore also aborts if a member of any cluster connects to it. If those
 //! members are unreachable, only a manual [`BootstrapPolicy`] prevents a second cluster; see also
-//! [`crate::store::background::wait_until_superseded`].
+//! `store/background/superseded.rs`.
 //!
 //! **The cluster ID is random.** If it were derived from the member list, as in other systems, a
 //! node that lost its disk would return as an empty member of the same cluster.

@@ -411,7 +411,7 @@ pub const QUARANTINE_FILE: &str = "quarantine";
 /// File that records a log regression, with the ID of the member that detected it.
 pub const LOG_REGRESSION_FILE: &str = "shortened";
 /// Marks a cluster that was bootstrapped by mistake; see
-/// `hearth_raft::store::background::wait_until_superseded`.
+/// `hearth_raft::store::background::superseded`.
 pub const SUPERSEDED_FILE: &str = "superseded";
 /// An empty file that permits one bootstrap; see [`request_bootstrap`].
 pub const BOOTSTRAP_FILE: &str = "bootstrap";
