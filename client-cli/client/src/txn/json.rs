@@ -21,7 +21,7 @@ pub(super) struct Txn {
 }
 
 /// A condition. Exactly one field other than `key` must be set.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Condition {
     key: String,
@@ -35,6 +35,8 @@ pub(super) struct Condition {
     pub(super) value: Option<Base64<Bytes>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     text: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<u64>,
 }
 
 /// An operation on a key, in a transaction or a batch.
@@ -102,7 +104,7 @@ impl Txn {
 impl Condition {
     /// Creates a condition on `key` with no comparison set.
     pub(super) fn new(key: String) -> Self {
-        Self { key, exists: None, revision: None, version: None, value: None, text: None }
+        Self { key, ..Self::default() }
     }
 
     fn validate(&self) -> Result<(), &'static str> {
@@ -112,10 +114,11 @@ impl Condition {
             self.version.is_some(),
             self.value.is_some(),
             self.text.is_some(),
+            self.token.is_some(),
         ];
         match present.into_iter().filter(|present| *present).count() {
             1 => Ok(()),
-            _ => Err("specify exactly one of exists, revision, version, value, text"),
+            _ => Err("specify exactly one of exists, revision, version, value, text, token"),
         }
     }
 }

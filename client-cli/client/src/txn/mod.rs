@@ -225,4 +225,11 @@ mod tests {
         let reserialized = serde_json::to_value(&result).unwrap();
         assert_eq!(reserialized, serde_json::from_str::<serde_json::Value>(response).unwrap());
     }
+
+    #[test]
+    fn passes_on_a_fencing_token_condition() {
+        let file = r#"{"if":[{"key":"jobs","token":17}],"then":[],"else":[]}"#;
+        let txn = Txn::from_json(file.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&txn).unwrap(), file);
+    }
 }

@@ -24,8 +24,8 @@ The transaction is a JSON object. Every part is optional:
    \"else\": [{\"op\":\"get\",\"key\":\"lock\"}]}
 
 A condition has a key and one of exists (true or false), revision, version (for both, 0 means \
-that the key is absent), text, or value (base64). \
-The operations are put (key, text or value, optional \
+that the key is absent), text, value (base64), or token (the key names a lock that is held with \
+this fencing token). The operations are put (key, text or value, optional \
 content_type, optional ttl or session), delete (key), get (key) and add (key, optional by, \
 default 1; the value is a decimal 64-bit integer). Each operation sees the effects of earlier \
 ones. The limit is 128 operations and 128 conditions.
