@@ -6,7 +6,8 @@ use prometheus::{
     Result,
 };
 
-fn register<T: Collector + Clone + 'static>(registry: &Registry, metric: T) -> Result<T> {
+/// Registers any metric, and returns it.
+pub fn register<T: Collector + Clone + 'static>(registry: &Registry, metric: T) -> Result<T> {
     registry.register(Box::new(metric.clone()))?;
     Ok(metric)
 }
@@ -21,19 +22,19 @@ pub fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter
     register(registry, IntCounter::new(name, help)?)
 }
 
-/// Registers integer counters with one label.
+/// Registers integer counters with the given labels.
 pub fn counter_vec(
     registry: &Registry,
     name: &str,
     help: &str,
-    label: &str,
+    labels: &[&str],
 ) -> Result<IntCounterVec> {
-    register(registry, IntCounterVec::new(Opts::new(name, help), &[label])?)
+    register(registry, IntCounterVec::new(Opts::new(name, help), labels)?)
 }
 
-/// Registers integer gauges with the label `peer`.
-pub fn peer_gauge_vec(registry: &Registry, name: &str, help: &str) -> Result<IntGaugeVec> {
-    register(registry, IntGaugeVec::new(Opts::new(name, help), &["peer"])?)
+/// Registers integer gauges with one label.
+pub fn gauge_vec(registry: &Registry, name: &str, help: &str, label: &str) -> Result<IntGaugeVec> {
+    register(registry, IntGaugeVec::new(Opts::new(name, help), &[label])?)
 }
 
 /// Registers a histogram. `buckets` are the upper bounds, in ascending order.

@@ -12,7 +12,9 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor,
 };
-use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
+use prometheus::{IntCounter, Registry};
+
+use crate::metrics::counter_vec;
 
 /// Maximum number of queued spans, about 4 MiB.
 const QUEUE_SPANS_MAX: usize = 8192;
@@ -86,15 +88,13 @@ impl SpanQueue {
         exporter: impl SpanExporter + 'static,
         registry: &Registry,
     ) -> prometheus::Result<Self> {
-        let spans = IntCounterVec::new(
-            Opts::new(
-                "hearth_trace_spans_total",
-                "Number of spans by result: sent to the collector, failed to send, or dropped \
-                 because the queue was full.",
-            ),
+        let spans = counter_vec(
+            registry,
+            "hearth_trace_spans_total",
+            "Number of spans by result: sent to the collector, failed to send, or dropped \
+             because the queue was full.",
             &["result"],
         )?;
-        registry.register(Box::new(spans.clone()))?;
         let stats = Arc::new(ExportStats {
             queued: AtomicUsize::new(0),
             sent: spans.with_label_values(&["sent"]),

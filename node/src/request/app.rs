@@ -10,9 +10,10 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use hearth_compute::cpu::CpuPriority;
 use hearth_compute::endpoints::Compute;
+use hearth_monitoring::metrics::gauge_vec;
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
-use prometheus::{IntGaugeVec, Opts, Registry};
+use prometheus::{IntGaugeVec, Registry};
 
 use crate::request::access::AccessControl;
 use crate::request::activity::WriteActivity;
@@ -101,8 +102,7 @@ impl App {
             "Expiry time of each of the {EXPIRING_TOKENS_MAX} valid tokens that expire next."
         );
         let token_expiry =
-            IntGaugeVec::new(Opts::new("hearth_token_expiry_timestamp_seconds", help), &["name"])?;
-        registry.register(Box::new(token_expiry.clone()))?;
+            gauge_vec(&registry, "hearth_token_expiry_timestamp_seconds", &help, "name")?;
         Ok(Arc::new(Self {
             name,
             store: StoreCell::new(timeouts.request_timeout),

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use hearth_monitoring::metrics::counter_vec;
 use parking_lot::Mutex;
-use prometheus::{IntCounterVec, Opts, Registry};
+use prometheus::{IntCounterVec, Registry};
 
 use crate::request::problem::Code;
 
@@ -24,11 +25,11 @@ impl DenialCounter {
         let help = "Number of denied requests by reason: missing (no credentials), wrong (unknown or \
             expired credentials), too_many (rate limited after repeated failures) or \
             forbidden (insufficient role or key prefix).";
-        let counter = IntCounterVec::new(Opts::new("hearth_http_denied_total", help), &["reason"])?;
+        let counter = counter_vec(registry, "hearth_http_denied_total", help, &["reason"])?;
         for reason in ["missing", "wrong", "too_many", "forbidden"] {
             counter.with_label_values(&[reason]);
         }
-        registry.register(Box::new(counter.clone())).map(|()| Self(counter))
+        Ok(Self(counter))
     }
 
     /// Counts an error if it is a denial.

@@ -4,8 +4,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use axum::http::{Method, StatusCode};
+use hearth_monitoring::metrics::{counter_vec, gauge, register};
 use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
+    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry,
 };
 
 use crate::request::admission::AdmissionGate;
@@ -45,24 +46,21 @@ pub struct HttpMetrics {
 
 impl HttpMetrics {
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let requests = IntCounterVec::new(
-            Opts::new(
-                "hearth_http_requests_total",
-                "Number of completed requests. A call of the etcd API has the method etcd, its name as \
-                 the route, and the equivalent HTTP status.",
-            ),
+        let requests = counter_vec(
+            registry,
+            "hearth_http_requests_total",
+            "Number of completed requests. A call of the etcd API has the method etcd, its name as \
+             the route, and the equivalent HTTP status.",
             &["method", "route", "status"],
         )?;
         // `rate()` ignores the value of a series' first sample, so alerts use these counters, which
         // start at zero.
-        let responses = IntCounterVec::new(
-            Opts::new(
-                "hearth_http_responses_total",
-                "Number of responses by status class, excluding health checks and metrics.",
-            ),
+        let responses = counter_vec(
+            registry,
+            "hearth_http_responses_total",
+            "Number of responses by status class, excluding health checks and metrics.",
             &["class"],
         )?;
-        registry.register(Box::new(responses.clone()))?;
         let responses = CLASSES.map(|class| responses.with_label_values(&[class]));
         let buckets = prometheus::exponential_buckets(0.000_1, 2.0, 18)?;
         let duration_seconds = HistogramVec::new(
@@ -74,16 +72,11 @@ impl HttpMetrics {
             .buckets(buckets),
             &["method", "route"],
         )?;
-        let gauge = |name, help| {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone())).map(|()| gauge)
-        };
-        registry.register(Box::new(requests.clone()))?;
-        registry.register(Box::new(duration_seconds.clone()))?;
+        let gauge = |name, help| gauge(registry, name, help);
         Ok(Self {
             requests,
             responses,
-            duration_seconds,
+            duration_seconds: register(registry, duration_seconds)?,
             in_flight: gauge("hearth_http_in_flight", "Number of requests in flight.")?,
             connections: gauge("hearth_http_connections", "Number of open client connections.")?,
             rejections: RejectionCounters::register(registry)?,

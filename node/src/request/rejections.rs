@@ -1,6 +1,7 @@
 //! Limits that cause requests to be rejected, and a rejection counter for each.
 
-use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
+use hearth_monitoring::metrics::counter_vec;
+use prometheus::{IntCounter, Registry};
 
 /// Declares [`Limit`] from a table of variants and their configuration keys.
 macro_rules! limits {
@@ -44,16 +45,14 @@ pub(crate) struct RejectionCounters([IntCounter; Limit::ALL.len()]);
 
 impl RejectionCounters {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let rejected = IntCounterVec::new(
-            Opts::new(
-                "hearth_http_rejected_total",
-                "Number of requests rejected because of a limit, by configuration key. If the \
-                 leader rejected the request, the key refers to the leader's configuration. \
-                 The limits of headers, URIs and the `/cpu` queue are fixed.",
-            ),
+        let rejected = counter_vec(
+            registry,
+            "hearth_http_rejected_total",
+            "Number of requests rejected because of a limit, by configuration key. If the \
+             leader rejected the request, the key refers to the leader's configuration. \
+             The limits of headers, URIs and the `/cpu` queue are fixed.",
             &["key"],
         )?;
-        registry.register(Box::new(rejected.clone()))?;
         // Create all counters up front, so that rates start at zero and no label lookup is needed
         // later.
         Ok(Self(std::array::from_fn(|limit| {

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use hearth_monitoring::metrics::{counter_vec, gauge};
+use prometheus::{IntCounter, IntGauge, Registry};
 
 use crate::limits::StreamLimits;
 use crate::request::budget::{Budget, Permit};
@@ -34,21 +35,19 @@ pub struct IsStream;
 
 impl Streams {
     pub fn register(limits: StreamLimits, registry: &Registry) -> Result<Self, prometheus::Error> {
-        let open = IntGauge::new(
+        let open = gauge(
+            registry,
             "hearth_watch_streams",
             "Number of open watches, election streams and lock waits.",
         )?;
-        let dropped = IntCounterVec::new(
-            Opts::new(
-                "hearth_watch_dropped_total",
-                "Number of watch streams dropped because the client was too slow, by reason: \
-                 overflow (undelivered events were compacted) or write_timeout (the client read no \
-                 data for http.write_timeout).",
-            ),
+        let dropped = counter_vec(
+            registry,
+            "hearth_watch_dropped_total",
+            "Number of watch streams dropped because the client was too slow, by reason: \
+             overflow (undelivered events were compacted) or write_timeout (the client read no \
+             data for http.write_timeout).",
             &["reason"],
         )?;
-        registry.register(Box::new(open.clone()))?;
-        registry.register(Box::new(dropped.clone()))?;
         Ok(Self {
             limits,
             budget: Budget::new(limits.streams_max),

@@ -24,8 +24,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
+use hearth_monitoring::metrics::{counter, gauge_vec};
 use hearth_raft::PeerSecurity;
-use prometheus::{IntCounter, IntGaugeVec, Opts, Registry};
+use prometheus::{IntCounter, IntGaugeVec, Registry};
 use tokio::signal::unix::Signal;
 
 use crate::audit;
@@ -60,20 +61,18 @@ pub struct SecurityMetrics {
 
 impl SecurityMetrics {
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let expires_at = IntGaugeVec::new(
-            Opts::new(
-                "hearth_certificate_expiry_timestamp_seconds",
-                "Earliest expiry time among the certificates in a file, by configuration key.",
-            ),
-            &["key"],
+        let expires_at = gauge_vec(
+            registry,
+            "hearth_certificate_expiry_timestamp_seconds",
+            "Earliest expiry time among the certificates in a file, by configuration key.",
+            "key",
         )?;
-        let reload_failures = IntCounter::new(
+        let reload_failures = counter(
+            registry,
             "hearth_security_reload_failures_total",
             "Number of failed reloads of certificate, token or secret files. The previous \
              versions stay in use.",
         )?;
-        registry.register(Box::new(expires_at.clone()))?;
-        registry.register(Box::new(reload_failures.clone()))?;
         Ok(Self { expires_at, reload_failures })
     }
 

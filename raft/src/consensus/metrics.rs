@@ -20,13 +20,13 @@ impl ConsensusMetrics {
             registry,
             "hearth_raft_proposals_total",
             "Number of commands proposed on this node as the leader, by result.",
-            "result",
+            &["result"],
         )?;
         let forwarded = counter_vec(
             registry,
             "hearth_raft_forwarded_total",
             "Number of commands that this node forwarded to the leader, by result.",
-            "result",
+            &["result"],
         )?;
         Ok(Self {
             applied: proposals.with_label_values(&["applied"]),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hearth_monitoring::metrics::{counter, counter_vec, gauge, peer_gauge_vec};
+use hearth_monitoring::metrics::{counter, counter_vec, gauge, gauge_vec};
 use hearth_state::types::raft::{LogId, TypeConfig};
 use hearth_storage::disk::metrics::DiskGauges;
 use hearth_storage::log::metrics::LogGauges;
@@ -35,7 +35,7 @@ impl RepairMetrics {
             registry,
             "hearth_storage_repairs_total",
             "Number of damaged value files and checkpoints that this node has replaced.",
-            "kind",
+            &["kind"],
         )?;
         Ok(Self {
             value_files: repairs.with_label_values(&["value_file"]),
@@ -156,17 +156,19 @@ impl RaftGauges {
                 "Number of voters that responded within the last 5 s, including the leader \
                  itself. Always 0 on other nodes.",
             )?,
-            replication_lag: peer_gauge_vec(
+            replication_lag: gauge_vec(
                 registry,
                 "hearth_raft_replication_lag",
                 "Number of log entries not yet replicated to the peer. Reported by the leader \
                  only.",
+                "peer",
             )?,
-            peer_reachable: peer_gauge_vec(
+            peer_reachable: gauge_vec(
                 registry,
                 "hearth_raft_peer_reachable",
                 "1 if the peer responded within the last 5 s, 0 otherwise. Reported by the leader \
                  only.",
+                "peer",
             )?,
         })
     }

@@ -1,7 +1,7 @@
 //! Metrics for peer connections and snapshot transfers.
 
-use hearth_monitoring::metrics::gauge;
-use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
+use hearth_monitoring::metrics::{gauge, gauge_vec};
+use prometheus::{IntGauge, IntGaugeVec, Registry};
 
 use crate::transport::handshake::message::Channel;
 
@@ -20,14 +20,12 @@ pub(crate) struct PeerMetrics {
 
 impl PeerMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let connections = IntGaugeVec::new(
-            Opts::new(
-                "hearth_raft_peer_connections",
-                "Number of open inbound connections from other members, by channel.",
-            ),
-            &["channel"],
+        let connections = gauge_vec(
+            registry,
+            "hearth_raft_peer_connections",
+            "Number of open inbound connections from other members, by channel.",
+            "channel",
         )?;
-        registry.register(Box::new(connections.clone()))?;
         for channel in MEMBER_CHANNELS {
             // Create every series up front, so that an isolated node reports 0 instead of no data.
             connections.with_label_values(&[&channel.to_string()]);

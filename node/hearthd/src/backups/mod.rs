@@ -22,6 +22,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use bytes::Bytes;
+use hearth_monitoring::metrics::gauge;
 use hearth_node::audit;
 use hearth_raft::Store;
 use hearth_s3::listing::{PREFIX, SUFFIX};
@@ -74,14 +75,13 @@ impl BackupMetrics {
             Box::new(move || age() as f64),
         )?;
         let bytes =
-            IntGauge::new("hearth_backup_bytes", "Size of this node's newest scheduled backup.")?;
-        let failing = IntGauge::new(
+            gauge(registry, "hearth_backup_bytes", "Size of this node's newest scheduled backup.")?;
+        let failing = gauge(
+            registry,
             "hearth_backup_failing",
             "1 if this node's last scheduled backup attempt failed. The cause is in its log.",
         )?;
         registry.register(Box::new(age))?;
-        registry.register(Box::new(bytes.clone()))?;
-        registry.register(Box::new(failing.clone()))?;
         Ok(Self { written_unix_seconds, bytes, failing })
     }
 

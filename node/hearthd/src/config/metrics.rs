@@ -1,7 +1,8 @@
 //! `hearth_limit{key}`: exports the configured limits, so that alerts and dashboards need not know
 //! a node's configuration.
 
-use prometheus::{IntGaugeVec, Opts, Registry};
+use hearth_monitoring::metrics::gauge_vec;
+use prometheus::Registry;
 
 use crate::config::options::NodeOptions;
 
@@ -10,11 +11,12 @@ pub(crate) fn register_limit_metrics(
     options: &NodeOptions,
     registry: &Registry,
 ) -> Result<(), prometheus::Error> {
-    let limits = IntGaugeVec::new(
-        Opts::new("hearth_limit", "Configured value of a limit, by configuration key."),
-        &["key"],
+    let limits = gauge_vec(
+        registry,
+        "hearth_limit",
+        "Configured value of a limit, by configuration key.",
+        "key",
     )?;
-    registry.register(Box::new(limits.clone()))?;
     let store = &options.store;
     let backup_interval =
         options.backups.as_ref().map_or(0, |schedule| schedule.interval.as_secs());

@@ -23,7 +23,7 @@ impl VerifyMetrics {
             "hearth_store_verifications_total",
             "Number of state verifications run by this node, by result: equal, different or \
              incomplete.",
-            "result",
+            &["result"],
         )?;
         for result in ["equal", "different", "incomplete"] {
             // Initialize each series to zero. Otherwise, its first increment would not register as
