@@ -55,6 +55,8 @@ pub struct Cli {
         short,
         long,
         global = true,
+        // The heading of the connection options would otherwise continue.
+        help_heading = None,
         env = "HEARTH_OUTPUT",
         value_enum,
         default_value_t,
@@ -149,7 +151,7 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
         Command::Cpu(command) => command.run(&connection.client(output)?, output).await,
         Command::LocalProgram(command) => command.run(&connection.client(output)?, output).await,
         Command::Backup(command) => command.run(connection, output).await,
-        Command::Migrate(command) => command.run(connection, output).await,
+        Command::Migrate(command) => command.run(&connection.client(output)?, output).await,
         Command::Token(command) => command.run(&connection.client(output)?, output).await,
         Command::Bench(command) => command.run(&connection.client(output)?, output).await,
         Command::Check(command) => command.run(connection, output).await,

@@ -16,7 +16,8 @@
 //! Known limitation: the source must retain the copied revision for the duration of step 3, and
 //! without `--follow` also of step 5.
 
-use crate::support::connection::ConnectionArgs;
+use hearth_client::client::Client;
+
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
@@ -38,13 +39,9 @@ pub enum Migrate {
 
 impl Migrate {
     /// Runs the command.
-    pub async fn run(
-        self,
-        connection: ConnectionArgs,
-        output: &mut Output<'_>,
-    ) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
-            Self::Etcd(command) => command.run(&connection.client(output)?, output).await,
+            Self::Etcd(command) => command.run(client, output).await,
         }
     }
 }

@@ -30,6 +30,7 @@ const DEFAULT_PORTS: [u16; 3] = [8080, 8081, 8082];
 
 /// Options for connecting to the cluster.
 #[derive(Debug, Default, Args)]
+#[command(next_help_heading = "Connection")]
 pub struct ConnectionArgs {
     /// Node endpoints, each host:port or https://host:port. The client fails over to the next one
     /// if a node is down [default: the context's endpoints, or
@@ -37,7 +38,6 @@ pub struct ConnectionArgs {
     #[arg(
         long,
         global = true,
-        help_heading = "Connection",
         env = "HEARTH_ENDPOINTS",
         value_delimiter = ',',
         value_name = "HOST:PORT,…"
@@ -48,82 +48,38 @@ pub struct ConnectionArgs {
     #[arg(
         long,
         global = true,
-        help_heading = "Connection",
         env = "HEARTH_NO_DISCOVERY",
         value_parser = BoolishValueParser::new()
     )]
     pub no_discovery: bool,
     /// Context to use, as created by `hearth context add` [default: the context selected by
     /// `hearth context use`]
-    #[arg(
-        long,
-        global = true,
-        help_heading = "Connection",
-        env = "HEARTH_CONTEXT",
-        value_name = "NAME"
-    )]
+    #[arg(long, global = true, env = "HEARTH_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
     /// PEM file with the CA certificate used to verify https:// endpoints [default: the system's
     /// trusted CAs]
-    #[arg(
-        long,
-        global = true,
-        help_heading = "Connection",
-        env = "HEARTH_CA",
-        value_name = "FILE"
-    )]
+    #[arg(long, global = true, env = "HEARTH_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// PEM file with a client certificate to authenticate with, instead of a token
-    #[arg(
-        long,
-        global = true,
-        help_heading = "Connection",
-        env = "HEARTH_CERT",
-        value_name = "FILE"
-    )]
+    #[arg(long, global = true, env = "HEARTH_CERT", value_name = "FILE")]
     pub cert: Option<PathBuf>,
     /// PEM file with the private key of the client certificate
     // Needs a distinct ID because several subcommands have their own `key` argument.
-    #[arg(
-        id = "client_key",
-        long = "key",
-        global = true,
-        help_heading = "Connection",
-        env = "HEARTH_KEY",
-        value_name = "FILE"
-    )]
+    #[arg(id = "client_key", long = "key", global = true, env = "HEARTH_KEY", value_name = "FILE")]
     pub key: Option<PathBuf>,
     /// File containing the API token
-    #[arg(
-        long,
-        global = true,
-        help_heading = "Connection",
-        env = "HEARTH_TOKEN_FILE",
-        value_name = "FILE"
-    )]
+    #[arg(long, global = true, env = "HEARTH_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// API token. Prefer HEARTH_TOKEN or --token-file, because other local users can see
     /// command-line arguments
-    #[arg(long, global = true, help_heading = "Connection", env = "HEARTH_TOKEN")]
+    #[arg(long, global = true, env = "HEARTH_TOKEN")]
     pub token: Option<Token>,
     /// User to authenticate as, instead of a token. The password is taken from --password-file or
     /// HEARTH_PASSWORD, or else prompted for
-    #[arg(
-        long,
-        global = true,
-        help_heading = "Connection",
-        env = "HEARTH_USER",
-        value_name = "NAME"
-    )]
+    #[arg(long, global = true, env = "HEARTH_USER", value_name = "NAME")]
     pub(crate) user: Option<Sensitive>,
     /// File containing the password of --user
-    #[arg(
-        long,
-        global = true,
-        help_heading = "Connection",
-        env = "HEARTH_PASSWORD_FILE",
-        value_name = "FILE"
-    )]
+    #[arg(long, global = true, env = "HEARTH_PASSWORD_FILE", value_name = "FILE")]
     pub password_file: Option<PathBuf>,
     /// The value of `HEARTH_PASSWORD`, which has no flag.
     #[arg(skip)]
@@ -133,7 +89,6 @@ pub struct ConnectionArgs {
     #[arg(
         long,
         global = true,
-        help_heading = "Connection",
         env = "HEARTH_TIMEOUT",
         value_name = "DURATION",
         value_parser = duration::parse
