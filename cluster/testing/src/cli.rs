@@ -12,7 +12,7 @@ use crate::{binary, process};
 /// is off, so that the test decides which nodes the command uses.
 ///
 /// # Errors
-/// `hearth` cannot be built.
+/// `hearth` has not been built.
 pub fn command(endpoints: &[Endpoint], arguments: &[&str]) -> Result<Command> {
     let mut command = process::command(&binary::hearth()?, &[]);
     command

@@ -7,8 +7,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::sys;
-
 /// Number of writes in the disk benchmark.
 const SYNCS: usize = 200;
 /// Size of each write, roughly that of a log entry with a 256-byte value.
@@ -34,7 +32,7 @@ pub fn describe(directory: &Path) -> Result<String> {
         std::thread::available_parallelism().context("get the CPU count")?,
         uname.sysname().to_string_lossy(),
         uname.release().to_string_lossy(),
-        sys::describe_file_system(&canonical)?,
+        hearth_sys::describe_mount(&canonical).unwrap_or_else(|error| error.to_string()),
     ))
 }
 

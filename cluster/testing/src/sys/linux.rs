@@ -3,13 +3,12 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use procfs::net::TcpState;
-use procfs::process::{MountInfo, Process};
+use procfs::process::Process;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getpid, getppid, prlimit, set_parent_process_death_signal,
 };
@@ -44,21 +43,6 @@ pub(crate) fn spawn_supervised(command: &mut Command) -> io::Result<Child> {
 pub fn limit_file_size(pid: Pid, bytes: u64) -> Result<()> {
     let limit = Rlimit { current: Some(bytes), maximum: Some(bytes) };
     prlimit(Some(pid), Resource::Fsize, limit).map(drop).context("set RLIMIT_FSIZE")
-}
-
-/// Restricts the calling thread to CPU time that no other thread needs.
-///
-/// # Errors
-/// Fails if the kernel rejects `SCHED_IDLE`.
-pub fn set_idle_priority() -> Result<()> {
-    let priority: libc::c_int = 0;
-    #[allow(unsafe_code, reason = "musl's wrapper always fails with ENOSYS")]
-    // SAFETY: the kernel only reads its `sched_param`, which consists of one `int`.
-    let result = unsafe {
-        libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &raw const priority)
-    };
-    ensure!(result == 0, "cannot set SCHED_IDLE: {}", io::Error::last_os_error());
-    Ok(())
 }
 
 /// Returns whether every thread of the process is stopped. A `SCHED_IDLE` thread is exempt: on a busy
@@ -107,45 +91,4 @@ pub fn count_unread_connections(address: SocketAddr) -> Result<usize> {
         .filter(|socket| socket.local_address == address && socket.state == TcpState::Established)
         .filter(|socket| socket.rx_queue > 0)
         .count())
-}
-
-/// Returns the type and device of the file system that contains the canonical `path`.
-pub(crate) fn describe_file_system(path: &Path) -> Result<String> {
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").context("read the mounts")?;
-    Ok(file_system(&mounts, path).unwrap_or_else(|| "an unknown file system".to_owned()))
-}
-
-/// Finds the type and device of the file system that contains `path` in the text of
-/// `/proc/self/mountinfo`.
-fn file_system(mounts: &str, path: &Path) -> Option<String> {
-    // `Process::mountinfo` would fail on any mount with an empty source. Take the longest match,
-    // and the last among equals, because a mount hides earlier mounts at the same point.
-    let mount = mounts
-        .lines()
-        .filter_map(|line| MountInfo::from_line(line).ok())
-        .filter(|mount| path.starts_with(&mount.mount_point))
-        .max_by_key(|mount| mount.mount_point.as_os_str().len())?;
-    let device = mount.mount_source.as_deref().unwrap_or("none");
-    Some(format!("{} ({device})", mount.fs_type))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn selects_longest_matching_mount_point() {
-        let mounts = "\
-22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
-23 22 0:5 / /tmp rw - tmpfs tmpfs rw
-24 22 0:6 / /tmpfile rw - xfs /dev/vdb rw
-";
-        for (path, expected) in [
-            ("/home/x", "ext4 (/dev/vda)"),
-            ("/tmp/x", "tmpfs (tmpfs)"),
-            ("/tmpfile/x", "xfs (/dev/vdb)"),
-        ] {
-            assert_eq!(file_system(mounts, Path::new(path)).as_deref(), Some(expected), "{path}");
-        }
-    }
 }

@@ -5,7 +5,6 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -43,19 +42,6 @@ pub fn limit_file_size(_pid: Pid, _bytes: u64) -> Result<()> {
     bail!("limiting a running process needs Linux (prlimit)")
 }
 
-/// Moves the calling thread to the background QoS class.
-///
-/// # Errors
-/// Fails if the kernel rejects the class.
-pub fn set_idle_priority() -> Result<()> {
-    #[allow(unsafe_code, reason = "there is no safe wrapper")]
-    // SAFETY: the call takes no pointers.
-    let errno =
-        unsafe { libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_BACKGROUND, 0) };
-    ensure!(errno == 0, "cannot set the background class: {}", io::Error::from_raw_os_error(errno));
-    Ok(())
-}
-
 pub(crate) fn flip_memory(_pid: i32, _pattern: &[u8]) -> Result<usize> {
     bail!("corrupting the memory of a process needs Linux (/proc/PID/mem)")
 }
@@ -91,17 +77,6 @@ pub fn cpu_time(process: &str) -> Result<Duration> {
     let (minutes, seconds) =
         time.split_once(':').with_context(|| format!("invalid CPU time {time:?}"))?;
     Ok(Duration::from_mins(minutes.parse()?) + Duration::try_from_secs_f64(seconds.parse()?)?)
-}
-
-/// Returns the type and device of the file system that contains `path`.
-pub(crate) fn describe_file_system(path: &Path) -> Result<String> {
-    let text = |name: &[libc::c_char]| {
-        String::from_utf8(
-            name.iter().map(|c| c.cast_unsigned()).take_while(|byte| *byte != 0).collect(),
-        )
-    };
-    let mount = rustix::fs::statfs(path).with_context(|| format!("statfs {}", path.display()))?;
-    Ok(format!("{} ({})", text(&mount.f_fstypename)?, text(&mount.f_mntfromname)?))
 }
 
 fn ps(pid: Pid, column: &str) -> Result<String> {

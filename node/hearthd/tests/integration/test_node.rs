@@ -49,7 +49,7 @@ impl TestNode {
     /// Prepares a single node without starting it. In `flags`, `{peer}` stands for its peer
     /// address.
     pub fn new(flags: &[&str]) -> Self {
-        let mut cluster = prepare_cluster(1, &[]);
+        let mut cluster = Cluster::prepare(Options::new(1)).unwrap();
         let (http, peer) = (cluster.node(0).http, cluster.node(0).peer.to_string());
         // A single node has defaults for these flags, and some tests set their own values.
         for argument in ["--name", "n1", "--initial-cluster", &format!("n1={peer}")] {
@@ -101,7 +101,7 @@ impl TestNode {
 
     /// Starts a cluster and waits until it is ready. Requests go to the leader.
     pub fn start_cluster(nodes: usize, flags: &[&str]) -> Self {
-        let mut cluster = prepare_cluster(nodes, flags);
+        let mut cluster = Cluster::prepare(Options::new(nodes).flags(flags)).unwrap();
         block_on(cluster.restart_all()).unwrap();
         block_on(cluster.wait_addresses_committed()).unwrap();
         let index = block_on(cluster.leader()).unwrap();
@@ -178,7 +178,7 @@ impl TestNode {
         raw::send(self.http, request).unwrap()
     }
 
-    /// Sends a [`raw::request`] and returns the whole response.
+    /// Sends a [`raw::format_request`] and returns the whole response.
     pub fn request(&self, line: &str, headers: &[&str], body: &str) -> String {
         raw::exchange(self.http, raw::format_request(line, headers, body)).unwrap()
     }
@@ -195,11 +195,6 @@ impl TestNode {
     pub fn metrics(&self) -> String {
         strip_node_label(&self.get("/metrics"))
     }
-}
-
-fn prepare_cluster(nodes: usize, flags: &[&str]) -> Cluster {
-    let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-    Cluster::prepare(Options { nodes, flags, ..Options::default() }).unwrap()
 }
 
 /// Runs `future` on a temporary runtime. Dropping the runtime closes the harness's pooled

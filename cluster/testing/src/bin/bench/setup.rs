@@ -1,6 +1,5 @@
 //! Starting the cluster of a benchmark and observing its processes.
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -34,11 +33,6 @@ impl ServerArguments {
 pub fn print_machine() -> Result<()> {
     println!("{}", machine::describe(tempfile::tempdir()?.path())?);
     Ok(())
-}
-
-/// Returns the client addresses of all nodes.
-pub fn client_addresses(cluster: &Cluster) -> Vec<SocketAddr> {
-    cluster.nodes().iter().map(|node| node.http).collect()
 }
 
 /// Returns the total CPU time of all nodes since they started.

@@ -92,7 +92,8 @@ impl PopulatedCluster {
 
     /// Opens connections that send `request`.
     async fn connect(&self, request: &Request) -> Result<Vec<PreparedRequester>> {
-        requests::connect(&setup::client_addresses(&self.cluster), CONNECTIONS, request).await
+        let addresses = Vec::from_iter(self.cluster.nodes().iter().map(|node| node.http));
+        requests::connect(&addresses, CONNECTIONS, request).await
     }
 
     /// Measures the CPU time per request, summed over all nodes, in microseconds.
