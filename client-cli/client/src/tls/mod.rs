@@ -63,10 +63,7 @@ impl Tls {
             .with_safe_default_protocol_versions()
             .map_err(setup_error)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(ServerVerifier {
-                trust,
-                algorithms: provider.signature_verification_algorithms,
-            }));
+            .with_custom_certificate_verifier(Arc::new(ServerVerifier { trust }));
         let config = match &self.identity {
             None => config.with_no_client_auth(),
             Some(Identity { cert, key }) => {

@@ -1,12 +1,12 @@
 //! Verifies a server as rustls does, and also, as Go and OpenSSL do, accepts one that presents a
 //! certificate from the CA file itself.
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use hearth_api::crypto::PROVIDER;
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, Error, RootCertStore};
 
 /// The trusted CAs, and the certificates in the CA file.
 pub(super) type Trust = (RootCertStore, Vec<CertificateDer<'static>>);
@@ -15,7 +15,6 @@ pub(super) type Trust = (RootCertStore, Vec<CertificateDer<'static>>);
 pub(super) struct ServerVerifier {
     /// `None` to accept any certificate.
     pub(super) trust: Option<Trust>,
-    pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -28,7 +27,8 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if let Some((roots, pinned)) = &self.trust {
-            let (parsed, all) = (ParsedCertificate::try_from(leaf)?, self.algorithms.all);
+            let parsed = ParsedCertificate::try_from(leaf)?;
+            let all = PROVIDER.signature_verification_algorithms.all;
             match verify_server_cert_signed_by_trust_anchor(&parsed, roots, chain, now, all) {
                 // rustls refuses a CA as a server, after it has checked the validity period.
                 Err(Error::InvalidCertificate(CertificateError::Other(_)))
@@ -40,25 +40,5 @@ impl ServerCertVerifier for ServerVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    hearth_api::signature_methods!();
 }
