@@ -22,7 +22,6 @@ mod cors;
 mod endpoint;
 mod exchange;
 mod extract;
-mod format;
 mod openapi;
 mod permissions;
 mod problem_details;

@@ -19,9 +19,9 @@ use hearth_raft::{AGE_YEARS_MAX, AgeList, Op, Reply};
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use utoipa::ToSchema;
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, OneOfBuilder, Schema, Type};
+use utoipa::{IntoParams, ToSchema};
 
 use crate::extract::body::{
     JSON_BYTES_MAX, JsonInteger, ReceivedBody, invalid_body, receive, strip_bom,
@@ -42,6 +42,15 @@ errors!(ListErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFa
     NoLeader);
 errors!(DeleteErrors: InvalidName, InvalidParameter, InvalidHeader, PreconditionFailed, LockLost,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
+struct NamePath {
+    /// 1 to 256 bytes of UTF-8, percent-encoded
+    #[param(min_length = 1, max_length = 256)]
+    name: String,
+}
 
 /// The OpenAPI schema of a list response: `[[name, age], …]`.
 #[allow(dead_code, reason = "only the test that generates the document uses it")]
@@ -136,13 +145,7 @@ pub async fn append(caller: Caller, head: RequestHead, body: Body) -> Result<Res
 /// name.
 #[utoipa::path(
     get, path = "/age/{name}", tag = "ages", operation_id = "age_list",
-    params(
-        (
-            "name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded",
-            min_length = 1, max_length = 256
-        ),
-        ReadQuery, ReadConditions
-    ),
+    params(NamePath, ReadQuery, ReadConditions),
     responses(
         (
             status = 200, description = "The age list", body = Ages,
@@ -205,13 +208,7 @@ pub async fn list(
 /// Deletes the entire list. Also succeeds if the list does not exist.
 #[utoipa::path(
     delete, path = "/age/{name}", tag = "ages", operation_id = "age_delete",
-    params(
-        (
-            "name" = String, Path, description = "1 to 256 bytes of UTF-8, percent-encoded",
-            min_length = 1, max_length = 256
-        ),
-        WriteConditions, WriteHeaders
-    ),
+    params(NamePath, WriteConditions, WriteHeaders),
     responses((status = 204, description = "The list was deleted or did not exist"), DeleteErrors),
 )]
 pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {

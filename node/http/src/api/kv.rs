@@ -55,6 +55,15 @@ errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, 
     LockLost, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader,
     OutcomeUnknown);
 
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
+struct KeyPath {
+    /// 1 to 16,384 bytes of UTF-8, percent-encoded in at most 24 KiB. Slashes need not be encoded
+    #[param(min_length = 1)]
+    key: String,
+}
+
 /// The query parameters of a put.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -79,15 +88,7 @@ pub(crate) struct PutQuery {
 /// Returns the value with its stored Content-Type. The ETag is the key's revision.
 #[utoipa::path(
     get, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_get",
-    params(
-        (
-            "key" = String, Path,
-            description = "1 to 16,384 bytes of UTF-8, percent-encoded in at most 24 KiB. Slashes \
-                need not be encoded",
-            min_length = 1
-        ),
-        RevisionQuery, ReadQuery, ReadConditions
-    ),
+    params(KeyPath, RevisionQuery, ReadQuery, ReadConditions),
     responses(
         (
             status = 200, description = "The value",
@@ -210,15 +211,7 @@ async fn past_record(
 /// with it.
 #[utoipa::path(
     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
-    params(
-        (
-            "key" = String, Path,
-            description = "1 to 16,384 bytes of UTF-8, percent-encoded in at most 24 KiB. Slashes \
-                need not be encoded",
-            min_length = 1
-        ),
-        PutQuery, WriteConditions, WriteHeaders
-    ),
+    params(KeyPath, PutQuery, WriteConditions, WriteHeaders),
     request_body(
         content = inline(Binary), content_type = "application/octet-stream",
         description = "The value, with any Content-Type of up to 256 bytes"
@@ -300,15 +293,7 @@ fn put_response(
 /// Delete a key
 #[utoipa::path(
     delete, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_delete",
-    params(
-        (
-            "key" = String, Path,
-            description = "1 to 16,384 bytes of UTF-8, percent-encoded in at most 24 KiB. Slashes \
-                need not be encoded",
-            min_length = 1
-        ),
-        WriteConditions, WriteHeaders
-    ),
+    params(KeyPath, WriteConditions, WriteHeaders),
     responses((status = 204, description = "The key was deleted"), DeleteErrors),
 )]
 pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {

@@ -19,11 +19,12 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::api::kv::{validate_content_type, validate_ttl};
-use crate::extract::body::{JsonInteger, ReceivedBody, invalid_body, receive, strip_bom};
+use crate::extract::body::{
+    JsonInteger, ReceivedBody, invalid_body, read_json, receive, strip_bom,
+};
 use crate::extract::operation::{Binary, BoundedList, OperationFields};
 use crate::extract::write::{WriteHeaders, WriteOptions};
 use crate::extract::{RequestHead, path, session};
-use crate::format::read_json;
 use crate::openapi::errors;
 use crate::permissions::authorize_update;
 

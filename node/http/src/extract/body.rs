@@ -101,6 +101,21 @@ pub(crate) async fn receive_json<T: for<'a> Deserialize<'a>>(
     parse_json(strip_bom(&received.bytes)?)
 }
 
+/// Parses a complete JSON body. An error starts with the path of the offending field, as in
+/// `operations[3].by: …`.
+pub(crate) fn read_json<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(body).map_err(|error| {
+        // Tracking paths is slow, so only a second pass does it.
+        let mut deserializer = serde_json::Deserializer::from_slice(body);
+        match serde_path_to_error::deserialize::<_, T>(&mut deserializer) {
+            Err(tracked) if tracked.path().to_string() != "." => {
+                format!("{}: {}", tracked.path(), tracked.inner())
+            }
+            _ => error.to_string(),
+        }
+    })
+}
+
 /// Parses a body that has already been received, in the same way as [`receive_json`].
 pub(crate) fn parse_json<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, Problem> {
     let body = if body.is_empty() { b"{}" } else { body };

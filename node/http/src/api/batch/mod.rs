@@ -31,11 +31,12 @@ use utoipa::ToSchema;
 
 use crate::api::batch::executor::{BatchExecutor, OpTarget, ValidatedOp};
 use crate::api::txn::{self, Base64Text};
-use crate::extract::body::{JsonInteger, ReceivedBody, invalid_body, receive, strip_bom};
+use crate::extract::body::{
+    JsonInteger, ReceivedBody, invalid_body, read_json, receive, strip_bom,
+};
 use crate::extract::operation::{Binary, BoundedList, OperationFields};
 use crate::extract::write::{WriteHeaders, WriteOptions};
 use crate::extract::{RequestHead, path};
-use crate::format::read_json;
 use crate::openapi::errors;
 use crate::permissions::authorize_update;
 use crate::response::data_headers;

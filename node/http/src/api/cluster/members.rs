@@ -10,6 +10,7 @@ use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::percent_decode;
 use hearth_raft::{ChangeError, Member, MemberChange, Role};
+use utoipa::IntoParams;
 
 use crate::api::cluster::change::{ChangeQuery, execute_change};
 use crate::extract::RequestHead;
@@ -30,6 +31,15 @@ errors!(PromoteErrors: InvalidParameter, InvalidName, MemberNotFound, NoOpChange
     OutcomeUnknown);
 errors!(RemovalErrors: InvalidParameter, InvalidName, MemberNotFound, NoOpChange, UnsafeChange,
     InvalidChange, ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
+struct MemberPath {
+    /// Name or ID of the member
+    #[param(min_length = 1)]
+    member: String,
+}
 
 /// Add a member
 ///
@@ -101,10 +111,7 @@ fn parse_address_field(field: &str, text: &str) -> Result<String, Problem> {
 #[utoipa::path(
     post, path = "/v1/cluster/members/{member}/promote", tag = "cluster",
     operation_id = "cluster_member_promote",
-    params(
-        ("member" = String, Path, description = "Name or ID of the member", min_length = 1),
-        ChangeQuery
-    ),
+    params(MemberPath, ChangeQuery),
     responses(
         (status = 200, description = "The member is now a voter", body = MembershipChangeResponse),
         PromoteErrors
@@ -122,10 +129,7 @@ pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Response, Proble
 #[utoipa::path(
     post, path = "/v1/cluster/members/{member}/demote", tag = "cluster",
     operation_id = "cluster_member_demote",
-    params(
-        ("member" = String, Path, description = "Name or ID of the member", min_length = 1),
-        ChangeQuery
-    ),
+    params(MemberPath, ChangeQuery),
     responses(
         (
             status = 200, description = "The member is now a learner",
@@ -146,10 +150,7 @@ pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Response, Problem
 #[utoipa::path(
     delete, path = "/v1/cluster/members/{member}", tag = "cluster",
     operation_id = "cluster_member_remove",
-    params(
-        ("member" = String, Path, description = "Name or ID of the member", min_length = 1),
-        ChangeQuery
-    ),
+    params(MemberPath, ChangeQuery),
     responses(
         (status = 200, description = "The member was removed", body = MembershipChangeResponse),
         RemovalErrors
@@ -167,10 +168,7 @@ pub async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 #[utoipa::path(
     put, path = "/v1/cluster/members/{member}/address", tag = "cluster",
     operation_id = "cluster_member_address",
-    params(
-        ("member" = String, Path, description = "Name or ID of the member", min_length = 1),
-        ChangeQuery
-    ),
+    params(MemberPath, ChangeQuery),
     request_body(content = NewAddress),
     responses(
         (status = 200, description = "The addresses were updated", body = MembershipChangeResponse),

@@ -35,6 +35,15 @@ const RETRY_MS: u32 = 1000;
 
 errors!(GetErrors: InvalidParameter, InvalidName, NotElected, Overloaded, NoLeader);
 
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
+struct ElectionPath {
+    /// 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded
+    #[param(min_length = 1, max_length = 256)]
+    name: String,
+}
+
 /// The query parameters of a campaign request.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -70,14 +79,7 @@ pub(crate) struct WatchQuery {
 /// respects an election is a lock: the leader of the election `jobs` holds the lock `jobs`.
 #[utoipa::path(
     put, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_stand",
-    params(
-        (
-            "name" = String, Path,
-            description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
-            min_length = 1, max_length = 256
-        ),
-        CampaignQuery, WriteHeaders
-    ),
+    params(ElectionPath, CampaignQuery, WriteHeaders),
     request_body(
         content = inline(Binary), content_type = "application/octet-stream",
         description = "The value to publish, in UTF-8, with any Content-Type. May be empty"
@@ -110,14 +112,7 @@ pub(crate) async fn put(
 /// Gives up leadership, or withdraws a pending campaign. The session stays open.
 #[utoipa::path(
     delete, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_resign",
-    params(
-        (
-            "name" = String, Path,
-            description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
-            min_length = 1, max_length = 256
-        ),
-        ReleaseQuery, WriteHeaders
-    ),
+    params(ElectionPath, ReleaseQuery, WriteHeaders),
     responses(
         (status = 204, description = "The session is no longer the leader or a candidate"),
         ReleaseErrors
@@ -130,14 +125,7 @@ pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Probl
 /// Get the leader of an election
 #[utoipa::path(
     get, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_get",
-    params(
-        (
-            "name" = String, Path,
-            description = "1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded",
-            min_length = 1, max_length = 256
-        ),
-        WatchQuery
-    ),
+    params(ElectionPath, WatchQuery),
     responses(
         (
             status = 200, description = "The current leader",

@@ -47,6 +47,15 @@ errors!(GetErrors: InvalidParameter, InvalidName, Overloaded, NoLeader);
 errors!(ReleaseErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, IdempotencyKeyReused,
     IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
+struct LockPath {
+    /// Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded
+    #[param(min_length = 1, max_length = 256)]
+    name: String,
+}
+
 /// Query parameters for acquiring a lock.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -124,15 +133,7 @@ fn lock_size_bytes(lock: &Lock<'_>) -> usize {
 /// lock.
 #[utoipa::path(
     put, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_take",
-    params(
-        (
-            "name" = String, Path,
-            description = "Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not \
-                be encoded",
-            min_length = 1, max_length = 256
-        ),
-        AcquireQuery, WriteHeaders
-    ),
+    params(LockPath, AcquireQuery, WriteHeaders),
     responses(
         (status = 200, description = "The session holds the lock", body = AcquiredLock),
         AcquireErrors
@@ -192,14 +193,7 @@ fn parse_session_parameter(query: &Parameters) -> Result<u64, Problem> {
 /// Get a lock
 #[utoipa::path(
     get, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_get",
-    params(
-        (
-            "name" = String, Path,
-            description = "Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not \
-                be encoded",
-            min_length = 1, max_length = 256
-        )
-    ),
+    params(LockPath),
     responses(
         (
             status = 200,
@@ -225,15 +219,7 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 /// Releases the lock, or leaves its queue. The session stays open.
 #[utoipa::path(
     delete, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_leave",
-    params(
-        (
-            "name" = String, Path,
-            description = "Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not \
-                be encoded",
-            min_length = 1, max_length = 256
-        ),
-        ReleaseQuery, WriteHeaders
-    ),
+    params(LockPath, ReleaseQuery, WriteHeaders),
     responses(
         (status = 204, description = "The session no longer holds or waits for the lock"),
         ReleaseErrors
