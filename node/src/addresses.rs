@@ -45,10 +45,7 @@ pub fn parse_address(text: &str) -> Result<String, String> {
     // `u16::from_str` accepts a leading plus sign.
     let is_port = !port.starts_with('+') && port.parse::<u16>().is_ok();
     let is_one_word = text.len() <= ADDRESS_BYTES_MAX && !text.contains(char::is_whitespace);
-    match is_host && is_port && is_one_word {
-        true => Ok(text.to_owned()),
-        false => Err(invalid()),
-    }
+    if is_host && is_port && is_one_word { Ok(text.to_owned()) } else { Err(invalid()) }
 }
 
 /// Validates an entry of `http.hosts`: `*`, or a host without a port.

@@ -116,10 +116,8 @@ pub fn first_value(uri: &Uri, name: &'static str) -> Result<Option<String>, Prob
 /// Decodes a query value, treating `+` as a space.
 fn decode_value(name: &str, raw: &str) -> Result<String, Problem> {
     // Replace before decoding, so that `%2B` stays a plus sign.
-    let raw = match raw.contains('+') {
-        true => Cow::Owned(raw.replace('+', " ")),
-        false => Cow::Borrowed(raw),
-    };
+    let raw =
+        if raw.contains('+') { Cow::Owned(raw.replace('+', " ")) } else { Cow::Borrowed(raw) };
     percent_decode(name, Code::InvalidParameter, &raw).map(Cow::into_owned)
 }
 

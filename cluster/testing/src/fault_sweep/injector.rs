@@ -192,10 +192,7 @@ impl State {
         } else if !self.is_failing() || !fault.affects(&call) {
             return None;
         }
-        Some(match fault.is_disk_full {
-            true => Errno::NOSPC,
-            false => Errno::IO,
-        })
+        Some(if fault.is_disk_full { Errno::NOSPC } else { Errno::IO })
     }
 }
 

@@ -111,10 +111,7 @@ impl Run {
         self.cluster.node(node).process()?.signal(Signal::TERM)?;
         let status = self.cluster.wait_stopped(node).await?;
         let is_target = self.target.take_if(|target| *target == node).is_some();
-        match status.success() {
-            true => Ok(()),
-            false => self.accept_exit(status, is_target),
-        }
+        if status.success() { Ok(()) } else { self.accept_exit(status, is_target) }
     }
 
     /// Ends the fault because its process has exited. Fails if the fault does not explain the exit.
@@ -230,10 +227,7 @@ impl Run {
     /// Waits for the calls that follow the last step, and for the end of the fault.
     pub(super) async fn end_fault(&mut self) -> Result<()> {
         let (started, injector) = (Instant::now(), self.injector.clone());
-        let timeout = match self.has_fault {
-            true => LATE_CALL_TIMEOUT,
-            false => TRAILING_CALLS_DURATION,
-        };
+        let timeout = if self.has_fault { LATE_CALL_TIMEOUT } else { TRAILING_CALLS_DURATION };
         let step = async |_: &Client| {
             let is_missed = !injector.has_injected() && started.elapsed() >= timeout;
             ensure!(is_missed || injector.is_finished(), "the fault is pending");

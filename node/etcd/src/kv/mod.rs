@@ -269,10 +269,7 @@ async fn txn_response(
     reply: TxnReply,
     cursor: &mut Cursor,
 ) -> Result<TxnResponse, Error> {
-    let ops = match reply.succeeded {
-        true => &request.success,
-        false => &request.failure,
-    };
+    let ops = if reply.succeeded { &request.success } else { &request.failure };
     let mut responses = Vec::with_capacity(ops.len());
     for (op, result) in ops.iter().zip(reply.results) {
         let response = match (&op.request, result) {

@@ -96,10 +96,7 @@ impl Watch {
             selection: Selection {
                 puts: lacks_filter(FilterType::NoPut),
                 deletes: lacks_filter(FilterType::NoDelete),
-                previous_after: match request.prev_kv {
-                    true => oldest_revision,
-                    false => u64::MAX,
-                },
+                previous_after: if request.prev_kv { oldest_revision } else { u64::MAX },
             },
             wants_fragments: request.fragment,
             progress_notify: request.progress_notify,

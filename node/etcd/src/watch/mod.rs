@@ -257,10 +257,7 @@ impl WatchStream {
 
     /// Validates a watch and acquires its permit. Returns its range, or the reason to refuse it.
     fn admit(&mut self, request: &WatchCreateRequest) -> Result<KeyRange, String> {
-        let key: &[u8] = match request.key.is_empty() {
-            true => b"\0",
-            false => &request.key,
-        };
+        let key: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };
         let range = key_range(key, &request.range_end);
         if request.start_revision < 0 {
             return Err(EtcdError::Compacted.message().to_owned());

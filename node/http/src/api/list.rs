@@ -193,10 +193,7 @@ fn last_entry<'a>(request: &RangeRequest, page: &'a RangePage) -> Option<&'a Key
     let key = page.records.last().map(|(key, _)| key);
     let prefix = page.prefixes.last().map(|entry| &entry.prefix);
     let candidates = key.into_iter().chain(prefix);
-    match request.reverse {
-        true => candidates.min(),
-        false => candidates.max(),
-    }
+    if request.reverse { candidates.min() } else { candidates.max() }
 }
 
 /// Returns the `next` that continues a listing after `key`.

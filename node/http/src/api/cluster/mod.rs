@@ -86,10 +86,7 @@ fn to_member_json(
     names: &BTreeMap<u64, String>,
 ) -> Member {
     let name = |id: u64| names.get(&id).cloned().unwrap_or_else(|| id.to_string());
-    let role = |is_voter| match is_voter {
-        true => MemberRole::Voter,
-        false => MemberRole::Learner,
-    };
+    let role = |is_voter| if is_voter { MemberRole::Voter } else { MemberRole::Learner };
     let report = status.report.as_ref().ok();
     Member {
         id: status.id,
