@@ -9,8 +9,7 @@ use serde::Serialize;
 
 use crate::commands::Cli;
 use crate::support::failure::{EXIT_LOCK_UNAVAILABLE, Failure};
-use crate::support::output::redact;
-use crate::support::output::{Colour, Format, colourize, colours_enabled};
+use crate::support::output::{Colour, Format, colourize, colours_enabled, redact};
 
 /// Exit code when the key does not exist.
 const EXIT_KEY_NOT_FOUND: u8 = 3;

@@ -17,8 +17,7 @@ use crate::commands::kv::Kv;
 use crate::etcdctl_hints::add_hint;
 use crate::support::connection::variables::Variables;
 use crate::support::credentials::Sensitive;
-use crate::support::output::Format;
-use crate::support::output::redact;
+use crate::support::output::{Format, redact};
 
 /// Parses this process's command line. For help, version and usage errors, prints the message and
 /// returns the exit code instead.

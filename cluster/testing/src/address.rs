@@ -18,7 +18,6 @@ use crate::sys;
 const PORTS: Range<u32> = 10_000..32_768;
 
 /// Returns the loopback address on which this process's nodes listen.
-#[must_use]
 pub fn process_loopback() -> IpAddr {
     sys::loopback().into()
 }

@@ -104,7 +104,6 @@ impl Churn {
     }
 
     /// Returns the number of changes applied so far.
-    #[must_use]
     pub fn changes_applied(&self) -> usize {
         self.changes_applied
     }

@@ -82,13 +82,11 @@ impl Collector {
     }
 
     /// Returns the flag that makes a node export its traces to this collector.
-    #[must_use]
     pub fn trace_endpoint_flag(&self) -> String {
         format!("--trace-endpoint=http://{}", self.address)
     }
 
     /// Returns the spans received so far, optionally only those of one trace.
-    #[must_use]
     pub fn spans(&self, trace_id: Option<&str>) -> Vec<Span> {
         let spans = self.spans.lock();
         spans.iter().filter(|span| trace_id.is_none_or(|id| span.trace_id == id)).cloned().collect()

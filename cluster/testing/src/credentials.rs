@@ -49,7 +49,6 @@ pub fn generate(nodes: &[String], dir: &Path) -> Result<()> {
 }
 
 /// Returns the flags for client TLS and tokens of the node whose files are in `dir`.
-#[must_use]
 pub fn client_security_flags(dir: &Path) -> [String; 4] {
     [
         ("tls-cert", "server.crt"),

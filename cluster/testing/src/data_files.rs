@@ -85,7 +85,6 @@ pub fn list_files(directory: &Path) -> io::Result<BTreeMap<PathBuf, Metadata>> {
 }
 
 /// Returns `path` and all files and directories under it.
-#[must_use]
 pub fn walk(path: &Path) -> Vec<PathBuf> {
     let children = fs::read_dir(path).into_iter().flatten().flatten();
     children.flat_map(|entry| walk(&entry.path())).chain([path.to_owned()]).collect()
@@ -113,7 +112,6 @@ pub fn value_files(directory: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
 
 /// Returns the directory in which the node in `data_dir` collects the files of a snapshot. It
 /// exists from the start of a transfer until the snapshot is installed.
-#[must_use]
 pub fn incoming_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("state/incoming")
 }

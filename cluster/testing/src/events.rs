@@ -48,14 +48,12 @@ impl EventStream {
 
     /// Returns the last ID received, with or without an event, which is the position to resume
     /// after.
-    #[must_use]
     pub fn last_id(&self) -> &str {
         &self.id
     }
 
     /// Returns the number of heartbeats that preceded the last event read, or the end of the
     /// stream.
-    #[must_use]
     pub fn heartbeats(&self) -> u32 {
         self.heartbeats
     }

@@ -176,7 +176,6 @@ impl Trial {
 
     /// Returns the step that the last fault interrupted, if its phase is one of the storage
     /// operations. See [`Disk::take_interrupted_step`].
-    #[must_use]
     pub fn interrupted_step(&self) -> Option<&str> {
         self.interrupted_step.as_deref()
     }

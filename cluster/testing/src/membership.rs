@@ -84,7 +84,6 @@ pub async fn status_from_leader(cluster: &Cluster) -> Result<ClusterStatus> {
 }
 
 /// Returns the names of the voters.
-#[must_use]
 pub fn voters(status: &ClusterStatus) -> BTreeSet<String> {
     let voters = status.members.iter().filter(|member| member.role == Role::Voter);
     voters.map(|member| member.name.clone()).collect()

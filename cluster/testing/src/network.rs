@@ -71,7 +71,6 @@ impl Drop for Relay {
 impl Network {
     /// Returns a network for any protocol. It cannot identify callers, so faults apply only to the
     /// connections that the named nodes accept.
-    #[must_use]
     pub fn opaque() -> Self {
         Self { is_opaque: true, ..Self::default() }
     }
@@ -105,7 +104,6 @@ impl Network {
     }
 
     /// Returns the number of times that traffic has been blocked, delayed or reset.
-    #[must_use]
     pub fn disruptions(&self) -> u64 {
         self.disruptions.load(Ordering::Relaxed)
     }

@@ -52,7 +52,6 @@ type Keys<'a> = BTreeMap<&'a str, &'a Change>;
 
 impl Overwrites {
     /// Prepares writers that use all of `clients`, without starting them.
-    #[must_use]
     pub fn new(clients: &[Client]) -> Self {
         let writers = (0..clients.len()).map(|id| Writer {
             clients: clients.to_vec(),

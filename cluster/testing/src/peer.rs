@@ -49,14 +49,12 @@ pub const CHANNELS: [Channel; 6] = [
 
 /// Returns the golden records whose names start with `kind`, such as `request ` or `response `. An
 /// empty `kind` matches all records.
-#[must_use]
 pub fn golden_records(kind: &str) -> Vec<Vec<u8>> {
     let lines = GOLDEN_RECORDS.lines().filter(|line| line.starts_with(kind));
     lines.filter_map(|line| line.split_once(": ")).map(|(_, digits)| decode_hex(digits)).collect()
 }
 
 /// Returns the request that forwards `operation`, given in hexadecimal, to a leader.
-#[must_use]
 pub fn encode_write_request(operation: &str) -> Vec<u8> {
     // The format byte, followed by the clock, the quota and the length of an empty envelope.
     let command = [&[4][..], &[0; 18], &decode_hex(operation)].concat();
@@ -64,7 +62,6 @@ pub fn encode_write_request(operation: &str) -> Vec<u8> {
 }
 
 /// Decodes a hexadecimal string.
-#[must_use]
 pub fn decode_hex(digits: &str) -> Vec<u8> {
     let digit = |offset: usize| {
         digits.get(offset..offset + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok())
@@ -73,7 +70,6 @@ pub fn decode_hex(digits: &str) -> Vec<u8> {
 }
 
 /// Encodes `record` as a frame.
-#[must_use]
 pub fn encode_frame(id: u64, record: &[u8]) -> Vec<u8> {
     let frame_len = u32::try_from(record.len() + 8).unwrap_or(u32::MAX);
     [&frame_len.to_be_bytes()[..], &id.to_le_bytes(), record].concat()
@@ -125,7 +121,6 @@ pub struct Handshake {
 
 impl Handshake {
     /// Encodes the handshake as the first record of a connection.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut record = b"\x01HEARTHPR".to_vec();
         record.extend([VERSION, 0, VERSION, 0]);
@@ -141,7 +136,6 @@ impl Handshake {
 }
 
 /// Parses the channel from a handshake record.
-#[must_use]
 pub fn caller_channel(handshake: &[u8]) -> Option<Channel> {
     // Skip the magic bytes and the versions.
     let number = *handshake.get(13)?;
@@ -149,7 +143,6 @@ pub fn caller_channel(handshake: &[u8]) -> Option<Channel> {
 }
 
 /// Parses the caller's name from a handshake record.
-#[must_use]
 pub fn caller_name(handshake: &[u8]) -> Option<String> {
     // Skip the magic bytes, versions, channel, cluster ID and member ID.
     let (length, rest) = handshake.get(41..)?.split_first_chunk::<8>()?;
@@ -159,7 +152,6 @@ pub fn caller_name(handshake: &[u8]) -> Option<String> {
 
 /// Encodes the node info record, which identifies a process by its incarnation, the log index of
 /// its latest membership configuration and its peer address.
-#[must_use]
 pub fn encode_node_info(incarnation: u64, membership_index: u64, peer_address: &str) -> Vec<u8> {
     let (membership_index, address_len) =
         (membership_index.to_le_bytes(), (peer_address.len() as u64).to_le_bytes());

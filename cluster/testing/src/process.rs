@@ -54,7 +54,6 @@ impl Process {
     }
 
     /// Returns the process ID.
-    #[must_use]
     pub fn pid(&self) -> Pid {
         self.pid
     }
@@ -193,7 +192,6 @@ fn read_from_start(file: &mut File) -> Result<Vec<u8>> {
 
 /// Returns the end of a log file for use in a failure message. If the file cannot be read, returns
 /// the error text instead.
-#[must_use]
 pub fn log_tail(log: &Path) -> String {
     let read = || -> io::Result<String> {
         let mut file = File::open(log)?;
@@ -208,7 +206,6 @@ pub fn log_tail(log: &Path) -> String {
 
 /// Builds a command for `program` that does not inherit any `HEARTH_` or `ETCD_` environment
 /// variables.
-#[must_use]
 pub fn command(program: &Path, arguments: &[String]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null());

@@ -26,7 +26,6 @@ pub fn seed() -> u64 {
 
 /// Returns an independent RNG for `stream`, derived from this run's seed. One writer's random
 /// sequence therefore does not depend on how other writers are scheduled.
-#[must_use]
 pub fn rng(stream: u64) -> StdRng {
     StdRng::seed_from_u64(seed() ^ stream.wrapping_mul(0x9E37_79B9_7F4A_7C15))
 }

@@ -71,7 +71,6 @@ impl Volume {
     }
 
     /// Returns the mount point.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

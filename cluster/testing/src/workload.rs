@@ -268,7 +268,6 @@ pub async fn put_until_acknowledged(
 
 impl WriteHistory {
     /// Returns the number of writes with the given outcome.
-    #[must_use]
     pub fn count(&self, outcome: Outcome) -> usize {
         let keys = self.keys.iter().flat_map(|write| [Some(write.outcome), write.deletion]);
         keys.flatten().filter(|recorded| *recorded == outcome).count()
@@ -345,7 +344,6 @@ pub(crate) fn ensure_no_violations(violations: &[String]) -> Result<()> {
 impl KeyWrite {
     /// Returns a description of the violation if `found` is not a valid result for a later read of
     /// the key.
-    #[must_use]
     fn violation(&self, found: Option<&str>) -> Option<String> {
         const REGISTER: Key = Key::Register(0);
         let Self { key, value, outcome, deletion } = self;

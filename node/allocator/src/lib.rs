@@ -66,10 +66,6 @@ pub fn register_metrics(registry: &Registry) -> Result<(), prometheus::Error> {
         ),
     ];
     for (name, help, control) in gauges {
-        #[allow(
-            clippy::cast_precision_loss,
-            reason = "memory sizes are exactly representable as f64"
-        )]
         let read = move || read_statistic(control).unwrap_or_default() as f64;
         registry.register(Box::new(PullingGauge::new(name, help, Box::new(read))?))?;
     }

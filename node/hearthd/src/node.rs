@@ -39,10 +39,9 @@ use tokio::task::JoinHandle;
 
 use crate::backups::location::{BackupDirectory, BackupLocation};
 use crate::backups::{self, BackupMetrics, BackupSchedule};
-use crate::config;
 use crate::config::descriptors;
 use crate::config::options::NodeOptions;
-use crate::recovery;
+use crate::{config, recovery};
 
 /// Maximum time to wait for another process to release the data directory. A killed process
 /// releases it only after freeing its memory, which may be many GiB.

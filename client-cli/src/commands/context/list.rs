@@ -6,8 +6,7 @@ use serde::Serialize;
 
 use crate::support::context_file::{Context, Contexts};
 use crate::support::failure::Failure;
-use crate::support::output::redact;
-use crate::support::output::{Format, Output};
+use crate::support::output::{Format, Output, redact};
 
 /// Lists all contexts. An asterisk marks the current one.
 #[derive(Debug, clap::Args)]

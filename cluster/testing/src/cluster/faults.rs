@@ -38,7 +38,6 @@ impl Cluster {
     }
 
     /// Returns the simulated network between the nodes, if there is one.
-    #[must_use]
     pub fn network(&self) -> Option<&Network> {
         self.network.as_ref()
     }

@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use hearth_client::endpoint::Endpoint;
-use hearth_client::options::Options as ClientOptions;
-use hearth_client::options::Token;
+use hearth_client::options::{Options as ClientOptions, Token};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -64,43 +63,36 @@ impl Cluster {
     }
 
     /// Returns the indexes of the nodes that are not retired.
-    #[must_use]
     pub fn active_indexes(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|i| !self.nodes[*i].is_retired).collect()
     }
 
     /// Returns the node at the zero-based index `i`.
-    #[must_use]
     pub fn node(&self, i: usize) -> &Node {
         &self.nodes[i]
     }
 
     /// Returns all nodes, whether running or not.
-    #[must_use]
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
     /// Returns the nodes that have been started and not killed or terminated since.
-    #[must_use]
     pub fn running_nodes(&self) -> Vec<&Node> {
         self.nodes.iter().filter(|node| node.is_started()).collect()
     }
 
     /// Returns a client for node `i`.
-    #[must_use]
     pub fn client(&self, i: usize) -> Client {
         self.nodes[i].client.clone()
     }
 
     /// Returns a client for each node, whether running or not.
-    #[must_use]
     pub fn clients(&self) -> Vec<Client> {
         self.nodes.iter().map(|node| node.client.clone()).collect()
     }
 
     /// Returns the HTTP endpoints of all nodes that are not retired, whether running or not.
-    #[must_use]
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.nodes
             .iter()
@@ -120,7 +112,6 @@ impl Cluster {
     }
 
     /// Returns the directory that contains the data and logs.
-    #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }

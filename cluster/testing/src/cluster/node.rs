@@ -69,14 +69,12 @@ impl Node {
     }
 
     /// Returns whether the node has been started and not killed or terminated since.
-    #[must_use]
     pub fn is_started(&self) -> bool {
         self.process.is_some()
     }
 
     /// Returns the address of the etcd API, which stays the same across restarts. The node listens
     /// on it only with [`etcd_api`](super::options::Options::etcd_api).
-    #[must_use]
     pub fn etcd_address(&self) -> SocketAddr {
         self.etcd
     }
@@ -90,7 +88,6 @@ impl Node {
     }
 
     /// Returns the address at which peers reach this node.
-    #[must_use]
     pub fn advertised_peer(&self) -> SocketAddr {
         self.relay.as_ref().map_or(self.peer, |relay| relay.address)
     }
@@ -145,7 +142,6 @@ impl Node {
 
 /// Returns the arguments of a node that bootstraps or rejoins the cluster `initial_cluster`
 /// (`n1=host:port,…`).
-#[must_use]
 pub fn node_arguments(
     name: &str,
     data_dir: &Path,

@@ -52,14 +52,12 @@ pub const STABLE_LEADER_FLAGS: [&str; 3] = [
 ];
 
 /// Returns the flag that gives the local program its lock file.
-#[must_use]
 pub fn local_program_lock_flag(path: &Path) -> String {
     format!("--compute-local-program-env=VERY_IMPORTANT_LOCK={}", path.display())
 }
 
 impl Options {
     /// Returns the options for `nodes` nodes with default settings.
-    #[must_use]
     pub fn new(nodes: usize) -> Self {
         Self { nodes, ..Self::default() }
     }
@@ -79,7 +77,6 @@ impl Options {
     }
 
     /// Returns the options for three nodes with [`STABLE_LEADER_FLAGS`].
-    #[must_use]
     pub fn stable_leader() -> Self {
         Self::default().flags(STABLE_LEADER_FLAGS)
     }

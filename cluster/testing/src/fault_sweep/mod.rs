@@ -85,7 +85,6 @@ impl Sweep {
     }
 
     /// Returns a case for each recorded call and each way in which it can fail.
-    #[must_use]
     pub fn cases(&self) -> &[Case] {
         &self.cases
     }

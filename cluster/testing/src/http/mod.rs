@@ -79,19 +79,16 @@ impl Reply {
     }
 
     /// Returns the body as text, replacing invalid UTF-8.
-    #[must_use]
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
     /// Returns whether this is an error response with the given `code`.
-    #[must_use]
     pub fn has_code(&self, code: &str) -> bool {
         self.json().is_ok_and(|problem| problem["code"] == code)
     }
 
     /// Returns the value of a header, or `""` if it is missing.
-    #[must_use]
     pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
@@ -114,7 +111,6 @@ pub struct Client {
 
 impl Client {
     /// Creates a client for the node that listens on `address`.
-    #[must_use]
     pub fn new(address: SocketAddr) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
@@ -138,7 +134,6 @@ impl Client {
     }
 
     /// Returns the bearer token that this client sends.
-    #[must_use]
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
     }
@@ -393,7 +388,6 @@ impl Client {
 }
 
 /// Percent-encodes `text` as one path segment or query value.
-#[must_use]
 pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
@@ -405,7 +399,6 @@ fn key_path(key: &str) -> String {
 
 /// Sums a metric over its label sets in the output of [`Client::metrics`]. Returns `None` if no
 /// sample parses as a `T`.
-#[must_use]
 pub fn metric_sum<T: FromStr + Add<Output = T>>(text: &str, name: &str) -> Option<T> {
     let values = text.lines().filter_map(|line| {
         let rest = line.strip_prefix(name)?;

@@ -27,7 +27,6 @@ pub fn connect(address: SocketAddr) -> Result<TcpStream> {
 
 /// Formats a request with `connection: close`. `line` is the method and target, such as
 /// `GET /livez`. Each of `headers` is one `name: value` line.
-#[must_use]
 pub fn format_request(line: &str, headers: &[&str], body: &str) -> String {
     let headers: String = headers.iter().flat_map(|header| [header, "\r\n"]).collect();
     let length = body.len();

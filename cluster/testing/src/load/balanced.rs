@@ -105,14 +105,12 @@ impl BalancedLoad {
     }
 
     /// Returns the number of successful requests.
-    #[must_use]
     pub fn successes(&self) -> u64 {
         self.clients.served()
     }
 
     /// Returns the number of connections that a node closed gracefully, by announcing it in the
     /// last response.
-    #[must_use]
     pub fn closed_connections(&self) -> u64 {
         self.shared.closed_connections.load(Ordering::Relaxed)
     }

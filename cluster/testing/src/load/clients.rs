@@ -51,7 +51,6 @@ impl<C: Step> Clients<C> {
     }
 
     /// Returns the number of requests that all nodes have served.
-    #[must_use]
     pub fn served(&self) -> u64 {
         self.progress.lock().served.values().sum()
     }

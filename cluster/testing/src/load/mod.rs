@@ -132,14 +132,12 @@ pub struct Window {
 
 impl Window {
     /// Returns the number of successful requests per second.
-    #[must_use]
     pub fn rate(&self) -> f64 {
         self.results.successes() as f64 / self.elapsed.as_secs_f64()
     }
 
     /// Returns the latency at `quantile` (0 to 1) in milliseconds, to three significant digits, or
     /// NaN if no request succeeded.
-    #[must_use]
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
         let latency_ns = self.results.all_latencies();
         if latency_ns.is_empty() {
@@ -150,7 +148,6 @@ impl Window {
     }
 
     /// Divides `cpu_time` by the number of successful requests, and returns microseconds.
-    #[must_use]
     pub fn cpu_per_success_us(&self, cpu_time: Duration) -> f64 {
         cpu_time.as_secs_f64() * 1e6 / self.results.successes() as f64
     }

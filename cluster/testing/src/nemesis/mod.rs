@@ -263,25 +263,21 @@ impl Nemesis {
     }
 
     /// Returns how often each kind of fault has been injected and has taken effect.
-    #[must_use]
     pub fn fault_counts(&self) -> &BTreeMap<FaultKind, FaultCounts> {
         &self.fault_counts
     }
 
     /// Returns the number of bits that have been flipped in each type of file.
-    #[must_use]
     pub fn flip_counts(&self) -> &BTreeMap<FileType, usize> {
         &self.flip_counts
     }
 
     /// Returns the number of operations across all rounds.
-    #[must_use]
     pub fn operations(&self) -> usize {
         self.operations
     }
 
     /// Returns the fault kinds that never took effect and therefore remain untested.
-    #[must_use]
     pub fn ineffective_kinds(&self) -> Vec<FaultKind> {
         let took_effect = |kind: &FaultKind| {
             self.fault_counts.get(kind).is_some_and(|counts| counts.effective > 0)

@@ -65,7 +65,6 @@ impl Disk {
     }
 
     /// Returns the mount point.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -84,7 +83,6 @@ impl Disk {
 
     /// Returns the step at which the last trigger cut the power, such as `fsync values-00000007`.
     /// Each step is returned once.
-    #[must_use]
     pub fn take_interrupted_step(&self) -> Option<String> {
         self.shared.take_interrupted_step()
     }
@@ -129,7 +127,6 @@ impl Disk {
     }
 
     /// Returns the number of requests that have been held up by a sync delay or a power cut.
-    #[must_use]
     pub fn delayed_requests(&self) -> u64 {
         self.shared.delayed_requests()
     }

@@ -30,7 +30,6 @@ pub(super) fn avx2() -> Option<KernelFn> {
 
 /// Mask for the seven bits of a value.
 const VALUE_BITS: i8 = 0x7f;
-#[allow(clippy::cast_possible_wrap, reason = "values have seven bits")]
 const SAMPLE_MAX_I8: i8 = SAMPLE_MAX as i8;
 
 /// Processes all eight lanes in one vector.

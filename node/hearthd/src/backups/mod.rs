@@ -68,10 +68,6 @@ impl BackupMetrics {
             "hearth_backup_age_seconds",
             "Time since the newest scheduled backup in this node's backup directory was written, \
              or since the node started if there is none.",
-            #[allow(
-                clippy::cast_precision_loss,
-                reason = "an age in seconds is exactly representable as f64"
-            )]
             Box::new(move || age() as f64),
         )?;
         let bytes =

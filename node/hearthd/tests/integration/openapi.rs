@@ -148,13 +148,11 @@ impl OpenApiDocument {
                 Value::Number(number) => within(number.as_f64().unwrap(), "minimum", "maximum"),
                 Value::String(text) => {
                     let pattern = schema["pattern"].as_str();
-                    #[allow(clippy::cast_precision_loss, reason = "lengths are short")]
                     let length = text.chars().count() as f64;
                     within(length, "minLength", "maxLength")
                         && pattern.is_none_or(|pattern| self.matches(pattern, text))
                 }
                 Value::Array(items) => {
-                    #[allow(clippy::cast_precision_loss, reason = "lengths are short")]
                     let length = items.len() as f64;
                     within(length, "minItems", "maxItems")
                         && items.iter().all(|item| self.allows(&schema["items"], item))

@@ -222,11 +222,6 @@ impl KeyRange {
         *key >= *self.start && self.end.as_ref().is_none_or(|end| *key < **end)
     }
 
-    /// Returns whether every key of `other` is in this range.
-    pub fn includes(&self, other: &Self) -> bool {
-        self.intersect(other) == *other
-    }
-
     /// Returns whether no key can be in the range.
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
@@ -326,7 +321,8 @@ mod tests {
                 assert_eq!(single.contains(key), key == bound);
                 assert_eq!(KeyRange::all().after(bound).contains(key), key > bound);
                 assert_eq!(KeyRange::all().before(bound).contains(key), key < bound);
-                assert_eq!(prefix.includes(&KeyRange::prefix(key)), key.starts_with(bound));
+                let inner = KeyRange::prefix(key);
+                assert_eq!(prefix.intersect(&inner) == inner, key.starts_with(bound));
                 let between = KeyRange::all().after(bound).before(key);
                 assert_eq!(between.is_single(), between == KeyRange::single(&between.start));
                 let common_prefix = between.common_prefix();

@@ -8,10 +8,9 @@ use crate::command::key::Key;
 use crate::snapshot::items::{ItemV2, MetaV3};
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
-use crate::state::hash;
 use crate::state::history::History;
-use crate::state::memory;
 use crate::state::record::Record;
+use crate::state::{hash, memory};
 use crate::storage_error::corruption;
 use crate::types::raft::StoredMembership;
 

@@ -14,13 +14,12 @@ use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::command::{Command, DecodedCommand};
 use crate::state::ages::AgeList;
 use crate::state::contents::{SUMMARY_KEY, State};
-use crate::state::hash;
 use crate::state::history::{Changes, Removal};
 use crate::state::locks::LockRequest;
-use crate::state::memory;
 use crate::state::memory_growth::internal_value_bytes;
 use crate::state::record::{ContentType, Metadata, Record};
 use crate::state::txn_budget::TxnBudget;
+use crate::state::{hash, memory};
 use crate::types::raft::{LogId, Membership, StoredMembership};
 use crate::types::write_outcome::CommittedWrite;
 
