@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::endpoint::Endpoint;
 use crate::options::Options;
-use crate::plaintext::{PlaintextStream, is_tls_expected};
+use crate::plaintext::{detect_tls, is_tls_expected};
 use crate::tls;
 
 /// The `User-Agent` of every request.
@@ -240,7 +240,7 @@ impl ConnectionPool {
                 Some(connector) => {
                     start_http(tls::connect_tls(connector, &self.endpoint, stream).await?).await?
                 }
-                None => start_http(PlaintextStream::new(stream)).await?,
+                None => start_http(detect_tls(stream)).await?,
             };
             if let Some(cluster_id) = self.cluster_id() {
                 self.verify_cluster(&mut connection, &cluster_id).await?;

@@ -4,19 +4,19 @@
 //! Without this check, the invalid HTTP response would be indistinguishable from that of a faulty
 //! proxy, which may have forwarded a write.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf};
 use tokio::net::TcpStream;
 
 /// First byte of a TLS alert record. An HTTP response starts with `H`.
 const TLS_ALERT: u8 = 0x15;
 
-/// A TCP stream that fails if the first byte received starts a TLS alert.
-pub(crate) struct PlaintextStream {
-    stream: TcpStream,
+/// A reader that fails if the first byte received starts a TLS alert.
+struct PlaintextReader {
+    stream: ReadHalf<TcpStream>,
     /// Whether any data has been received. Only the first byte is inspected.
     has_received: bool,
 }
@@ -26,10 +26,10 @@ pub(crate) struct PlaintextStream {
 #[error("the server expects TLS")]
 struct TlsExpectedError;
 
-impl PlaintextStream {
-    pub(crate) fn new(stream: TcpStream) -> Self {
-        Self { stream, has_received: false }
-    }
+/// Wraps `stream`, so that reading fails if the server expects TLS.
+pub(crate) fn detect_tls(stream: TcpStream) -> impl AsyncRead + AsyncWrite + Send + Unpin {
+    let (stream, writer) = tokio::io::split(stream);
+    tokio::io::join(PlaintextReader { stream, has_received: false }, writer)
 }
 
 /// Returns whether the connection failed because the server expects TLS.
@@ -37,7 +37,7 @@ pub(crate) fn is_tls_expected(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<TlsExpectedError>())
 }
 
-impl AsyncRead for PlaintextStream {
+impl AsyncRead for PlaintextReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -54,35 +54,5 @@ impl AsyncRead for PlaintextStream {
             self.has_received = true;
         }
         Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for PlaintextStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
