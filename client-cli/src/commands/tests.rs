@@ -17,14 +17,11 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::usage::parse;
 
-/// Returns the parser without its `HEARTH_*` variables, which may point to the user's own cluster.
-fn parser_without_env() -> clap::Command {
-    Cli::command().mut_args(|arg| arg.env(None))
-}
-
 /// Parses `hearth LINE`, split at spaces.
 pub(crate) fn parse_line(line: &str) -> Result<Cli, clap::Error> {
-    parse(parser_without_env(), format!("hearth {line}").split(' '))
+    // The `HEARTH_*` variables may point to the user's own cluster.
+    let parser = Cli::command().mut_args(|arg| arg.env(None));
+    parse(parser, format!("hearth {line}").split(' '))
 }
 
 /// Runs a parsed command line. Returns stdout, stderr and the result.

@@ -25,8 +25,9 @@ pub struct Node {
     pub http: SocketAddr,
     /// Peer listen address. It stays the same across restarts unless the node is moved.
     pub peer: SocketAddr,
-    /// Address reserved for the etcd API.
-    pub(super) etcd: SocketAddr,
+    /// Address of the etcd API, which stays the same across restarts. The node listens on it only
+    /// with [`etcd_api`](super::options::Options::etcd_api).
+    pub etcd: SocketAddr,
     /// Relay through which peers reach the node, if the network is simulated.
     pub(super) relay: Option<Relay>,
     /// Whether the node is permanently stopped.
@@ -71,12 +72,6 @@ impl Node {
     /// Returns whether the node has been started and not killed or terminated since.
     pub fn is_started(&self) -> bool {
         self.process.is_some()
-    }
-
-    /// Returns the address of the etcd API, which stays the same across restarts. The node listens
-    /// on it only with [`etcd_api`](super::options::Options::etcd_api).
-    pub fn etcd_address(&self) -> SocketAddr {
-        self.etcd
     }
 
     /// Connects to the etcd API, without a token.

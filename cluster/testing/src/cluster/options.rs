@@ -28,7 +28,7 @@ pub struct Options {
     pub network: NetworkMode,
     /// Whether requests need a token. The cluster's own clients then send an admin token.
     pub authentication: bool,
-    /// Whether the nodes serve the etcd API. See [`etcd_address`](super::node::Node::etcd_address).
+    /// Whether the nodes serve the etcd API. See [`etcd`](super::node::Node::etcd).
     pub etcd_api: bool,
 }
 

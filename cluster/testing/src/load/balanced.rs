@@ -82,7 +82,7 @@ impl BalancedLoad {
         };
         let nodes = cluster.nodes().iter().map(|node| Backend {
             http: node.http,
-            etcd: node.etcd_address(),
+            etcd: node.etcd,
             ready_until_ms: AtomicU64::default(),
             outages: AtomicU64::default(),
         });

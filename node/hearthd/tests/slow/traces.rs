@@ -11,12 +11,8 @@ use crate::fixture::{WAIT_TIMEOUT, leader_and_followers, start_cluster};
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 
 async fn start(nodes: usize, collector: &Collector, percent: &str) -> Cluster {
-    start_cluster(
-        Options::new(nodes)
-            .flags(STABLE_LEADER_FLAGS)
-            .flags([collector.trace_endpoint_flag(), format!("--trace-percent={percent}")]),
-    )
-    .await
+    let flags = [collector.trace_endpoint_flag(), format!("--trace-percent={percent}")];
+    start_cluster(Options::new(nodes).flags(STABLE_LEADER_FLAGS).flags(flags)).await
 }
 
 /// Waits for spans with exactly these names.

@@ -57,7 +57,7 @@ fn open_stream(address: SocketAddr, path: &str, framing: &str) -> std::net::TcpS
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn serves_unary_calls_and_streams() {
     let (cluster, _) = start_etcd(1).await;
-    let address = cluster.node(0).etcd_address();
+    let address = cluster.node(0).etcd;
     let client = Client::new(address);
 
     let id = "9007199254740993";
@@ -126,7 +126,7 @@ async fn fuzz(rounds: usize) {
         clients[0].range(request).await.unwrap().header.unwrap().revision
     };
     let before = revision().await;
-    let mut fuzzer = Fuzzer::connect(cluster.node(0).etcd_address()).await;
+    let mut fuzzer = Fuzzer::connect(cluster.node(0).etcd).await;
     fuzzer.exceed_limits().await;
     let put = r#"{"key":"YQ==","value":"dg==","prev_kv":true}"#;
     let txn = format!(

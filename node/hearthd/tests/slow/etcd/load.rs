@@ -25,7 +25,7 @@ const DEADLINE: Duration = Duration::from_secs(180);
 
 /// Opens a connection whose streams stall after 64 KiB, each on its own.
 async fn connect(cluster: &Cluster) -> SendRequest<Bytes> {
-    let socket = tokio::net::TcpStream::connect(cluster.node(0).etcd_address()).await.unwrap();
+    let socket = tokio::net::TcpStream::connect(cluster.node(0).etcd).await.unwrap();
     let handshake =
         h2::client::Builder::new().initial_connection_window_size(1 << 30).handshake(socket);
     let (sender, connection) = handshake.await.unwrap();
@@ -81,7 +81,7 @@ async fn bursts_wait_instead_of_failing() {
     assert!(lists.iter().all(|list| list.kvs.len() == 1200 && list.kvs == lists[0].kvs));
 
     let request = RangeRequest { limit: 100, ..range("0", "2") };
-    let gateway = HttpClient::new(cluster.node(0).etcd_address());
+    let gateway = HttpClient::new(cluster.node(0).etcd);
     let page = gateway.request("POST /v3/kv/range", &[], serde_json::to_string(&request).unwrap());
     let page = RangeResponse::from_json(page.await.unwrap().body.as_ref()).unwrap();
     assert!(page.more && page.count == 1200 && page.kvs == lists[0].kvs[..100]);

@@ -31,7 +31,7 @@ impl Store {
     }
 
     fn address(&self) -> String {
-        self.cluster.node(0).etcd_address().to_string()
+        self.cluster.node(0).etcd.to_string()
     }
 
     /// Continues as root, and returns the previous client.

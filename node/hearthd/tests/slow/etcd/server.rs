@@ -53,11 +53,8 @@ pub(super) fn single_node(flags: &[&str]) -> Options {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_members_moves_the_leader_and_ends_streams() {
     let (mut cluster, clients) = start_etcd(3).await;
-    let urls: Vec<Vec<String>> = cluster
-        .nodes()
-        .iter()
-        .map(|node| vec![format!("http://{}", node.etcd_address())])
-        .collect();
+    let urls: Vec<Vec<String>> =
+        cluster.nodes().iter().map(|node| vec![format!("http://{}", node.etcd)]).collect();
     let list_members = async || {
         let list = clients[0].member_list(MemberListRequest::default()).await.unwrap();
         let found = list.members.iter().map(|member| &member.client_urls);
@@ -135,7 +132,7 @@ async fn rejects_unimplemented_oversized_and_cross_site_calls() {
         ("POST /v3/kv/put", &["origin: https://evil.example"], put_a, 403, "http.cors_origins"),
     ] {
         let request = raw::format_request(line, headers, body);
-        let response = raw::exchange(node.etcd_address(), request).unwrap();
+        let response = raw::exchange(node.etcd, request).unwrap();
         assert_eq!(raw::parse_status(&response).unwrap(), status, "{response}");
         assert_contains(&response, [text]);
     }
@@ -149,7 +146,7 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
     let node = cluster.node(0);
     let wait_for_streams =
         |count| node.client.wait_metric("hearth_watch_streams", move |open| open == count);
-    let mut gateway = raw::connect(node.etcd_address()).unwrap();
+    let mut gateway = raw::connect(node.etcd).unwrap();
     let request =
         raw::format_request("POST /v3/watch", &[], r#"{"create_request":{"key":"YQ=="}}"#);
     gateway.write_all(request.as_bytes()).unwrap();
@@ -159,7 +156,7 @@ async fn incomplete_messages_and_abandoned_streams_are_released() {
     wait_for_streams(0).await;
 
     let mut idle = watch(&clients[0], "a").await;
-    let socket = tokio::net::TcpStream::connect(node.etcd_address()).await.unwrap();
+    let socket = tokio::net::TcpStream::connect(node.etcd).await.unwrap();
     let (sender, connection) = h2::client::handshake(socket).await.unwrap();
     tokio::spawn(connection);
     for path in [path::PUT, path::LEASE_KEEP_ALIVE] {
@@ -245,7 +242,7 @@ async fn enforces_roles_prefixes_and_revocation_and_audits_them() {
 async fn accepts_client_certificates_over_tls() {
     let options = Options { etcd_api: true, ..single_node(&[]) };
     let mut cluster = Cluster::prepare(options).unwrap();
-    let (dir, address) = (cluster.directory().join("security"), cluster.node(0).etcd_address());
+    let (dir, address) = (cluster.directory().join("security"), cluster.node(0).etcd);
     credentials::generate(&[format!("n1={}", address.ip())], &dir).unwrap();
     for flag in credentials::client_security_flags(&dir.join("n1")) {
         cluster.add_flag(0, flag);

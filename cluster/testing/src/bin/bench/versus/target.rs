@@ -124,7 +124,7 @@ impl TargetCluster {
     /// Returns the address of node `i` for the API under test.
     pub fn address(&self, i: usize) -> SocketAddr {
         match &self.backend {
-            Backend::Hearth(cluster) if self.api == Api::Grpc => cluster.node(i).etcd_address(),
+            Backend::Hearth(cluster) if self.api == Api::Grpc => cluster.node(i).etcd,
             Backend::Hearth(cluster) => cluster.node(i).http,
             Backend::Etcd(etcd) => etcd.members[i].address,
         }

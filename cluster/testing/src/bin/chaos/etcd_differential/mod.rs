@@ -55,7 +55,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let operations = ROUND_OPERATIONS.min(arguments.operations - number * ROUND_OPERATIONS);
         let mut round = Round::start(&arguments.etcd, nodes.into(), seed).await?;
         let result = round.run(operations).await;
-        anyhow::Ok((seed, round.into_counts(), result))
+        anyhow::Ok((seed, round.counts, result))
     };
     let mut rounds = stream::iter(0..arguments.operations.div_ceil(ROUND_OPERATIONS))
         .map(&run_round)

@@ -52,7 +52,7 @@ impl Counts {
 /// Invariant: between requests, both stores are at the generator's revision.
 pub struct Round {
     generator: Generator,
-    counts: Counts,
+    pub counts: Counts,
     etcd: Client,
     /// A client for each Hearth node.
     nodes: Vec<Client>,
@@ -75,7 +75,7 @@ impl Round {
         let etcd = Client::connect(&reference.members[0].address.to_string(), None).await?;
         let mut nodes = Vec::new();
         for node in cluster.nodes() {
-            nodes.push(Client::connect(&node.etcd_address().to_string(), None).await?);
+            nodes.push(Client::connect(&node.etcd.to_string(), None).await?);
         }
         Ok(Self {
             generator: Generator::new(seed),
@@ -102,10 +102,6 @@ impl Round {
             }
         }
         result
-    }
-
-    pub fn into_counts(self) -> Counts {
-        self.counts
     }
 
     async fn compare_all(&mut self, operations: u64) -> Result<()> {
