@@ -36,7 +36,7 @@ pub(super) struct DirectoryAllocator<'a> {
 pub(super) struct BaseBuilder<'a> {
     directories: DirectoryAllocator<'a>,
     throttle_control: &'a ThrottleControl,
-    /// See [`base_bytes`].
+    /// See [`target_base_bytes`].
     base_bytes: u64,
     writer: Option<(u32, BaseWriter<'a>)>,
     /// Start of the range of the current base.
