@@ -10,7 +10,7 @@ const INTERNAL_RECORD_BYTES: u64 = 1024;
 /// Maximum length of a counter's value and content type.
 const COUNTER_BYTES_MAX: usize = 20;
 
-/// What determines the memory of a key after a put.
+/// The parameters of a put that affect memory usage.
 struct Put {
     /// `None` keeps the value.
     value_bytes: Option<usize>,
