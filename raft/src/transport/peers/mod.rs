@@ -48,6 +48,8 @@ pub(crate) struct Peers {
     /// index that openraft has accepted, or the same session would be retried and ended forever.
     pub(crate) purge_index: AtomicU64,
     pub(crate) metrics: PeerMetrics,
+    /// The runtime of the links. A write may be forwarded from another one, which may block.
+    runtime: tokio::runtime::Handle,
 }
 
 impl Peers {
@@ -70,6 +72,7 @@ impl Peers {
             advertised_commit: AdvertisedCommitIndex::default(),
             purge_index: AtomicU64::new(0),
             metrics,
+            runtime: tokio::runtime::Handle::current(),
         })
     }
 
@@ -95,7 +98,7 @@ impl Peers {
         match links.get(&(to, channel)) {
             Some((link_address, link)) if link_address == address => Arc::clone(link),
             _ => {
-                let handshake = self.handshake(channel, to);
+                let (handshake, _runtime) = (self.handshake(channel, to), self.runtime.enter());
                 let link =
                     Arc::new(Link::new(address.to_owned(), handshake, Arc::clone(&self.registry)));
                 links.insert((to, channel), (address.to_owned(), Arc::clone(&link)));

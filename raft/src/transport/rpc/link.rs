@@ -16,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use hearth_state::codec;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
@@ -61,6 +62,8 @@ pub(crate) struct Link {
     next_id: AtomicU64,
     /// Wakes the callers that are waiting for a connection. See [`Link::abort_calls`].
     aborted: Notify,
+    /// Runs the connection, which must not depend on the runtime of its first caller.
+    runtime: Handle,
 }
 
 /// A link's current connection and any connection attempt in progress.
@@ -179,6 +182,7 @@ impl Link {
             state: tokio::sync::Mutex::default(),
             next_id: AtomicU64::new(1),
             aborted: Notify::new(),
+            runtime: Handle::current(),
         }
     }
 
@@ -291,8 +295,10 @@ impl Link {
         loop {
             // An attempt that finished while no caller was waiting may be stale.
             let is_stale = state.attempt.as_ref().is_some_and(JoinHandle::is_finished);
-            let result =
-                state.attempt.get_or_insert_with(|| tokio::spawn(self.connect_attempt())).await;
+            let result = state
+                .attempt
+                .get_or_insert_with(|| self.runtime.spawn(self.connect_attempt()))
+                .await;
             state.attempt = None;
             let live = match result {
                 Ok(Ok(live)) => live,
@@ -346,7 +352,8 @@ impl LiveConnection {
                 };
                 let Some(frame) = frame else { break };
                 // Yield so that other tasks can queue their frames first. The whole batch then
-                // costs one system call and one wakeup on the peer. Only writes come in such numbers.
+                // costs one system call and one wakeup on the peer. Only writes come in such
+                // numbers.
                 if channel == Channel::Forward {
                     tokio::task::yield_now().await;
                 }

@@ -39,7 +39,8 @@ use crate::state::history::Changes;
 use crate::threads::blocking::BlockingPool;
 use crate::value_log::ValueLog;
 
-/// Maximum number of watchers woken before yielding. Those of one batch and connection share a write.
+/// Maximum number of watchers woken before yielding. Those of one batch and connection share a
+/// write.
 fn wake_batch_size() -> usize {
     if crate::simulation::has_small_sizes() { 64 } else { 1024 }
 }
@@ -61,6 +62,8 @@ type ScanRequest = (EventCursor, oneshot::Sender<io::Result<EventBatch>>);
 pub struct Watches {
     registry: Mutex<WatchRegistry>,
     retries: BlockingPool,
+    /// The runtime of the scanner, which must not depend on that of the watcher that starts it.
+    runtime: Option<tokio::runtime::Handle>,
 }
 
 struct WatchRegistry {
@@ -181,6 +184,7 @@ impl Watches {
     /// Creates an instance for the history of `state`.
     pub fn new(state: &State) -> Arc<Self> {
         Arc::new(Self {
+            runtime: tokio::runtime::Handle::try_current().ok(),
             registry: Mutex::new(WatchRegistry {
                 revision: state.revision(),
                 log: state.history.log.clone(),

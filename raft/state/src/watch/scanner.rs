@@ -30,6 +30,7 @@ impl WatchRegistry {
         }
         self.scan_requests.push((cursor, sender));
         if !std::mem::replace(&mut self.is_scanning, true) {
+            let _runtime = watches.runtime.as_ref().map(tokio::runtime::Handle::enter);
             tokio::spawn(run(Arc::clone(watches)));
         }
         batch
