@@ -27,6 +27,7 @@ mod contents;
 use std::fs::{self, File};
 use std::future::Future;
 use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -199,7 +200,8 @@ impl Backup {
     }
 
     /// Makes [`Backup::write`] leave out the keys whose values no member can read, instead of
-    /// failing. It then reads all values twice. The keys are logged and listed in the written header.
+    /// failing. It then reads all values twice. The keys are logged and listed in the written
+    /// header.
     #[must_use]
     pub fn omitting_damaged(self, omits_damaged: bool) -> Self {
         Self { omits_damaged, ..self }
@@ -270,7 +272,9 @@ impl Backup {
     }
 
     fn save_blocking(&self, temp_path: &Path, path: &Path) -> Result<(), BackupError> {
-        let written = File::create(temp_path).and_then(|mut file| {
+        let file =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(temp_path);
+        let written = file.and_then(|mut file| {
             self.write_blocking(&mut file)?;
             file.sync_all()
         });
