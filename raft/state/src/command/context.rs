@@ -17,6 +17,9 @@ pub struct WriteContext {
     pub submitter: Submitter,
     /// The locks that must be held, at most [`FENCES_MAX`].
     pub fences: Vec<Fence>,
+    /// Whether an idempotent write is the same write under other fences. Only the encoder uses this.
+    #[serde(skip)]
+    pub are_fences_implicit: bool,
     /// Maximum total size of the values that a transaction reads, up to
     /// `Store::txn_read_bytes_max`.
     pub read_bytes_max: u64,
@@ -30,6 +33,7 @@ impl Default for WriteContext {
         Self {
             submitter: Submitter::Unnamed,
             fences: Vec::new(),
+            are_fences_implicit: false,
             read_bytes_max: TXN_READ_BYTES_MAX,
             bulk: false,
         }

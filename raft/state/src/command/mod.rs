@@ -109,7 +109,7 @@ impl Command {
     ) -> Result<Self, CodecError> {
         let op = codec::encode("command", &OpV1::from(op))?;
         let mut fingerprint = xxh3_128(&op);
-        if !context.fences.is_empty() {
+        if !context.fences.is_empty() && !context.are_fences_implicit {
             fingerprint ^= xxh3_128(&codec::encode("fences", &context.fences)?);
         }
         let idempotency = Idempotency {
