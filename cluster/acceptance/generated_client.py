@@ -123,6 +123,7 @@ def check_ages_and_compute(api):
     api.age_append(body=append, idempotency_key="age-1")
     api.age_append(body=append, idempotency_key="age-1", idempotency_key_age=1)
     ensure_equal("the ages", [["a/b", 36]], api.age_list("a/b"))
+    ensure_equal("the names", ["a/b"], [item.name for item in api.age_names(prefix="a").items])
     api.age_delete("a/b")
     ensure(isinstance(api.cpu(), int), "/cpu did not return a number")
     ensure_equal("the number of sums", 2, len(api.cpu(count=2)))

@@ -9,11 +9,9 @@ use std::env;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use hearth_client::error::Code;
-use hearth_client::idempotency::IdempotencyKey;
-use hearth_client::kv::{Consistency, PutOptions};
 use hearth_client::locks::LockRequest;
 use hearth_client::sessions::{NewSession, Session};
+use hearth_client::store::{Code, Table};
 
 /// Time after which a crashed or paused worker loses the lock.
 const TTL: Duration = Duration::from_secs(10);
@@ -39,23 +37,18 @@ async fn run(session: &Session, job: &str, steps: u64) -> Result<()> {
     println!("acquired {job} with token {}", lock.token);
     // Checking the lock before a write would not be enough: the process can be paused in between.
     // With a fence, the cluster checks the lock and applies the write atomically.
-    let client = session.client().fenced(lock.if_fence_value().parse()?);
+    let store = session.client().fenced(lock.if_fence_value().parse()?).store();
 
     // Read the progress only now, when the previous holder can no longer change it.
-    let key = format!("{job}/progress");
-    let done: u64 = match client.kv_get(&key, Consistency::Linearizable).await? {
-        Some(value) => str::from_utf8(&value.bytes)?.parse()?,
-        None => 0,
-    };
+    let key = Table::<u64>::new("").key(format!("{job}/progress"));
+    let done = store.get(&key).await?.map_or(0, |entry| entry.value);
     for step in done + 1..=steps {
         // The work. A successor repeats a step that was not saved. Pass `lock.token` to external
         // systems, which must reject a token that is lower than the highest they have seen.
         tokio::time::sleep(Duration::from_millis(250)).await;
 
-        let options =
-            PutOptions { idempotency_key: Some(IdempotencyKey::random()), ..PutOptions::default() };
-        match client.kv_put(&key, step.to_string(), &options).await {
-            Err(error) if error.has_code(Code::LockLost) => {
+        match store.put(&key, &step).await {
+            Err(error) if error.code() == Code::LockLost => {
                 bail!("step {step} was rejected: the lock is lost")
             }
             result => result?,

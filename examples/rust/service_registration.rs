@@ -51,8 +51,8 @@ async fn register(
 ) -> Result<()> {
     let new_session = NewSession { ttl: TTL, name: address.to_owned() };
     let session = current.insert(client.open_session_with_keepalive(&new_session).await?);
-    let put = Txn::new().then(Op::put(key, address.to_owned()).session(session.id()));
-    client.txn(&put, Some(&IdempotencyKey::random())).await?;
+    let put = Op::put(key.to_owned(), address.to_owned().into(), None, None, Some(session.id()));
+    client.txn(&Txn::unconditional([put]), Some(&IdempotencyKey::random())).await?;
     println!("registered {key} in session {}", session.id());
 
     let (reason, _) = session.wait_lost().await;

@@ -2,7 +2,7 @@
 //! (authentication, admission control, reads and writes) and [`security`] (credentials).
 //!
 //! `hearth-http` and `hearth-etcd` translate between their protocols and the request layer, and
-//! `hearthd` starts them. All replicated state is accessed through `hearth_raft::Store`.
+//! `hearth` starts them. All replicated state is accessed through `hearth_raft::Store`.
 //!
 //! **Invariants.** Every queue, body and connection table has a configurable limit.
 
@@ -28,5 +28,6 @@ const _: () = {
     assert!(limits::VALUE_BYTES_MAX == hearth_raft::VALUE_BYTES_MAX);
     assert!(limits::CONTENT_TYPE_BYTES_MAX == hearth_raft::CONTENT_TYPE_BYTES_MAX);
     assert!(limits::NAME_BYTES_MAX == hearth_raft::NAME_BYTES_MAX);
+    assert!(limits::TXN_OPS_MAX == hearth_raft::TXN_OPS_MAX);
     assert!(limits::TTL_MS_MAX == hearth_raft::TTL_MS_MAX);
 };

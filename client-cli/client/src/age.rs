@@ -3,7 +3,8 @@
 //! A name is 1..=256 bytes of UTF-8. An age is in years, 0..=150.
 
 use hearth_api::age::AppendRequest;
-pub use hearth_api::age::AppendResponse;
+pub use hearth_api::age::{AppendResponse, NameItem, NamePage};
+use hearth_api::kv::PAGE_KEYS_MAX;
 use hyper::Method;
 
 use crate::client::{Call, Client};
@@ -35,6 +36,13 @@ impl Client {
         let path =
             consistency.add_to_query(Query::new(resource_path("/age", "name", name)?)).finish();
         self.read(path).await
+    }
+
+    /// Returns up to 1,000 names that have ages and begin with `prefix`, in byte order. For the next
+    /// page, pass [`NamePage::next`] as `after`.
+    pub async fn list_names(&self, prefix: &str, after: Option<&str>) -> Result<NamePage, Error> {
+        let query = Query::new("/age").with("prefix", prefix).with("limit", PAGE_KEYS_MAX);
+        self.read(query.with_optional("after", after).finish()).await
     }
 
     /// Deletes all ages of `name`. Succeeds even if there are none. An idempotency key makes the

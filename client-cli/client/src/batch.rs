@@ -34,7 +34,7 @@ use crate::error::{Error, Outcome};
 use crate::idempotency::IdempotencyKey;
 use crate::kv::Condition;
 use crate::retry::{self, RequestKind};
-use crate::txn::json::Op;
+use crate::txn::Op;
 use crate::wire::format_ms;
 
 /// An operation in a batch.

@@ -21,28 +21,24 @@
 //! - A [`watch::Watch`] neither loses nor duplicates events, even when it switches endpoints.
 //!
 //! ```no_run
-//! # async fn example() -> Result<(), hearth_client::error::Error> {
+//! # async fn example() -> Result<(), hearth_client::store::Error> {
 //! use hearth_client::client::Client;
-//! use hearth_client::idempotency::IdempotencyKey;
-//! use hearth_client::kv::{Condition, Consistency, PutOptions};
 //! use hearth_client::options::Options;
+//! use hearth_client::store::Key;
+//!
+//! const GREETING: Key<String> = Key::new("greeting");
 //!
 //! let addresses = ["127.0.0.1:8080", "127.0.0.1:8081"];
 //! let endpoints = addresses.iter().flat_map(|text| text.parse()).collect();
-//! let client = Client::new(endpoints, Options::default())?;
-//! let options = PutOptions {
-//!     only_if: Some(Condition::Absent),
-//!     idempotency_key: Some(IdempotencyKey::random()),
-//!     ..PutOptions::default()
-//! };
-//! let written = client.kv_put("greeting", "hello", &options).await?;
-//! let found = client.kv_get("greeting", Consistency::Linearizable).await?;
-//! assert_eq!(found.map(|value| value.revision), Some(written.revision));
+//! let store = Client::new(endpoints, Options::default())?.store();
+//! let revision = store.put(GREETING, "hello").if_absent().await?;
+//! assert_eq!(store.get(GREETING).await?.map(|entry| entry.revision), Some(revision));
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! Each API resource has its own module: [`kv`], [`list`], [`txn`], [`batch`], [`watch`], [`age`],
+//! Most programs need only the typed [`store`]. For raw bytes and everything else, each API resource
+//! has its own module: [`kv`], [`list`], [`txn`], [`batch`], [`watch`], [`age`],
 //! [`compute`], [`cluster`], [`membership`], [`verification`], [`health`], [`backup`], [`logs`],
 //! [`diagnosis`], [`tokens`], [`sessions`], [`locks`]. The retry policy is in [`retry`], separate
 //! from the code that sends requests.
@@ -78,6 +74,7 @@ pub mod path;
 mod plaintext;
 pub mod retry;
 pub mod sessions;
+pub mod store;
 mod stream_opener;
 pub mod tls;
 pub mod tokens;

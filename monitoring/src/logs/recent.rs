@@ -98,7 +98,8 @@ pub struct LogSelection {
 }
 
 impl RecentLogs {
-    pub(super) fn new(limits: RecentLogLimits) -> Self {
+    /// Returns an empty buffer.
+    pub fn new(limits: RecentLogLimits) -> Self {
         let process = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
         let process = u64::try_from(process).unwrap_or(u64::MAX);
         Self {

@@ -71,7 +71,7 @@ codes! {
     KeyNotFound           "key_not_found"           404 stop
         "Key not found"
     NotFound              "not_found"               404 stop
-        "Path not found"
+        "Not found"
     MethodNotAllowed      "method_not_allowed"      405 stop
         "Method not allowed"
     ClientTimeout         "client_timeout"          408 retry
@@ -150,6 +150,8 @@ codes! {
         "Idempotency table full"
     Internal              "internal"                500 stop
         "Internal server error"
+    UnexpectedValue       "unexpected_value"        500 stop
+        "Stored value has an unexpected type"
     UnknownTransferCoding "unknown_transfer_coding" 501 stop
         "Unsupported transfer coding"
     ProgramNotStarted     "program_not_started"     502 retry
@@ -283,4 +285,28 @@ pub struct ProblemDetails<'a> {
     /// On `compacted` and `future_revision`: the newest revision that can be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub newest_revision: Option<u64>,
+}
+
+impl<'a> ProblemDetails<'a> {
+    /// Returns the problem with the defaults of `code`, and without a request ID.
+    pub fn new(code: Code, detail: &'a str) -> Self {
+        Self {
+            r#type: format!("urn:hearth:problem:{}", code.as_str()),
+            title: code.title().into(),
+            status: code.status().as_u16(),
+            detail: detail.into(),
+            code: code.as_str().into(),
+            retryable: code.retryable(),
+            outcome: code.outcome(),
+            request_id: "".into(),
+            oldest_revision: None,
+            newest_revision: None,
+        }
+    }
+
+    /// Returns the body of the response.
+    pub fn to_json(&self) -> String {
+        // Serializing strings and numbers cannot fail.
+        serde_json::to_string(self).unwrap_or_default()
+    }
 }

@@ -15,3 +15,7 @@ pub const SESSION_NAME_BYTES_MAX: usize = 256;
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
 /// The prefix of the server's internal keys.
 pub const RESERVED_PREFIX: &[u8] = b"\0hearth/";
+/// Maximum number of operations in a transaction, and of conditions.
+pub const TXN_OPS_MAX: usize = 128;
+/// Maximum length of an idempotency key.
+pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;

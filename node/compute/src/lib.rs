@@ -20,7 +20,6 @@
 )]
 
 pub mod cpu;
-pub mod endpoints;
 pub mod local_program;
 mod locks;
 pub mod pool;

@@ -17,7 +17,6 @@ use hearth_raft::{
     Accounts, Action, Binding, KeyRange, Op, Permission, Policy, Principal, ROOT_ROLE, Rejection,
     Reply, User,
 };
-use tokio::sync::Mutex;
 use tonic::Code;
 
 use crate::call::Call;
@@ -39,12 +38,10 @@ async fn change<E>(
 where
     Error: From<E>,
 {
-    // Bounds the copies in memory, and avoids most conflicts.
-    static TURN: Mutex<()> = Mutex::const_new(());
     object.truncate(object.floor_char_boundary(512));
     let store = call.store().await?;
     let _waiting = store.buffers.join_backlog(call.principal_name(), 0)?;
-    let _turn = TURN.lock().await;
+    let _turn = call.listener.permits.accounts.acquire().await;
     loop {
         let old = Arc::clone(&call.linearizable_view().await?.policy.accounts);
         let mut new = Accounts::clone(&old);

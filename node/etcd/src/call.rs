@@ -19,11 +19,13 @@ use hearth_node::request::record::RequestRecord;
 use hearth_node::security::certificates::ClientCertificate;
 use hearth_raft::{Action, CommittedWrite, KeyRange, Op, Principal, View, WriteContext};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tonic::Code;
 
 use crate::error::{Error, EtcdError};
 use crate::leader::LeaderMonitor;
+use crate::probes::HEALTH_WATCHES_MAX;
+use crate::snapshot::SNAPSHOTS_MAX;
 
 /// Maximum size of a message that is not charged to the buffer budget, because it is smaller than
 /// the state of its call. Lease renewals therefore never wait for memory.
@@ -47,6 +49,26 @@ pub struct ListenerState {
     pub stopped: watch::Receiver<bool>,
     /// The URL of each member's etcd API, by member ID.
     pub member_urls: Mutex<HashMap<u64, MemberUrl>>,
+    pub permits: Permits,
+}
+
+/// The limits on the concurrency of some methods.
+pub struct Permits {
+    /// One change of users or roles at a time bounds their copies, and avoids most conflicts.
+    pub(crate) accounts: Semaphore,
+    /// Anyone can open a health watch, so it does not use the budget of the watches.
+    pub(crate) health_watches: Semaphore,
+    pub(crate) snapshots: Semaphore,
+}
+
+impl Default for Permits {
+    fn default() -> Self {
+        Self {
+            accounts: Semaphore::new(1),
+            health_watches: Semaphore::new(HEALTH_WATCHES_MAX),
+            snapshots: Semaphore::new(SNAPSHOTS_MAX),
+        }
+    }
 }
 
 /// The latest known URL of a member's etcd API.

@@ -14,7 +14,6 @@ use hearth_node::request::app::App;
 use hearth_node::request::health::{Check, format_check, ready_checks, unready_reason};
 use hearth_node::server::parameters::Parameters;
 use serde_json::json;
-use tokio::sync::Semaphore;
 use tonic::Code;
 
 use crate::call::Call;
@@ -24,7 +23,7 @@ use crate::maintenance;
 /// Interval at which a health watch repeats its checks.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of open health watches.
-const HEALTH_WATCHES_MAX: usize = 256;
+pub(crate) const HEALTH_WATCHES_MAX: usize = 256;
 
 /// etcd's checks: the probe, the name, and the readiness checks that it consists of. A node that
 /// responds is alive, because it exits if its store fails.
@@ -63,9 +62,7 @@ pub(super) async fn health_watch(
     call: Arc<Call>,
     mut requests: BoxStream<'static, Result<HealthCheckRequest, Error>>,
 ) -> Result<BoxStream<'static, Result<HealthCheckResponse, Error>>, Error> {
-    // Anyone can open such a stream, so it does not use the budget of the watches.
-    static PERMITS: Semaphore = Semaphore::const_new(HEALTH_WATCHES_MAX);
-    let permit = PERMITS.try_acquire().map_err(|_| {
+    let permit = call.listener.permits.health_watches.try_acquire().map_err(|_| {
         let message = format!("{HEALTH_WATCHES_MAX} health watches are open. Use Check instead");
         Error::new(Code::ResourceExhausted, message)
     })?;

@@ -99,8 +99,7 @@ impl Server {
         let (transport, validated) = if grpc::is_grpc(&request) {
             (Transport::Grpc, Ok(()))
         } else {
-            let is_mutating = !request.method().is_safe();
-            (Transport::Gateway, connection.server.validate_headers(&request, is_mutating))
+            (Transport::Gateway, connection.server.validate_headers(&request))
         };
         let (parts, body) = request.into_parts();
         let index = methods::find(transport, parts.uri.path());
@@ -223,7 +222,7 @@ async fn probe(
 pub fn probe_service() -> Service {
     let respond = async |mut request: Request| {
         let connection = Connection::take(&mut request).ok_or(EtcdError::Stopped)?;
-        connection.server.validate_headers(&request, false)?;
+        connection.server.validate_head(&request, false)?;
         let (parts, _) = request.into_parts();
         probes::respond(&connection.server.app, &parts.uri).await
     };

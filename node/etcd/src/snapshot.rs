@@ -14,7 +14,7 @@ use hearth_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
 use hearth_etcd_api::snapshot::{self, SnapshotKeys, SnapshotReader, SnapshotState};
 use hearth_raft::{ForeignState, Key, Member, NewCluster, Record, State, lock_name_of_key};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tonic::Code;
 
 use crate::accounts;
@@ -23,7 +23,7 @@ use crate::convert::{key_value, stored_entry};
 use crate::error::Error;
 
 /// Maximum number of concurrent snapshots. Each takes a thread, and 16 bytes per key.
-const SNAPSHOTS_MAX: usize = 2;
+pub(crate) const SNAPSHOTS_MAX: usize = 2;
 const QUEUED_PIECES_MAX: usize = 4;
 /// Time for which a client may stop reading. Its view keeps replaced data in memory and on disk.
 const STALL_MAX: Duration = Duration::from_secs(60);
@@ -33,10 +33,9 @@ pub(super) async fn save(
     call: Arc<Call>,
     mut requests: BoxStream<'static, Result<EmptyRequest, Error>>,
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Error>>, Error> {
-    static PERMITS: Semaphore = Semaphore::const_new(SNAPSHOTS_MAX);
     let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
     call.receive(call.record.started, requests.try_next()).await?;
-    let permit = PERMITS.acquire().await;
+    let permit = call.listener.permits.snapshots.acquire().await;
     let view = match call.read_view(false, None).await {
         Err(error) if error.is_leaderless() => {
             tracing::warn!("there is no leader, so the etcd snapshot may lack the latest writes");

@@ -1,19 +1,53 @@
-//! The code of `hearthd` that runs once or rarely: [`config`] (one list of settings for flags,
-//! environment variables and the configuration file), [`node`] (the process lifecycle), [`dev`] (a
-//! cluster on one machine), [`recovery`] (the offline commands) and scheduled backups.
-//!
-//! **This crate is not optimised, even in a release build.** A generic or async function is compiled
-//! by the crate that calls it, so enter anything that must be fast through a plain function, such
-//! as [`hearth_node::server::listener::spawn`].
-//!
-//! **Invariants.** Nothing is written to disk until the configuration is valid, the ports are bound
-//! and the data directory is known to belong to this node. Only loopback addresses are open by
-//! default: any other address requires TLS and tokens, or an explicit opt-out.
+//! `hearthd`, the first application of the [`hearth`] library: the four endpoints of the Python
+//! service that it replaces. They are in [`endpoints`].
 
-mod backups;
-pub mod config;
-pub mod dev;
-pub mod node;
-mod otlp;
-pub mod reaper;
-pub mod recovery;
+pub mod endpoints;
+mod settings;
+
+use std::fs::File;
+use std::io;
+
+use hearth::{App, BoxError, Context, DevCluster};
+use hearth_compute::very_important_value::steps::LOCK_VARIABLE;
+
+use crate::settings::ComputeSettings;
+
+/// Returns the application.
+pub fn app() -> App {
+    App::new("hearthd", env!("CARGO_PKG_VERSION"))
+        .setup(setup)
+        .endpoints(endpoints::age::endpoints)
+        .openapi(include_str!("endpoints/openapi.json"))
+        .dev(prepare_dev)
+}
+
+fn setup(app: App, settings: ComputeSettings, context: Context) -> Result<App, BoxError> {
+    if let Some(missing) = settings.lock_file().filter(|file| !file.exists()) {
+        tracing::info!(
+            "lock file {} does not exist; each /local_program run waits three seconds for it",
+            missing.display()
+        );
+    }
+    hearth_allocator::register_metrics(context.registry())?;
+    let node = context.clone();
+    tokio::spawn(
+        async move { node.ready().await.map(|()| hearth_allocator::purge_after_startup()) },
+    );
+    endpoints::compute::add_routes(app, &settings, context)
+}
+
+/// Creates the lock file that the bundled program waits for, and suggests the four endpoints.
+fn prepare_dev(cluster: &mut DevCluster) -> io::Result<()> {
+    let lock = cluster.data_dir.join("very_important_value.lock");
+    File::options().create(true).append(true).open(&lock)?;
+    cluster.flags.push(format!("--compute-local-program-env={LOCK_VARIABLE}={}", lock.display()));
+    let node = |index: usize| cluster.addresses[index.min(cluster.addresses.len() - 1)];
+    let options = r#"-H 'Idempotency-Key: ann-1' -d '{"name":"Ann","age":41}'"#;
+    cluster.examples = vec![
+        format!("curl -X PUT {}/age {options}", node(0)),
+        format!("curl {}/age/Ann", node(1)),
+        format!("curl {}/cpu", node(2)),
+        format!("curl {}/local_program", node(0)),
+    ];
+    Ok(())
+}

@@ -18,6 +18,12 @@ import { takeSample } from './samples.js';
 
 const VIEWS = { members: membersView, keys: keysView, ages: agesView, locks: locksView };
 
+// Only hearthd has the age lists and the compute endpoints.
+fetch('/age', { method: 'OPTIONS' }).then(
+  response => response.status === 404 && document.querySelector('a[href="#ages"]').remove(),
+  () => {},
+);
+
 const nodeStatus = document.getElementById('node-status');
 let current = null;
 /** The index of the shown entry in the browser's history, for undoing a declined navigation. */

@@ -24,7 +24,14 @@ pub(super) fn layer(origins: &[String]) -> anyhow::Result<CorsLayer> {
     let headers = REQUEST_HEADERS.split(' ').map(HeaderName::from_static);
     Ok(CorsLayer::new()
         .allow_origin(allowed)
-        .allow_methods([Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE])
+        .allow_methods([
+            Method::GET,
+            Method::HEAD,
+            Method::PUT,
+            Method::POST,
+            Method::PATCH,
+            Method::DELETE,
+        ])
         .allow_headers(Vec::from_iter(headers))
         .expose_headers(Any)
         .max_age(MAX_AGE)

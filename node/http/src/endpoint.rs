@@ -11,25 +11,17 @@ use hearth_node::request::app::App;
 use crate::extract::Input;
 use crate::permissions::Permission;
 
-/// Path on which even a GET may have side effects, because the local program can do anything.
-const MUTATING_GET_PATH: &str = "/local_program";
-
-/// Returns whether a request may modify state.
-pub(crate) fn is_mutating(method: &Method, path: &str) -> bool {
-    !method.is_safe() || (path == MUTATING_GET_PATH && method != Method::OPTIONS)
-}
-
 /// Runs the extractors of an axum handler, and then the handler.
-pub(crate) type HandlerFn = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;
+pub type HandlerFn = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;
 
 /// The handler and the required permission of one method on one path.
 pub struct Endpoint {
     pub method: Method,
     /// In axum's syntax, where `{*name}` matches the rest of the path, including slashes.
-    pub(crate) path: &'static str,
-    pub(crate) handler: HandlerFn,
+    pub path: &'static str,
+    pub handler: HandlerFn,
     pub permission: Permission,
-    pub(crate) inputs: &'static [Input],
+    pub inputs: &'static [Input],
     /// The handler's OpenAPI operation, and the schemas that it references.
     #[cfg(test)]
     pub(crate) annotation: utoipa_axum::router::UtoipaMethodRouter<Arc<App>>,

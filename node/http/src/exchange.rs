@@ -18,7 +18,7 @@ use hearth_node::server::parameters::first_value;
 use hearth_node::server::request_id::{HEARTH_REQUEST_ID, request_id};
 use hearth_raft::Action;
 
-use crate::endpoint::is_mutating;
+use crate::application::ApplicationHandler;
 use crate::extract::EarliestSendTime;
 use crate::permissions::{KeySource, Permission};
 use crate::response::AuditObject;
@@ -37,7 +37,11 @@ impl Drop for InFlightGuard<'_> {
 }
 
 /// Handles a routed request, records its outcome and adds the standard response headers.
-pub(super) async fn handle_request(route: &Route, mut request: Request) -> Response {
+pub(super) async fn handle_request(
+    route: &Route,
+    application: Option<ApplicationHandler>,
+    mut request: Request,
+) -> Response {
     let Some(connection) = Connection::take(&mut request) else {
         // Unreachable: only the server calls the router.
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
@@ -65,10 +69,10 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
         .and_then(|tracer| request_span::start(tracer, &request, &metrics.template, &request_id));
     let trace = span.as_ref().map(Span::context);
     let mut response = match trace {
-        None => authorize_and_handle(&connection, &record, route, request).await,
+        None => authorize_and_handle(&connection, &record, route, application, request).await,
         // Boxed so that this branch does not enlarge the future of untraced requests.
         Some(trace) => {
-            let response = authorize_and_handle(&connection, &record, route, request);
+            let response = authorize_and_handle(&connection, &record, route, application, request);
             Box::pin(traces::with_context(trace, response)).await
         }
     };
@@ -98,7 +102,9 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
         headers.insert(HEARTH_CLUSTER_ID, cluster_id.clone());
     }
     headers.insert(HEARTH_REQUEST_ID, request_id);
-    headers.insert(CACHE_CONTROL, cache_control(&method, status, headers));
+    if !headers.contains_key(CACHE_CONTROL) {
+        headers.insert(CACHE_CONTROL, cache_control(&method, status, headers));
+    }
     response
 }
 
@@ -107,11 +113,19 @@ async fn authorize_and_handle(
     connection: &Connection,
     record: &RequestRecord<'_>,
     route: &Route,
+    application: Option<ApplicationHandler>,
     mut request: Request,
 ) -> Response {
+    if let Some(handler) = application {
+        if !route.serves_operators && handler.access.action == Action::Administer {
+            return only_on_admin_address(request.uri());
+        }
+        // Boxed, so that it does not enlarge the future of the other routes.
+        return Box::pin(handler.run(connection, record, request)).await.into_response();
+    }
     let (server, app) = (&connection.server, &connection.server.app);
     let (method, uri, headers) = (request.method(), request.uri(), request.headers());
-    if let Err(problem) = server.validate_headers(&request, is_mutating(method, uri.path())) {
+    if let Err(problem) = server.validate_headers(&request) {
         return problem.into_response();
     }
     let Some(requirements) = &route.requirements else {
@@ -119,8 +133,7 @@ async fn authorize_and_handle(
     };
     let permission = requirements.permission;
     if !route.serves_operators && matches!(permission, Permission::Operator(_)) {
-        let detail = format!("{} is served only on http.admin_listen", uri.path());
-        return Problem::new(Code::NotFound, detail).into_response();
+        return only_on_admin_address(uri);
     }
     let admitted = async {
         let admitted = connection.admit(record, find_secret(headers), permission.action()).await?;
@@ -150,8 +163,13 @@ async fn authorize_and_handle(
     revocable::wrap(requirements.check_and_run(request, app).await, app, authorization)
 }
 
+fn only_on_admin_address(uri: &axum::http::Uri) -> Response {
+    let detail = format!("{} is served only on http.admin_listen", uri.path());
+    Problem::new(Code::NotFound, detail).into_response()
+}
+
 /// Returns the secret in `Authorization`.
-fn find_secret(headers: &HeaderMap) -> Secret<'_> {
+pub(super) fn find_secret(headers: &HeaderMap) -> Secret<'_> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let Some(value) = values.next() else { return Secret::None };
     if values.next().is_some() {

@@ -2,9 +2,10 @@
 //!
 //! A request passes through these modules in order. [`router`] selects its [`route`]. [`exchange`]
 //! assigns its ID and checks its [`permissions`]. The handler is in [`api`], which has one file per
-//! resource. It parses its input with [`extract`] and makes a single call to the request layer or
-//! the compute endpoints. [`problem_details`] renders errors. [`routes`] lists all endpoints with
-//! their required permissions. A test generates `openapi.json` from it and the handlers.
+//! resource. It parses its input with [`extract`] and makes a single call to the request layer. The
+//! routes of an [`application`] have their own handlers. [`problem_details`] renders errors.
+//! [`routes`] lists all endpoints with their required permissions. A test generates `openapi.json`
+//! from it and the handlers.
 //!
 //! **Invariants.** Every response to a valid HTTP request, other than a [`cors`] preflight, carries
 //! `Hearth-Node` and `Hearth-Request-Id`, and every error in it is `application/problem+json` and
@@ -18,12 +19,13 @@
 )]
 
 mod api;
+pub mod application;
 mod cors;
-mod endpoint;
+pub mod endpoint;
 mod exchange;
-mod extract;
+pub mod extract;
 mod openapi;
-mod permissions;
+pub mod permissions;
 mod problem_details;
 mod request_span;
 mod response;

@@ -82,12 +82,6 @@ impl Permission {
 }
 
 /// Fails with 403 unless `caller` may read and write the `key` in `field` of the body.
-pub(crate) async fn authorize_update(
-    caller: &Caller,
-    field: &str,
-    key: &str,
-) -> Result<(), Problem> {
-    let range = KeyRange::single(key);
-    caller.authorization.require(&caller.app, Action::Write, field, &range).await?;
-    caller.authorization.require(&caller.app, Action::Read, field, &range).await
+pub async fn authorize_update(caller: &Caller, field: &str, key: &str) -> Result<(), Problem> {
+    caller.authorize_update(field, &KeyRange::single(key)).await
 }

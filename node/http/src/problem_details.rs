@@ -2,7 +2,9 @@
 
 use axum::body::Body;
 use axum::http::HeaderValue;
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{
+    CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE,
+};
 use axum::response::Response;
 use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK, PROBLEM_JSON};
 use hearth_node::request::problem::{Code, Problem};
@@ -13,6 +15,10 @@ pub(super) fn render_body(response: &mut Response, request_id: &HeaderValue) {
         return;
     };
     let headers = response.headers_mut();
+    // An application may have rendered the problem already, and its layers may have encoded that.
+    for name in [CONTENT_ENCODING, CONTENT_LENGTH, RETRY_AFTER] {
+        headers.remove(name);
+    }
     if let Some(extra) = problem.headers.take() {
         headers.extend(*extra);
     }

@@ -6,18 +6,16 @@ use axum::handler::Handler;
 use axum::http::Method;
 use bytes::Bytes;
 use hearth_node::request::app::{App, ETCD_URL_TOPIC};
-use hearth_raft::Action::{
-    Administer, Compute, IssueToken, Lease, Monitor, Public, Read, RunProgram, Write,
-};
+use hearth_raft::Action::{Administer, IssueToken, Lease, Monitor, Public, Read, Write};
 
 use crate::api::logs::rpc;
 use crate::api::{
-    age, backup, batch, cluster, compact, compute, console, diagnose, docs, health, kv, list,
-    locks, logs, metrics, sessions, tokens, txn, watch,
+    backup, batch, cluster, compact, diagnose, docs, health, kv, list, locks, logs, metrics,
+    sessions, tokens, txn, watch,
 };
 use crate::endpoint::Endpoint;
 use crate::extract::Input;
-use crate::permissions::KeySource::{Key, Lock, Name, Prefix, Range};
+use crate::permissions::KeySource::{Key, Lock, Prefix, Range};
 use crate::permissions::Permission::{Keys, Only, Operator};
 
 macro_rules! endpoints {
@@ -37,12 +35,7 @@ macro_rules! endpoints {
 /// Returns all endpoints with their required permissions and accepted inputs. The module `openapi`
 /// describes how to add one.
 pub fn all() -> Vec<Endpoint> {
-    endpoints! {
-        GET "/cpu" => compute::cpu, Only(Compute);
-        GET "/local_program" => compute::local_program, Only(RunProgram);
-        PUT "/age" => age::append, Only(Write), JsonBody, WriteHeaders;
-        GET "/age/{*name}" => age::list, Keys(Read, Name), EntityTags;
-        DELETE "/age/{*name}" => age::delete, Keys(Write, Name), EntityTags, WriteHeaders;
+    let mut all = endpoints! {
         GET "/v1/kv" => list::list, Keys(Read, Range);
         DELETE "/v1/kv" => list::delete, Keys(Write, Prefix), WriteHeaders;
         POST "/v1/txn" => txn::apply, Only(Write), JsonBody, WriteHeaders;
@@ -89,9 +82,23 @@ pub fn all() -> Vec<Endpoint> {
         GET "/metrics" => metrics::scrape, Operator(Monitor);
         GET "/openapi.json" => docs::document, Only(Public);
         GET "/docs" => docs::page, Only(Public);
+    };
+    all.extend(console());
+    all
+}
+
+#[cfg(feature = "console")]
+fn console() -> Vec<Endpoint> {
+    use crate::api::console;
+    endpoints! {
         GET "/" => console::page, Only(Public);
         GET "/console/{file}" => console::file, Only(Public);
     }
+}
+
+#[cfg(not(feature = "console"))]
+fn console() -> Vec<Endpoint> {
+    Vec::new()
 }
 
 /// Handles an RPC from another member.

@@ -2,20 +2,20 @@
 //! metrics.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use hearth_compute::cpu::CpuPriority;
-use hearth_compute::endpoints::Compute;
 use hearth_monitoring::metrics::gauge_vec;
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
 use prometheus::{IntGaugeVec, Registry};
+use tokio::runtime::Handle;
 
 use crate::request::access::AccessControl;
+use crate::request::access::authorization::Authorization;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
 use crate::request::buffers::Buffers;
@@ -53,6 +53,16 @@ pub struct Telemetry {
     pub tracer: Option<Arc<Tracer>>,
 }
 
+/// The part that the application has in a node.
+pub struct Hosting {
+    /// The runtime of its handlers and jobs.
+    pub runtime: Handle,
+    /// Memory for the request bodies that its handlers read.
+    pub body_buffers: Buffers,
+    /// Whether the node runs only its compute routes.
+    pub is_compute_only: bool,
+}
+
 /// State shared by all handlers.
 pub struct App {
     /// This node's name, for `Hearth-Node`.
@@ -69,8 +79,18 @@ pub struct App {
     /// Set once shutdown has been requested.
     pub stopping: AtomicBool,
     pub access: AccessControl,
-    /// The endpoints that never touch the store.
-    pub compute: Compute,
+    /// The rights of the application itself.
+    pub application: Authorization,
+    /// The same rights for its public routes, whose clients must not exhaust the budgets of its
+    /// jobs.
+    pub public: Authorization,
+    /// See [`Hosting`].
+    pub application_runtime: Handle,
+    pub body_buffers: Buffers,
+    /// The application's part of the OpenAPI document, set at startup if it has one.
+    pub application_openapi: OnceLock<&'static str>,
+    /// The OpenAPI document, once it has been requested.
+    pub openapi: OnceLock<bytes::Bytes>,
     /// Detects ongoing writes, which take priority over compute requests.
     write_activity: WriteActivity,
     /// The open watch streams.
@@ -91,7 +111,7 @@ impl App {
     pub fn new(
         name: String,
         access: AccessControl,
-        compute: Compute,
+        hosting: Hosting,
         streams: Streams,
         diagnostics: Diagnostics,
         Telemetry { registry, tracer }: Telemetry,
@@ -105,7 +125,7 @@ impl App {
             gauge_vec(&registry, "hearth_token_expiry_timestamp_seconds", &help, "name")?;
         Ok(Arc::new(Self {
             name,
-            store: StoreCell::new(timeouts.request_timeout),
+            store: StoreCell::new(timeouts.request_timeout, hosting.is_compute_only),
             diagnostic_buffers: Buffers::new(DIAGNOSTIC_BUFFER_BYTES, timeouts.request_timeout),
             cluster_id: OnceLock::new(),
             etcd_url: OnceLock::new(),
@@ -114,7 +134,12 @@ impl App {
             token_expiry,
             stopping: AtomicBool::new(false),
             access,
-            compute,
+            application: Authorization::application("(application)"),
+            public: Authorization::application("(public)"),
+            application_runtime: hosting.runtime,
+            body_buffers: hosting.body_buffers,
+            application_openapi: OnceLock::new(),
+            openapi: OnceLock::new(),
             write_activity: WriteActivity::new(),
             streams,
             diagnostics,
@@ -133,15 +158,10 @@ impl App {
         self.store.wait_until_open().await
     }
 
-    /// Returns the priority of compute work. It yields to writes, regardless of which node received
-    /// them.
-    pub fn cpu_priority(&self) -> CpuPriority {
-        match self.store.get() {
-            Some(store) if self.write_activity.is_writing(store.applied_index()) => {
-                CpuPriority::Background
-            }
-            _ => CpuPriority::Immediate,
-        }
+    /// Returns whether this node has just applied a write, whichever node received it.
+    pub fn is_writing(this: &Weak<Self>) -> bool {
+        let Some(app) = this.upgrade() else { return false };
+        app.store.get().is_some_and(|store| app.write_activity.is_writing(store.applied_index()))
     }
 
     /// Updates the gauges that are computed on demand, and encodes all metrics as text.

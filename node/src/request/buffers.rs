@@ -129,7 +129,7 @@ impl Buffers {
     }
 
     /// Adds `bytes` to the reservation of a write by the same principal.
-    pub(super) async fn grow(
+    pub async fn grow(
         &self,
         principal: Option<&str>,
         reservation: &mut Reservation,

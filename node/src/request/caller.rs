@@ -8,8 +8,8 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use hearth_raft::{
-    Action, CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, Rejection,
-    Session, State, Store, View, WriteContext, WriteError,
+    Action, CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, RangeRequest,
+    Rejection, Session, State, Store, View, WriteContext, WriteError,
 };
 
 use crate::request::access::authorization::Authorization;
@@ -17,12 +17,20 @@ use crate::request::admission::{AdmissionGate, Work};
 use crate::request::app::App;
 use crate::request::budget::Permit;
 use crate::request::buffers::{ConnectionShare, Requester, Reservation};
-use crate::request::pacer::{BulkPermit, Cost, yield_to_consensus};
+use crate::request::pacer::{BulkPermit, Cost};
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
+use crate::runtime::yield_to_consensus;
 
 /// Delay before a patient write is offered again to a leader that is at `raft.proposals_max`.
 const BUSY_LEADER_DELAY: Duration = Duration::from_millis(10);
+/// Maximum number of keys visited to estimate the cost of `count=true`.
+const COUNT_PROBE_KEYS_MAX: usize = 8192;
+/// Number of keys that can be counted for the cost of one operation.
+const COUNTED_KEYS_PER_COST: usize = 32;
+/// A value up to this size that is already in memory counts as part of the fixed cost of a request,
+/// like its headers.
+const UNCHARGED_BYTES_MAX: usize = 4096;
 
 /// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +98,8 @@ impl Caller {
         self.app.store().await
     }
 
-    /// Returns the principal, or 401 or 403 if this node knows that the request is no longer allowed.
+    /// Returns the principal, or 401 or 403 if this node knows that the request is no longer
+    /// allowed.
     pub fn check(&self) -> Result<Cow<'_, Principal>, Problem> {
         self.authorization.check(&self.app, None)
     }
@@ -98,6 +107,12 @@ impl Caller {
     /// Fails with 403 unless the principal may perform `action` on the `range` in `field`.
     pub fn authorize(&self, action: Action, field: &str, range: &KeyRange) -> Result<(), Problem> {
         self.authorization.check(&self.app, Some((action, field, range))).map(drop)
+    }
+
+    /// Fails with 403 unless the principal may both write and read the `range` in `field`.
+    pub async fn authorize_update(&self, field: &str, range: &KeyRange) -> Result<(), Problem> {
+        self.authorization.require(&self.app, Action::Write, field, range).await?;
+        self.authorization.require(&self.app, Action::Read, field, range).await
     }
 
     /// Guards a change that bypasses the state machine. See [`Authorization::check_with_leader`].
@@ -130,6 +145,15 @@ impl Caller {
     /// Admits `work` within the principal's share. See [`AdmissionGate::admit`].
     pub async fn admit(&self, work: Work) -> Result<Permit, Problem> {
         self.store().await?.admit(self.requester(), work).await
+    }
+
+    /// Paces a list, and admits it as a scan if it counts keys or reads the past.
+    pub async fn admit_scan(&self, request: &RangeRequest) -> Result<Option<Permit>, Problem> {
+        self.pace(scan_cost(self.store().await?, request)).await?;
+        if request.count || request.revision.is_some() {
+            return self.admit(Work::Scan).await.map(Some);
+        }
+        Ok(None)
     }
 
     /// Admits and writes `op` as this principal.
@@ -312,6 +336,16 @@ impl Caller {
         Ok(reservation.into_body(self.store().await?.read_value(record).await?))
     }
 
+    /// Like [`Caller::read_value`], but reserves nothing for a small value that is in memory.
+    pub async fn value(&self, record: &PinnedRecord) -> Result<Bytes, Problem> {
+        let is_small = record.value_bytes() <= UNCHARGED_BYTES_MAX;
+        match is_small.then(|| record.try_read()).flatten() {
+            Some(value) => Ok(value),
+            // Boxed, so that it does not enlarge the future of every read.
+            None => Box::pin(self.read_value(record)).await,
+        }
+    }
+
     /// Calls [`Caller::read_and_reserve`] for a response of `size_bytes(view)`, and returns the
     /// view to build it from.
     pub async fn reserve_response(
@@ -326,6 +360,21 @@ impl Caller {
         };
         self.read_and_reserve(view, measure).await
     }
+}
+
+/// Estimates the cost of a count and of reading past records, from the local state.
+fn scan_cost(store: &Store, request: &RangeRequest) -> Cost {
+    // Each key of the page that changed since the revision needs a read from disk.
+    let newer_revisions = request.revision.map_or(0, |past| store.revision().saturating_sub(past));
+    let mut cost = usize::try_from(newer_revisions).unwrap_or(usize::MAX).min(request.limit);
+    if request.count {
+        let view = store.unchecked_view();
+        let keys = view.range(&request.range).take(COUNT_PROBE_KEYS_MAX).count();
+        // The keys of the listed common prefixes are counted a second time.
+        let passes = 1 + usize::from(request.rollup.is_some());
+        cost += passes * keys / COUNTED_KEYS_PER_COST;
+    }
+    Cost(cost)
 }
 
 impl FromRequestParts<Arc<App>> for Caller {

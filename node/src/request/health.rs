@@ -65,6 +65,9 @@ pub type Check = (&'static str, Result<(), String>);
 fn local_checks(app: &App) -> Vec<Check> {
     let check_result = |ok: bool, reason: &str| if ok { Ok(()) } else { Err(reason.to_owned()) };
     let mut checks = vec![("running", check_result(!app.is_stopping(), "the node is stopping"))];
+    if app.store.is_compute_only {
+        return checks;
+    }
     let Some(store) = app.store.get() else {
         checks.push((
             "store",

@@ -33,6 +33,7 @@ const PROBE_ROUTES: [&str; 4] = ["/livez", "/readyz", "/leader", "/metrics"];
 const DURATION_SECONDS: &str = "hearth_http_request_duration_seconds";
 
 /// Request counts and latencies, labelled by route template and never by key or name.
+#[derive(Clone)]
 pub struct HttpMetrics {
     requests: IntCounterVec,
     responses: [IntCounter; CLASSES.len()],

@@ -5,7 +5,8 @@
 //! then acts through a [`Caller`](caller::Caller), which authorizes keys, reserves memory from
 //! [`buffers`], passes [`admission`] control, and reads or writes. A failure is a
 //! [`Problem`](problem::Problem). Finishing the record writes the audit and access logs and applies
-//! the [`throttle`]. [`app`] holds the state that all requests share.
+//! the [`throttle`]. [`app`] holds the state that all requests share. An
+//! application's handlers act through a [`local_store`].
 //!
 //! **Invariants.** Memory is reserved before it is allocated. Every wait has a timeout. No
 //! principal gets more than its share of a [`budget`].
@@ -21,6 +22,7 @@ pub mod caller;
 pub mod denials;
 pub mod diagnostics;
 pub mod health;
+pub mod local_store;
 pub mod metrics;
 pub mod pacer;
 pub mod problem;

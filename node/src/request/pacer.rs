@@ -6,14 +6,14 @@
 //! concurrently and without pauses.
 //!
 //! Bulk requests also share the runtime's workers with Raft. They work in steps, between which they
-//! [let heartbeats pass](yield_to_consensus).
+//! [let heartbeats pass](crate::runtime::yield_to_consensus).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::request::budget::Budget;
@@ -56,6 +56,8 @@ pub(crate) struct Pacer {
     ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// The number of ordinary writes at the start of the previous turn.
     previous_writes: AtomicU64,
+    /// The node's runtime, because that of a caller may be blocked.
+    runtime: Handle,
 }
 
 /// Held while a bulk request runs.
@@ -66,7 +68,8 @@ pub(crate) struct BulkPermit {
 impl Pacer {
     pub fn new(share_percent: u32, ordinary_writes: Arc<dyn Fn() -> u64 + Send + Sync>) -> Self {
         let (turn, in_flight) = (Budget::new(1), Budget::new(IN_FLIGHT_COST_MAX));
-        Self { turn, in_flight, share_percent, ordinary_writes, previous_writes: AtomicU64::new(0) }
+        let (previous_writes, runtime) = (AtomicU64::new(0), Handle::current());
+        Self { turn, in_flight, share_percent, ordinary_writes, previous_writes, runtime }
     }
 
     /// Waits, without a timeout, until a bulk request may run.
@@ -79,7 +82,7 @@ impl Pacer {
         let turn = (is_contended && self.share_percent < 100).then_some(turn);
         let (share, writes, start) =
             (self.share_percent, Arc::clone(&self.ordinary_writes), Instant::now());
-        tokio::spawn(async move {
+        self.runtime.spawn(async move {
             // The turn ends when the request finishes or the timeout elapses.
             drop(timeout(TURN_MAX, finished).await);
             drop(in_flight);
@@ -89,20 +92,6 @@ impl Pacer {
         });
         BulkPermit { _running: running }
     }
-}
-
-/// Waits until the next step of a bulk request may run. The runtime polls its timers and sockets
-/// between two steps of a worker, so a heartbeat waits for one step, not for one of each request.
-pub async fn yield_to_consensus() {
-    static WORKERS: LazyLock<Semaphore> =
-        LazyLock::new(|| Semaphore::new(Handle::current().metrics().num_workers()));
-    // A response that its client does not read is not polled, so it must not hold the permit.
-    let turn = tokio::spawn(async {
-        let _permit = WORKERS.acquire().await;
-        tokio::task::yield_now().await;
-    });
-    // This fails only if the runtime is shutting down.
-    drop(turn.await);
 }
 
 /// Waits for up to `duration`, as long as ordinary writes keep arriving.

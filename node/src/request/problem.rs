@@ -9,8 +9,6 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 pub use hearth_api::error::{Code, Outcome, ProblemDetails};
 use hearth_api::tokens::redact;
-use hearth_compute::cpu::CpuError;
-use hearth_compute::local_program::error::LocalProgramError;
 use hearth_raft::{ChangeError, ReadError, Rejection, Risk, WatchError, WriteError};
 
 use crate::request::rejections::Limit;
@@ -30,6 +28,7 @@ pub struct Problem {
     detail: Cow<'static, str>,
     /// Whether resending the identical request is safe and may succeed.
     retryable: bool,
+    outcome: Outcome,
     pub retry_after: Option<Duration>,
     /// Extra response headers. Boxed because they are rare and handlers pass problems by value.
     pub headers: Option<Box<HeaderMap>>,
@@ -57,6 +56,7 @@ impl Problem {
             code,
             detail,
             retryable: code.retryable(),
+            outcome: code.outcome(),
             retry_after: code.retry_after(),
             headers: None,
             limit: None,
@@ -84,6 +84,22 @@ impl Problem {
     /// Returns whether resending the identical request is safe and may succeed.
     pub fn is_retryable(&self) -> bool {
         self.retryable
+    }
+
+    /// Returns whether the request may have been applied.
+    pub fn outcome(&self) -> Outcome {
+        self.outcome
+    }
+
+    /// Returns the problem for a request of which another part may have been applied.
+    pub fn with_unknown_outcome(self) -> Self {
+        // Clients and proxies resend a request because of the status alone.
+        if self.code.retryable() {
+            let detail =
+                format!("a part of the request may have been applied. Then: {}", self.detail);
+            return Self { limit: self.limit, ..Self::new(Code::OutcomeUnknown, detail) };
+        }
+        Self { outcome: Outcome::Unknown, retryable: false, ..self }
     }
 
     /// Sets the `Retry-After` delay.
@@ -148,21 +164,15 @@ impl Problem {
 
     /// Serializes the response body.
     pub fn to_json(&self, request_id: &str) -> String {
-        let code = self.code;
         let details = ProblemDetails {
-            r#type: format!("urn:hearth:problem:{}", code.as_str()),
-            title: code.title().into(),
-            status: code.status().as_u16(),
-            detail: Cow::Borrowed(&self.detail),
-            code: code.as_str().into(),
             retryable: self.retryable,
-            outcome: code.outcome(),
+            outcome: self.outcome,
             request_id: request_id.into(),
             oldest_revision: self.revisions.map(|(oldest, _)| oldest),
             newest_revision: self.revisions.map(|(_, newest)| newest),
+            ..ProblemDetails::new(self.code, &self.detail)
         };
-        // Serializing strings and numbers cannot fail.
-        serde_json::to_string(&details).unwrap_or_default()
+        details.to_json()
     }
 }
 
@@ -259,36 +269,29 @@ impl From<ChangeError> for Problem {
     }
 }
 
-impl From<CpuError> for Problem {
-    fn from(error: CpuError) -> Self {
-        match &error {
-            CpuError::Overloaded { .. } => {
-                Self::new(Code::Overloaded, error.to_string()).with_limit(Limit::CpuWaiting)
-            }
-            CpuError::WorkerExited => Self::new(Code::Internal, error.to_string()),
+impl From<Problem> for hearth_store::Error {
+    fn from(problem: Problem) -> Self {
+        let mut error = Self::new(problem.code, problem.detail)
+            .with_outcome(problem.outcome, problem.retryable);
+        if let Some(delay) = problem.retry_after {
+            error = error.with_retry_after(delay);
         }
+        if let Some(limit) = problem.limit {
+            error = error.with_limit(limit.key());
+        }
+        error
     }
 }
 
-impl From<LocalProgramError> for Problem {
-    fn from(error: LocalProgramError) -> Self {
-        let code = match &error {
-            LocalProgramError::Overloaded { .. } => Code::Overloaded,
-            LocalProgramError::ExecutableNotFound { .. }
-            | LocalProgramError::NotExecutable { .. }
-            | LocalProgramError::WorkingDirInaccessible { .. }
-            | LocalProgramError::Spawn(_) => Code::ProgramNotStarted,
-            LocalProgramError::Timeout { .. } => Code::ProgramTimeout,
-            LocalProgramError::Signal { .. }
-            | LocalProgramError::OutputLimit { .. }
-            | LocalProgramError::ExitStatusLost(_) => Code::ProgramFailed,
-        };
-        let mut problem = Self::new(code, error.to_string());
-        if let LocalProgramError::Overloaded { retry_after } = error {
-            problem = problem.with_limit(Limit::ProgramsWaiting);
-            problem.retry_after = Some(retry_after);
+impl From<hearth_store::Error> for Problem {
+    fn from(error: hearth_store::Error) -> Self {
+        Self {
+            retryable: error.is_retryable(),
+            outcome: error.outcome(),
+            retry_after: error.retry_after(),
+            limit: Limit::ALL.iter().copied().find(|limit| Some(limit.key()) == error.limit()),
+            ..Self::new(error.code(), error.detail().to_owned())
         }
-        problem
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) const ACCESS_LOG_TARGET: &str = "hearth_node::http";
 
 /// The fields of a request for the audit log and the access log.
 pub struct RequestRecord<'a> {
-    request_id: &'a str,
+    pub request_id: &'a str,
     pub address: IpAddr,
     /// The HTTP method, or `etcd`.
     method: &'a str,

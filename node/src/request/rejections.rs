@@ -41,6 +41,7 @@ limits! {
 }
 
 /// Counts rejected requests by limit.
+#[derive(Clone)]
 pub(crate) struct RejectionCounters([IntCounter; Limit::ALL.len()]);
 
 impl RejectionCounters {

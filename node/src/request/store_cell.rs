@@ -13,12 +13,20 @@ pub struct StoreCell {
     store: SetOnce<AdmissionGate>,
     /// Maximum time that a request waits for the store.
     request_timeout: Duration,
+    /// Whether the cell stays empty.
+    pub is_compute_only: bool,
 }
 
 impl StoreCell {
     /// Creates an empty cell.
-    pub fn new(request_timeout: Duration) -> Self {
-        Self { store: SetOnce::new(), request_timeout }
+    pub fn new(request_timeout: Duration, is_compute_only: bool) -> Self {
+        Self { store: SetOnce::new(), request_timeout, is_compute_only }
+    }
+
+    /// Fails with 503 if this node will never have a store.
+    pub fn check_exists(&self) -> Result<(), Problem> {
+        let detail = "this node has no store, because compute.only is set. Use a cluster member";
+        if self.is_compute_only { Err(Problem::new(Code::NoLeader, detail)) } else { Ok(()) }
     }
 
     /// Sets the store and wakes all waiting requests.
@@ -45,6 +53,7 @@ impl StoreCell {
         if let Some(store) = self.store.get() {
             return Ok(store);
         }
+        self.check_exists()?;
         timeout(self.request_timeout, self.store.wait()).await.map_err(|_| {
             Problem::new(
                 Code::NoLeader,

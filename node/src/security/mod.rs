@@ -152,7 +152,11 @@ impl Security {
 
     /// Reloads the files when they change and on each SIGHUP, and warns about expiring
     /// certificates. Runs for the lifetime of the node.
-    pub async fn run_reloader(self: Arc<Self>, metrics: SecurityMetrics, mut hangup: Signal) {
+    pub async fn run_reloader(
+        self: Arc<Self>,
+        metrics: SecurityMetrics,
+        mut hangup: Option<Signal>,
+    ) {
         let mut last_fingerprints = self.files.fingerprints();
         let mut last_reload_ok = true;
         let mut warned_at = None;
@@ -170,7 +174,7 @@ impl Security {
             }
             let is_signalled = tokio::select! {
                 // The signal stream stays open for the lifetime of the process.
-                _ = hangup.recv() => true,
+                Some(()) = async { hangup.as_mut()?.recv().await } => true,
                 () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
             let fingerprints = self.files.fingerprints();

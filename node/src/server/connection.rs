@@ -1,7 +1,7 @@
 //! State shared by the stream, requests and responses of one client connection.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use axum::response::Response;
 use axum::routing::future::RouteFuture;
 use hearth_raft::Action;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tower::Service;
 
@@ -45,7 +45,8 @@ pub(super) enum Phase {
     Handling = 1,
     /// hyper has the complete response, but may not have written all of it.
     Encoded = 2,
-    /// HTTP/2: there may be several concurrent requests, each in its own phase.
+    /// HTTP/2, where each of several requests has its own phase, or a protocol that the connection
+    /// was upgraded to.
     Multiplexed = 3,
 }
 
@@ -57,8 +58,9 @@ pub struct Connection {
     router: Mutex<Router>,
     /// Remote address, which is that of the load balancer if there is one.
     pub client: IpAddr,
-    /// Connection permits. The number available shows whether the server is near its limit.
-    permits: Arc<Semaphore>,
+    client_port: u16,
+    /// This connection's permit. The number available shows whether the server is near its limit.
+    permit: OwnedSemaphorePermit,
     connections_max: usize,
     /// A [`Phase`]. Only one task accesses it; it is atomic so that the task can move between
     /// threads.
@@ -84,17 +86,18 @@ pub struct Connection {
 impl Connection {
     pub(super) fn new(
         server: Arc<Server>,
-        permits: Arc<Semaphore>,
+        permit: OwnedSemaphorePermit,
         connections_max: usize,
-        client: IpAddr,
+        client: SocketAddr,
         read_delay: ReadDelay,
     ) -> Arc<Self> {
         server.app.http_metrics.connections.inc();
         Arc::new(Self {
             router: Mutex::new(server.service.router.clone()),
             server,
-            client,
-            permits,
+            client: client.ip(),
+            client_port: client.port(),
+            permit,
             connections_max,
             phase: AtomicU8::new(Phase::Idle as u8),
             linger: AtomicBool::default(),
@@ -148,6 +151,16 @@ impl Connection {
         self.server.proxies.client_address(self.client, headers)
     }
 
+    /// Adds the port to a [`Connection::client_address`]. Behind a proxy, it is 0.
+    pub fn socket_address(&self, client: IpAddr) -> SocketAddr {
+        SocketAddr::new(client, if client == self.client { self.client_port } else { 0 })
+    }
+
+    /// Makes the current request end when its client disconnects.
+    pub fn cancel_on_disconnect(&self) {
+        self.is_long_poll.store(true, Ordering::Relaxed);
+    }
+
     /// Logs a TLS handshake that failed because of the client's certificate.
     pub(super) fn audit_handshake(&self, error: &std::io::Error) {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
@@ -180,8 +193,8 @@ impl Connection {
         self.had_request.store(true, Ordering::Relaxed);
     }
 
-    /// Switches to concurrent requests. From here on, the stream enforces only the write timeout.
-    pub(super) fn set_multiplexed(&self) {
+    /// Leaves HTTP/1. From here on, the stream enforces only the write timeout.
+    pub fn set_multiplexed(&self) {
         self.set_phase(Phase::Multiplexed);
         self.had_request.store(true, Ordering::Relaxed);
     }
@@ -226,7 +239,7 @@ impl Connection {
     }
 
     fn is_near_limit(&self) -> bool {
-        self.permits.available_permits() <= self.connections_max / 16
+        self.permit.semaphore().available_permits() <= self.connections_max / 16
     }
 }
 
@@ -241,6 +254,8 @@ pub(super) struct EncodingGuard(pub(super) Arc<Connection>);
 
 impl Drop for EncodingGuard {
     fn drop(&mut self) {
-        self.0.set_phase(Phase::Encoded);
+        if self.0.in_phase(Phase::Handling) {
+            self.0.set_phase(Phase::Encoded);
+        }
     }
 }

@@ -40,7 +40,7 @@ pub(super) async fn handle(
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         connection.enable_linger();
     }
-    if connection.server.app.is_stopping() {
+    if connection.server.app.is_stopping() && !response.status().is_informational() {
         // Make the client send its next request elsewhere. Closing the connection later could race
         // with that request.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

@@ -11,7 +11,7 @@ use hearth_monitoring::log_throttle::LogThrottle;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use hyper_util::server::graceful::{GracefulConnection, GracefulShutdown};
+use hyper_util::server::graceful::GracefulShutdown;
 use rustix::net::sockopt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -19,6 +19,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::limits::RequestLimits;
+use crate::runtime::spawn_movable;
 use crate::security::https::HttpsAcceptor;
 use crate::server::connection::Connection;
 use crate::server::pause_detector::{PauseDetector, ReadDelay};
@@ -60,7 +61,7 @@ pub fn spawn(
     limit: ConnectionLimit,
     stop: watch::Receiver<bool>,
 ) -> tokio::task::JoinHandle<()> {
-    // An async function is compiled by the crate that awaits it, and `hearthd` is not optimised.
+    // An async function is compiled by the crate that awaits it, and `hearth` is not optimised.
     tokio::spawn(serve(listener, server, limit, stop))
 }
 
@@ -96,12 +97,14 @@ async fn serve(
             // Also completes if the sender is dropped.
             _ = stop.wait_for(|stop| *stop) => break,
         };
+        // The semaphore is never closed.
+        let Ok(permit) = permit else { break };
         let (stream, client, read_delay) = match accepted {
             Ok((stream, client)) => {
                 let now = Instant::now();
                 (
                     stream,
-                    client.ip(),
+                    client,
                     ReadDelay::new(Arc::clone(&pause_detector), now, now - queue.earliest_arrival),
                 )
             }
@@ -117,23 +120,18 @@ async fn serve(
             tracing::debug!(%error, "client disconnected immediately after connecting");
             continue;
         }
-        let connection = Connection::new(
-            Arc::clone(&server),
-            Arc::clone(&permits),
-            connections_max,
-            client,
-            read_delay,
-        );
+        let connection =
+            Connection::new(Arc::clone(&server), permit, connections_max, client, read_delay);
         let connection_future =
             handshake_and_serve(stream, connection, builder.clone(), stop.clone());
         // Shutdown waits until this watcher is dropped.
         let watcher = graceful.watcher();
-        tokio::spawn(async move {
+        spawn_movable(Box::pin(async move {
             if let Err(error) = connection_future.await {
                 tracing::debug!(%error, "client connection closed with an error");
             }
-            drop((permit, watcher));
-        });
+            drop(watcher);
+        }));
     }
     drop(queue);
     graceful.shutdown().await;
@@ -213,22 +211,23 @@ where
         return Ok(Box::pin(http2::serve(stream, connection, stop)).await?);
     }
     let service = service_fn(move |request| http1::handle(Arc::clone(&connection), request));
-    let connection_future = pin!(builder.serve_connection(TokioIo::new(stream), service));
-    Ok(serve_until(connection_future, stop).await?)
+    let connection_future = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
+    Ok(serve_until(pin!(connection_future), |it| it.graceful_shutdown(), stop).await?)
 }
 
 /// Serves a connection until it closes, or until `stop` becomes true and the current request has
 /// completed.
-async fn serve_until<C: GracefulConnection>(
+async fn serve_until<C: Future>(
     mut connection: Pin<&mut C>,
+    shut_down: fn(Pin<&mut C>),
     mut stop: watch::Receiver<bool>,
-) -> Result<(), C::Error> {
+) -> C::Output {
     tokio::select! {
         // Poll the connection first. hyper closes immediately if it is shut down before it has read
         // anything, but protocol detection may already have buffered the first request.
         biased;
         result = connection.as_mut() => return result,
-        _ = stop.wait_for(|stop| *stop) => connection.as_mut().graceful_shutdown(),
+        _ = stop.wait_for(|stop| *stop) => shut_down(connection.as_mut()),
     }
     connection.await
 }
@@ -294,7 +293,7 @@ mod tests {
             service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::from("yes"))) });
         let connection = pin!(Builder::new().serve_connection(TokioIo::new(server), service));
         let (_stop, stopped) = watch::channel(true);
-        serve_until(connection, stopped).await.unwrap();
+        serve_until(connection, |it| it.graceful_shutdown(), stopped).await.unwrap();
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("yes"), "{response:?}");

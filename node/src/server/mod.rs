@@ -125,9 +125,16 @@ impl Server {
         });
     }
 
+    /// Calls [`Server::validate_head`] for one of Hearth's own routes, which also accept no partial
+    /// or encoded content.
+    pub fn validate_headers(&self, request: &Request) -> Result<(), Problem> {
+        self.validate_head(request, !request.method().is_safe())?;
+        protocol::check_content(request.method(), request.headers())
+    }
+
     /// Enforces the limits that hyper does not enforce, or enforces less strictly, and validates
     /// the headers. A request that `is_mutating` must not be cross-site.
-    pub fn validate_headers(&self, request: &Request, is_mutating: bool) -> Result<(), Problem> {
+    pub fn validate_head(&self, request: &Request, is_mutating: bool) -> Result<(), Problem> {
         let RequestLimits { uri_bytes_max, headers_max, .. } = self.limits;
         let uri_bytes = request.uri().path_and_query().map_or(0, |uri| uri.as_str().len());
         if uri_bytes > uri_bytes_max {
@@ -140,8 +147,8 @@ impl Server {
             let detail = format!("the request has {headers} headers; the limit is {headers_max}");
             return Err(Problem::new(Code::HeadersTooLarge, detail).with_limit(Limit::Headers));
         }
-        let (method, uri, headers) = (request.method(), request.uri(), request.headers());
-        protocol::validate_request(method, request.version(), uri, headers)?;
+        let (uri, headers) = (request.uri(), request.headers());
+        protocol::validate_request(request.version(), uri, headers)?;
         let host = protocol::request_host(uri, headers);
         self.hosts.check(host)?;
         if is_mutating {

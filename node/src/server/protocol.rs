@@ -11,19 +11,14 @@ use crate::request::problem::{Code, Problem};
 /// Checks the protocol rules that apply to every request.
 ///
 /// # Errors
-/// Returns a 400, 415 or 501 problem that names the header.
+/// Returns a 400 or 501 problem that names the header.
 pub(super) fn validate_request(
-    method: &Method,
     version: Version,
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<(), Problem> {
     check_host(version, uri, headers)?;
-    check_transfer_coding(headers)?;
-    match *method {
-        Method::PUT | Method::POST => check_content(headers),
-        _ => Ok(()),
-    }
+    check_transfer_coding(headers)
 }
 
 /// Returns the request's host and port: the authority of the target if present, otherwise `Host`
@@ -91,7 +86,10 @@ fn check_transfer_coding(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// Rejects partial or encoded content: a value must be written in full, exactly as it will be read
 /// back.
-fn check_content(headers: &HeaderMap) -> Result<(), Problem> {
+pub(super) fn check_content(method: &Method, headers: &HeaderMap) -> Result<(), Problem> {
+    if !matches!(*method, Method::PUT | Method::POST) {
+        return Ok(());
+    }
     if headers.contains_key(CONTENT_RANGE) {
         let detail = "Content-Range: partial writes are not supported. Send the complete value \
             without this header";
@@ -122,16 +120,15 @@ mod tests {
 
     #[test]
     fn enforces_protocol_rules() {
-        let error = |version,
-                     uri,
-                     hosts: &[&'static str],
-                     extra: Option<(HeaderName, &'static str)>| {
-            let pairs = hosts.iter().map(|host| (HOST, *host)).chain(extra);
-            let headers = pairs.map(|(name, value)| (name, HeaderValue::from_static(value)));
-            let result =
-                validate_request(&Method::PUT, version, &Uri::from_static(uri), &headers.collect());
-            result.err().map(|problem| problem.code())
-        };
+        let error =
+            |version, uri, hosts: &[&'static str], extra: Option<(HeaderName, &'static str)>| {
+                let pairs = hosts.iter().map(|host| (HOST, *host)).chain(extra);
+                let headers = pairs.map(|(name, value)| (name, HeaderValue::from_static(value)));
+                let headers = headers.collect();
+                let result = validate_request(version, &Uri::from_static(uri), &headers)
+                    .and_then(|()| check_content(&Method::PUT, &headers));
+                result.err().map(|problem| problem.code())
+            };
         let invalid = Some(Code::InvalidHeader);
         for (hosts, expected) in [
             (&["[::1]:80"][..], None),

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_REVISION, HEARTH_VERSION, etag_revision};
 use hearth_api::kv::CompactRequest;
 pub use hearth_api::kv::{CompactResponse, DeletePrefixResponse, PutResponse};
+pub use hearth_store::backend::Condition;
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
@@ -32,17 +33,6 @@ pub enum Consistency {
     MaxStaleness(Duration),
     /// Reads the node's local state immediately. The result may be stale.
     Local,
-}
-
-/// A precondition for a write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
-    /// The key does not exist.
-    Absent,
-    /// The key exists.
-    Exists,
-    /// The key exists and has this revision.
-    Revision(u64),
 }
 
 /// Options for a put. By default the write is unconditional, has no TTL, and is not retried after
@@ -150,37 +140,23 @@ impl Client {
         self.write(call).await
     }
 
-    /// Deletes `key`. Returns `false` if the key did not exist.
+    /// Deletes `key`. Returns the revision of the delete, or `None` if the key did not exist.
     ///
     /// If the precondition fails, returns [`Error::Api`] with the code `precondition_failed` and
     /// the key's [`current_revision`](crate::error::Problem::current_revision).
-    pub async fn kv_delete(&self, key: &str, options: &DeleteOptions) -> Result<bool, Error> {
-        Ok(self.send_delete(key, options).await?.is_some())
-    }
-
-    /// Like [`Client::kv_delete`], but returns the revision of the delete, or `None` if the key did
-    /// not exist.
-    pub async fn kv_delete_with_revision(
+    pub async fn kv_delete(
         &self,
         key: &str,
         options: &DeleteOptions,
     ) -> Result<Option<u64>, Error> {
+        let path = resource_path("/v1/kv", "key", key)?;
+        let call = Call::write(Method::DELETE, path, options.idempotency_key.as_ref());
+        let call = self.with_fences(with_precondition(call, options.only_if)?)?;
         let revision = |response: HttpResponse| {
             store_revision(&response.headers)
                 .ok_or_else(|| response.protocol_error("Hearth-Revision is missing".to_owned()))
         };
-        self.send_delete(key, options).await?.map(revision).transpose()
-    }
-
-    async fn send_delete(
-        &self,
-        key: &str,
-        options: &DeleteOptions,
-    ) -> Result<Option<HttpResponse>, Error> {
-        let path = resource_path("/v1/kv", "key", key)?;
-        let call = Call::write(Method::DELETE, path, options.idempotency_key.as_ref());
-        let call = self.with_fences(with_precondition(call, options.only_if)?)?;
-        none_if(Code::KeyNotFound, self.call(call).await)
+        none_if(Code::KeyNotFound, self.call(call).await)?.map(revision).transpose()
     }
 
     /// Atomically deletes all keys with `prefix`. Fails with 413 `prefix_too_large` if there are

@@ -1,8 +1,8 @@
 //! Tests of key requests that the CLI, and so its transcripts, cannot produce.
 
-use super::{DeleteOptions, PutOptions};
+use super::PutOptions;
 use crate::error::Error;
-use crate::mock_server::{MockServer, json, rejection, response};
+use crate::mock_server::{MockServer, json};
 
 #[tokio::test]
 async fn empty_put_has_length_and_no_default_content_type() {
@@ -11,16 +11,6 @@ async fn empty_put_has_length_and_no_default_content_type() {
     server.client().kv_put("k", "", &options).await.unwrap();
     assert_eq!(server.header_values("content-length"), ["0"]);
     assert_eq!(server.header_values("content-type"), [""]);
-}
-
-#[tokio::test]
-async fn delete_returns_whether_the_key_existed() {
-    let replies = vec![response(204, ""), rejection(404, "key_not_found")];
-    let client = MockServer::start(replies).await.client();
-    let options = DeleteOptions::default();
-    for existed in [true, false] {
-        assert_eq!(client.kv_delete("k", &options).await.unwrap(), existed);
-    }
 }
 
 #[tokio::test]

@@ -153,6 +153,7 @@ fn every_code_is_classified_as_definitive_or_not() {
         "too_many_attempts",
         "unauthenticated",
         "unauthorized",
+        "unexpected_value",
         "unknown_host",
         "unknown_transfer_coding",
         "wait_interrupted",

@@ -6,6 +6,7 @@ use crate::support::failure::Failure;
 use crate::support::output::Output;
 
 pub mod delete;
+pub mod export;
 pub mod get;
 pub mod import;
 pub mod put;
@@ -21,6 +22,8 @@ pub enum Age {
     Delete(delete::Delete),
     /// Import names and ages from CSV
     Import(import::Import),
+    /// Export names and ages as CSV
+    Export(export::Export),
 }
 
 impl Age {
@@ -31,6 +34,7 @@ impl Age {
             Self::Get(command) => command.run(client, output).await,
             Self::Delete(command) => command.run(client, output).await,
             Self::Import(command) => command.run(client, output).await,
+            Self::Export(command) => command.run(client, output).await,
         }
     }
 }

@@ -133,9 +133,8 @@ pub(super) fn txn(data: DataArgs) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
     let (from, to) = (format!("{run_prefix}from/"), format!("{run_prefix}to/"));
     let call: MakeCall = Box::new(move |key| {
-        let txn = Txn::new()
-            .then(Op::add(format!("{from}{key}"), -1))
-            .then(Op::add(format!("{to}{key}"), 1));
+        let add = |prefix, by| Op::Add { key: format!("{prefix}{key}"), by };
+        let txn = Txn::unconditional([add(&from, -1), add(&to, 1)]);
         Call::write(Method::POST, "/v1/txn", None).json(&txn)
     });
     Workload::on_keys("txn", vec![RequestSpec::new("txn", call)], run_prefix, data)

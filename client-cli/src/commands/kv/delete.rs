@@ -76,7 +76,7 @@ impl Delete {
             only_if: self.if_match,
             idempotency_key: Some(self.idempotency.key_or_random()),
         };
-        let Some(revision) = client.kv_delete_with_revision(key, &options).await? else {
+        let Some(revision) = client.kv_delete(key, &options).await? else {
             return Err(Failure::KeyNotFound(key.to_owned()));
         };
         output.json_or_line(

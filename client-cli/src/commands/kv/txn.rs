@@ -46,7 +46,7 @@ impl Txn {
     /// Reads and validates the transaction, applies it, and prints the results.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
-        let txn = txn::Txn::from_json(&read_input(&self.file)?)?;
+        let txn = txn::Txn::parse(&read_input(&self.file)?).map_err(Failure::Usage)?;
         let response = client.txn(&txn, Some(&self.idempotency.key_or_random())).await?;
         if output.format == Format::Json {
             return output.json(&response);

@@ -320,10 +320,17 @@ impl Worker {
             Request::Delete(key) => write(Method::DELETE, path(key)?),
             Request::Get(key) => read_call(path(key)?),
             Request::Transfer { from, to, client, value } => {
-                let txn = Txn::new()
-                    .then(Op::add(full_key(Key::Counter(from)), -1))
-                    .then(Op::add(full_key(Key::Counter(to)), 1))
-                    .then(Op::put(full_key(Key::Marker(client)), value.to_string()));
+                let txn = Txn::unconditional([
+                    Op::Add { key: full_key(Key::Counter(from)), by: -1 },
+                    Op::Add { key: full_key(Key::Counter(to)), by: 1 },
+                    Op::put(
+                        full_key(Key::Marker(client)),
+                        value.to_string().into(),
+                        None,
+                        None,
+                        None,
+                    ),
+                ]);
                 write(Method::POST, "/v1/txn".to_owned()).json(&txn)?
             }
             Request::Append { list: list_number, age } => {

@@ -9,7 +9,7 @@
 //!   involved.
 //! - At most `running_max` programs exist, including zombies and programs being killed, and at most
 //!   `queue_max` requests are queued. Processes left in a program's group are killed with it, and
-//!   reaped by `hearthd::reaper` if they are reparented to this process.
+//!   reaped by `App::main` if they are reparented to this process.
 //! - The process group is killed and the program reaped before its permits are released.
 //! - The response does not wait for leftover processes, even if they hold the output pipe open.
 //! - Precomputed runs have a lower priority, and leave at least half of the run permits to

@@ -19,6 +19,9 @@ use crate::very_important_value::steps::{
     LOCK_DEFAULT, LOCK_VARIABLE, STATUS_NO_RANDOMNESS, WAIT_SECONDS,
 };
 
+/// The first argument that makes `hearthd` run this program.
+pub const SUBCOMMAND: &str = "very-important-value";
+
 /// Runs the program and returns its exit status: uniform on 0..=99, from the operating system's
 /// randomness.
 ///
@@ -45,7 +48,7 @@ pub fn command(args: &[String]) -> io::Result<(PathBuf, Vec<String>)> {
     if sibling.is_file() {
         return Ok((sibling, args.to_vec()));
     }
-    let mut all_args = vec!["very-important-value".to_owned()];
+    let mut all_args = vec![SUBCOMMAND.to_owned()];
     all_args.extend_from_slice(args);
     Ok((executable, all_args))
 }

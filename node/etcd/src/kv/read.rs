@@ -11,7 +11,8 @@ use hearth_etcd_api::proto::{
 };
 use hearth_node::request::admission::Work;
 use hearth_node::request::caller::ResultSize;
-use hearth_node::request::pacer::{Cost, yield_to_consensus};
+use hearth_node::request::pacer::Cost;
+use hearth_node::runtime::yield_to_consensus;
 use hearth_raft::{Key, PinnedRecord, RangeQuery, Store, View};
 use prost::{Message, length_delimiter_len};
 

@@ -31,6 +31,7 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("GET /cpu", "", READ, 200),
     ("GET /local_program", "", WRITE, 200),
     ("PUT /age", r#"{"name":"app/a","age":1}"#, WRITE, 200),
+    ("GET /age?prefix=app/", "", READ, 200),
     ("GET /age/{app/a}", "", READ, 200),
     ("DELETE /age/{app/none}", "", WRITE, 204),
     ("GET /v1/kv?prefix=app/", "", READ, 200),

@@ -81,7 +81,7 @@ fn warns_only_about_configured_values_over_budget() {
         ),
         (
             ["--http-connections-max=100", "--compute-local-program-running-max=256"],
-            "local_program.running_max",
+            "local-program-running-max",
         ),
     ] {
         let warnings = startup_warnings(1024, &flags);

@@ -19,6 +19,7 @@ mod logs;
 mod metrics;
 mod openapi;
 mod protocol;
+mod settings;
 mod shipped_examples;
 mod slow_clients;
 mod standards;

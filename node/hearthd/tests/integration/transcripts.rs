@@ -115,9 +115,9 @@ fn replay_and_diff(file: &Path) -> String {
 /// Error codes that a transcript cannot trigger. The cluster tests cover `wait_interrupted`. The
 /// next six need an internal error, a cluster bootstrapped by the previous release, a member that
 /// is still catching up, concurrent membership changes, corrupted state or a failing disk read, so
-/// `src/request/problem.rs` tests their bodies. The next three need too many requests, and the last
-/// two need TLS and HTTP/2.
-const WITHOUT_TRANSCRIPT: [&str; 12] = [
+/// `src/request/problem.rs` tests their bodies. The next three need too many requests, the next
+/// two need TLS and HTTP/2, and only an application's endpoint can return the last.
+const WITHOUT_TRANSCRIPT: [&str; 13] = [
     "wait_interrupted",
     "internal",
     "level_too_low",
@@ -130,6 +130,7 @@ const WITHOUT_TRANSCRIPT: [&str; 12] = [
     "session_full",
     "invalid_request",
     "headers_too_large",
+    "unexpected_value",
 ];
 
 #[test]

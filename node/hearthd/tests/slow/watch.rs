@@ -256,11 +256,13 @@ async fn write(client: Client, prefix: String) -> Vec<Change> {
             }
             3 | 7 => {
                 let second = format!("{prefix}t");
-                let txn = Txn::new()
-                    .then(Op::put(&key, value.clone()))
-                    .then(Op::put("unwatched", "x"))
-                    .then(Op::delete(&second))
-                    .then(Op::put(&second, value.clone()));
+                let put = |key: &str| Op::put(key.into(), value.clone().into(), None, None, None);
+                let txn = Txn::unconditional([
+                    put(&key),
+                    put("unwatched"),
+                    Op::Delete { key: second.clone() },
+                    put(&second),
+                ]);
                 let revision = client.txn(&txn, Some(&once)).await.unwrap().revision;
                 (revision, vec![(key, true), (second.clone(), false), (second, true)])
             }

@@ -92,6 +92,10 @@ pub async fn page(uri: Uri) -> Result<Response, Problem> {
 pub async fn file(uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let requested = uri.path().strip_prefix("/console/");
+    // The application may have taken `/`.
+    if requested == Some("index.html") {
+        return page(uri).await;
+    }
     let Some((name, content)) = FILES.iter().find(|(name, _)| Some(*name) == requested) else {
         let detail = format!("no console file at {}", uri.path());
         return Err(Problem::new(Code::NotFound, detail));

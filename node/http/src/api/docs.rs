@@ -10,7 +10,7 @@ use hearth_node::request::app::App;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::reject_query;
 
-use crate::openapi::{DOCUMENT, OPEN_DOCUMENT, errors};
+use crate::openapi::{self, errors};
 
 const PAGE: &str = include_str!("docs.html");
 /// The content security policy of the page. It allows only inline scripts and styles, and
@@ -29,12 +29,16 @@ errors!(DocsErrors: InvalidParameter);
 )]
 pub(crate) async fn document(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
-    let json = if app.access.is_configured {
-        DOCUMENT
-    } else {
-        OPEN_DOCUMENT.as_deref().map_err(|error| Problem::serialization_failed(error))?
+    let json = match app.openapi.get() {
+        Some(json) => json,
+        None => {
+            let application = app.application_openapi.get().copied();
+            let json = openapi::document(application, app.access.is_configured);
+            let json = json.map_err(|error| Problem::serialization_failed(&error))?;
+            app.openapi.get_or_init(|| json.into())
+        }
     };
-    Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
+    Ok(([(CONTENT_TYPE, "application/json")], json.clone()).into_response())
 }
 
 /// Open the API documentation

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use hearth_api::headers::HEARTH_BUILD;
+use hearth_api::headers::{HEARTH_BUILD, HEARTH_USERS};
 use hearth_node::request::app::App;
 use hearth_node::request::health::{
     CHECK_NAMES, Check, format_check, leader_contact_error, ready_checks,
@@ -47,16 +47,22 @@ struct ExcludeQuery {
             description = "The process is responding",
             body = String,
             content_type = "text/plain",
-            headers(("hearth-build" = String, description = "`unoptimised` in a debug build, \
-                otherwise absent"))
+            headers(
+                ("hearth-build" = String, description = "`unoptimised` in a debug build, \
+                    otherwise absent"),
+                ("hearth-users" = String, description = "`enabled` if the cluster authenticates \
+                    users, which compute-only nodes cannot, otherwise absent"),
+            )
         ),
         HealthErrors,
     ),
 )]
-pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn live(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
     let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
     let build = cfg!(debug_assertions).then_some([(HEARTH_BUILD, "unoptimised")]);
-    Ok((build, health_response(is_verbose, &[("process", Ok(()))])).into_response())
+    let has_users = app.store.get().is_some_and(|store| store.policy().accounts.is_enabled);
+    let users = has_users.then_some([(HEARTH_USERS, "enabled")]);
+    Ok((build, users, health_response(is_verbose, &[("process", Ok(()))])).into_response())
 }
 
 /// Check readiness

@@ -40,9 +40,6 @@ const VALUE_POLICY: HeaderValue = HeaderValue::from_static("default-src 'none'; 
 /// a script media type in a `<script>` tag.
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
     HeaderName::from_static("cross-origin-resource-policy");
-/// A value up to this size that is already in memory counts as part of the fixed cost of a request,
-/// like its headers.
-const UNCHARGED_BYTES_MAX: usize = 4096;
 /// Maximum TTL: 100 years.
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
 
@@ -139,7 +136,7 @@ pub async fn get(
     let revision = params.number("revision", 1, u64::MAX)?;
     let conditions = ReadPreconditions::new(&headers)?;
     let store = caller.store().await?;
-    // The slow paths are boxed, so that they do not enlarge the future of every read.
+    // The slow path is boxed, so that it does not enlarge the future of every read.
     let (record, mut headers) = match revision {
         None => {
             let (view, headers) = read_view(&caller, consistency, None).await?;
@@ -181,12 +178,7 @@ pub async fn get(
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, VALUE_POLICY);
     headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
-    let is_small = record.value_bytes() <= UNCHARGED_BYTES_MAX;
-    let value = match is_small.then(|| record.try_read()).flatten() {
-        Some(value) => value,
-        None => Box::pin(caller.read_value(&record)).await?,
-    };
-    Ok(build_response(StatusCode::OK, headers, value))
+    Ok(build_response(StatusCode::OK, headers, caller.value(&record).await?))
 }
 
 /// Returns the record that `key` had at `revision`, and the response headers.

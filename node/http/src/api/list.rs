@@ -11,14 +11,13 @@ use bytes::Bytes;
 use hearth_api::encoding::Base64;
 use hearth_api::headers::HEARTH_REVISION;
 use hearth_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX, PrefixItem};
-use hearth_node::request::admission::Work;
 use hearth_node::request::caller::{Caller, Consistency, ResultSize};
 use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::{Parameters, invalid_parameter};
 use hearth_raft::{
     CommonPrefix, KEY_BYTES_MAX, Key, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage, RangeRequest,
-    Reply, Rollup, Store, View,
+    Reply, Rollup, View,
 };
 use utoipa::IntoParams;
 
@@ -39,10 +38,6 @@ const BINARY_CURSOR_PREFIX: &str = "\0hearth/base64/";
 const PAGE_JSON_BYTES: usize = 112;
 const ITEM_JSON_BYTES: usize = 232;
 const PREFIX_JSON_BYTES: usize = 48;
-/// Maximum number of keys visited to estimate the cost of `count=true`.
-const COUNT_PROBE_KEYS_MAX: usize = 8192;
-/// Number of keys that can be counted for the cost of one operation.
-const COUNTED_KEYS_PER_COST: usize = 32;
 /// Number of common prefixes that can be skipped for the cost of one operation. Each takes a seek.
 const SKIPPED_PREFIXES_PER_COST: usize = 4;
 
@@ -136,11 +131,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let min_revision = params.number("at", 0, u64::MAX)?.unwrap_or(0);
     let consistency = Consistency::from_parameters(&params)?;
     let store = caller.store().await?;
-    caller.pace(scan_cost(store, request)).await?;
-    let scan_permit = match request.count || request.revision.is_some() {
-        true => Some(caller.admit(Work::Scan).await?),
-        false => None,
-    };
+    let scan_permit = caller.admit_scan(request).await?;
     let (mut view, mut headers) = read_view(&caller, consistency, request.revision).await?;
     if view.revision() < min_revision {
         drop(view);
@@ -218,21 +209,6 @@ fn parse_cursor(after: &str) -> Result<Key, Problem> {
         ))
     })?;
     Ok(key.into())
-}
-
-/// Estimates the cost of a count and of reading past records, from the local state.
-fn scan_cost(store: &Store, request: &RangeRequest) -> Cost {
-    // Each key of the page that changed since the revision needs a read from disk.
-    let newer_revisions = request.revision.map_or(0, |past| store.revision().saturating_sub(past));
-    let mut cost = usize::try_from(newer_revisions).unwrap_or(usize::MAX).min(request.limit);
-    if request.count {
-        let view = store.unchecked_view();
-        let keys = view.range(&request.range).take(COUNT_PROBE_KEYS_MAX).count();
-        // The keys of the listed common prefixes are counted a second time.
-        let passes = 1 + usize::from(request.rollup.is_some());
-        cost += passes * keys / COUNTED_KEYS_PER_COST;
-    }
-    Cost(cost)
 }
 
 /// Returns an upper bound on the page's size as JSON, plus the values to be read for it.

@@ -1,11 +1,10 @@
 //! The HTTP API, with one module per resource.
 
-pub(crate) mod age;
 pub(crate) mod backup;
 pub(crate) mod batch;
 pub(crate) mod cluster;
 pub(crate) mod compact;
-pub(crate) mod compute;
+#[cfg(feature = "console")]
 pub(crate) mod console;
 pub(crate) mod diagnose;
 pub(crate) mod docs;

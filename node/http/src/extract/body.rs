@@ -18,19 +18,19 @@ use serde_json::Number;
 use crate::extract::RequestHead;
 
 /// Maximum size of a JSON body. A 256-byte name takes at most six times that when escaped.
-pub(crate) const JSON_BYTES_MAX: usize = 64 * 1024;
+pub const JSON_BYTES_MAX: usize = 64 * 1024;
 
 /// Body of a write, with the memory reservation that covers the body and the write.
-pub(crate) struct ReceivedBody {
+pub struct ReceivedBody {
     /// The complete body.
     pub bytes: Bytes,
     /// Must be held until the write completes.
-    pub(crate) reservation: Reservation,
+    pub reservation: Reservation,
 }
 
 /// Receives the complete body of a write, reading at most `bytes_max` bytes. The body is not read
 /// at all if the write cannot currently be admitted.
-pub(crate) async fn receive(
+pub async fn receive(
     caller: &Caller,
     field: &str,
     headers: &HeaderMap,
@@ -76,7 +76,7 @@ pub(crate) async fn receive(
 }
 
 /// Returns an `invalid_body` problem.
-pub(crate) fn invalid_body(detail: impl Into<Cow<'static, str>>) -> Problem {
+pub fn invalid_body(detail: impl Into<Cow<'static, str>>) -> Problem {
     Problem::new(Code::InvalidBody, detail)
 }
 
@@ -157,7 +157,7 @@ pub(crate) fn check_json_type(headers: &HeaderMap) -> Result<(), Problem> {
 ///
 /// # Errors
 /// Returns 400 for UTF-16, which older versions of PowerShell write by default.
-pub(crate) fn strip_bom(body: &[u8]) -> Result<&[u8], Problem> {
+pub fn strip_bom(body: &[u8]) -> Result<&[u8], Problem> {
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
         return Err(invalid_body("body: UTF-16 is not supported. Use UTF-8"));
     }
@@ -168,7 +168,7 @@ pub(crate) fn strip_bom(body: &[u8]) -> Result<&[u8], Problem> {
 /// languages emit the latter.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(try_from = "Number", bound(deserialize = "T: TryFrom<i128>"))]
-pub(crate) struct JsonInteger<T>(pub(crate) T);
+pub struct JsonInteger<T>(pub T);
 
 impl<T: TryFrom<i128>> TryFrom<Number> for JsonInteger<T> {
     type Error = String;

@@ -38,7 +38,7 @@ pub(crate) struct RevisionQuery {
 
 /// Calls [`Caller::read`], and returns the view with the response headers of a read at `revision`,
 /// or at the view's own.
-pub(crate) async fn read_view(
+pub async fn read_view(
     caller: &Caller,
     consistency: Consistency,
     revision: Option<u64>,

@@ -1,14 +1,14 @@
 //! Request parsing and validation. Input is read once and checked against its limits, and errors
 //! name the invalid field.
 
-pub(crate) mod body;
-pub(crate) mod consistency;
+pub mod body;
+pub mod consistency;
 pub(crate) mod operation;
-pub(crate) mod path;
-pub(crate) mod preconditions;
+pub mod path;
+pub mod preconditions;
 pub(crate) mod range;
 pub(crate) mod session;
-pub(crate) mod write;
+pub mod write;
 
 use std::convert::Infallible;
 use std::time::Instant;
@@ -31,11 +31,11 @@ pub enum Input {
 
 /// URI and headers of a request. They are moved out of the request, whereas axum's own extractors
 /// clone them.
-pub(crate) struct RequestHead {
-    pub(crate) uri: Uri,
-    pub(crate) headers: HeaderMap,
+pub struct RequestHead {
+    pub uri: Uri,
+    pub headers: HeaderMap,
     /// Earliest time at which the client may have sent the request.
-    pub(crate) sent_at: Instant,
+    pub sent_at: Instant,
 }
 
 /// Request extension with the earliest possible send time. Present if the request may have waited

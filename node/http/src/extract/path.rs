@@ -67,7 +67,7 @@ pub(crate) fn validate_lock_name(field: &str, name: String) -> Result<String, Pr
 }
 
 /// Validates that a name is 1 to [`NAME_BYTES_MAX`] bytes long.
-pub(crate) fn validate_name(field: &str, name: String) -> Result<String, Problem> {
+pub fn validate_name(field: &str, name: String) -> Result<String, Problem> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) {
         return Ok(name);
     }

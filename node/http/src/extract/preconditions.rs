@@ -117,7 +117,7 @@ pub(crate) fn reject_unsupported(
 
 /// Result of evaluating the preconditions of a read.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum PreconditionResult {
+pub enum PreconditionResult {
     /// The preconditions hold, so the resource is returned.
     Passed,
     /// The client already has the current revision.
@@ -154,7 +154,7 @@ enum UnknownTags {
 }
 
 /// Formats a revision as an entity tag.
-pub(crate) fn etag(revision: u64) -> HeaderValue {
+pub fn etag(revision: u64) -> HeaderValue {
     // Use a single allocation, because every response for a key has an ETag.
     let mut text = BytesMut::with_capacity(ETAG_BYTES_MAX);
     match write!(text, "\"{revision}\"").map(|()| HeaderValue::from_maybe_shared(text.freeze())) {
@@ -165,7 +165,7 @@ pub(crate) fn etag(revision: u64) -> HeaderValue {
 }
 
 /// Returns the write preconditions from `If-Match` and `If-None-Match`.
-pub(crate) fn write_preconditions(headers: &HeaderMap) -> Result<Vec<Precondition>, Problem> {
+pub fn write_preconditions(headers: &HeaderMap) -> Result<Vec<Precondition>, Problem> {
     let mut preconditions = Vec::new();
     if let Some(tags) = parse_tags(headers, &IF_MATCH, UnknownTags::Reject)? {
         preconditions.push(match tags {
@@ -209,7 +209,7 @@ fn parse_fence(fence: &HeaderValue) -> Result<Fence, Problem> {
 }
 
 /// Preconditions of a read.
-pub(crate) struct ReadPreconditions {
+pub struct ReadPreconditions {
     if_match: Option<EntityTags>,
     if_none_match: Option<EntityTags>,
 }
@@ -225,7 +225,7 @@ impl ReadPreconditions {
 
     /// Evaluates the preconditions against the current `revision`, which is `None` if the resource
     /// does not exist.
-    pub(crate) fn evaluate(&self, revision: Option<u64>) -> PreconditionResult {
+    pub fn evaluate(&self, revision: Option<u64>) -> PreconditionResult {
         let matches = |tags: &EntityTags| tags.matches(revision);
         let if_match_holds = self.if_match.as_ref().is_none_or(matches);
         let is_cached = self.if_none_match.as_ref().is_some_and(matches);

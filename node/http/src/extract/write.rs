@@ -45,7 +45,7 @@ pub(crate) struct WriteHeaders {
 }
 
 /// The fences and idempotency key of a request's writes.
-pub(crate) struct WriteOptions {
+pub struct WriteOptions {
     pub(crate) context: WriteContext,
     pub(crate) idempotency_key: Option<IdempotencyKey>,
     /// The time between the client's first attempt and `sent_at`.

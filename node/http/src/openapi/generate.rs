@@ -14,13 +14,13 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, Secur
 use utoipa::openapi::{RefOr, Required, ResponsesBuilder};
 
 use super::{header, problems};
-use crate::endpoint::{Endpoint, is_mutating};
+use crate::endpoint::Endpoint;
 use crate::routes;
 
 /// Name of the security scheme in the document.
 const SECURITY_SCHEME: &str = "token";
 /// Tags of operations whose responses reflect stored data.
-const DATA_TAGS: [&str; 4] = ["keys", "ages", "sessions", "locks"];
+const DATA_TAGS: [&str; 3] = ["keys", "sessions", "locks"];
 /// Errors that any request can return, regardless of its path.
 const COMMON_ERRORS: [Code; 6] = [
     Code::InvalidRequest,
@@ -54,7 +54,6 @@ const COMMON_HEADERS: [(&str, &str); 4] = [
         license(name = "Apache-2.0", identifier = "Apache-2.0"),
     ),
     tags(
-        (name = "ages", description = "Named, append-only lists of ages"),
         (name = "keys", description = "Binary values stored under UTF-8 keys"),
         (
             name = "sessions",
@@ -62,7 +61,6 @@ const COMMON_HEADERS: [(&str, &str); 4] = [
                 locks are released"
         ),
         (name = "locks", description = "Locks, semaphores and elections, with fencing tokens"),
-        (name = "compute", description = "Endpoints that need neither a leader nor the store"),
         (name = "cluster", description = "Cluster membership"),
         (
             name = "health",
@@ -105,7 +103,7 @@ fn render_json() -> String {
             operation.security =
                 Some(vec![SecurityRequirement::new(SECURITY_SCHEME, [action.roles()[0]])]);
         }
-        if is_mutating(method, path) {
+        if !method.is_safe() {
             merge_responses(&mut operation, problems(&[Code::ForeignOrigin]));
         }
         add_common_parts(&mut operation);

@@ -32,8 +32,6 @@
 #[cfg(test)]
 mod generate;
 
-use std::sync::LazyLock;
-
 use hearth_api::headers::PROBLEM_JSON;
 use hearth_node::request::problem::Code;
 use serde_json::Value;
@@ -42,18 +40,42 @@ use utoipa::openapi::response::ResponseBuilder;
 use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponsesBuilder};
 
-/// The document of a node that authenticates clients.
-pub(crate) const DOCUMENT: &str = include_str!("../../openapi.json");
+/// The document of Hearth's own routes, on a node that authenticates clients.
+const DOCUMENT: &str = include_str!("../../openapi.json");
 
-/// [`DOCUMENT`] without its security requirements.
-pub(crate) static OPEN_DOCUMENT: LazyLock<serde_json::Result<String>> = LazyLock::new(|| {
+/// Returns the document with the tags, paths and components of the `application`'s. Unless
+/// `requires_credentials`, it has no security requirements.
+pub(crate) fn document(
+    application: Option<&str>,
+    requires_credentials: bool,
+) -> serde_json::Result<Vec<u8>> {
     let mut document: Value = serde_json::from_str(DOCUMENT)?;
-    document["components"].as_object_mut().and_then(|it| it.remove("securitySchemes"));
-    for operation in children(&mut document["paths"]).flat_map(children) {
-        operation.as_object_mut().and_then(|it| it.remove("security"));
+    let mut added: Value = serde_json::from_str(application.unwrap_or("{}"))?;
+    for part in ["tags", "paths", "components"] {
+        merge(&mut document[part], added.get_mut(part).map(Value::take).unwrap_or_default());
     }
-    serde_json::to_string(&document)
-});
+    if !requires_credentials {
+        document["components"].as_object_mut().and_then(|it| it.remove("securitySchemes"));
+        for operation in children(&mut document["paths"]).flat_map(children) {
+            operation.as_object_mut().and_then(|it| it.remove("security"));
+        }
+    }
+    serde_json::to_vec(&document)
+}
+
+/// Adds what `target` lacks. The items of an array come first.
+fn merge(target: &mut Value, added: Value) {
+    match (target, added) {
+        (Value::Object(target), Value::Object(added)) => {
+            for (name, value) in added {
+                merge(target.entry(name).or_insert(Value::Null), value);
+            }
+        }
+        (Value::Array(target), Value::Array(added)) => drop(target.splice(..0, added)),
+        (target @ Value::Null, added) => *target = added,
+        _ => {}
+    }
+}
 
 fn children(object: &mut Value) -> impl Iterator<Item = &mut Value> {
     object.as_object_mut().into_iter().flat_map(|object| object.values_mut())

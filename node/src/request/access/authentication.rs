@@ -116,7 +116,7 @@ impl Claimant<'_> {
             let identity = named.map_or_else(|| self.without_secret(self.certificate), Arc::new);
             Ok::<_, Problem>((self.authorize(identity, action)?, is_by_secret))
         };
-        let is_local = self.is_decided_by_configuration(secret);
+        let is_local = self.app.store.is_compute_only || self.is_decided_by_configuration(secret);
         if !is_local && self.app.access.has_stored_policy {
             self.app.store().await?;
         }

@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt};
-use hearth_raft::{Action, Binding, KeyRange, LEVEL_9, Policy, Principal};
+use hearth_raft::{Action, Binding, Grant, KeyRange, LEVEL_9, Policy, Principal};
 
-use crate::request::access::{Identity, unauthenticated};
+use crate::request::access::{Credential, Identity, unauthenticated};
 use crate::request::app::App;
 use crate::request::buffers::Requester;
 use crate::request::denials::NO_CREDENTIALS;
@@ -29,6 +29,14 @@ pub struct Authorization {
 impl Authorization {
     pub(super) fn new(identity: Arc<Identity>, action: Action) -> Self {
         Self { identity, action, scopes: Default::default() }
+    }
+
+    /// Returns the authorization of the application itself, which may read and write every key.
+    /// `name` is in parentheses, so that no token can have it.
+    pub(crate) fn application(name: &str) -> Self {
+        let (name, role) = (name.to_owned(), "write".to_owned());
+        let principal = Principal::Configured(Grant { name, role, prefixes: Vec::new() });
+        Self::new(Arc::new(Identity { principal, credential: Credential::None }), Action::Write)
     }
 
     /// Checks an access to keys, and makes it a part of every later [`Authorization::check`].

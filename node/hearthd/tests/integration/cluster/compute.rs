@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use crate::fixture::{
     leader_and_followers, start_cluster, wait_for_count, wait_unready, wait_until,
 };
+use crate::test_node::{TOKENS_FLAG, TestNode, assert_response, bearer, token};
 
 /// Number of times to kill a node while it is spawning programs.
 const KILLS: usize = 20;
@@ -65,4 +66,27 @@ async fn restarts_after_kill_while_spawning_programs() {
         cluster.kill_and_restart(0).await.unwrap();
         load.shutdown().await;
     }
+}
+
+#[test]
+fn compute_only_node_has_no_data_and_no_peer_port() {
+    let mut node =
+        TestNode::new(&["--compute-only", "--compute-local-program-path=/bin/true", TOKENS_FLAG]);
+    let _taken = std::net::TcpListener::bind(node.cluster.node(0).peer).unwrap();
+    node.spawn();
+    node.await_ok("/readyz");
+    let (admin, unknown) = (bearer(&token('3')), bearer(&token('9')));
+    for (request, credentials, status, text) in [
+        ("GET /cpu", &admin, 200, "hearth-source"),
+        ("GET /local_program", &admin, 200, "\r\n\r\n0"),
+        ("GET /metrics", &admin, 200, "hearth_http_requests_total"),
+        ("GET /cpu", &unknown, 401, "unauthenticated"),
+        ("GET /v1/kv/k", &admin, 503, "compute.only"),
+        ("GET /age/Ada", &admin, 503, "compute.only"),
+        ("GET /v1/cluster", &admin, 503, "compute.only"),
+    ] {
+        assert_response(&node.request(request, &[credentials], ""), status, text);
+    }
+    assert!(node.terminate().success());
+    assert!(node.cluster.node(0).data_dir.read_dir().map_or(true, |mut it| it.next().is_none()));
 }

@@ -1,0 +1,159 @@
+//! A file, directory, S3 object or S3 prefix that holds backups.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use anyhow::{Context, ensure};
+use hearth_raft::{Backup, BackupReader};
+use hearth_s3::is_url;
+use hearth_s3::listing::{Entry, SUFFIX, list_directory, resolve_path};
+#[cfg(feature = "s3")]
+use hearth_s3::{Location, Url};
+
+#[cfg(feature = "s3")]
+use crate::backups::s3::{self, DownloadReader};
+
+/// A path or an `s3://` URL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackupLocation {
+    /// A file or directory.
+    Path(PathBuf),
+    /// An object or prefix.
+    #[cfg(feature = "s3")]
+    S3(Url),
+}
+
+impl FromStr for BackupLocation {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if !is_url(text) {
+            return Ok(Self::Path(text.into()));
+        }
+        #[cfg(feature = "s3")]
+        return text.parse().map(Self::S3);
+        #[cfg(not(feature = "s3"))]
+        Err("a URL requires the feature s3 of the hearth crate".to_owned())
+    }
+}
+
+impl fmt::Display for BackupLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Path(path) => path.display().fmt(f),
+            #[cfg(feature = "s3")]
+            Self::S3(url) => url.fmt(f),
+        }
+    }
+}
+
+/// A directory, or an S3 prefix with its client.
+pub(crate) enum BackupDirectory {
+    Local(PathBuf),
+    #[cfg(feature = "s3")]
+    S3(Location),
+}
+
+impl fmt::Display for BackupDirectory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Local(path) => path.display().fmt(f),
+            #[cfg(feature = "s3")]
+            Self::S3(prefix) => prefix.fmt(f),
+        }
+    }
+}
+
+impl BackupLocation {
+    /// Returns this location as a directory. Fails if the S3 configuration is invalid, but sends no
+    /// request.
+    pub(crate) fn directory(&self) -> anyhow::Result<BackupDirectory> {
+        Ok(match self {
+            Self::Path(path) => BackupDirectory::Local(path.clone()),
+            #[cfg(feature = "s3")]
+            Self::S3(url) => BackupDirectory::S3(Location::new(url)?),
+        })
+    }
+
+    /// Opens the backup at this location or, for a directory or prefix, the newest scheduled backup
+    /// in it. The path `-` is standard input.
+    pub(crate) async fn open(&self) -> anyhow::Result<(BackupReader, String)> {
+        let (input, source): (Box<dyn Read + Send>, String) = match self {
+            Self::Path(path) if path.as_os_str() == "-" => {
+                (Box::new(io::stdin()), "stdin".to_owned())
+            }
+            Self::Path(path) => {
+                let path = resolve_path(path).with_context(|| format!("cannot read {self}"))?;
+                let source = path.display().to_string();
+                (
+                    Box::new(File::open(&path).with_context(|| format!("cannot read {source}"))?),
+                    source,
+                )
+            }
+            #[cfg(feature = "s3")]
+            Self::S3(url) => {
+                let download = Location::new(url)?.download_backup().await?;
+                let source = download.url().to_string();
+                (Box::new(DownloadReader::new(download)), source)
+            }
+        };
+        Ok((BackupReader::new(input, source.clone())?, source))
+    }
+}
+
+impl BackupDirectory {
+    /// Lists the scheduled backups whose names begin with `prefix`.
+    pub(super) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<Entry>> {
+        let mut entries = match self {
+            #[cfg(feature = "s3")]
+            Self::S3(location) => location.list().await?,
+            Self::Local(path) => match list_directory(path) {
+                // The first backup creates the directory.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+                listed => listed.with_context(|| format!("cannot list {self}"))?,
+            },
+        };
+        entries.retain(|entry| entry.name.starts_with(prefix) && entry.name.ends_with(SUFFIX));
+        Ok(entries)
+    }
+
+    /// Writes `backup` under `name` and verifies it. Fails if this would leave fewer than
+    /// `disk_free_min` bytes free on a local disk.
+    pub(super) async fn save(
+        &self,
+        name: &str,
+        backup: Backup,
+        disk_free_min: u64,
+    ) -> anyhow::Result<()> {
+        let directory = match self {
+            #[cfg(feature = "s3")]
+            Self::S3(location) => return s3::save(backup, &location.join(name)).await,
+            Self::Local(directory) => directory,
+        };
+        std::fs::create_dir_all(directory).with_context(|| format!("backup.directory {self}"))?;
+        let disk = rustix::fs::statvfs(directory)?;
+        let (free_bytes, data_bytes) =
+            (disk.f_bavail.saturating_mul(disk.f_frsize), backup.header.data_bytes);
+        ensure!(
+            free_bytes >= data_bytes.saturating_add(disk_free_min),
+            "backup.directory {self}: only {free_bytes} bytes are free, but the backup needs \
+             {data_bytes} bytes plus storage.disk_free_min. Free disk space or lower backup.keep"
+        );
+        Ok(backup.save(directory.join(name)).await?)
+    }
+
+    /// Deletes the backup `name`. Succeeds if another node has already deleted it.
+    pub(super) async fn delete(&self, name: &str) -> anyhow::Result<()> {
+        match self {
+            #[cfg(feature = "s3")]
+            Self::S3(location) => Ok(location.join(name).delete().await?),
+            Self::Local(directory) => match std::fs::remove_file(directory.join(name)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                removed => removed.with_context(|| format!("cannot delete {name} in {self}")),
+            },
+        }
+    }
+}

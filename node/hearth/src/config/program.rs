@@ -1,0 +1,92 @@
+//! The part of the command line that depends on the application: its name and its settings.
+
+use std::any::Any;
+
+use clap::{Arg, ArgMatches, Command, CommandFactory};
+
+use crate::config::settings::{SECTIONS, Settings, split_section, variable_name};
+use crate::config::{Cli, ConfigError, help};
+use crate::settings::{self, Check};
+
+/// The application's settings, whose type only its `setup` knows.
+pub(crate) type ApplicationSettings = Box<dyn Any + Send>;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Program {
+    pub(crate) name: &'static str,
+    pub(crate) version: &'static str,
+    pub(super) secrets: &'static [&'static str],
+    pub(super) tables: &'static [&'static str],
+    augment: fn(Command) -> Command,
+    pub(super) parse: fn(&ArgMatches, &mut Check<'_>) -> clap::error::Result<ApplicationSettings>,
+}
+
+impl Program {
+    pub(crate) fn new<S: settings::Settings>(name: &'static str, version: &'static str) -> Self {
+        Self {
+            name,
+            version,
+            secrets: S::SECRETS,
+            tables: S::TABLES,
+            augment: S::augment_args,
+            parse: |matches, check| {
+                let mut settings = S::from_arg_matches(matches)?;
+                settings.check(check);
+                Ok(Box::new(settings))
+            },
+        }
+    }
+
+    /// Returns the application's settings, each with an environment variable.
+    pub(super) fn application_keys(&self) -> Vec<Arg> {
+        let complete = |arg: &Arg| {
+            let id = arg.get_id().as_str();
+            let heading = split_section(id).map_or("Application", |_| help::heading(id));
+            let arg = arg.clone().help_heading(heading);
+            if arg.get_env().is_some() { arg } else { arg.env(variable_name(id)) }
+        };
+        (self.augment)(Command::new("keys")).get_arguments().map(complete).collect()
+    }
+
+    /// Rejects settings of the application that the parser cannot tell from Hearth's own.
+    pub(super) fn check_keys(&self) -> Result<(), ConfigError> {
+        let own = Cli::command();
+        for arg in self.application_keys() {
+            let is_same = |it: &Arg| it.get_id() == arg.get_id() || it.get_long() == arg.get_long();
+            let reason = match arg.get_long() {
+                None => "is not a long flag. Add #[arg(long)]",
+                Some("help" | "version") => "has the name of a built-in flag. Rename it",
+                Some(_) if own.get_arguments().any(is_same) => {
+                    "has the name of one of Hearth's. Rename it"
+                }
+                Some(_) => continue,
+            };
+            return Err(ConfigError(format!(
+                "the application's setting {} {reason}",
+                arg.get_id()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the whole command line.
+    pub(super) fn command(&self) -> Command {
+        Cli::command().name(self.name).version(self.version).args(self.application_keys())
+    }
+
+    /// Returns all settings.
+    pub(super) fn keys(&self) -> Command {
+        Settings::keys().args(self.application_keys())
+    }
+
+    /// Returns the sections of the file with their keys. The first is the top level.
+    pub(crate) fn sections(&self) -> Vec<(&'static str, Vec<(String, Arg)>)> {
+        let mut sections = Vec::from_iter([""].into_iter().chain(SECTIONS).map(|it| (it, vec![])));
+        for arg in self.keys().get_arguments() {
+            let id = arg.get_id().as_str();
+            let (index, key) = split_section(id).map_or((0, id), |(index, key)| (index + 1, key));
+            sections[index].1.push((key.to_owned(), arg.clone()));
+        }
+        sections
+    }
+}

@@ -1,0 +1,165 @@
+//! A node within a program that has its own `main`.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use anyhow::{anyhow, bail};
+use axum::BoxError;
+use hearth_monitoring::logs::recent::RecentLogs;
+use hearth_node::runtime::{self, Purpose};
+use hearth_store::Store;
+use tokio::sync::{oneshot, watch};
+
+use crate::app::{App, Context};
+use crate::config::options::NodeOptions;
+use crate::config::{self, Action, descriptors};
+use crate::node::{self, Host, RUNTIME_SHUTDOWN_TIMEOUT};
+use crate::process::format_error_chain;
+
+/// A running node, from [`App::start`]. Dropping it shuts it down in the background.
+pub struct Node {
+    context: Context,
+    http_address: SocketAddr,
+    command: watch::Sender<Command>,
+    /// The result, once the node has released its data directory and its ports.
+    exit: watch::Receiver<Option<Result<(), String>>>,
+    thread: JoinHandle<()>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Command {
+    Run,
+    Stop,
+    Kill,
+}
+
+impl Node {
+    pub(crate) async fn start(app: App, flags: Vec<OsString>) -> Result<Self, BoxError> {
+        let args = [app.program.name.into()].into_iter().chain(flags).collect();
+        let Action::Node(options) = config::parse_action(&app.program, args, |_| None)? else {
+            return Err("App::start takes only the settings of a node. Use App::main".into());
+        };
+        let (command, commands) = watch::channel(Command::Run);
+        let (exited, exit) = watch::channel(None);
+        let (listens, listening) = oneshot::channel();
+        let thread = thread::Builder::new().name("hearth".to_owned()).spawn(move || {
+            let result = run(app, *options, commands, listens);
+            exited.send_replace(Some(result.map_err(|error| format_error_chain(&error))));
+        })?;
+        match listening.await {
+            Ok((context, http_address)) => {
+                Ok(Self { context, http_address, command, exit, thread })
+            }
+            Err(_) => Err(wait_for_exit(exit).await.err().unwrap_or("the node stopped".into())),
+        }
+    }
+
+    /// Returns the address on which the node serves HTTP, which is useful with port 0.
+    pub fn http_address(&self) -> SocketAddr {
+        self.http_address
+    }
+
+    /// Returns a store that acts as the application. It works on any Tokio runtime.
+    pub fn store(&self) -> Store {
+        self.context.store()
+    }
+
+    /// See [`Context::ready`].
+    ///
+    /// # Errors
+    /// Fails if the node does, for example because another one uses its data directory.
+    pub async fn ready(&self) -> Result<(), BoxError> {
+        match self.context.ready().await {
+            Ok(()) => Ok(()),
+            Err(_) => Err(self.failed().await),
+        }
+    }
+
+    /// Waits until the node stops by itself, as after a failed write to its disk, and returns the
+    /// reason. The program should then exit, or start the node again.
+    pub async fn failed(&self) -> BoxError {
+        wait_for_exit(self.exit.clone()).await.err().unwrap_or("the node stopped".into())
+    }
+
+    /// Hands over leadership and the singleton jobs, finishes the requests in progress, and closes
+    /// the store. With the default settings, that takes at most about 20 seconds.
+    ///
+    /// # Errors
+    /// Fails if the node had failed, or its disk does not respond.
+    pub async fn shutdown(self) -> Result<(), BoxError> {
+        self.command.send_replace(Command::Stop);
+        wait_for_exit(self.exit).await
+    }
+
+    /// Stops the node's tasks wherever they are, and blocks until they have ended.
+    pub(crate) fn kill(self) {
+        self.command.send_replace(Command::Kill);
+        // This fails only after a panic, which the panic hook has already reported.
+        drop(self.thread.join());
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        let state = self.context.state();
+        state.is_some_and(|state| state.store.get().is_some_and(|store| store.status().is_leader))
+    }
+}
+
+async fn wait_for_exit(
+    mut exit: watch::Receiver<Option<Result<(), String>>>,
+) -> Result<(), BoxError> {
+    let result = exit.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+    Ok(result.ok_or("the node panicked")??)
+}
+
+/// Runs a node on runtimes of its own, which end with it.
+fn run(
+    app: App,
+    mut options: NodeOptions,
+    mut commands: watch::Receiver<Command>,
+    listens: oneshot::Sender<(Context, SocketAddr)>,
+) -> anyhow::Result<()> {
+    let (runtime, application) =
+        (runtime::new(Purpose::Node)?, runtime::new(Purpose::Application)?);
+    descriptors::apply_budget(&mut options, descriptors::current_limit())?;
+    let host = Host {
+        application: application.handle().clone(),
+        registry: node::new_registry(&options)?,
+        recent_logs: Arc::new(RecentLogs::new(options.log.recent_limits)),
+        hangup: None,
+        notify: |_| {},
+    };
+    let (mut kills, mut state) = (commands.clone(), None);
+    let lifecycle = async {
+        let serving = node::serve(app, options, host).await?;
+        // The data directory must stay locked until no task can write to it.
+        let context = Context::new(state.insert(Arc::clone(&serving.state)));
+        drop(listens.send((context, serving.http_address)));
+        // This also completes if the node is dropped.
+        let stop = async { drop(commands.wait_for(|it| *it != Command::Run).await) };
+        let stopping = serving.run_until(stop).await?;
+        let failure = stopping.failure.clone();
+        anyhow::Ok(stopping.finish().await.map(|()| failure))
+    };
+    let result = runtime.block_on(async {
+        tokio::select! {
+            biased;
+            Ok(_) = kills.wait_for(|it| *it == Command::Kill) => Ok(Ok(None)),
+            result = lifecycle => result,
+        }
+    });
+    application.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+    match result? {
+        Ok(failure) => {
+            drop((runtime, state));
+            failure.map_or(Ok(()), |reason| Err(anyhow!("the store failed: {reason}")))
+        }
+        Err(error) => {
+            // Dropping them would also block on the disk.
+            runtime.shutdown_background();
+            std::mem::forget(state);
+            bail!("the store was not closed: {error}")
+        }
+    }
+}

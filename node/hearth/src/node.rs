@@ -1,0 +1,514 @@
+//! Node lifecycle: bind, serve, open the store, run, shut down.
+//!
+//! **Invariant.** Nothing is written to the data directory until the configuration is valid, the
+//! ports are bound and the directory is known to belong to this node.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use axum::http::HeaderValue;
+use futures_util::future::join_all;
+use hearth_http::router::{self, ApplicationRoutes};
+use hearth_http::routes;
+use hearth_monitoring::logs::LogError;
+use hearth_monitoring::logs::recent::RecentLogs;
+use hearth_monitoring::registry;
+use hearth_node::limits::ADMIN_CONNECTIONS_MAX;
+use hearth_node::request::access::AccessControl;
+use hearth_node::request::admission::AdmissionGate;
+use hearth_node::request::app::{App, ETCD_LIMITS_TOPIC, Hosting, Telemetry, Timeouts};
+use hearth_node::request::buffers::Buffers;
+use hearth_node::request::diagnostics::Diagnostics;
+use hearth_node::request::streams::Streams;
+use hearth_node::security::{Security, SecurityMetrics};
+use hearth_node::server::bind::bind;
+use hearth_node::server::listener::ConnectionLimit;
+use hearth_node::server::{ApiSurface, Server, Service, listener};
+use hearth_raft::{CloseError, NAME_BYTES_MAX, Store, StoreOptions, stored_name};
+use prometheus::{IntGauge, Opts, Registry};
+use sd_notify::NotifyState;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::signal::unix::Signal;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use crate::app::Context;
+use crate::backups::location::{BackupDirectory, BackupLocation};
+use crate::backups::{self, BackupMetrics, BackupSchedule};
+use crate::config::descriptors;
+use crate::config::options::NodeOptions;
+use crate::singleton::Singleton;
+use crate::{config, recovery};
+
+/// Maximum time to wait for another process to release the data directory. A killed process
+/// releases it only after freeing its memory, which may be many GiB.
+const DATA_DIR_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time that remaining background work may delay the end of a runtime. Nothing depends on
+/// that work finishing.
+pub(crate) const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a node gets from the process that it runs in.
+pub(crate) struct Host {
+    /// The runtime for the application's code.
+    pub(crate) application: Handle,
+    pub(crate) registry: Registry,
+    pub(crate) recent_logs: Arc<RecentLogs>,
+    /// Requests to reload the credentials.
+    pub(crate) hangup: Option<Signal>,
+    /// Reports the node's state to its supervisor.
+    pub(crate) notify: fn(&[NotifyState<'_>]),
+}
+
+/// Performs the startup checks without changing anything. Addresses and a data directory
+/// that are in use are accepted, because the node itself may be running.
+///
+/// # Errors
+/// Returns the errors of a start, and those of unusable certificates. Otherwise, returns the
+/// warnings about certificates.
+pub(crate) fn check(
+    options: &NodeOptions,
+    client_certs: &[std::path::PathBuf],
+) -> anyhow::Result<Vec<String>> {
+    descriptors::available(options.admin_listen.as_deref())?;
+    let admin = options.admin_listen.iter().map(|address| ("http.admin_listen", address));
+    let etcd = options.etcd.iter().map(|etcd| ("etcd.listen", &etcd.listen));
+    let metrics = options.metrics_listen.iter().map(|address| ("etcd.metrics_listen", address));
+    let peer = (!options.is_compute_only).then_some(("peer_listen", &options.peer_listen));
+    let http = [("http_listen", &options.http_listen)];
+    for (key, address) in http.into_iter().chain(peer).chain(admin).chain(etcd).chain(metrics) {
+        match std::net::TcpListener::bind(address) {
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+                return Err(error).with_context(|| format!("{key} {address}"));
+            }
+            _ => {}
+        }
+    }
+    if let Some(path) = &options.log.dir {
+        hearth_raft::check_writable(path)
+            .map_err(|source| LogError::Dir { path: path.clone(), source })?;
+    }
+    backup_directory(options)?;
+    let warnings = Security::load(&options.security)?.check(client_certs)?;
+    if !options.is_compute_only {
+        Store::validate_options(&options.store)?;
+    }
+    Ok(warnings)
+}
+
+/// Returns the registry of a node, with the metrics of the process.
+pub(crate) fn new_registry(options: &NodeOptions) -> prometheus::Result<Registry> {
+    registry::registry(env!("CARGO_PKG_VERSION"), &options.name)
+}
+
+/// A node that serves requests, which wait until its store is open.
+pub(crate) struct Serving {
+    pub(crate) state: Arc<App>,
+    pub(crate) http_address: SocketAddr,
+    options: NodeOptions,
+    security: Arc<Security>,
+    /// `None` on a compute-only node.
+    peer_listener: Option<TcpListener>,
+    singletons: Vec<Singleton>,
+    backups: Option<(BackupDirectory, BackupMetrics)>,
+    /// Tells `tasks` to finish.
+    stop: watch::Sender<bool>,
+    tasks: Vec<JoinHandle<()>>,
+    notify: fn(&[NotifyState<'_>]),
+}
+
+/// Binds the ports, sets up the application, and starts serving.
+///
+/// # Errors
+/// Returns a one-line error that names the setting to change.
+pub(crate) async fn serve(
+    application: crate::App,
+    mut options: NodeOptions,
+    mut host: Host,
+) -> anyhow::Result<Serving> {
+    for warning in options.warnings() {
+        tracing::warn!("{warning}");
+    }
+    config::metrics::register_limit_metrics(&options, &host.registry)?;
+    // Alerts take the youngest backup of any node, so one without a store must report none.
+    let unused = Registry::new();
+    let backup_metrics =
+        BackupMetrics::register(if options.is_compute_only { &unused } else { &host.registry })?;
+    let security = Arc::new(Security::load(&options.security)?);
+    let security_metrics = SecurityMetrics::register(&host.registry)?;
+    let backups = backup_directory(&options)?.map(|directory| (directory, backup_metrics));
+
+    let (client_listeners, peer_listener) = bind_listeners(&options).await?;
+    let http_address = client_listeners.http.local_addr()?;
+    let state = new_app(&options, &security, &host)?;
+    let crate::App { program, routes, singletons, .. } =
+        set_up(application, &mut options, &state).await?;
+    let (stop, stopped) = watch::channel(false);
+    let tasks = serve_clients(client_listeners, &state, &routes, &options, &security, &stopped)?;
+    tokio::spawn(Arc::clone(&security).run_reloader(security_metrics, host.hangup.take()));
+    tracing::info!(version = program.version, http = %http_address, "{} is starting", program.name);
+    let notify = host.notify;
+    Ok(Serving {
+        state,
+        http_address,
+        options,
+        security,
+        peer_listener,
+        singletons,
+        backups,
+        stop,
+        tasks,
+        notify,
+    })
+}
+
+/// Runs the application's `setup`, and validates the result.
+async fn set_up(
+    mut application: crate::App,
+    options: &mut NodeOptions,
+    state: &Arc<App>,
+) -> anyhow::Result<crate::App> {
+    if let Some(setup) = application.setup.take() {
+        let settings = std::mem::replace(&mut options.application_settings, Box::new(()));
+        let context = Context::new(state);
+        let task = state.application_runtime.spawn(async { setup(application, settings, context) });
+        application = task.await?.map_err(|error| anyhow!(error))?;
+        ensure!(application.setup.is_none(), "App::setup must not be called within a setup");
+    }
+    if let Some(json) = application.openapi {
+        serde_json::from_str::<serde::de::IgnoredAny>(json).context("App::openapi")?;
+        state.application_openapi.get_or_init(|| json);
+    }
+    for (index, Singleton { lock, .. }) in application.singletons.iter().enumerate() {
+        let is_unique = application.singletons[..index].iter().all(|other| other.lock != *lock);
+        ensure!(is_unique, "there are two singletons named {lock:?}. Rename one");
+        ensure!(
+            lock.len() <= NAME_BYTES_MAX && !lock.contains('\0'),
+            "the name of the singleton {lock:?} has NUL or over {NAME_BYTES_MAX} bytes. Rename it"
+        );
+    }
+    Ok(application)
+}
+
+/// A node that has been told to stop, or has failed.
+pub(crate) struct Stopping {
+    node: Serving,
+    store: Option<Arc<Store>>,
+    /// The reason why the store failed.
+    pub(crate) failure: Option<String>,
+}
+
+impl Serving {
+    /// Opens the store, and runs until `shutdown` completes or the store fails.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be opened.
+    pub(crate) async fn run_until(
+        mut self,
+        shutdown: impl Future<Output = ()>,
+    ) -> anyhow::Result<Stopping> {
+        let mut shutdown = pin!(shutdown);
+        let Some(peer_listener) = self.peer_listener.take() else {
+            (self.notify)(&[NotifyState::Ready, NotifyState::Status("compute only")]);
+            shutdown.await;
+            return Ok(Stopping { node: self, store: None, failure: None });
+        };
+        let store = tokio::select! {
+            opened = self.open_store(peer_listener) => Arc::new(opened?),
+            () = &mut shutdown => {
+                // The requests in progress are waiting for the store.
+                (self.options.shutdown_delay, self.tasks) = (Duration::ZERO, Vec::new());
+                return Ok(Stopping { node: self, store: None, failure: None });
+            }
+        };
+        publish_store(&self.state, &store, &self.options, self.notify)?;
+        for singleton in self.singletons.drain(..) {
+            self.tasks
+                .push(tokio::spawn(singleton.run(Arc::clone(&self.state), self.stop.subscribe())));
+        }
+        let backups = self.options.backups.take().zip(self.backups.take());
+        let backups = backups.map(|(schedule, (directory, metrics))| {
+            tokio::spawn(backups::run_schedule(schedule, directory, Arc::clone(&store), metrics))
+        });
+        let failure = tokio::select! {
+            () = shutdown => None,
+            reason = store.wait_for_failure() => {
+                tracing::error!(reason, "the store failed; shutting down");
+                Some(reason)
+            }
+        };
+        backups.inspect(JoinHandle::abort);
+        Ok(Stopping { node: self, store: Some(store), failure })
+    }
+
+    /// Restores a backup or rejoins the cluster if the options say so, and opens the store.
+    async fn open_store(&self, peer_listener: TcpListener) -> anyhow::Result<Store> {
+        let options = &self.options;
+        let http_advertise = options.http_advertise.clone();
+        let store_options = StoreOptions {
+            http_advertise: http_advertise.unwrap_or_else(|| self.http_address.to_string()),
+            peer_security: self.security.peers.clone(),
+            tracer: self.state.tracer.clone(),
+            ..options.store.clone()
+        };
+        // A node without a cluster may wait indefinitely for other nodes, or for the operator's next
+        // command.
+        if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
+            let status = NotifyState::Status("waiting to bootstrap or join a cluster");
+            (self.notify)(&[NotifyState::Ready, status]);
+        }
+        if let Some(backup) = &options.bootstrap_backup
+            && Store::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
+        {
+            recovery::restore_at_startup(backup, &store_options).await?;
+        }
+        if options.rejoin {
+            hearth_raft::rejoin(&store_options).await?;
+        }
+        Ok(Store::open(store_options, peer_listener, &self.state.registry).await?)
+    }
+}
+
+impl Stopping {
+    /// Hands over leadership, waits for the requests in progress, and closes the store.
+    ///
+    /// # Errors
+    /// Fails if the disk is stalled. Dropping the store or its runtime would then block too.
+    pub(crate) async fn finish(self) -> Result<(), CloseError> {
+        let Serving { state, options, stop, tasks, notify, .. } = self.node;
+        notify(&[NotifyState::Stopping]);
+        state.stopping.store(true, Ordering::Relaxed);
+        tracing::info!(stop_max = ?options.shutdown_duration_max(), "stopping");
+        if self.failure.is_none() {
+            // `/readyz` already fails, and each connection closes after its next response.
+            tokio::time::sleep(options.shutdown_delay).await;
+        }
+        stop.send_replace(true);
+        if let Some(store) = &self.store {
+            // Watches never finish on their own. Their clients resume on another node.
+            store.stop_watchers();
+            store.transfer_leadership().await;
+        }
+        if tokio::time::timeout(options.shutdown_timeout, join_all(tasks)).await.is_err() {
+            tracing::warn!("requests are still in progress after shutdown_timeout; aborting them");
+        }
+        if let Some(store) = self.store
+            && let Err(error) = store.close(options.shutdown_timeout).await
+        {
+            std::mem::forget(store);
+            return Err(error);
+        }
+        if let Some(tracer) = state.tracer.clone() {
+            // Spans that cannot be sent in time are dropped: shutdown must not wait for a collector.
+            drop(tokio::task::spawn_blocking(move || tracer.close()).await);
+        }
+        tracing::info!("stopped");
+        Ok(())
+    }
+}
+
+/// The sockets on which a node serves clients.
+struct ClientListeners {
+    http: TcpListener,
+    admin: Option<TcpListener>,
+    #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "the settings are ignored"))]
+    etcd: [Option<TcpListener>; 2],
+}
+
+/// Waits for the data directory to be released, and binds the client sockets and the peer socket.
+async fn bind_listeners(
+    options: &NodeOptions,
+) -> anyhow::Result<(ClientListeners, Option<TcpListener>)> {
+    if !options.is_compute_only {
+        hearth_raft::wait_for_data_dir(&options.store.data_dir, DATA_DIR_RELEASE_TIMEOUT).await;
+    }
+    let http = bind("http_listen", &options.http_listen).await?;
+    let bind_if_set = async |key, address: Option<&String>| match address {
+        Some(address) => bind(key, address).await.map(Some),
+        None => Ok(None),
+    };
+    let peer = Some(&options.peer_listen).filter(|_| !options.is_compute_only);
+    let peer = bind_if_set("peer_listen", peer).await?;
+    let admin = bind_if_set("http.admin_listen", options.admin_listen.as_ref()).await?;
+    let etcd = bind_if_set("etcd.listen", options.etcd.as_ref().map(|it| &it.listen)).await?;
+    let metrics = bind_if_set("etcd.metrics_listen", options.metrics_listen.as_ref()).await?;
+    Ok((ClientListeners { http, admin, etcd: [etcd, metrics] }, peer))
+}
+
+/// Creates the state that all requests share. It has no store yet.
+fn new_app(options: &NodeOptions, security: &Security, host: &Host) -> anyhow::Result<Arc<App>> {
+    let registry = host.registry.clone();
+    let hosting = Hosting {
+        runtime: host.application.clone(),
+        // A budget of their own, so that the clients of public routes cannot starve the others.
+        body_buffers: Buffers::new(
+            options.admission.buffer_bytes_max / 2,
+            options.admission.queue_timeout,
+        ),
+        is_compute_only: options.is_compute_only,
+    };
+    let streams = Streams::register(options.stream_limits, &registry)?;
+    let diagnostics = Diagnostics::new(
+        Arc::clone(&host.recent_logs),
+        options.redacted_toml.clone(),
+        options.store.data_dir.clone(),
+        options.log_readers_max,
+    );
+    let is_new =
+        options.is_compute_only || matches!(stored_name(&options.store.data_dir), Ok(None));
+    let access = AccessControl::new(security, !is_new || options.bootstrap_backup.is_some());
+    let timeouts = Timeouts {
+        request_timeout: options.store.request_timeout,
+        slow_request_threshold: options.slow_request_threshold,
+    };
+    let tracer = match &options.traces {
+        #[cfg(feature = "otlp")]
+        Some(traces) => Some(crate::otlp::tracer(traces, &registry)?),
+        _ => None,
+    };
+    let telemetry = Telemetry { registry, tracer };
+    let name = options.name.clone();
+    Ok(App::new(name, access, hosting, streams, diagnostics, telemetry, timeouts)?)
+}
+
+/// Serves each API on its listener until `stopped` becomes true, and returns the listeners' tasks.
+fn serve_clients(
+    listeners: ClientListeners,
+    app: &Arc<App>,
+    routes: &ApplicationRoutes,
+    options: &NodeOptions,
+    security: &Security,
+    stopped: &watch::Receiver<bool>,
+) -> anyhow::Result<Vec<JoinHandle<()>>> {
+    let serve_with = |https, listener: TcpListener, service: Service, limit: ConnectionLimit| {
+        let server = Server::new(
+            Arc::clone(app),
+            options.request_limits,
+            options.trust.clone(),
+            https,
+            listener.local_addr()?.ip(),
+            service,
+        );
+        anyhow::Ok(listener::spawn(listener, server, limit, stopped.clone()))
+    };
+    let serve =
+        |listener, service, limit| serve_with(security.https.clone(), listener, service, limit);
+    // Both client APIs share one limit, and therefore one budget of file descriptors.
+    let client_limit = ConnectionLimit::new(options.connections_max);
+    let surface = match listeners.admin {
+        Some(_) => ApiSurface::ClientOnly,
+        None => ApiSurface::Full,
+    };
+    let service = |surface| router::service(app, routes, surface, &options.trust.cors_origins);
+    let mut tasks = vec![serve(listeners.http, service(surface)?, client_limit.clone())?];
+    let admin_service = listeners.admin.as_ref().map(|_| service(ApiSurface::Full)).transpose()?;
+    #[cfg(feature = "etcd")]
+    let admin_service = {
+        let ([listener, metrics], mut admin_service) = (listeners.etcd, admin_service);
+        if let Some(listener) = listener {
+            let etcd = start_etcd(app, &listener, options, security, stopped)?;
+            tasks.push(serve(listener, etcd.service(surface), client_limit.clone())?);
+            admin_service = admin_service.map(|service| etcd.extend(service));
+        }
+        if let Some(listener) = metrics {
+            tasks.push(serve_with(
+                None,
+                listener,
+                hearth_etcd::server::probe_service(),
+                client_limit,
+            )?);
+        }
+        admin_service
+    };
+    if let Some((listener, service)) = listeners.admin.zip(admin_service) {
+        tasks.push(serve(listener, service, ConnectionLimit::new(ADMIN_CONNECTIONS_MAX))?);
+    }
+    Ok(tasks)
+}
+
+#[cfg(feature = "etcd")]
+fn start_etcd(
+    app: &Arc<App>,
+    listener: &TcpListener,
+    options: &NodeOptions,
+    security: &Security,
+    stopped: &watch::Receiver<bool>,
+) -> anyhow::Result<&'static hearth_etcd::server::Server> {
+    use hearth_etcd::call::{ListenerState, Permits};
+    use hearth_etcd::leader::LeaderMonitor;
+
+    let etcd = options.etcd.as_ref().context("etcd.listen is not set")?;
+    let address = listener.local_addr()?.to_string();
+    let scheme = security.https.as_ref().map_or("http", |_| "https");
+    let url = format!("{scheme}://{}", etcd.advertise.as_ref().unwrap_or(&address));
+    tracing::info!(address, url, "the etcd API is enabled");
+    app.etcd_url.get_or_init(|| url);
+    let state = ListenerState {
+        progress_notify_interval: etcd.progress_notify_interval,
+        body_timeout: options.request_limits.body_timeout,
+        write_timeout: options.request_limits.write_timeout,
+        peer_scheme: security.peers.as_ref().map_or("http", |_| "https"),
+        leader: LeaderMonitor::new(options.etcd_limits, options.store.election_timeout_max),
+        stopped: stopped.clone(),
+        member_urls: parking_lot::Mutex::default(),
+        permits: Permits::default(),
+    };
+    Ok(hearth_etcd::server::start(app, state))
+}
+
+/// Makes the open store available to requests and to the other members, and reports readiness.
+fn publish_store(
+    app: &Arc<App>,
+    store: &Arc<Store>,
+    options: &NodeOptions,
+    notify: fn(&[NotifyState<'_>]),
+) -> anyhow::Result<()> {
+    let cluster_id = format!("{:032x}", store.identity().cluster_id);
+    let info =
+        Opts::new("hearth_cluster_info", "Always 1. The label is the ID of this node's cluster.");
+    let info = IntGauge::with_opts(info.const_label("cluster_id", &cluster_id))?;
+    info.set(1);
+    app.registry.register(Box::new(info))?;
+    // Leak the ID: every response clones the header value, which is free only if it is static.
+    app.cluster_id.get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
+    app.store.set(AdmissionGate::new(Arc::clone(store), options.admission))?;
+    // Use a weak reference, so that the store does not keep itself alive.
+    let weak_app = Arc::downgrade(app);
+    let etcd_limits = options.etcd_limits;
+    store.set_query_handler(move |topic, request| {
+        let app = weak_app.upgrade();
+        async move {
+            let app = app.ok_or("the node is shutting down")?;
+            match &*topic {
+                ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
+                backups::TOPIC => {
+                    let store = app.store.get().ok_or("the node is starting")?;
+                    Ok(backups::unavailable_reason(store).into())
+                }
+                _ => routes::handle_member_request(&app, &topic, &request).await,
+            }
+        }
+    });
+    tracing::info!(cluster_id, node_id = store.identity().node_id, "the store is open");
+    notify(&[NotifyState::Ready, NotifyState::Status(&format!("member of cluster {cluster_id}"))]);
+    Ok(())
+}
+
+/// Returns the directory for scheduled backups, if any. An unreachable S3 server does not prevent
+/// startup.
+fn backup_directory(options: &NodeOptions) -> anyhow::Result<Option<BackupDirectory>> {
+    let Some(BackupSchedule { directory, .. }) = &options.backups else {
+        return Ok(None);
+    };
+    #[allow(irrefutable_let_patterns, reason = "without the feature s3")]
+    if let BackupLocation::Path(path) = directory {
+        hearth_raft::check_writable(path)
+            .with_context(|| format!("backup.directory {directory}"))?;
+    }
+    directory.directory().map(Some).context("backup.directory")
+}

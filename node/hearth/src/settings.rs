@@ -1,0 +1,98 @@
+//! Settings of an application.
+//!
+//! They work like Hearth's own. The field `greeting` is the flag `--greeting`, the variable
+//! `HEARTH_GREETING` and the key `greeting` in the file. The nodes of `dev` take only variables.
+//!
+//! ```no_run
+//! use axum::{Router, routing::get};
+//! use hearth::{App, Role};
+//!
+//! #[derive(clap::Args)]
+//! struct Settings {
+//!     /// Text that /hello returns
+//!     #[arg(long, default_value = "hello")]
+//!     greeting: String,
+//! }
+//!
+//! impl hearth::settings::Settings for Settings {}
+//!
+//! fn main() -> std::process::ExitCode {
+//!     let setup = |app: App, settings: Settings, _| {
+//!         Ok(app.compute(Role::Public, Router::new().route("/hello", get(settings.greeting))))
+//!     };
+//!     App::new("hello", "1.0.0").setup(setup).main()
+//! }
+//! ```
+
+use std::time::Duration;
+
+/// The argument of [`App::setup`](crate::App::setup). Every field must be a long flag.
+pub trait Settings: clap::Args + Send + 'static {
+    /// The fields that diagnostics must not reveal.
+    const SECRETS: &'static [&'static str] = &[];
+    /// The tables of the file that the fields belong to, for messages. With `mail.smtp`, the field
+    /// `mail_smtp_host` is called `mail.smtp.host`.
+    const TABLES: &'static [&'static str] = &[];
+
+    /// Validates the settings, at startup and for `--check-config`.
+    fn check(&mut self, check: &mut Check<'_>) {
+        let _ = check;
+    }
+}
+
+impl Settings for () {}
+
+/// Collects the findings of [`Settings::check`]. Each names a field, and the message then names the
+/// flag, variable or line that set it.
+pub struct Check<'a> {
+    pub(crate) is_explicit: &'a dyn Fn(&str) -> bool,
+    /// Number of file descriptors that the application may still reserve.
+    pub(crate) descriptors_left: usize,
+    pub(crate) error: Option<(&'static str, String)>,
+    pub(crate) warnings: Vec<(&'static str, String)>,
+    pub(crate) lowered: Vec<(&'static str, usize)>,
+}
+
+impl Check<'_> {
+    /// Refuses to start, with exit status 2.
+    pub fn reject(&mut self, field: &'static str, reason: impl Into<String>) {
+        self.error.get_or_insert((field, reason.into()));
+    }
+
+    /// Logs a warning.
+    pub fn warn(&mut self, field: &'static str, reason: impl Into<String>) {
+        self.warnings.push((field, reason.into()));
+    }
+
+    /// Reserves `count` times `each` file descriptors, such as those of a connection pool, which
+    /// clients then cannot use. An application gets at most half of what the node can spare. If
+    /// that is too little, lowers `count`, with a warning unless it is the default.
+    pub fn reserve_descriptors(&mut self, field: &'static str, count: &mut usize, each: usize) {
+        let allowed = self.descriptors_left / each.max(1);
+        if allowed < *count {
+            if (self.is_explicit)(field) {
+                self.warn(field, crate::config::descriptors::lowered_warning(*count, allowed));
+            }
+            self.lowered.push((field, allowed));
+            *count = allowed;
+        }
+        self.descriptors_left -= *count * each;
+    }
+}
+
+/// Parses a duration such as `500ms` or `5s`, as a clap `value_parser`.
+///
+/// # Errors
+/// Returns the reason, with an example.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    humantime::parse_duration(text)
+        .map_err(|error| format!("{error}; use a duration such as 500ms or 5s"))
+}
+
+/// Parses a size such as `64MiB` into bytes, as a clap `value_parser`.
+///
+/// # Errors
+/// Returns the reason, with an example.
+pub fn parse_bytes(text: &str) -> Result<u64, String> {
+    crate::config::values::parse_size(text).map(|size| size.as_u64())
+}

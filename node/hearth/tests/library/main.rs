@@ -1,0 +1,54 @@
+//! Tests of the public API, on clusters within this process.
+
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
+
+mod lifecycle;
+mod routes;
+mod singleton;
+mod store;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hearth::App;
+use hearth::testing::Cluster;
+use hearth_testing::http::Client;
+
+/// Generous enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Keeps a busy machine from failing requests or changing the leader.
+const PATIENT: [&str; 4] = [
+    "--request-timeout=50s",
+    "--raft-election-timeout-min=3s",
+    "--raft-election-timeout-max=4s",
+    "--storage-stall-timeout=50s",
+];
+
+fn empty_app() -> App {
+    App::new("test", "0")
+}
+
+async fn start(
+    nodes: usize,
+    app: impl Fn() -> App + Send + Sync + 'static,
+    flags: &[&str],
+) -> Cluster {
+    Cluster::start_with_flags(nodes, app, &[&PATIENT, flags].concat()).await.unwrap()
+}
+
+fn address(cluster: &Cluster, node: usize) -> SocketAddr {
+    cluster.url(node).strip_prefix("http://").unwrap().parse().unwrap()
+}
+
+fn client(cluster: &Cluster, node: usize) -> Client {
+    Client::new(address(cluster, node)).patient()
+}
+
+async fn within_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future).await.unwrap()
+}
+
+async fn wait_until(description: &str, mut check: impl AsyncFnMut() -> bool) {
+    let check = async || check().await.then_some(()).ok_or("not yet");
+    hearth_testing::wait::until(TIMEOUT, description, check).await.unwrap();
+}

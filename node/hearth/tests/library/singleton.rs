@@ -1,0 +1,106 @@
+//! Jobs that run on one node at a time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use hearth::testing::Cluster;
+use hearth::{App, Code, Error, Key, Result, Store, Txn};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::{client, empty_app, start, wait_until, within_timeout};
+
+const COUNT: Key<i64> = Key::new("count");
+
+/// A running instance of the job: its store, and a channel that closes when it is dropped.
+type Instance = (Store, oneshot::Sender<()>);
+
+/// Returns an application whose job only reports that it runs.
+fn reporting_app() -> (impl Fn() -> App + Send + Sync, mpsc::UnboundedReceiver<Instance>) {
+    let (sender, instances) = mpsc::unbounded_channel();
+    let job = move |store| {
+        let (alive, dropped) = oneshot::channel();
+        drop(sender.send((store, alive)));
+        async { dropped.await.map_err(Error::internal) }
+    };
+    (move || empty_app().singleton("job", job.clone()), instances)
+}
+
+/// Returns the node and the session that hold the lock.
+async fn holder(cluster: &Cluster, node: usize) -> (usize, u64) {
+    let lock = client(cluster, node).get_json("v1/locks/test/job").await.unwrap();
+    let session = lock["holders"][0]["session"].as_u64().unwrap();
+    let info = client(cluster, node).get_json(&format!("v1/sessions/{session}")).await.unwrap();
+    (info["name"].as_str().unwrap()[1..].parse::<usize>().unwrap() - 1, session)
+}
+
+/// A paused instance is one that uses its store after another has started.
+#[tokio::test]
+async fn former_instance_cannot_commit() {
+    let (app, mut instances) = reporting_app();
+    let cluster = start(3, app, &[]).await;
+    let (old, mut alive) = within_timeout(instances.recv()).await.unwrap();
+    old.add(COUNT, 1).once("applied").await.unwrap();
+    let line = format!("DELETE /v1/sessions/{}", holder(&cluster, 0).await.1);
+    client(&cluster, 0).request_ok(&line, "").await.unwrap();
+
+    let (new, _alive) = within_timeout(instances.recv()).await.unwrap();
+    for result in [
+        old.add(COUNT, 1).await.map(drop),
+        old.put(COUNT, &0).await.map(drop),
+        old.delete(COUNT).await.map(drop),
+        old.update(COUNT, |_| Ok(0)).await.map(drop),
+        old.commit(Txn::new().delete(COUNT)).await.map(drop),
+        old.add(COUNT, 1).once("refused").await.map(drop),
+        old.add(COUNT, 1).once("refused").await.map(drop),
+    ] {
+        assert_eq!(result.unwrap_err().code(), Code::LockLost);
+    }
+    for (key, sum) in [("applied", 1), ("refused", 2), ("refused", 2)] {
+        assert_eq!(new.add(COUNT, 1).once(key).await.unwrap(), sum, "{key}");
+    }
+    within_timeout(alive.closed()).await;
+}
+
+#[tokio::test]
+async fn moves_after_a_stop_and_a_crash_and_ends_without_a_quorum() {
+    let (app, mut instances) = reporting_app();
+    let mut cluster = Cluster::start_with_flags(3, app, &["--request-timeout=50s"]).await.unwrap();
+    let mut instance = within_timeout(instances.recv()).await.unwrap();
+    for is_crash in [false, true] {
+        let (node, _) = holder(&cluster, 0).await;
+        if is_crash {
+            cluster.kill(node)
+        } else {
+            cluster.stop(node).await.unwrap()
+        }
+        within_timeout(instance.1.closed()).await;
+        instance = within_timeout(instances.recv()).await.unwrap();
+        cluster.restart(node).await.unwrap();
+    }
+    let (node, _) = holder(&cluster, 0).await;
+    let others = [(node + 1) % 3, (node + 2) % 3];
+    others.into_iter().for_each(|other| cluster.kill(other));
+    within_timeout(instance.1.closed()).await;
+    cluster.restart(others[0]).await.unwrap();
+    let (store, _alive) = within_timeout(instances.recv()).await.unwrap();
+    assert_eq!(store.add(COUNT, 1).once("a").await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn starts_again_after_an_error_or_a_panic() {
+    async fn job(start: usize, store: Store) -> Result<()> {
+        match start {
+            0 => Err(Error::not_found()),
+            1 => panic!("a panic that this test expects"),
+            _ => store.add(COUNT, 1).await.map(drop),
+        }
+    }
+    let app = || {
+        let starts = Arc::new(AtomicUsize::new(0));
+        empty_app()
+            .singleton("job", move |store| job(starts.fetch_add(1, Ordering::Relaxed), store))
+    };
+    let cluster = start(1, app, &[]).await;
+    wait_until("the job has run", async || cluster.store(0).get(COUNT).await.unwrap().is_some())
+        .await;
+}

@@ -1,0 +1,259 @@
+//! The typed store. Every test runs on the store of a follower, and on the remote client.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt};
+use hearth::{Code, Entry, Error, Event, Events, Key, Outcome, Result, Store, Table, Txn};
+use hearth_client::client::Client;
+use hearth_client::options::Options;
+use serde::{Deserialize, Serialize};
+
+use crate::{TIMEOUT, empty_app, start, wait_until, within_timeout};
+
+const TEXTS: Table<String> = Table::new("table/");
+const NUMBERS: Table<i64> = Table::new("table/");
+const HOUR: Duration = Duration::from_secs(3600);
+
+macro_rules! on_both {
+    ($($test:ident),* $(,)?) => {$(
+        mod $test {
+            #[tokio::test]
+            async fn local() {
+                super::run(false, super::$test).await;
+            }
+
+            #[tokio::test]
+            async fn remote() {
+                super::run(true, super::$test).await;
+            }
+        }
+    )*};
+}
+
+on_both!(single_keys, counters, updates, transactions, lists, watches, idempotency, invalid_input);
+
+async fn run(is_remote: bool, test: impl AsyncFnOnce(Store) -> Result<()>) {
+    let cluster = start(2, empty_app, &[]).await;
+    let follower = 1 - cluster.leader().await.unwrap();
+    let options = Options { request_timeout: TIMEOUT, ..Options::default() };
+    let client = Client::new(vec![cluster.url(follower).parse().unwrap()], options).unwrap();
+    test(if is_remote { client.store() } else { cluster.store(follower) }).await.unwrap();
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: Result<T>, code: Code, text: &str) {
+    let error = result.unwrap_err();
+    assert!(error.code() == code && error.detail().contains(text), "{error}");
+    assert_eq!((error.outcome(), error.is_retryable()), (Outcome::NotApplied, false), "{error}");
+}
+
+async fn number(store: &Store, name: &str) -> Result<Option<i64>> {
+    Ok(store.get(NUMBERS.key(name)).await?.map(|entry| entry.value))
+}
+
+async fn single_keys(store: Store) -> Result<()> {
+    let (key, floats) =
+        (Key::<Vec<f64>>::new("floats"), (1..99).map(|n| 1.0 / f64::from(n)).collect::<Vec<_>>());
+    store.put(&key, &floats).await?;
+    assert_eq!(store.get(key).await?.unwrap().value, floats);
+
+    let key = &TEXTS.key("../a b?%2F");
+    assert_eq!(store.get(key).await?, None);
+    let revision = store.put(key, "one").if_absent().await?;
+    let (name, value) = ("../a b?%2F".to_owned(), "one".to_owned());
+    let entry = Entry { name, value, revision, expires_in: None };
+    assert_eq!(store.get(key).await?.as_ref(), Some(&entry));
+    assert_eq!(store.get(key).local().await?, Some(entry));
+    assert_fails(store.put(key, "x").if_absent().await, Code::PreconditionFailed, "already exists");
+    for stale in [0, revision + 1] {
+        assert!(store.put(key, "x").if_revision(stale).await.unwrap_err().is_conflict());
+        assert!(store.delete(key).if_revision(stale).await.unwrap_err().is_conflict());
+    }
+
+    let has_ttl = async || Result::<_>::Ok(store.get(key).await?.unwrap().expires_in.is_some());
+    store.put(key, "two").if_revision(revision).ttl(HOUR).await?;
+    store.put(key, "three").keep_ttl().await?;
+    assert!(has_ttl().await?);
+    let large = "x".repeat(1 << 20);
+    let revision = store.put(key, &large).await?;
+    assert!(!has_ttl().await? && store.get(key).await?.unwrap().value == large);
+    assert!(store.delete(key).if_revision(revision).await?);
+    assert!(!store.delete(key).await?);
+    assert!(store.delete(key).if_revision(revision).await.unwrap_err().is_conflict());
+    Ok(())
+}
+
+async fn counters(store: Store) -> Result<()> {
+    let mut sums =
+        try_join_all((0..20).map(|_| store.add(NUMBERS.key("a"), 2).ttl(HOUR).into_future()))
+            .await?;
+    sums.sort_unstable();
+    assert!(sums.into_iter().eq((2..=40).step_by(2)));
+    // A later TTL does not move the end of the window.
+    assert_eq!(store.add(NUMBERS.key("a"), -41).ttl(HOUR * 9).await?, -1);
+    assert!(store.get(NUMBERS.key("a")).await?.unwrap().expires_in.unwrap() <= HOUR);
+    assert_fails(store.add(NUMBERS.key("a"), i64::MIN).await, Code::IntegerOverflow, "overflows");
+
+    store.add(NUMBERS.key("b"), 5).ttl(Duration::from_millis(1)).await?;
+    wait_until("the counter expires", async || number(&store, "b").await.unwrap().is_none()).await;
+    assert_eq!(store.add(NUMBERS.key("b"), 1).await?, 1);
+    store.put(TEXTS.key("b"), "text").await?;
+    assert_fails(store.add(NUMBERS.key("b"), 1).await, Code::NotAnInteger, "integer");
+    Ok(())
+}
+
+async fn updates(store: Store) -> Result<()> {
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    struct Team {
+        members: Vec<u8>,
+    }
+    const TEAM: Key<Team> = Key::new("team");
+
+    let join = |member| {
+        store.update(TEAM, move |team| {
+            let mut team = team.unwrap_or_default();
+            team.members.push(member);
+            Ok(team)
+        })
+    };
+    try_join_all((0..4).map(join)).await?;
+    let mut team = store.get(TEAM).await?.unwrap().value;
+    team.members.sort_unstable();
+    assert_eq!(team.members, [0, 1, 2, 3]);
+
+    store.put(TEAM, &team).ttl(HOUR).await?;
+    let updated = join(4).await?;
+    assert_fails(store.update(TEAM, |_| Err(Error::not_found())).await, Code::NotFound, "");
+    let stored = store.get(TEAM).await?.unwrap();
+    assert!(stored.revision == updated.revision && stored.expires_in.is_some());
+    Ok(())
+}
+
+async fn transactions(store: Store) -> Result<()> {
+    let key = &Key::<i64>::new("repeated");
+    store.commit(Txn::new().put(key, &9).delete(key).add(key, 1).add(key, 2)).await?;
+    assert_eq!(store.get(key).await?.unwrap().value, 3);
+
+    let [a, b, c] = &["a", "b", "c"].map(|name| NUMBERS.key(name));
+    let revision =
+        store.commit(Txn::new().if_absent(a).put(a, &10).put_with_ttl(c, &1, HOUR)).await?;
+    assert!(
+        store.get(c).await?.is_some_and(|it| it.revision == revision && it.expires_in.is_some())
+    );
+    let transfer = Txn::new().add(a, -3).add(b, 3).delete(c);
+    for refused in [
+        transfer.clone().if_absent(a),
+        transfer.clone().if_exists(b),
+        transfer.clone().if_revision(b, 0),
+        transfer.clone().if_exists(a).if_revision(a, revision + 1),
+    ] {
+        assert_fails(store.commit(refused).await, Code::PreconditionFailed, "condition");
+    }
+    assert_fails(store.commit(transfer.clone().add(b, i64::MAX)).await, Code::IntegerOverflow, "");
+    store.commit(transfer.if_revision(a, revision).if_absent(b)).await?;
+    let values = try_join_all(["a", "b", "c"].map(|name| number(&store, name))).await?;
+    assert_eq!(values, [Some(7), Some(3), None]);
+    Ok(())
+}
+
+/// Writes the numbers below `count` under their names with four digits.
+async fn fill(store: &Store, count: i64) -> Result<()> {
+    for numbers in Vec::from_iter(0..count).chunks(128) {
+        let put = |txn: Txn, number| txn.put(NUMBERS.key(format!("{number:04}")), number);
+        store.commit(numbers.iter().fold(Txn::new(), put)).await?;
+    }
+    Ok(())
+}
+
+async fn lists(store: Store) -> Result<()> {
+    fill(&store, 1100).await?;
+    store.put(Key::<bool>::new("tables"), &true).await?;
+    let values = |entries: Vec<Entry<i64>>| Vec::from_iter(entries.into_iter().map(|it| it.value));
+    assert_eq!(store.list(NUMBERS).count().await?, 1100);
+    assert_eq!(values(store.list(NUMBERS).after("0007").limit(2).await?), [8, 9]);
+    assert_eq!(values(store.list(NUMBERS).reverse().limit(1050).await?)[1049], 50);
+    assert!(store.list(NUMBERS).limit(0).await?.is_empty());
+    let part = store.list(NUMBERS.within("109")).local().await?;
+    assert_eq!((part.len(), &*part[3].name, part[3].value), (10, "3", 1093));
+
+    // The second page does not see a later write.
+    let mut entries = store.list(NUMBERS).stream();
+    entries.try_next().await?;
+    store.delete(NUMBERS.key(1099)).await?;
+    assert!(values(entries.try_collect().await?).into_iter().eq(1..1100));
+    Ok(())
+}
+
+async fn next(events: &mut Events<i64>) -> Result<Event<i64>> {
+    within_timeout(events.next()).await.unwrap()
+}
+
+async fn watches(store: Store) -> Result<()> {
+    fill(&store, 1010).await?;
+    let (mut changes, mut all) =
+        (store.watch(NUMBERS).await?, store.watch(NUMBERS).with_current().await?);
+    let first = store.put(NUMBERS.key("1009"), &-1).await?;
+    store.put(Key::<bool>::new("other"), &true).await?;
+    store.put(TEXTS.key("text"), "secret").await?;
+    store.delete(NUMBERS.key("text")).await?;
+    store.put(NUMBERS.key("brief"), &7).ttl(Duration::from_millis(1)).await?;
+
+    for number in 0..1010 {
+        assert!(matches!(next(&mut all).await?, Event::Put(entry) if entry.value == number));
+    }
+    assert_eq!(next(&mut all).await?, Event::Synced { revision: first - 1 });
+    for events in [&mut changes, &mut all, &mut store.watch(NUMBERS).after(first - 1).await?] {
+        let entry = Entry { name: "1009".to_owned(), value: -1, revision: first, expires_in: None };
+        assert_eq!(next(events).await?, Event::Put(entry));
+        assert_fails(next(events).await, Code::UnexpectedValue, "\"table/text\"");
+        let deleted =
+            Event::Delete { name: "text".to_owned(), revision: first + 3, is_expired: false };
+        assert_eq!(next(events).await?, deleted);
+        assert!(matches!(next(events).await?, Event::Put(entry) if entry.value == 7));
+        assert!(matches!(next(events).await?, Event::Delete { is_expired: true, .. }));
+    }
+    Ok(())
+}
+
+async fn idempotency(store: Store) -> Result<()> {
+    let key = &NUMBERS.key("a");
+    for _ in 0..2 {
+        assert_eq!(store.add(key, 1).once("add").await?, 1);
+        store.commit(Txn::new().add(key, 10).once("txn")).await?;
+        store.put(NUMBERS.key("b"), &1).if_absent().once("put").await?;
+        assert!(store.delete(NUMBERS.key("b")).once("delete").await?);
+    }
+    assert_eq!(number(&store, "a").await?, Some(11));
+    assert_fails(store.add(key, 2).once("add").await, Code::IdempotencyKeyReused, "different");
+    Ok(())
+}
+
+async fn invalid_input(store: Store) -> Result<()> {
+    store.put(TEXTS.key("a"), "secret").await?;
+    assert_fails(
+        store.list(NUMBERS).await,
+        Code::UnexpectedValue,
+        "\"table/a\" is not the JSON of a i64",
+    );
+    let error = store.get(NUMBERS.key("a")).await.unwrap_err();
+    assert!(!error.detail().contains("secret") && error.to_string().contains("secret"), "{error}");
+
+    let (any, key) = (Table::<String>::new(""), &TEXTS.key("b"));
+    assert_fails(store.get(any.key("")).await, Code::InvalidKey, "empty");
+    assert_fails(store.put(any.key("\0hearth/lock"), "").await, Code::InvalidKey, "NUL");
+    assert_fails(store.list(any.within("\0")).await, Code::InvalidKey, "NUL");
+    assert_fails(store.delete(any.key("k".repeat(16_385))).await, Code::KeyTooLong, "16385");
+    assert_fails(store.put(key, &"x".repeat(1536 << 10)).await, Code::BodyTooLarge, "limit");
+    assert_fails(store.put(key, "").ttl(Duration::ZERO).await, Code::InvalidParameter, "ttl");
+    assert_fails(store.put(key, "").once("a b").await, Code::InvalidRequest, "ASCII");
+    let many = (0..129).fold(Txn::new(), |txn, name| txn.delete(TEXTS.key(name)));
+    assert_fails(store.commit(many).await, Code::BodyTooLarge, "129 operations");
+    assert_fails(
+        store.commit(Txn::new().put(key, "").if_absent(any.key(""))).await,
+        Code::InvalidKey,
+        "",
+    );
+    assert_eq!(store.list(any).count().await?, 1);
+    Ok(())
+}

@@ -1,0 +1,305 @@
+//! `/age`: age lists keyed by name. Paths and bodies are compatible with the service that Hearth
+//! replaces.
+//!
+//! The lists are not keys: the state machine stores an age in a few bytes, and appends it without a
+//! read. These handlers therefore use the request layer instead of a [`hearth::Store`].
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fmt::{self, Write};
+use std::ops::Bound;
+
+use axum::Json;
+use axum::body::Body;
+use axum::handler::Handler;
+use axum::http::header::{CONTENT_TYPE, ETAG};
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use futures_util::stream;
+use hearth_api::age::{AppendResponse, NameItem, NamePage};
+use hearth_api::kv::PAGE_KEYS_MAX;
+use hearth_http::endpoint::{Endpoint, HandlerFn};
+use hearth_http::extract::Input::{EntityTags, JsonBody, WriteHeaders};
+use hearth_http::extract::body::{
+    JSON_BYTES_MAX, JsonInteger, ReceivedBody, invalid_body, receive, strip_bom,
+};
+use hearth_http::extract::consistency::read_view;
+use hearth_http::extract::preconditions::{PreconditionResult, ReadPreconditions, etag};
+use hearth_http::extract::write::WriteOptions;
+use hearth_http::extract::{RequestHead, path, preconditions};
+use hearth_http::permissions::KeySource::{Name, Prefix};
+use hearth_http::permissions::Permission::{Keys, Only};
+use hearth_http::permissions::authorize_update;
+use hearth_node::request::caller::{Caller, Consistency};
+use hearth_node::request::problem::{Code, Problem};
+use hearth_node::server::parameters::{Parameters, parse_digits, reject_query};
+use hearth_raft::{AGE_YEARS_MAX, Action, AgeList, Op, Reply, State};
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+/// Returns the routes, with the permissions that they require and the inputs that they accept.
+pub fn endpoints() -> Vec<Endpoint> {
+    let endpoint = |method, path, handler: HandlerFn, permission, inputs| Endpoint {
+        method,
+        path,
+        handler,
+        permission,
+        inputs,
+    };
+    let (list_path, read, write) = ("/age/{*name}", Action::Read, Action::Write);
+    vec![
+        endpoint(Method::GET, "/age", |it, app| names.call(it, app), Keys(read, Prefix), &[]),
+        endpoint(
+            Method::PUT,
+            "/age",
+            |it, app| append.call(it, app),
+            Only(write),
+            &[JsonBody, WriteHeaders],
+        ),
+        endpoint(
+            Method::GET,
+            list_path,
+            |it, app| list.call(it, app),
+            Keys(read, Name),
+            &[EntityTags],
+        ),
+        endpoint(
+            Method::DELETE,
+            list_path,
+            |it, app| delete.call(it, app),
+            Keys(write, Name),
+            &[EntityTags, WriteHeaders],
+        ),
+    ]
+}
+
+/// Maximum size of a chunk of a list response.
+const CHUNK_BYTES: usize = 32 * 1024;
+
+/// Encodes a list of ages as JSON, chunk by chunk. Every row repeats the name, so the response can
+/// be hundreds of times larger than the list.
+struct AgeRows {
+    /// The name as a JSON string.
+    name: String,
+    list: AgeList,
+    /// Number of rows encoded so far.
+    position: usize,
+}
+
+impl AgeRows {
+    fn row_bytes(&self) -> usize {
+        self.name.len() + ",[,100]".len()
+    }
+
+    fn is_finished(&self) -> bool {
+        self.position == self.list.len()
+    }
+
+    fn next_chunk(&mut self) -> String {
+        let mut chunk = String::new();
+        for age in self.list.iter_from(self.position).take(CHUNK_BYTES / self.row_bytes()) {
+            let separator = if self.position == 0 { '[' } else { ',' };
+            // Writing to a string cannot fail.
+            let _ = write!(chunk, "{separator}[{},{age}]", self.name);
+            self.position += 1;
+        }
+        if self.is_finished() {
+            chunk.push(']');
+        }
+        chunk
+    }
+}
+
+/// Appends an age to the list of a name.
+async fn append(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
+    reject_query(&head.uri)?;
+    let ReceivedBody { bytes, reservation } =
+        receive(&caller, "body", &head.headers, body, JSON_BYTES_MAX).await?;
+    let (name, age) = parse_append_body(&bytes)?;
+    authorize_update(&caller, "name", &name).await?;
+    let op = Op::AgeAppend { name: name.clone(), age };
+    let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
+    drop(reservation);
+    Ok((headers, Json(AppendResponse { name, age, revision: written.revision })).into_response())
+}
+
+/// Returns `[name, age]` pairs in the order they were appended, or none for an unknown name.
+async fn list(
+    caller: Caller,
+    RequestHead { uri, headers, .. }: RequestHead,
+) -> Result<Response, Problem> {
+    let name = path::name(&uri)?;
+    let consistency = Consistency::from_query(&uri)?;
+    let conditions = ReadPreconditions::new(&headers)?;
+    let (view, mut headers) = read_view(&caller, consistency, None).await?;
+    let list = view.ages.get(name.as_str());
+    if let Some(list) = list {
+        headers.insert(ETAG, etag(list.revision()));
+    }
+    match conditions.evaluate(list.map(AgeList::revision)) {
+        PreconditionResult::Passed => {}
+        PreconditionResult::NotModified => {
+            return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
+        }
+        PreconditionResult::Failed => {
+            return Err(precondition_failed(&name, list.map(AgeList::revision), headers));
+        }
+    }
+    let json = [(CONTENT_TYPE, "application/json")];
+    let Some(list) = list.cloned() else {
+        return Ok((headers, json, "[]").into_response());
+    };
+    drop(view);
+    let mut rows = AgeRows { name: Value::String(name).to_string(), list, position: 0 };
+    let bytes = rows.list.len() * rows.row_bytes();
+    let reservation = caller.reserve(bytes.min(CHUNK_BYTES) + rows.list.len()).await?;
+    if bytes <= CHUNK_BYTES {
+        return Ok((headers, json, reservation.into_body(rows.next_chunk().into())).into_response());
+    }
+    let chunks = stream::unfold((rows, reservation), |(mut rows, reservation)| async {
+        // A fast reader must not monopolize the worker thread.
+        tokio::task::yield_now().await;
+        (!rows.is_finished()).then(|| (Ok::<_, Infallible>(rows.next_chunk()), (rows, reservation)))
+    });
+    Ok((headers, json, Body::from_stream(chunks)).into_response())
+}
+
+/// Returns a page of the names that have ages.
+async fn names(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    let known = [&["prefix", "after", "limit"][..], &Consistency::PARAMETERS].concat();
+    let parameters = Parameters::parse(&uri, &known)?;
+    let limit = parameters.limit(100, PAGE_KEYS_MAX.into())?;
+    let prefix = parameters.get("prefix").unwrap_or_default();
+    let after = parameters.get("after").filter(|after| *after >= prefix);
+    let start = after.map_or(Bound::Included(prefix), Bound::Excluded);
+    let page = |state: &State| {
+        let lists = state.ages.range::<_, str>((start, Bound::Unbounded));
+        let mut lists = lists.take_while(|(name, _)| name.starts_with(prefix));
+        let items = lists.by_ref().take(limit);
+        let items = Vec::from_iter(
+            items.map(|(name, list)| NameItem { name: name.to_string(), count: list.len() }),
+        );
+        let next = lists.next().and(items.last()).map(|last| last.name.clone());
+        NamePage { revision: state.revision(), items, next }
+    };
+    // JSON takes up to six bytes for each byte of a name.
+    let size_bytes = |state: &State| -> usize {
+        2048 + page(state).items.iter().map(|it| 48 + 6 * it.name.len()).sum::<usize>()
+    };
+    let (view, headers) =
+        read_view(&caller, Consistency::from_parameters(&parameters)?, None).await?;
+    let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
+    Ok((headers, reservation.into_response(&page(&view))?).into_response())
+}
+
+/// Deletes the list of a name. Also succeeds if there is none.
+async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    let name = path::name(&head.uri)?;
+    reject_query(&head.uri)?;
+    let only_if = preconditions::write_preconditions(&head.headers)?;
+    let op = Op::AgeDelete { name: name.clone(), only_if };
+    let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
+    match written.reply {
+        Reply::Deleted { .. } => Ok((StatusCode::NO_CONTENT, headers).into_response()),
+        Reply::PreconditionFailed { current } => Err(precondition_failed(&name, current, headers)),
+        _ => Err(Problem::unexpected_response()),
+    }
+}
+
+fn precondition_failed(name: &str, current: Option<u64>, mut headers: HeaderMap) -> Problem {
+    let detail = match current {
+        Some(revision) => {
+            headers.insert(ETAG, etag(revision));
+            format!("name: the list for {name:?} has revision {revision}")
+        }
+        None => format!("name: no list exists for {name:?}"),
+    };
+    Problem::new(Code::PreconditionFailed, detail).with_headers(headers)
+}
+
+/// The fields of a JSON object. Duplicate field names are rejected because they are ambiguous.
+struct UniqueFields(BTreeMap<String, Value>);
+
+impl<'de> Deserialize<'de> for UniqueFields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(BTreeMap::new()))
+    }
+}
+
+impl<'de> Visitor<'de> for UniqueFields {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON object with name and age")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = map.next_entry::<String, Value>()? {
+            if self.0.contains_key(&name) {
+                return Err(A::Error::custom(format_args!("duplicate field `{name}`")));
+            }
+            self.0.insert(name, value);
+        }
+        Ok(self)
+    }
+}
+
+/// Parses the name and age from a request body. For backward compatibility, the age may be a string
+/// of digits.
+fn parse_append_body(body: &[u8]) -> Result<(String, u8), Problem> {
+    let UniqueFields(mut fields) = serde_json::from_slice(strip_bom(body)?).map_err(|error| {
+        invalid_body(if error.is_data() {
+            format!("body: {error}")
+        } else {
+            format!("body: invalid JSON: {error}")
+        })
+    })?;
+    let name = match fields.remove("name") {
+        Some(Value::String(name)) => path::validate_name("name", name)?,
+        Some(_) => return Err(Problem::new(Code::InvalidName, "name: must be a string")),
+        None => return Err(Problem::new(Code::InvalidName, "name: missing")),
+    };
+    let age = match fields.remove("age") {
+        Some(Value::Number(number)) => JsonInteger::try_from(number).ok().map(|integer| integer.0),
+        Some(Value::String(digits)) => parse_digits(&digits),
+        Some(_) => None,
+        None => return Err(Problem::new(Code::InvalidAge, "age: missing")),
+    };
+    match age.filter(|age| *age <= AGE_YEARS_MAX) {
+        Some(age) => Ok((name, age)),
+        None => Err(Problem::new(
+            Code::InvalidAge,
+            format!("age: must be an integer from 0 to {AGE_YEARS_MAX}"),
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+
+    proptest! {
+        /// JSON-like input never causes a panic, and any accepted value is within the limits.
+        #[test]
+        fn handles_arbitrary_json(
+            body in "[\\[{]?(\"(name|age|x)\"[:,]|[-0-9.e]{1,25}|\
+                \"[^\"]{0,9}\"|null|[\\[\\]{},:]){0,12}"
+        ) {
+            if let Ok((name, age)) = parse_append_body(body.as_bytes()) {
+                prop_assert!((1..=256).contains(&name.len()) && age <= AGE_YEARS_MAX);
+            }
+        }
+
+        /// Every valid name and age is parsed unchanged.
+        #[test]
+        fn valid_input_round_trips(name in "\\PC{1,64}", age in 0..=AGE_YEARS_MAX, as_text: bool) {
+            let given = if as_text { json!(age.to_string()) } else { json!(age) };
+            let body = json!({"name": name, "age": given}).to_string();
+            prop_assert_eq!(parse_append_body(body.as_bytes()).unwrap(), (name, age));
+        }
+    }
+}

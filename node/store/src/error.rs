@@ -1,0 +1,154 @@
+//! The error of a store call or a handler.
+
+use std::fmt;
+use std::time::Duration;
+
+use axum_core::response::{IntoResponse, Response};
+use hearth_api::error::{Code, Outcome, ProblemDetails};
+use hearth_api::headers::PROBLEM_JSON;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
+
+/// A result whose error is an [`Error`] by default.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The error of a store call or a handler.
+///
+/// A handler that returns it responds with the status of its [`Code`] and a problem details object
+/// (RFC 9457), like Hearth's own endpoints. If the handler has already written to the store, a node
+/// reports the outcome as unknown and the request as not retryable.
+#[derive(Debug, Clone)]
+pub struct Error(Box<Parts>);
+
+#[derive(Debug, Clone)]
+struct Parts {
+    code: Code,
+    detail: String,
+    /// Shown only by `Display`, because it may quote stored data.
+    cause: Option<String>,
+    outcome: Outcome,
+    is_retryable: bool,
+    retry_after: Option<Duration>,
+    limit: Option<&'static str>,
+}
+
+impl Error {
+    /// Creates an error. `detail` is sent to the client.
+    pub fn new(code: Code, detail: impl Into<String>) -> Self {
+        Self(Box::new(Parts {
+            code,
+            detail: detail.into(),
+            cause: None,
+            outcome: code.outcome(),
+            is_retryable: code.retryable(),
+            retry_after: code.retry_after(),
+            limit: None,
+        }))
+    }
+
+    /// Returns an error with the status 404, as in `entry.ok_or_else(Error::not_found)?`.
+    pub fn not_found() -> Self {
+        Self::new(Code::NotFound, "the resource does not exist")
+    }
+
+    /// Returns an error with the status 500, as in `result.map_err(Error::internal)?`. A node logs
+    /// `cause`, and does not send it to the client.
+    pub fn internal(cause: impl fmt::Display) -> Self {
+        Self::new(Code::Internal, "the handler failed. See the node's log")
+            .with_cause(cause)
+            .with_outcome(Outcome::Unknown, false)
+    }
+
+    /// Sets the delay that the response suggests in `Retry-After`.
+    #[must_use]
+    pub fn with_retry_after(mut self, delay: Duration) -> Self {
+        self.0.retry_after = Some(delay);
+        self
+    }
+
+    /// Names the setting of `hearthd` whose limit was reached, for `hearth_http_rejected_total`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_limit(mut self, setting: &'static str) -> Self {
+        self.0.limit = Some(setting);
+        self
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_outcome(mut self, outcome: Outcome, is_retryable: bool) -> Self {
+        (self.0.outcome, self.0.is_retryable) = (outcome, is_retryable);
+        self
+    }
+
+    pub(crate) fn with_cause(mut self, cause: impl fmt::Display) -> Self {
+        self.0.cause = Some(cause.to_string());
+        self
+    }
+
+    /// Returns the kind of the error, which determines the HTTP status.
+    pub fn code(&self) -> Code {
+        self.0.code
+    }
+
+    /// Returns whether a condition of the write did not hold, so that nothing was changed. The code
+    /// is then [`Code::PreconditionFailed`].
+    pub fn is_conflict(&self) -> bool {
+        self.code() == Code::PreconditionFailed
+    }
+
+    /// Returns whether a write that failed may have been applied. That is [`Outcome::Unknown`] if,
+    /// for example, the leader failed before it responded. Repeat such a write only if it has a
+    /// condition, or an idempotency key from `once`.
+    pub fn outcome(&self) -> Outcome {
+        self.0.outcome
+    }
+
+    /// Returns whether repeating the same call is safe and may succeed.
+    pub fn is_retryable(&self) -> bool {
+        self.0.is_retryable
+    }
+
+    /// Returns the time to wait before a retry, if it is known.
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.0.retry_after
+    }
+
+    /// Returns the description for the client.
+    pub fn detail(&self) -> &str {
+        &self.0.detail
+    }
+
+    #[doc(hidden)]
+    pub fn limit(&self) -> Option<&'static str> {
+        self.0.limit
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.code().as_str(), self.detail())?;
+        self.0.cause.iter().try_for_each(|cause| write!(f, " ({cause})"))
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// The response has the error as an extension, from which a node renders it again with the ID and
+/// the outcome of the request.
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        let details = ProblemDetails {
+            retryable: self.is_retryable(),
+            outcome: self.outcome(),
+            ..ProblemDetails::new(self.code(), self.detail())
+        };
+        let mut response =
+            (self.code().status(), [(CONTENT_TYPE, PROBLEM_JSON)], details.to_json())
+                .into_response();
+        if let Some(delay) = self.retry_after() {
+            response.headers_mut().insert(RETRY_AFTER, delay.as_secs().max(1).into());
+        }
+        response.extensions_mut().insert(self);
+        response
+    }
+}

@@ -1,0 +1,72 @@
+//! The typed interface to Hearth's store. The crates `hearth` and `hearth-client` re-export it, so
+//! the same code runs within a node and in another process.
+//!
+//! A [`Store`] validates and encodes its arguments, and passes them to a backend: the node's request
+//! layer, or the HTTP client. The tests of both are in `node/hearth/tests/library/store.rs`.
+
+#[doc(hidden)]
+pub mod backend;
+mod error;
+mod key;
+mod read;
+mod watch;
+mod write;
+
+use std::fmt;
+use std::sync::Arc;
+
+use axum_core::extract::FromRequestParts;
+pub use error::{Error, Result};
+pub use hearth_api::error::{Code, Outcome};
+use http::request::Parts;
+pub use key::{Entry, Key, Table};
+pub use read::{Get, List};
+pub use watch::{Event, Events, Watch};
+pub use write::{Add, Delete, Put, Txn};
+
+/// The replicated key-value store. Values are JSON. Cloning it is cheap.
+///
+/// Reads are linearizable: they reflect every write that was acknowledged on any node before they
+/// began. A write returns after a majority of the voters have synced it to disk.
+///
+/// Most methods return a request that has options, and does nothing until it is awaited:
+/// `store.put(key, &value).ttl(ttl).await`. To spawn one, call `into_future`.
+///
+/// TTLs follow the leader's clock. A key never expires early, but it exists for reads and conditions
+/// until the leader deletes it, normally within a second. A key with a TTL that is put `if_absent`
+/// is therefore a lease.
+///
+/// # As an extractor
+/// In a node, a handler receives a store that acts as the principal of its request. In any other
+/// axum server, add `Extension(client.store())` as a layer.
+///
+/// # Errors
+/// Any call may fail with [`Code::NoLeader`] if no leader is reached in time, with
+/// [`Code::Overloaded`], or with [`Code::Forbidden`] if the principal may not access the key. A
+/// write that fails may still have been applied: see [`Error::outcome`]. So may one that is dropped
+/// before it completes.
+#[derive(Clone)]
+pub struct Store(Arc<dyn backend::Backend>);
+
+impl Store {
+    #[doc(hidden)]
+    pub fn new(backend: Arc<dyn backend::Backend>) -> Self {
+        Self(backend)
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Store")
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Store {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
+        let detail = "this route has no store. Add it with App::routes or, outside a node, add \
+            the layer Extension(client.store())";
+        parts.extensions.get().cloned().ok_or_else(|| Error::new(Code::Internal, detail))
+    }
+}
