@@ -10,6 +10,7 @@
 # The load balancer and Prometheus discover the nodes through the shared DNS name `nodes`. Each
 # bootstrap node is a separate service with a stable name and volume. Additional nodes join
 # automatically: enable the profile `more` and pass `--scale more=N`, as `cluster/up --nodes` does.
+# `--scale compute=N` adds nodes that run only the compute endpoints, under the DNS name `compute`.
 #
 # There is no `version:` key. Without it, docker-compose follows the Compose specification, and the
 # Compose plugin warns if it is present.
@@ -132,6 +133,22 @@ services:
       HEARTH_INITIAL_CLUSTER: ''
       HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_CLUSTER_ROLE: ${HEARTH_MORE_ROLE:-learner}
+    volumes: ['./very-important.lock:/etc/hearth/very-important.lock:ro']
+
+  # Nodes without data or membership. While any is running, the load balancer sends them all compute
+  # requests.
+  compute:
+    <<: *node
+    scale: 0
+    expose: ['8080']
+    networks: [default]
+    # Replaces the image's volume, which would stay empty.
+    tmpfs: ['/tmp:size=16m', '/data:size=64k,mode=0555']
+    environment:
+      <<: *node-environment
+      HEARTH_COMPUTE_ONLY: 'true'
+      HEARTH_INITIAL_CLUSTER: ''
+      HEARTH_ETCD_LISTEN: ''
     volumes: ['./very-important.lock:/etc/hearth/very-important.lock:ro']
 
   # Does not wait for healthy nodes: compute endpoints need no leader, and one failed node would

@@ -216,14 +216,45 @@ until_true 'the alert fires for the killed node' is_true \
   "ALERTS{alertname=\"HearthNodeDown\", peer=\"$leader\", alertstate=\"firing\"}"
 pass "20 of 20 reads succeed with $leader down, and HearthNodeDown fires for it"
 
+output=$("${compose[@]}" up --detach --no-deps --scale compute=2 compute 2>&1) ||
+  fail "--scale compute=2: $output"
+# is_served_by PATH NODE. A node that joins or runs only compute is named after its container.
+is_served_by() {
+  curl -fsS --max-time 10 -o /dev/null -D - "$edge/$1" | tr -d '\r' |
+    awk 'tolower($1) == "hearth-node:" { print $2 }' | grep -qx "$2"
+}
+for node in $(container compute); do
+  until_true "/cpu reaches the compute-only node $node" is_served_by cpu "$node"
+  until_true "$node is healthy" healthy "$node"
+  until_true "$node is scraped" is_true "hearth_compute_pool_ready{job=\"hearth\", node=\"$node\"}"
+  volumes=$(docker inspect --format '{{range .Mounts}}{{.Name}}{{end}}' "$node")
+  [ -z "$volumes" ] || fail "$node has the volume $volumes"
+done
+three_members() { curl -fsS --max-time 10 "$edge/v1/cluster" | jq -e '.members | length == 3'; }
+three_members >/dev/null || fail 'a compute-only node has become a member'
+pass 'two compute-only nodes serve /cpu through the load balancer, are scraped, and have no volume'
+
+as_root() { etcdctl --endpoints "$HEARTH_EDGE_ETCD_ADDRESS" --user root:secret "$@" &>/dev/null; }
+{ as_root user add root:secret && as_root user grant-role root root && as_root auth enable; } ||
+  fail 'etcdctl auth enable'
+is_refused() { [ "$(curl -s --max-time 10 -o /dev/null -w '%{http_code}' "$edge/cpu")" = 401 ]; }
+until_true '/cpu requires a user' is_refused
+as_root auth disable || fail 'etcdctl auth disable'
+until_true '/cpu reaches a compute-only node again' is_served_by cpu "$node"
+pass 'compute-only nodes are bypassed while users are enabled'
+
 # Killing a second node loses the quorum.
 for node in "${nodes[@]}"; do
   [ "$node" = "$leader" ] || break
 done
 second=$(container "$node")
 docker kill "$second" >/dev/null
-for _ in $(seq 20); do
-  compute 10 >/dev/null || fail "compute with two of three nodes down"
+for _ in $(seq 10); do
+  compute 10 >/dev/null || fail "compute-only nodes with two of three members down"
+done
+container compute | xargs docker stop | xargs docker rm >/dev/null
+for _ in $(seq 10); do
+  compute 10 >/dev/null || fail "compute on the last member"
 done
 write_rejected() {
   curl -sS --max-time 20 -X PUT --data '{"name":"Eve","age":1}' "$edge/age" |
@@ -245,15 +276,9 @@ pass 'both nodes have restarted and caught up, and the alert is resolved'
 output=$(./up --no-build --nodes 5 2>&1) || fail "cluster/up --nodes 5: $output"
 mapfile -t joined < <(joined_nodes | cut -d ' ' -f 2)
 [ ${#joined[@]} -eq 2 ] || fail "two nodes should have joined, not ${#joined[@]}"
-# A joined node is named after its container.
-is_served_by() {
-  curl -fsS --max-time 10 -o /dev/null -D - "$edge/age/Ada" | tr -d '\r' |
-    awk 'tolower($1) == "hearth-node:" { print $2 }' | grep -qx "$1"
-}
 for node in "${joined[@]}"; do
-  until_true "requests reach the joined node $node" is_served_by "$node"
+  until_true "requests reach the joined node $node" is_served_by age/Ada "$node"
 done
 output=$(./up --no-build --nodes 3 2>&1) || fail "cluster/up --nodes 3: $output"
-three_members() { curl -fsS --max-time 10 "$edge/v1/cluster" | jq -e '.members | length == 3'; }
 until_true 'the joined nodes have left the cluster' three_members
 pass 'two more nodes join, serve requests through the load balancer, and leave'

@@ -1,5 +1,5 @@
-# Scrapes the load balancer and every node that the DNS name `nodes` resolves to. Nodes add the
-# label `node` to their own series.
+# Scrapes the load balancer and every node that the DNS names `nodes` and `compute` resolve to. Nodes
+# add the label `node` to their own series.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
@@ -16,7 +16,7 @@ alerting:
 scrape_configs:
   - job_name: hearth
     dns_sd_configs:
-      - {names: [nodes], type: A, port: 8080, refresh_interval: 5s}
+      - {names: [nodes, compute], type: A, port: 8080, refresh_interval: 5s}
 
   # The dashboards expect the name of the nodes' job followed by `-edge`.
   - job_name: hearth-edge
