@@ -1,0 +1,145 @@
+//! A link shortener on three nodes, without a database: `cargo run -- dev`.
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use axum::extract::ws::{WebSocket, WebSocketUpgrade};
+use axum::extract::{ConnectInfo, Path};
+use axum::http::{StatusCode, Uri};
+use axum::response::{Html, Redirect, Response};
+use axum::routing::{delete, get, post};
+use axum::{Form, Json, Router};
+use futures_util::StreamExt;
+use hearth::{App, Code, Error, Event, Events, Key, Result, Role, Store, Table, Txn};
+use serde::Deserialize;
+use serde_json::json;
+
+const LINKS: Table<String> = Table::new("links/");
+/// The clicks of each link. They expire with it.
+const CLICKS: Table<i64> = Table::new("clicks/");
+/// The links that each client has tried to create in the current minute.
+const ATTEMPTS: Table<i64> = Table::new("attempts/");
+/// The names and clicks of the ten most popular links.
+const TOP: Key<Vec<(String, i64)>> = Key::new("top");
+
+const ATTEMPTS_MAX: i64 = 10;
+const MINUTE: Duration = Duration::from_secs(60);
+const PAGE: &str = r#"<form method="post" action="/links"><input name="name" placeholder="name">
+<input name="url" placeholder="https://…"> <button>Shorten</button></form>"#;
+
+fn main() -> ExitCode {
+    app().main()
+}
+
+fn app() -> App {
+    let public = Router::new()
+        .route("/", get(Html(PAGE)))
+        .route("/links", post(create))
+        .route("/go/{name}", get(follow))
+        .route("/top", get(top))
+        .route("/feed", get(feed));
+    App::new("link-shortener", env!("CARGO_PKG_VERSION"))
+        .routes(Role::Public, public)
+        .routes(Role::Write, Router::new().route("/links/{name}", delete(remove)))
+        .singleton("rank", rank)
+}
+
+#[derive(Deserialize)]
+struct NewLink {
+    name: String,
+    url: String,
+    /// The lifetime of the link. The default is 30 days.
+    seconds: Option<u64>,
+}
+
+async fn create(
+    store: Store,
+    ConnectInfo(client): ConnectInfo<SocketAddr>,
+    Form(link): Form<NewLink>,
+) -> Result<(StatusCode, String)> {
+    let is_name = (1..=32).contains(&link.name.len())
+        && link.name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let url = link.url.parse::<Uri>().ok();
+    if !is_name || !url.is_some_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
+        let detail = "send a name of 1 to 32 letters, digits or hyphens, and an http(s) URL";
+        return Err(Error::new(Code::InvalidBody, detail));
+    }
+    // The limit holds for the whole cluster, whichever nodes the client uses.
+    if store.add(ATTEMPTS.key(client.ip()), 1).ttl(MINUTE).await? > ATTEMPTS_MAX {
+        return Ok((StatusCode::TOO_MANY_REQUESTS, "try again in a minute\n".to_owned()));
+    }
+    let ttl = Duration::from_secs(link.seconds.unwrap_or(30 * 24 * 3600));
+    let txn = Txn::new()
+        .if_absent(LINKS.key(&link.name))
+        .put_with_ttl(LINKS.key(&link.name), &link.url, ttl)
+        .put_with_ttl(CLICKS.key(&link.name), &0, ttl);
+    match store.commit(txn).await {
+        Ok(_) => Ok((StatusCode::CREATED, format!("/go/{}\n", link.name))),
+        Err(error) if error.is_conflict() => Ok((StatusCode::CONFLICT, "name taken\n".to_owned())),
+        Err(error) => Err(error),
+    }
+}
+
+async fn follow(store: Store, Path(name): Path<String>) -> Result<Redirect> {
+    let link = store.get(LINKS.key(&name)).await?.ok_or_else(Error::not_found)?;
+    // A load balancer may repeat a GET after a crash, so a click can count twice. Without the
+    // condition, a click could bring back the counter of a link that has just expired.
+    let click = Txn::new().if_exists(CLICKS.key(&name)).add(CLICKS.key(&name), 1);
+    match store.commit(click).await {
+        Err(error) if !error.is_conflict() => Err(error),
+        _ => Ok(Redirect::temporary(&link.value)),
+    }
+}
+
+async fn remove(store: Store, Path(name): Path<String>) -> Result<StatusCode> {
+    store.commit(Txn::new().delete(LINKS.key(&name)).delete(CLICKS.key(&name))).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn top(store: Store) -> Result<Json<Vec<(String, i64)>>> {
+    Ok(Json(store.get(TOP).await?.map(|entry| entry.value).unwrap_or_default()))
+}
+
+/// A WebSocket with the clicks of every link, and then each click on any node.
+async fn feed(store: Store, upgrade: WebSocketUpgrade) -> Result<Response> {
+    let events = store.watch(CLICKS).with_current().await?;
+    Ok(upgrade.max_message_size(1024).on_upgrade(|socket| send_clicks(socket, events)))
+}
+
+async fn send_clicks(mut socket: WebSocket, mut events: Events<i64>) {
+    loop {
+        let message = tokio::select! {
+            event = events.next() => match event {
+                Some(Ok(Event::Put(entry))) => json!({"name": entry.name, "clicks": entry.value}),
+                Some(Ok(_)) => continue,
+                Some(Err(_)) | None => return,
+            },
+            // Reading notices a client that has gone.
+            received = socket.recv() => match received {
+                Some(Ok(_)) => continue,
+                Some(Err(_)) | None => return,
+            },
+        };
+        if socket.send(message.to_string().into()).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Runs on one node at a time, and moves to another if that node fails.
+async fn rank(store: Store) -> Result<()> {
+    loop {
+        let clicks = store.list(CLICKS).await?.into_iter();
+        let mut top: Vec<_> = clicks.map(|entry| (entry.name, entry.value)).collect();
+        top.sort_by_key(|(_, clicks)| -clicks);
+        top.truncate(10);
+        if store.get(TOP).await?.is_none_or(|entry| entry.value != top) {
+            store.put(TOP, &top).await?;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,75 @@
+use hearth::BoxError;
+use hearth::testing::Cluster;
+use ureq::Agent;
+
+use super::*;
+
+/// The nodes have their own threads, so a blocking client does not delay them.
+fn client() -> Agent {
+    Agent::config_builder().http_status_as_error(false).max_redirects(0).proxy(None).build().into()
+}
+
+fn create(cluster: &Cluster, node: usize, name: &str, seconds: &str) -> u16 {
+    let form = [("name", name), ("url", "https://example.com/"), ("seconds", seconds)];
+    client().post(cluster.url(node) + "/links").send_form(form).unwrap().status().as_u16()
+}
+
+fn click(cluster: &Cluster, node: usize, name: &str) -> u16 {
+    client().get(format!("{}/go/{name}", cluster.url(node))).call().unwrap().status().as_u16()
+}
+
+async fn wait_until(mut condition: impl FnMut() -> bool) {
+    for _ in 0..600 {
+        if condition() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    panic!("timed out");
+}
+
+#[tokio::test]
+async fn links_work_on_every_node_until_they_expire() -> Result<(), BoxError> {
+    let cluster = Cluster::start(3, app).await?;
+    assert_eq!([create(&cluster, 0, "a", "600"), create(&cluster, 1, "a", "600")], [201, 409]);
+    assert_eq!([create(&cluster, 0, "brief", "1"), create(&cluster, 0, "a/b", "1")], [201, 400]);
+    assert_eq!([0, 1, 2].map(|node| click(&cluster, node, "a")), [307; 3]);
+    wait_until(|| click(&cluster, 2, "brief") == 404).await;
+    let clicks = cluster.store(1).list(CLICKS).await?;
+    assert_eq!(Vec::from_iter(clicks.iter().map(|it| (&*it.name, it.value))), [("a", 3)]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn rate_limit_covers_all_nodes() -> Result<(), BoxError> {
+    let cluster = Cluster::start(3, app).await?;
+    let statuses = Vec::from_iter((0..11).map(|n| create(&cluster, n % 3, &n.to_string(), "600")));
+    assert_eq!(statuses, [[201; 10].as_slice(), &[429]].concat());
+    Ok(())
+}
+
+#[tokio::test]
+async fn feed_shows_clicks_on_other_nodes() -> Result<(), BoxError> {
+    let cluster = Cluster::start(3, app).await?;
+    create(&cluster, 0, "a", "600");
+    let (mut feed, _) = tungstenite::connect(cluster.url(1).replace("http", "ws") + "/feed")?;
+    assert_eq!(feed.read()?.to_text()?, r#"{"clicks":0,"name":"a"}"#);
+    click(&cluster, 2, "a");
+    assert_eq!(feed.read()?.to_text()?, r#"{"clicks":1,"name":"a"}"#);
+    Ok(())
+}
+
+#[tokio::test]
+async fn ranking_survives_the_loss_of_any_node() -> Result<(), BoxError> {
+    let mut cluster = Cluster::start(3, app).await?;
+    create(&cluster, 0, "a", "600");
+    for node in 0..3 {
+        cluster.kill(node);
+        let other = (node + 1) % 3;
+        let clicks = cluster.store(other).add(CLICKS.key("a"), 1).once(node.to_string()).await?;
+        let top = || client().get(cluster.url(other) + "/top").call()?.body_mut().read_to_string();
+        wait_until(|| top().is_ok_and(|top| top == format!(r#"[["a",{clicks}]]"#))).await;
+        cluster.restart(node).await?;
+    }
+    Ok(())
+}
