@@ -21,6 +21,11 @@ async fn isolated_node_serves_only_stale_reads_and_reports_staleness() {
     let [leader, isolated, other] = leader_and_followers(&mut cluster).await;
     let client = cluster.client(isolated);
     put_eventually(&client, "k", "v").await;
+    // A follower may acknowledge a forwarded write before it has applied it.
+    wait_until("the follower has the key", async || {
+        client.get("v1/kv/k").await.is_ok_and(|reply| reply.status == 200)
+    })
+    .await;
 
     wait_until("a local read with low staleness", async || {
         staleness_ms(&client).await.is_ok_and(|ms| ms < 500)
