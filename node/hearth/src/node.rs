@@ -53,7 +53,7 @@ const DATA_DIR_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// that work finishing.
 pub(crate) const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a node gets from the process that it runs in.
+/// The resources that the host process provides to a node.
 pub(crate) struct Host {
     /// The runtime for the application's code.
     pub(crate) application: Handle,
