@@ -8,7 +8,8 @@ HEARTHD is the server to test. HAPROXY is the load balancer command (default: ha
 Needs etcdctl, but neither root nor fixed ports. To test the image from the Compose file:
 
     HAPROXY='docker run --rm --init --network host --volume /tmp:/tmp:ro --env HEARTH_NODES
-             --env HEARTH_NODES_ETCD --env HEARTH_EDGE_LOG haproxy:3.0 haproxy' .ci/run edge
+             --env HEARTH_NODES_ETCD --env HEARTH_NODES_COMPUTE --env HEARTH_EDGE_LOG
+             haproxy:3.0 haproxy' .ci/run edge
 """
 
 import collections
@@ -28,11 +29,12 @@ import threading
 import time
 import uuid
 
-from etcd_scenarios.sandbox import Sandbox, ensure, wait_until
+from etcd_scenarios.sandbox import Sandbox, beside_hearthd, ensure, run, wait_until
 from hearth_node import Node
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 NODES = 5
+COMPUTE_HOST = "127.0.1.100"
 # Replaces the 40 s inactivity timeout in haproxy.cfg. Must exceed a node's wait for a leader.
 IDLE_TIMEOUT_SECONDS = 7
 # The command for /local_program. Records the node's name, then blocks while the file `hold` exists.
@@ -46,14 +48,14 @@ def free_port(host, kind=socket.SOCK_STREAM):
 
 
 class DnsServer(threading.Thread):
-    """A DNS server that returns the addresses of `nodes` for every A query."""
+    """A DNS server that returns `compute` for that name, and else the addresses of `nodes`."""
 
     def __init__(self):
         super().__init__(daemon=True)
         self.socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.socket.bind(("127.0.0.1", 0))
         self.port = self.socket.getsockname()[1]
-        self.nodes = []
+        self.nodes, self.compute = [], []
         self.start()
 
     def run(self):
@@ -62,7 +64,8 @@ class DnsServer(threading.Thread):
             end = query.index(0, 12) + 5
             question = query[12:end]
             is_a = question[-4:-2] == b"\0\1"
-            addresses = [node.http.split(":")[0] for node in self.nodes] if is_a else []
+            members = [node.http.split(":")[0] for node in self.nodes]
+            addresses = (self.compute if b"compute" in question else members) if is_a else []
             # Response, recursion available, no error; records point to the name at offset 12.
             header = query[:2] + struct.pack(">HHHHH", 0x8180, 1, len(addresses), 0, 0)
             records = b"".join(
@@ -206,6 +209,7 @@ class LoadBalancer:
         process = sandbox.start(
             "edge", "env", f"HEARTH_NODES=nodes.test:{http_port}",
             f"HEARTH_NODES_ETCD=nodes.test:{etcd_port}", "HEARTH_EDGE_LOG=all",
+            f"HEARTH_NODES_COMPUTE=compute.test:{http_port}",
             *command, "-db", "-f", path,
         )  # fmt: skip
         # `docker run` forwards SIGTERM, but cannot forward SIGKILL. Callbacks run in reverse order.
@@ -384,6 +388,29 @@ def check_program_runs_once(sandbox, balancer, nodes):
     sandbox.passed("the local program is not retried on another node if its node is killed")
 
 
+def check_compute_only(sandbox, balancer, client, members):
+    """Starts with all members down."""
+    port = members[0].http.split(":")[1]
+    sandbox.start(
+        "compute", beside_hearthd("hearthd"), "--compute-only",
+        f"--http-listen={COMPUTE_HOST}:{port}",
+    )  # fmt: skip
+    wait_until("/cpu without any member", lambda: client.request("GET", "/cpu").status == 200)
+    for node in members:
+        node.start()
+    wait_until("the members", lambda: balancer.servers_up("etcd_ready") == len(members))
+    for command in "user add root:secret", "user grant-role root root", "auth enable":
+        run(*balancer.etcdctl("--command-timeout=30s", *command.split()))
+    wait_until("all members to report users", lambda: balancer.servers_up("users") == len(members))
+    ensure(client.request("GET", "/cpu").status == 401, "/cpu is open although users are enabled")
+    for node in members:
+        node.kill()
+    wait_until("the members to leave HAProxy", lambda: balancer.servers_up("users") == 0)
+    response = client.request("GET", "/cpu")
+    ensure(response.status == 503, f"/cpu with users enabled and all members down: {response}")
+    sandbox.passed("without any member, compute-only nodes serve unless users are enabled")
+
+
 def problem(response):
     ensure(
         response.headers["Content-Type"] == "application/problem+json",
@@ -418,7 +445,8 @@ def check(sandbox):
     check_etcd(sandbox, balancer)
 
     with Load(balancer.port) as load:
-        dns.nodes = nodes
+        # The compute-only node does not listen yet.
+        dns.nodes, dns.compute = nodes, [COMPUTE_HOST]
         wait_until("two more nodes in HAProxy", lambda: balancer.servers_up("ready") == 5)
         wait_until(
             "all five nodes to serve requests", lambda: len(serving_nodes(client, "/age/Ada")) == 5
@@ -513,6 +541,7 @@ def check(sandbox):
     ensure(problem(response) == (503, "no_leader", "not_applied"), f"without any node: {response}")
     ensure(response.headers["Retry-After"] == "1", "the 503 response has no Retry-After: 1")
     sandbox.passed("with all nodes down, HAProxy returns an error in the nodes' format")
+    check_compute_only(sandbox, balancer, client, nodes[:3])
 
 
 if __name__ == "__main__":

@@ -51,7 +51,8 @@ struct ExcludeQuery {
                 ("hearth-build" = String, description = "`unoptimised` in a debug build, \
                     otherwise absent"),
                 ("hearth-users" = String, description = "`enabled` if the cluster authenticates \
-                    users, which compute-only nodes cannot, otherwise absent"),
+                    users, which compute-only nodes cannot, or `disabled`. Absent if this node does \
+                    not know"),
             )
         ),
         HealthErrors,
@@ -60,8 +61,14 @@ struct ExcludeQuery {
 pub(crate) async fn live(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
     let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
     let build = cfg!(debug_assertions).then_some([(HEARTH_BUILD, "unoptimised")]);
-    let has_users = app.store.get().is_some_and(|store| store.policy().accounts.is_enabled);
-    let users = has_users.then_some([(HEARTH_USERS, "enabled")]);
+    let users = app.store.get().and_then(|store| {
+        // Read first, because the policy may be replaced in between.
+        let is_known = store.is_policy_known();
+        match store.policy().accounts.is_enabled {
+            true => Some([(HEARTH_USERS, "enabled")]),
+            false => is_known.then_some([(HEARTH_USERS, "disabled")]),
+        }
+    });
     Ok((build, users, health_response(is_verbose, &[("process", Ok(()))])).into_response())
 }
 
