@@ -10,13 +10,16 @@ use std::arch::x86_64::*;
 
 use crate::cpu::lanes::{Block, KernelFn, LANES, Lanes, SAMPLE_MAX};
 
-/// Returns the AVX-512 kernel if this CPU supports AVX-512F and AVX-512BW.
+/// Returns the AVX-512 kernel if this CPU supports AVX-512F, AVX-512BW and POPCNT.
 pub(super) fn avx512() -> Option<KernelFn> {
     let run: KernelFn = |lanes, steps| {
         // SAFETY: this closure is returned only if the required CPU features were detected.
         unsafe { avx512_block(lanes, steps) }
     };
-    (is_x86_feature_detected!("avx512f") && is_x86_feature_detected!("avx512bw")).then_some(run)
+    (is_x86_feature_detected!("avx512f")
+        && is_x86_feature_detected!("avx512bw")
+        && is_x86_feature_detected!("popcnt"))
+    .then_some(run)
 }
 
 /// Returns the AVX2 kernel if this CPU supports AVX2.
@@ -33,7 +36,7 @@ const VALUE_BITS: i8 = 0x7f;
 const SAMPLE_MAX_I8: i8 = SAMPLE_MAX as i8;
 
 /// Processes all eight lanes in one vector.
-#[target_feature(enable = "avx512f,avx512bw")]
+#[target_feature(enable = "avx512f,avx512bw,popcnt")]
 fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
     let load = |row: &[u64; LANES]| {
         let [a, b, c, d, e, f, g, h] = row.map(u64::cast_signed);
@@ -43,7 +46,8 @@ fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
     let zero = _mm512_setzero_si512();
     let (bits, max) = (_mm512_set1_epi8(VALUE_BITS), _mm512_set1_epi8(SAMPLE_MAX_I8));
     let (mut sums, mut accepted_count) = (zero, 0);
-    for _ in 0..steps {
+    // Adds the accepted values of one step to `bytes`.
+    let mut step = |bytes| {
         let result = _mm512_add_epi64(_mm512_rol_epi64::<23>(_mm512_add_epi64(s0, s3)), s0);
         let t = _mm512_slli_epi64::<17>(s1);
         s2 = _mm512_xor_si512(s2, s0);
@@ -56,10 +60,15 @@ fn avx512_block(lanes: &mut Lanes, steps: u32) -> Block {
         let values = _mm512_and_si512(result, bits);
         let accept_mask = _mm512_cmple_epi8_mask(values, max);
         accepted_count += accept_mask.count_ones();
-        sums = _mm512_add_epi64(
-            sums,
-            _mm512_sad_epu8(_mm512_maskz_mov_epi8(accept_mask, values), zero),
-        );
+        _mm512_mask_add_epi8(bytes, accept_mask, bytes, values)
+    };
+    for _ in 0..steps / 2 {
+        // The sum of two accepted values fits in a byte.
+        let first = step(zero);
+        sums = _mm512_add_epi64(sums, _mm512_sad_epu8(step(first), zero));
+    }
+    if steps % 2 == 1 {
+        sums = _mm512_add_epi64(sums, _mm512_sad_epu8(step(zero), zero));
     }
     for (row, vector) in lanes.0.iter_mut().zip([s0, s1, s2, s3]) {
         // SAFETY: the row and the vector are both 64 bytes, and the store needs no alignment.
