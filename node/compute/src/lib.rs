@@ -9,9 +9,10 @@
 //! # Invariants
 //! - This crate never accesses the store, and depends on neither `hearth-raft` nor HTTP.
 //! - Every queue has a configurable limit.
-//! - Compute never starves consensus. It runs on threads with a lower priority than the async
-//!   threads, and producers have the lowest priority. Only work that takes microseconds may run
-//!   inline, and only while there are no writes.
+//! - Work that a client waits for gets a fair share of a busy host, but a flood of it never starves
+//!   consensus: threads are limited in number, and programs in their total scheduling weight.
+//!   Producers have the lowest priority. Only work that takes microseconds may run inline, and only
+//!   while there are no writes.
 
 #![allow(
     missing_docs,
@@ -24,13 +25,7 @@ pub mod local_program;
 mod locks;
 pub mod pool;
 pub mod very_important_value;
-mod wakeups;
 mod workers;
-
-/// Niceness, relative to this process, of the threads that serve requests and of the programs they
-/// start. It gives consensus thirty times their scheduling weight, so that it makes progress under
-/// full compute load even if the scheduler has no idle policy (see [`workers`]).
-const NICENESS: i32 = 15;
 
 /// Niceness, relative to this process, of producers and the programs they start. This is the lowest
 /// priority.

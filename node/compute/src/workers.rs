@@ -1,14 +1,7 @@
 //! A thread pool with one bounded queue, for work that must not run on the async threads.
 //!
-//! Workers have a lower priority than the async threads ([`lower_priority`]), so a worker may be
-//! preempted at any point for a long time, even while holding a lock. To keep async threads from
-//! blocking on a worker:
-//! - A submitter only tries the queue's lock, and retries later if it is contended.
-//! - A worker that finishes a job posts a wakeup, which a task in the runtime delivers. Waking a
-//!   task from outside the runtime would take runtime locks, which could block all async threads.
-//!
-//! `tokio::task::spawn_blocking` is unsuitable: its queue is unbounded, its threads have no state
-//! or niceness, and a 25 µs job cost twice as much when measured on two cores.
+//! `tokio::task::spawn_blocking` is unsuitable: its queue is unbounded, its threads have no state,
+//! and a 25 µs job cost twice as much when measured on two cores.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,8 +12,7 @@ use std::{io, thread};
 
 use tokio::sync::oneshot;
 
-use crate::locks::{lock, try_lock};
-use crate::wakeups::{Wakeup, Wakeups};
+use crate::locks::lock;
 
 /// A job in the queue.
 struct QueuedJob<S> {
@@ -29,24 +21,20 @@ struct QueuedJob<S> {
     job: Job<S>,
 }
 
-/// A unit of work that captures its reply channel and returns the wakeup for its caller.
-type Job<S> = Box<dyn FnOnce(&mut S) -> Wakeup + Send>;
-
-/// Delay before a submitter tries the lock again.
-const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
+/// A unit of work that captures its reply channel.
+type Job<S> = Box<dyn FnOnce(&mut S) + Send>;
 
 /// Worker threads, each with a state `S`, that take jobs from one FIFO queue.
 ///
 /// Invariants:
 /// - Queued jobs total at most `queue_max` caller-defined units, but an empty queue accepts any
 ///   job. Further jobs are rejected, not delayed.
-/// - If there are several jobs per thread, a thread takes a batch and signals its completion once.
+/// - If there are several jobs per thread, a thread takes a batch of them.
 /// - A job whose caller has been dropped is skipped.
 /// - A panicking job terminates neither its thread nor the process. Its caller gets
 ///   [`JobError::Aborted`].
 pub(super) struct Workers<S> {
     queue: Arc<Queue<S>>,
-    wakeups: Wakeups,
 }
 
 struct Queue<S> {
@@ -80,20 +68,14 @@ pub(super) enum JobError {
 }
 
 impl<S: Send + 'static> Workers<S> {
-    /// Starts one thread named `name` for each of `states`, with `niceness` added to this process's
-    /// nice value. Batching makes microsecond jobs cheaper, but each job then waits for the rest of
-    /// its batch.
+    /// Starts one thread named `name` for each of `states`.
     pub(super) fn start(
         name: &str,
-        niceness: i32,
         queue_max: usize,
         batch_max: usize,
         states: Vec<S>,
     ) -> io::Result<Self> {
         let waiting = Mutex::new(QueueState { jobs: VecDeque::new(), units: 0, closed: false });
-        // One slot per queued job (each has at least one unit), one per running job, and one for an
-        // oversized job.
-        let slots = queue_max.saturating_add(states.len()).saturating_add(1);
         // If a thread fails to spawn, dropping `workers` stops the threads that were already
         // started.
         let queue = Queue {
@@ -104,13 +86,10 @@ impl<S: Send + 'static> Workers<S> {
             threads: states.len(),
             unfinished_jobs: AtomicUsize::new(0),
         };
-        let workers = Self { queue: Arc::new(queue), wakeups: Wakeups::new(slots)? };
+        let workers = Self { queue: Arc::new(queue) };
         for state in states {
             let queue = workers.queue.clone();
-            thread::Builder::new().name(name.to_owned()).spawn(move || {
-                lower_priority(niceness);
-                queue.run_worker(state);
-            })?;
+            thread::Builder::new().name(name.to_owned()).spawn(move || queue.run_worker(state))?;
         }
         Ok(workers)
     }
@@ -121,7 +100,7 @@ impl<S: Send + 'static> Workers<S> {
     }
 
     /// Runs `work` on a worker thread. It counts as `units` while queued. Dropping the future
-    /// before the job starts cancels it. Requires a Tokio runtime with I/O and time enabled.
+    /// before the job starts cancels it.
     ///
     /// The thread sleeps for `pause_after` after finishing the batch that contains this job.
     pub(super) async fn run<R: Send + 'static>(
@@ -130,27 +109,15 @@ impl<S: Send + 'static> Workers<S> {
         pause_after: Duration,
         work: impl FnOnce(&mut S) -> R + Send + 'static,
     ) -> Result<R, JobError> {
-        // This channel is never awaited. It is read after the wakeup arrives.
-        let (reply, mut result) = oneshot::channel();
-        let registration = self.wakeups.register().map_err(|_| JobError::Aborted)?;
-        let (wakeup, woken) = registration.ok_or(JobError::QueueFull)?;
+        let (reply, result) = oneshot::channel();
         let job = move |state: &mut S| {
-            // On a panic, unwinding drops the wakeup and thereby sends it.
-            let wakeup: Wakeup = wakeup;
             if !reply.is_closed() {
                 // If the caller has been dropped in the meantime, the result is discarded.
                 let _ = reply.send(work(state));
             }
-            wakeup
         };
-        let mut queued = QueuedJob { units, pause_after, job: Box::new(job) };
-        while let Err(returned) = self.queue.try_push(queued)? {
-            queued = returned;
-            tokio::time::sleep(LOCK_RETRY_DELAY).await;
-        }
-        // An error means that the runtime is shutting down.
-        let _ = woken.await;
-        result.try_recv().map_err(|_| JobError::Aborted)
+        self.queue.push(QueuedJob { units, pause_after, job: Box::new(job) })?;
+        result.await.map_err(|_| JobError::Aborted)
     }
 }
 
@@ -165,11 +132,8 @@ impl<S> Drop for Workers<S> {
 }
 
 impl<S> Queue<S> {
-    /// Queues a job, or returns it if a worker holds the lock.
-    fn try_push(&self, job: QueuedJob<S>) -> Result<Result<(), QueuedJob<S>>, JobError> {
-        let Some(mut state) = try_lock(&self.state) else {
-            return Ok(Err(job));
-        };
+    fn push(&self, job: QueuedJob<S>) -> Result<(), JobError> {
+        let mut state = lock(&self.state);
         let total_units = state.units.saturating_add(job.units);
         if total_units > self.queue_max && !state.jobs.is_empty() {
             return Err(JobError::QueueFull);
@@ -179,7 +143,7 @@ impl<S> Queue<S> {
         self.unfinished_jobs.fetch_add(1, Ordering::Relaxed);
         drop(state);
         self.changed.notify_one();
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// Moves this thread's share of the jobs, at least one, to `batch`. Returns false if the queue
@@ -206,31 +170,20 @@ impl<S> Queue<S> {
     }
 
     fn run_worker(&self, mut state: S) {
-        let (mut batch, mut done) = (Vec::new(), Vec::new());
+        let mut batch = Vec::new();
         while self.pop(&mut batch) {
             let mut pause = Duration::ZERO;
             for QueuedJob { pause_after, job, .. } in batch.drain(..) {
                 pause = pause.max(pause_after);
                 // The panic hook has already reported a panic. The state may be partly updated, but
                 // all state types in use remain valid.
-                done.extend(catch_unwind(AssertUnwindSafe(|| job(&mut state))));
+                drop(catch_unwind(AssertUnwindSafe(|| job(&mut state))));
                 self.unfinished_jobs.fetch_sub(1, Ordering::Relaxed);
             }
-            Wakeup::send_all(&mut done);
             if !pause.is_zero() {
                 thread::sleep(pause);
             }
         }
-    }
-}
-
-/// Lowers the priority of the calling thread if `niceness` is positive. A failure only affects
-/// latency.
-pub(super) fn lower_priority(niceness: i32) {
-    if niceness > 0
-        && let Err(error) = hearth_sys::lower_thread_priority(niceness)
-    {
-        tracing::debug!(%error, "cannot lower the priority of a thread");
     }
 }
 
@@ -244,7 +197,7 @@ mod tests {
 
     #[tokio::test]
     async fn threads_keep_their_state() {
-        let workers = Workers::start("test", 0, 10, 4, vec![0]).unwrap();
+        let workers = Workers::start("test", 10, 4, vec![0]).unwrap();
         for expected in 1..=3 {
             let count = |state: &mut u32| {
                 *state += 1;
@@ -256,7 +209,7 @@ mod tests {
 
     #[tokio::test]
     async fn queue_is_bounded_and_skips_cancelled_jobs() {
-        let workers = Arc::new(Workers::start("test", 0, 1, 4, vec![()]).unwrap());
+        let workers = Arc::new(Workers::start("test", 1, 4, vec![()]).unwrap());
         let (release, held) = mpsc::channel::<()>();
         let (started, busy) = oneshot::channel();
         let first = tokio::spawn({
@@ -286,7 +239,7 @@ mod tests {
 
     #[tokio::test]
     async fn empty_queue_accepts_oversized_job() {
-        let workers = Workers::start("test", 0, 2, 4, vec![()]).unwrap();
+        let workers = Workers::start("test", 2, 4, vec![()]).unwrap();
         assert_eq!(workers.run(3, Duration::ZERO, |_| 7).await, Ok(7));
         let (release, held) = mpsc::channel::<()>();
         let mut first =
@@ -305,7 +258,7 @@ mod tests {
     #[tokio::test]
     async fn worker_pauses_after_job() {
         const PAUSE: Duration = Duration::from_millis(50);
-        let workers = Workers::start("test", 0, 10, 4, vec![()]).unwrap();
+        let workers = Workers::start("test", 10, 4, vec![()]).unwrap();
         let started = std::time::Instant::now();
         assert_eq!(workers.run(1, PAUSE, |_| 1).await, Ok(1));
         // The pause delays the next job, not the result of this job.
@@ -315,7 +268,7 @@ mod tests {
 
     #[tokio::test]
     async fn panic_fails_only_one_job() {
-        let workers = Workers::start("test", 0, 1, 4, vec![()]).unwrap();
+        let workers = Workers::start("test", 1, 4, vec![()]).unwrap();
         assert_eq!(
             workers.run(1, Duration::ZERO, |_| panic!("on purpose")).await,
             Err::<(), _>(JobError::Aborted)

@@ -9,8 +9,7 @@ use tokio::net::{TcpListener, TcpSocket};
 
 /// Maximum time to retry binding an address that is in use. A node that is killed while spawning a
 /// local program leaves a child that holds the node's sockets until it calls exec, and a supervisor
-/// may restart the node before that. The child may have idle priority, so on a saturated machine
-/// this can take seconds; see `findings/idle-thread-delays-exit.sh`.
+/// may restart the node before that.
 const BIND_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Length of the accept queue. A client that finds it full does not retry for one second. The

@@ -92,23 +92,11 @@ pub fn mark_close_on_exec() -> io::Result<()> {
     if result == 0 { Ok(()) } else { super::mark_listed_close_on_exec() }
 }
 
-/// Lowers the priority of the calling thread and of the processes that it starts.
-///
-/// Niceness only divides CPU time: a waking thread may still have to wait for the time slice of a
-/// lower-priority one to end. A `SCHED_IDLE` thread is preempted immediately; see sched(7).
-/// Niceness applies where the policy is unavailable.
+/// Lowers the priority of the calling thread. `SCHED_IDLE` is unsuitable: on a busy machine, such a
+/// thread keeps a killed process and its ports alive for seconds; see
+/// `findings/idle-thread-delays-exit.sh`.
 pub fn lower_thread_priority(niceness: i32) -> io::Result<()> {
-    let niced = rustix::process::nice(niceness);
-    let priority: libc::c_int = 0;
-    #[allow(unsafe_code, reason = "musl's wrapper always fails with ENOSYS")]
-    // SAFETY: the kernel only reads its `sched_param`, which consists of one `int`.
-    if unsafe {
-        libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &raw const priority)
-    } != 0
-    {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(niced.map(drop)?)
+    Ok(rustix::process::nice(niceness).map(drop)?)
 }
 
 /// Leaves `command` unchanged: a `pre_exec` hook would replace `posix_spawn` with the much slower

@@ -114,8 +114,7 @@ impl Cluster {
     /// Blocks until no process holds the data directory lock of the killed node `i`.
     ///
     /// A local program that the node was spawning holds the node's lock and listeners until it
-    /// calls exec, which can take seconds at idle priority. An ordinary restart waits for the lock
-    /// by itself.
+    /// calls exec. An ordinary restart waits for the lock by itself.
     ///
     /// # Errors
     /// The lock is still held after [`READY_TIMEOUT`].

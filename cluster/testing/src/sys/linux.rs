@@ -45,14 +45,11 @@ pub fn limit_file_size(pid: Pid, bytes: u64) -> Result<()> {
     prlimit(Some(pid), Resource::Fsize, limit).map(drop).context("set RLIMIT_FSIZE")
 }
 
-/// Returns whether every thread of the process is stopped. A `SCHED_IDLE` thread is exempt: on a busy
-/// machine it can wait many seconds for the CPU, and it then stops before it runs any more code.
+/// Returns whether every thread of the process is stopped.
 pub(crate) fn is_stopped(pid: Pid) -> Result<bool> {
     // A thread can exit during the scan.
     let threads = Process::new(pid.as_raw_pid())?.tasks()?;
-    Ok(threads
-        .filter_map(|thread| thread.ok()?.stat().ok())
-        .all(|stat| stat.state == 'T' || stat.policy == Some(libc::SCHED_IDLE.cast_unsigned())))
+    Ok(threads.filter_map(|thread| thread.ok()?.stat().ok()).all(|stat| stat.state == 'T'))
 }
 
 pub(crate) fn resident_peak_bytes(pid: Pid) -> Result<u64> {

@@ -1,10 +1,9 @@
 //! `/cpu`: the sum of 100,000 random integers, freshly sampled for each response.
 //!
-//! Normally a sum is computed inline on the requesting thread. It takes 6 µs, half the cost of the
-//! request, and a handoff to another thread would cost almost as much. Dedicated worker threads
-//! with a lower priority than the async threads are used instead while the store is handling writes
-//! ([`CpuPriority::Background`]), on CPUs without vector instructions, and for batches. Callers
-//! then wait on the workers, which leaves the async threads free for consensus. For the same
+//! Normally a sum is computed inline on the requesting thread. It takes 5 to 10 µs, and a handoff to
+//! another thread would cost almost as much. Worker threads are used instead while the store is
+//! handling writes ([`CpuPriority::Background`]), on CPUs without vector instructions, and for
+//! batches. Callers then wait on the workers, which leaves the async threads free. For the same
 //! reason, precomputed results also go through the workers in that case.
 
 mod kernel;
@@ -23,8 +22,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::cpu::sampler::Sampler;
 use crate::pool::{ComputeMetrics, ComputeResult, Pool, PoolConfig, ResultSource};
-use crate::workers::{JobError, Workers, lower_priority};
-use crate::{NICENESS, PRODUCER_NICENESS, PRODUCER_POLL_INTERVAL};
+use crate::workers::{JobError, Workers};
+use crate::{PRODUCER_NICENESS, PRODUCER_POLL_INTERVAL};
 
 /// Number of sums the producer computes per batch, which takes half a millisecond.
 const PRODUCER_BATCH_SUMS: usize = 64;
@@ -38,8 +37,7 @@ const INLINE_DURATION_MAX: Duration = Duration::from_micros(20);
 
 /// Time a worker sleeps after each batch of background sums. Each sum creates work for the async
 /// threads (the response and the client's next request), and nothing preempts them: without a pause
-/// they process that work back to back until the 4 ms scheduler tick. Also, Linux migrates waiting
-/// threads from other CPUs only when this low-priority thread sleeps, not while it is runnable.
+/// they process that work back to back until the 4 ms scheduler tick.
 const BACKGROUND_PAUSE: Duration = Duration::from_millis(2);
 
 /// Retry delay suggested to a rejected caller. The queue drains much faster, but `Retry-After` has
@@ -58,12 +56,12 @@ pub struct CpuConfig {
     pub pool: PoolConfig,
 }
 
-/// The scheduling priority of a sum.
+/// Whether a sum may delay other requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CpuPriority {
     /// The sum is computed on the calling thread if this CPU is fast enough.
     Immediate,
-    /// The sum is computed only when the CPU is otherwise idle, with pauses between batches.
+    /// The sum is computed on a worker thread, with pauses between batches.
     Background,
 }
 
@@ -109,8 +107,7 @@ impl Cpu {
     pub fn new(config: &CpuConfig, metrics: &ComputeMetrics) -> anyhow::Result<Self> {
         const NO_THREADS: &str = "cannot start the compute worker threads";
         let samplers = (0..config.threads).map(|_| new_sampler()).collect::<Result<_, _>>()?;
-        let workers =
-            Workers::start("cpu", NICENESS, config.queue_max, WORKER_BATCH_JOBS, samplers);
+        let workers = Workers::start("cpu", config.queue_max, WORKER_BATCH_JOBS, samplers);
         let workers = Arc::new(workers.context(NO_THREADS)?);
         let pool = Arc::new(Pool::new(config.pool, metrics.endpoint("cpu")));
         if config.pool.size > 0 {
@@ -216,7 +213,9 @@ fn to_cpu_error(error: JobError) -> CpuError {
 
 /// Refills the pool in small batches while the workers are idle, until the pool is closed.
 fn produce(pool: &Pool<u32>, workers: &Workers<Sampler>, mut sampler: Sampler) {
-    lower_priority(PRODUCER_NICENESS);
+    if let Err(error) = hearth_sys::lower_thread_priority(PRODUCER_NICENESS) {
+        tracing::debug!(%error, "cannot lower the priority of the producer");
+    }
     loop {
         let missing = pool.refill_count();
         let pause = if missing > 0 && workers.is_idle() {
@@ -275,6 +274,16 @@ mod tests {
         let ready = |cpu: &Cpu, priority| cpu.sum(priority).now_or_never().is_some();
         // Simulate a CPU without vector instructions, which is too slow for inline sums.
         cpu.inline_samplers.clear();
+        // Occupy the workers, so that they cannot finish a sum before it is polled.
+        let (workers, release) = (Arc::clone(&cpu.workers), Arc::new(std::sync::Barrier::new(3)));
+        let mut holds = Vec::new();
+        for _ in 0..2 {
+            let (release, (started, has_started)) = (release.clone(), std::sync::mpsc::channel());
+            let hold = move |_: &mut Sampler| (started.send(()), release.wait());
+            holds.push(Box::pin(workers.run(1, Duration::ZERO, hold)));
+            assert!(holds.last_mut().unwrap().now_or_never().is_none());
+            has_started.recv().unwrap();
+        }
         assert!(!ready(&cpu, CpuPriority::Immediate));
         cpu.inline_samplers.push(Mutex::new(Sampler::from_system().unwrap()));
         assert!(ready(&cpu, CpuPriority::Immediate));
@@ -283,6 +292,7 @@ mod tests {
         let guard = cpu.inline_samplers[0].lock().unwrap();
         assert!(!ready(&cpu, CpuPriority::Immediate));
         drop(guard);
+        release.wait();
     }
 
     #[tokio::test]

@@ -42,7 +42,6 @@ use crate::local_program::metrics::{Metrics, Outcome};
 use crate::local_program::runs::{RunPermits, RunPurpose, RunResult, RunnerState};
 use crate::pool::{ComputeMetrics, ComputeResult, Pool};
 use crate::workers::Workers;
-use crate::{NICENESS, PRODUCER_NICENESS};
 
 /// Number of spawner threads per core. A spawn spends half of its time waiting for the new process.
 const SPAWNERS_PER_CORE: usize = 2;
@@ -79,20 +78,16 @@ impl LocalProgram {
         }
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         let spawner_count = config.running_max.min(SPAWNERS_PER_CORE * cores);
-        let start_spawners = |name, niceness, queue_max, threads| {
-            Workers::start(name, niceness, queue_max, 1, vec![(); threads])
-                .context("cannot start the spawner threads")
-        };
+        let spawners =
+            Workers::start("local-program", config.running_max, 1, vec![(); spawner_count]);
         let precompute_limit = config.precompute_runs_max();
         let shared = RunnerState {
             metrics: Metrics::new(registry).context("cannot register the local program metrics")?,
             admission_permits: Arc::new(Semaphore::new(config.running_max + config.queue_max)),
             run_permits: Arc::new(Semaphore::new(config.running_max)),
             average_run_ms: AtomicU64::new(0),
-            spawners: start_spawners("local-program", NICENESS, config.running_max, spawner_count)?,
-            precompute_spawner: (precompute_limit > 0)
-                .then(|| start_spawners("program-pool", PRODUCER_NICENESS, precompute_limit, 1))
-                .transpose()?,
+            spawners: spawners.context("cannot start the spawner threads")?,
+            cores,
             pool: Pool::new(config.pool, metrics.endpoint("local_program")),
             config,
         };

@@ -8,7 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, Resource, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use rustix::process::{
+    Pid, Resource, Signal, WaitId, WaitIdOptions, getpriority_process, kill_process_group,
+    setpriority_pgrp, waitid,
+};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::unix::pipe;
@@ -47,7 +50,7 @@ pub(super) struct SpawnedProcess {
 }
 
 impl SpawnedProcess {
-    /// Starts the program.
+    /// Starts the program, with `niceness` added to that of this process.
     ///
     /// Blocks until the new process has called `exec`, about 0.1 ms. The standard library uses
     /// `posix_spawn` unless an unsupported option is requested (a pre-exec closure, another user,
@@ -60,15 +63,22 @@ impl SpawnedProcess {
     /// `exec`. A process forked within those microseconds would keep the node's limits. An
     /// intermediate launcher would close that gap, but would cost as much as the program itself.
     ///
-    /// This takes no runtime locks, because the calling thread has a low priority and could be
-    /// preempted while holding one.
-    ///
     /// # Errors
     /// Returns [`LocalProgramError::ExitStatusLost`] if the program was started, and kills it. Any
     /// other error means that it never started.
-    pub(super) fn start(config: &LocalProgramConfig) -> Result<Self, LocalProgramError> {
+    pub(super) fn start(
+        config: &LocalProgramConfig,
+        niceness: i32,
+    ) -> Result<Self, LocalProgramError> {
         let (group, output) = Self::spawn(config)
             .map_err(|error| LocalProgramError::from_spawn_error(config, error))?;
+        if niceness > 0
+            && let Err(error) = getpriority_process(None)
+                .and_then(|own| setpriority_pgrp(Some(group.id), own + niceness))
+        {
+            // The program may have exited, or changed its user.
+            tracing::debug!(%error, "cannot lower the priority of the local program");
+        }
         Self { group, output }.prepare(config).map_err(LocalProgramError::ExitStatusLost)
     }
 

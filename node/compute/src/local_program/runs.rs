@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, warn};
 
+use crate::PRODUCER_NICENESS;
 use crate::local_program::config::LocalProgramConfig;
 use crate::local_program::error::LocalProgramError;
 use crate::local_program::metrics::{Metrics, Outcome};
@@ -24,6 +25,15 @@ use crate::workers::Workers;
 /// second.
 const RETRY_AFTER_MIN: Duration = Duration::from_secs(1);
 
+/// Returns the niceness, relative to this process, of the program for the last of `requests`.
+///
+/// The first program on each core has the normal priority. Three levels halve the scheduling weight
+/// (sched(7)), so each doubling of the programs adds only the weight of one, and the node keeps its
+/// share. The limit leaves a program an eighth of the normal weight, in case the others only sleep.
+pub(super) fn request_niceness(requests: usize, cores: usize) -> i32 {
+    3 * requests.div_ceil(cores).max(1).ilog2().min(3).cast_signed()
+}
+
 /// State shared by requests and supervisor tasks.
 pub(super) struct RunnerState {
     pub(super) config: LocalProgramConfig,
@@ -35,10 +45,9 @@ pub(super) struct RunnerState {
     pub(super) run_permits: Arc<Semaphore>,
     /// Moving average of recent run times, in milliseconds.
     pub(super) average_run_ms: AtomicU64,
-    /// Threads that spawn programs for requests.
+    /// Threads that spawn programs.
     pub(super) spawners: Workers<()>,
-    /// The thread that spawns programs to fill the pool. `None` without a pool.
-    pub(super) precompute_spawner: Option<Workers<()>>,
+    pub(super) cores: usize,
     /// Precomputed exit statuses.
     pub(super) pool: Pool<u8>,
 }
@@ -149,13 +158,17 @@ impl RunnerState {
         purpose: RunPurpose,
     ) -> Result<(Process, Output), LocalProgramError> {
         let shared = self.clone();
-        let start = move |_: &mut ()| SpawnedProcess::start(&shared.config);
-        let workers = match (purpose, &self.precompute_spawner) {
-            (RunPurpose::Precompute, Some(spawner)) => spawner,
-            _ => &self.spawners,
+        let niceness = match purpose {
+            RunPurpose::Precompute => PRODUCER_NICENESS,
+            RunPurpose::Request => {
+                let permits = self.config.running_max + self.config.queue_max;
+                request_niceness(permits - self.admission_permits.available_permits(), self.cores)
+            }
         };
+        let start = move |_: &mut ()| SpawnedProcess::start(&shared.config, niceness);
         // The queue is never full, because its capacity equals the number of run permits.
-        let started = workers
+        let started = self
+            .spawners
             .run(1, Duration::ZERO, start)
             .await
             .map_err(|_| LocalProgramError::exit_status_lost("the spawner thread exited"))?;

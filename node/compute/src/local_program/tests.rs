@@ -138,7 +138,6 @@ async fn wait_until_dead(leader: Pid, child: Pid) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn returns_every_exit_status() {
-    // Programs run at idle priority, so 256 consecutive runs take minutes on a busy machine.
     let statuses: Vec<u8> = (0..=u8::MAX).collect();
     futures_util::future::join_all(statuses.chunks(16).map(assert_statuses_are_returned)).await;
 }
@@ -204,6 +203,12 @@ async fn classifies_spawn_errors() {
     bad_dir.wait_idle().await;
 }
 
+#[test]
+fn concurrent_programs_get_a_lower_priority() {
+    let by_requests = [1, 2, 3, 8, 16, 256].map(|requests| runs::request_niceness(requests, 2));
+    assert_eq!(by_requests, [0, 0, 3, 6, 9, 9]);
+}
+
 #[tokio::test]
 #[cfg(target_os = "linux")]
 async fn program_gets_only_configured_environment() {
@@ -233,8 +238,7 @@ async fn program_gets_only_configured_environment() {
         let expected = format!(
             "{environment}args 2 $HOME ; exit 9\n{dir}\n{pid} {nice} {policy}\n{pid}\n",
             dir = dir.display(),
-            nice = (nice + NICENESS).min(19),
-            policy = libc::SCHED_IDLE,
+            policy = libc::SCHED_OTHER,
         );
         assert_eq!(actual, expected);
     }
@@ -317,7 +321,7 @@ fn runtime_shutdown_kills_and_reaps() {
     });
     drop(runtime);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    // The low-priority thread that started the program may not have handed it to the runtime yet.
+    // The thread that started the program may not have handed it to the runtime yet.
     runtime.block_on(wait_until_dead(leader, child));
 }
 
@@ -428,11 +432,11 @@ async fn returns_each_precomputed_status_once() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: per-thread niceness")]
 async fn precompute_runs_are_limited_and_low_priority() {
     let dir = tempfile::tempdir().unwrap();
-    let (lock, niceness_file) = (dir.path().join("lock"), dir.path().join("seen"));
+    let (lock, pid_file) = (dir.path().join("lock"), dir.path().join("seen"));
     let script = format!(
-        "/usr/bin/cut -d' ' -f19 /proc/$$/stat >> {}; until [ -e {} ]; do /bin/sleep 0.01; done; \
+        "echo $$ >> {}; until [ -e {} ]; do /bin/sleep 0.01; done; \
          exit 8",
-        niceness_file.display(),
+        pid_file.display(),
         lock.display()
     );
     let fixture = Fixture::new(LocalProgramConfig {
@@ -440,17 +444,23 @@ async fn precompute_runs_are_limited_and_low_priority() {
         running_max: 8,
         ..shell(&script)
     });
-    let lines = || fs::read_to_string(&niceness_file).unwrap_or_default().lines().count();
+    let lines = || fs::read_to_string(&pid_file).unwrap_or_default().lines().count();
     wait_until("two precompute runs have started", || lines() == 2).await;
     // Requests are not delayed: six more programs start immediately.
     let callers: Vec<_> = (0..6).map(|_| fixture.spawn_run()).collect();
     wait_until("eight programs are running", || lines() == 8).await;
-    let niceness = fs::read_to_string(&niceness_file).unwrap();
-    let niceness: Vec<i32> = niceness.lines().map(|line| line.parse().unwrap()).collect();
     // The tests themselves may run under `nice`.
-    let own_niceness = rustix::process::getpriority_process(None).unwrap();
-    assert_eq!(niceness[..2], [(own_niceness + PRODUCER_NICENESS).min(19); 2]);
-    assert_eq!(niceness[2..], [(own_niceness + NICENESS).min(19); 6]);
+    let own = rustix::process::getpriority_process(None).unwrap();
+    let niceness = |pid: &str| {
+        rustix::process::getpriority_process(Pid::from_raw(pid.parse().unwrap())).unwrap()
+    };
+    let pids = fs::read_to_string(&pid_file).unwrap();
+    let is_lowest = |pid| niceness(pid) == (own + crate::PRODUCER_NICENESS).min(19);
+    wait_until("the precompute runs have the lowest priority", || {
+        pids.lines().take(2).all(is_lowest)
+    })
+    .await;
+    assert!(pids.lines().skip(2).all(|pid| niceness(pid) <= own + 9));
     fs::write(&lock, "").unwrap();
     for caller in callers {
         assert_eq!(caller.await.unwrap().unwrap(), ComputeResult::live(8));

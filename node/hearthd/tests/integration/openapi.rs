@@ -246,12 +246,8 @@ fn parameter_validation_matches_schema() {
                 {
                     let is_header = parameter["in"] == "header";
                     let is_ttl_too_short = path == "/v1/sessions" && text == "500ms";
-                    // Sums are computed at idle priority, so hundreds of them can take minutes on a
-                    // busy machine. A unit test covers the largest count.
-                    let is_many_sums = path == "/cpu" && matches!(text.parse(), Ok(3..=1000_u32));
                     // Header values are ASCII, and an empty header may be treated as absent.
                     if is_ttl_too_short
-                        || is_many_sums
                         || has_non_schema_constraint(name, &text)
                         || is_header && (text.is_empty() || !text.is_ascii())
                     {

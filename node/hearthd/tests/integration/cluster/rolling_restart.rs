@@ -20,7 +20,7 @@ async fn rolling_restart_causes_no_failed_requests() {
     let mut cluster = start_cluster(Options::stable_leader().flags([
         format!("--shutdown-delay={}s", STOP_DELAY.as_secs()),
         "--request-timeout=60s".to_owned(),
-        // `/cpu` runs at the lowest priority, and has waited for over 10 s on a busy machine.
+        // Likewise, a request in flight should complete.
         "--shutdown-timeout=25s".to_owned(),
     ]))
     .await;
