@@ -9,6 +9,7 @@ use http::uri::Scheme;
 use opentelemetry::KeyValue;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor,
 };
@@ -114,9 +115,14 @@ impl SpanQueue {
             KeyValue::new("service.version", options.version),
             KeyValue::new("service.instance.id", options.node.clone()),
         ];
-        // The default builder also reads `OTEL_RESOURCE_ATTRIBUTES` and `OTEL_SERVICE_NAME`.
-        let resource =
-            Resource::builder().with_service_name("hearth").with_attributes(attributes).build();
+        // Later sources take precedence. The detector reads `OTEL_RESOURCE_ATTRIBUTES`.
+        let name = std::env::var("OTEL_SERVICE_NAME").ok().filter(|name| !name.is_empty());
+        let resource = Resource::builder()
+            .with_service_name("hearth")
+            .with_attributes(attributes)
+            .with_detector(Box::new(EnvResourceDetector::new()))
+            .with_attributes(name.map(|name| KeyValue::new("service.name", name)))
+            .build();
         processor.set_resource(&resource);
         Ok(Self { processor, stats })
     }

@@ -208,6 +208,14 @@ impl Span {
         self.0.status = Status::error(reason);
     }
 
+    /// Records the status of a response. A server error makes the span fail.
+    pub fn set_status_code(&mut self, status: http::StatusCode) {
+        self.set_attribute("http.response.status_code", i64::from(status.as_u16()));
+        if status.is_server_error() {
+            self.set_error(status.canonical_reason().unwrap_or_default());
+        }
+    }
+
     /// Marks this as a client span, which waits for another node.
     pub fn set_client_kind(&mut self) {
         self.0.kind = SpanKind::Client;

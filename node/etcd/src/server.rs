@@ -10,6 +10,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method as HttpMethod, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
+use hearth_monitoring::traces::{self, Span, Tracer};
 use hearth_node::request::app::App;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
@@ -40,6 +41,7 @@ pub struct Server {
     /// Metrics for the requests that match no method.
     other_metrics: RouteMetrics,
     probe_metrics: RouteMetrics,
+    tracer: Option<Arc<Tracer>>,
 }
 
 /// Starts the etcd API.
@@ -50,6 +52,7 @@ pub fn start(app: &Arc<App>, state: ListenerState) -> &'static Server {
         metrics: METHODS.iter().map(|method| app.http_metrics.for_route(method.name())).collect(),
         other_metrics: app.http_metrics.for_route(UNKNOWN_ROUTE),
         probe_metrics: app.http_metrics.for_route(PROBE_ROUTE),
+        tracer: app.tracer.clone(),
     }));
     let has_alert = |it: &&RouteMetrics| LATENCY_ALERT_METHODS.contains(&&*it.template);
     server.metrics.iter().filter(has_alert).for_each(RouteMetrics::initialize_calls);
@@ -67,7 +70,12 @@ impl Server {
     /// Returns the service of `etcd.listen`.
     pub fn service(&'static self, surface: ApiSurface) -> Service {
         let service = tower::service_fn(move |request| {
-            self.handle(surface, request).map(Ok::<_, Infallible>)
+            let response = match self.start_span(&request) {
+                None => self.handle(surface, request).left_future(),
+                // Boxed, so that it does not enlarge the future of untraced calls.
+                Some(span) => Box::pin(traced(span, self.handle(surface, request))).right_future(),
+            };
+            response.map(Ok::<_, Infallible>)
         });
         Service {
             router: Router::new().fallback_service(service),
@@ -87,6 +95,17 @@ impl Server {
             is_long_poll: |uri| methods::is_stream(uri.path()) || has_wait(uri),
             ..admin
         }
+    }
+
+    /// Starts the span of a call, if it is sampled.
+    fn start_span(&self, request: &Request) -> Option<Span> {
+        let tracer = self.tracer.as_ref()?;
+        let transport = if grpc::is_grpc(request) { Transport::Grpc } else { Transport::Gateway };
+        let method = &METHODS[methods::find(transport, request.uri().path())?];
+        let name = || method.path.trim_start_matches('/').to_owned();
+        let mut span = tracer.start_request_span(request.headers(), name)?;
+        span.set_attribute("rpc.method", method.name());
+        Some(span)
     }
 
     /// Handles a request and records its outcome.
@@ -163,6 +182,15 @@ impl Server {
     }
 }
 
+/// Runs a call within its span, which ends when the response starts.
+async fn traced(mut span: Span, call: impl Future<Output = Response>) -> Response {
+    let response = traces::with_context(span.context(), call).await;
+    if let Some(status) = response.extensions().get::<StatusCode>() {
+        span.set_status_code(*status);
+    }
+    response
+}
+
 /// Records the outcome of a call, and returns its response.
 async fn finish(
     record: &RequestRecord<'_>,
@@ -184,8 +212,14 @@ async fn finish(
         completion.requested_wait.0 = record.started.elapsed();
     }
     let elapsed = record.finish(&connection.server.app, &connection.throttle, completion);
-    metrics.record_call(completion.status, elapsed.await);
-    result.unwrap_or_else(|error| transport.error_response(&error))
+    let status = completion.status;
+    metrics.record_call(status, elapsed.await);
+    let mut response = result.unwrap_or_else(|error| transport.error_response(&error));
+    if traces::current().is_some() {
+        // The HTTP status of a gRPC response is always 200.
+        response.extensions_mut().insert(status);
+    }
+    response
 }
 
 fn method_not_allowed(transport: Transport) -> Response {

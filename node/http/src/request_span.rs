@@ -33,11 +33,8 @@ pub(super) fn start(
 
 /// Ends the span once the response has been sent. A child span covers the sending.
 pub(super) fn end(tracer: &Arc<Tracer>, mut span: Span, response: &mut Response) {
-    let (status, context) = (response.status(), span.context());
-    span.set_attribute("http.response.status_code", i64::from(status.as_u16()));
-    if status.is_server_error() {
-        span.set_error(status.canonical_reason().unwrap_or_default());
-    }
+    let context = span.context();
+    span.set_status_code(response.status());
     if let Ok(header) = HeaderValue::try_from(context.to_header_value()) {
         response.headers_mut().insert(TRACERESPONSE, header);
     }

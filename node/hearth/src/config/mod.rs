@@ -18,6 +18,7 @@ mod help;
 mod memory;
 pub(crate) mod metrics;
 pub mod options;
+mod otel;
 mod print;
 pub(crate) mod program;
 mod removed;
@@ -212,9 +213,13 @@ pub(crate) fn parse_action(
     let all_args = [before, &flags[..], rest].concat();
     let matches =
         command.try_get_matches_from(all_args).map_err(|error| clap_error(&error, &sources))?;
-    let cli = Cli::from_arg_matches(&matches).map_err(|error| clap_error(&error, &sources))?;
+    let mut cli = Cli::from_arg_matches(&matches).map_err(|error| clap_error(&error, &sources))?;
     if let Some(subcommand) = cli.action {
         return Ok(subcommand);
+    }
+    if cfg!(feature = "otlp") {
+        let text = |name: &str| env_value(name.as_ref())?.into_string().ok();
+        warnings.extend(otel::apply(&mut cli.settings, |key| sources.contains(key), text).err());
     }
     let (mut options, text) = node_options(program, cli.settings, &matches, &sources)?;
     options.warnings.extend(warnings);

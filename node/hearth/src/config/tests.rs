@@ -531,6 +531,34 @@ fn value_of<'a>(text: &'a str, key: &str) -> &'a str {
 }
 
 #[test]
+#[cfg(feature = "otlp")]
+fn otel_variables_are_defaults_of_the_trace_settings() {
+    const DEFAULT: Option<(&str, f64)> = Some(("http://c:4318/v1/traces", 1.0));
+    for (variables, expected, is_warning) in [
+        ("", DEFAULT, false),
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=http://t:1/x", Some(("http://t:1/x", 1.0)), false),
+        ("HEARTH_TRACE_ENDPOINT=http://h:1/x", Some(("http://h:1/x", 1.0)), false),
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=https://t", None, true),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL=grpc", None, true),
+        ("OTEL_SDK_DISABLED=TRUE HEARTH_TRACE_ENDPOINT=http://h", None, false),
+        (
+            "OTEL_TRACES_SAMPLER=parentbased_traceidratio OTEL_TRACES_SAMPLER_ARG=0.5",
+            DEFAULT.map(|it| (it.0, 50.0)),
+            false,
+        ),
+        ("OTEL_TRACES_SAMPLER=always_on HEARTH_TRACE_PERCENT=1", DEFAULT, false),
+        ("OTEL_TRACES_SAMPLER=traceidratio OTEL_TRACES_SAMPLER_ARG=50", DEFAULT, true),
+    ] {
+        let mut all = Vec::from_iter(variables.split(' ').filter_map(|it| it.split_once('=')));
+        all.push(("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4318/"));
+        let options = node_options(&all, &[]);
+        let traces = options.traces.as_ref().map(|it| (it.endpoint.as_str(), it.sample_percent));
+        let has_warning = options.warnings.iter().any(|it| it.contains("OTEL_"));
+        assert_eq!((traces, has_warning), (expected, is_warning), "{variables}");
+    }
+}
+
+#[test]
 fn supervisor_grace_period_exceeds_shutdown_time() {
     let shutdown_max = |args: &[&str]| node_options(&[], args).shutdown_duration_max();
     assert_eq!(

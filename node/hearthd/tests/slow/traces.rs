@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
 use hearth_testing::collector::{Collector, Span};
+use hearth_testing::http::Client;
 use hearth_testing::{Cluster, Options, wait};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
@@ -75,6 +76,26 @@ async fn traces_write_from_follower_to_leader_disk() {
     assert!(!format!("{spans:?}").contains("secret"), "{spans:?}");
     // At 0% sampling, only requests that the client marks as sampled are traced.
     assert_eq!(collector.spans(None).len(), spans.len());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn traces_etcd_calls_with_the_standard_variables() {
+    let collector = Collector::start().await.unwrap();
+    let flag = collector.trace_endpoint_flag();
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", flag.split_once('=').unwrap().1),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.instance.id=custom"),
+    ];
+    let mut cluster = Cluster::prepare(Options { etcd_api: true, ..Options::new(1) }).unwrap();
+    cluster.spawn_with(0, |command| _ = command.envs(variables)).unwrap();
+    cluster.wait_ready().await.unwrap();
+    let traceparent = format!("00-{TRACE_ID}-b7ad6b7169203331-01");
+    let headers = [("traceparent", traceparent.as_str())];
+    Client::new(cluster.node(0).etcd).send("POST /v3/kv/put", &headers, r#"{"key":"aw=="}"#).await;
+    let names = ["etcdserverpb.KV/Put", "propose"];
+    let spans = wait_for_spans(&collector, TRACE_ID, &names).await.unwrap();
+    let call = spans.iter().find(|span| span.name == names[0]).unwrap();
+    assert_eq!((&*call.node, &*call.attributes["http.response.status_code"]), ("custom", "200"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
