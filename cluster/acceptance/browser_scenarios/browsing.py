@@ -107,7 +107,7 @@ def writes(node, page):
 def keyboard(node, page):
     """a key can be found, edited and closed with the keyboard, and all controls have names"""
     page.click("Members")
-    page.shows("requests/s on this node")
+    page.shows("requests/s in the cluster")
     page.press("/")
     page.call("Input.insertText", text="live/c")
     shows_rows(page, ["c"])
@@ -141,7 +141,8 @@ def narrow_window(node, page):
         overflow = "({ scrollWidth, clientWidth }) => scrollWidth - clientWidth"
         ensure_equal("overflow", 0, page.run(f"() => ({overflow})(document.documentElement)"))
 
-    for view, text in ("Members", "Latency"), ("Ages", "Append"), ("Locks", "www"):
+    views = {"Members": "Latency", "Ages": "lines", "Locks": "www", "Logs": "recent lines"}
+    for view, text in views.items():
         page.click(view)
         page.shows(text, "main")
         fits()

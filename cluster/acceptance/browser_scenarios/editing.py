@@ -189,7 +189,7 @@ def prompts(sandbox, node, page):
     page.shows("text/", ".breadcrumbs")
     ensure_equal("the edit", "slow edited", page.value())
     page.click("Members", reply=True)
-    page.shows("This node is ready.")
+    page.shows("The cluster is healthy.")
 
 
 def history(sandbox, node, page):

@@ -17,8 +17,8 @@ def check(sandbox, browser):
     node = Console(sandbox, "inspecting", "--compute-local-program-env", lock)
     page = browser.open(f"{node.url}#keys")
     for step in (
-        invalid_json, hex_view, binary_keys, search, folder_delete, folder_conflicts, sessions,
-        compute, charts,
+        invalid_json, formatted_json, hex_view, binary_keys, search, folder_delete,
+        folder_conflicts, sessions, age_names, compute, charts,
     ):
         step(node, page)
         ensure(not page.errors, f"{step.__name__}: {page.errors}")
@@ -33,7 +33,7 @@ def invalid_json(node, page):
     """invalid JSON is shown while typing and in the review, and other text is not"""
     for key, value, content_type, is_json in [
         ("typed", "1", "application/ld+json; charset=utf-8", True),
-        ("array", "[1]", None, True),
+        ("array", "[]", None, True),
         ("broken", '{"a": ', None, True),
         ("ini", "[section]", None, False),
     ]:
@@ -47,6 +47,27 @@ def invalid_json(node, page):
         page.type("textarea", "{}", replace=True)
         ensure_equal("the warning after a correction", "", page.text(".json"))
         page.save()
+
+
+def formatted_json(node, page):
+    """JSON is shown formatted with every token intact, and is rewritten only on request"""
+    stored = r'{"2":9007199254740993,"1":[1.0E+2,{ }],"1":"\u00e9\\\",[ ]"}'
+    formatted = "\n".join([
+        "{", '  "2": 9007199254740993,', '  "1": [', "    1.0E+2,", "    {}", "  ],",
+        r'  "1": "\u00e9\\\",[ ]"', "}",
+    ])
+    node.put("compact", stored)
+    page.open_key("compact")
+    ensure_equal("the shown value", formatted, page.text(".formatted"))
+    page.click("Save…")
+    page.says("no changes")
+    page.click("Edit")
+    page.type("textarea", " ")
+    page.save()
+    ensure_equal("the edited value", f"{stored} ".encode(), node.item("compact")["value"])
+    page.click("Format")
+    page.save()
+    ensure_equal("the formatted value", formatted.encode(), node.item("compact")["value"])
 
 
 def hex_view(node, page):
@@ -160,6 +181,20 @@ def sessions(node, page):
     page.shows("expired or was closed", ".session")
 
 
+def age_names(node, page):
+    """the Ages view lists the names by page and by prefix, and each links to its ages"""
+    for age in range(21):
+        node.call("PUT", "/age", {"name": f"a&b {age:02}", "age": 100 + age})
+    page.click("Ages")
+    page.click("Next page")
+    page.click("a&b 20")
+    page.shows("120", ".ages")
+    ensure(page.offers("First page"), "opening a name left the page of names")
+    page.type("[name=prefix]", "a&b 1")
+    page.shows("a&b 19", ".names")
+    ensure("a&b 09" not in page.text(".names"), "the prefix is ignored")
+
+
 def compute(node, page):
     """the Ages view calls the compute endpoints, and no token is requested without a need"""
     page.click("Ages")
@@ -170,42 +205,47 @@ def compute(node, page):
 
 
 def charts(node, page):
-    """the charts show the rate, latency and lag of the last five minutes, with gaps"""
-    # The page gets a clock that the test sets, and metrics that grow by 100 requests per second.
+    """the charts sum the members' rates and latencies over five minutes, with gaps"""
+    # The page gets a clock that the test sets. Each member serves 50 requests per second, but their
+    # counters differ, and n2 restarts between two samples without its counter decreasing.
     script = """
       window.seconds = 0;
       performance.now = () => 1000 * seconds;
       const realFetch = fetch;
       window.fetch = async (path, options) => {
         if (path === '/v1/cluster') return Response.json(CLUSTER);
-        if (path !== '/metrics') return realFetch(path, options);
+        if (!path.startsWith('/metrics')) return realFetch(path, options);
+        const starts = path.endsWith('n2') ? 1 + (seconds >= 350) : 0;
+        const count = 50 * seconds + 1e6 * starts;
         const text = () => [
-          `hearth_http_requests_total{status="200"} ${100 * seconds}`,
+          `process_start_time_seconds{node="n"} ${starts}`,
+          `hearth_http_requests_total{status="200"} ${count}`,
           `hearth_http_request_duration_seconds_bucket{le="0.002"} 0`,
-          `hearth_http_request_duration_seconds_bucket{le="0.004"} ${100 * seconds}`,
+          `hearth_http_request_duration_seconds_bucket{le="0.004"} ${count}`,
         ].join('\\n');
         return { ok: true, text };
       };"""
     cluster = node.call("GET", "/v1/cluster")
-    cluster["members"][0]["lag"] = 42
+    cluster["members"].append(cluster["members"][0] | {"name": "n2", "lag": 42})
     source = script.replace("CLUSTER", json.dumps(cluster))
     page.call("Page.addScriptToEvaluateOnNewDocument", source=source)
     page.load(node.url)
-    page.shows(f"{cluster['node']} 42", ".charts")
-    # Samples the given times, and returns the number of samples, the legends and the lines.
-    count, text, lines = page.run(
+    page.shows("n2 42", ".charts")
+    # Samples the given times, and returns the request rates, the legends and the lines.
+    rates, text, lines = page.run(
         """async (cluster, times) => {
           const { samples, takeSample } = await import('/console/samples.js');
           const view = (await import('/console/members.js')).membersView();
           for (seconds of times) await takeSample(cluster);
-          window.fetch = async () => ({ ok: true, text: () => '' });
-          await view.showCluster(cluster);
+          view.showCluster(cluster);
+          view.showSamples();
           const lines = [...view.element.querySelectorAll('path.series-0')];
-          return [samples.length, view.element.textContent, lines.map(it => it.getAttribute('d'))];
+          const rates = samples.map(sample => sample.requestRate ?? null);
+          return [rates, view.element.textContent, lines.map(it => it.getAttribute('d'))];
         }""",
         cluster, [*range(10, 201, 10), *range(300, 401, 10)],
     )
-    ensure_equal("the samples of five minutes", 22, count)
+    ensure_equal("five minutes of rates", [*[100] * 11, None, *[100] * 4, 50, *[100] * 5], rates)
     for shown in "all 100", "p50 3p99 3.98", "5 min ago":
         ensure(shown in text, f"{shown!r} is not in {text!r}")
     ensure_equal("the parts of each line", [2, 2, 2], [line.count("M") for line in lines])

@@ -21,10 +21,10 @@ def check(sandbox, browser):
     lost_responses(sandbox, node, page)
     automatic_resend(sandbox, node, page)
     page.click("Members")
-    page.shows("This node is ready.")
+    page.shows("The cluster is healthy.")
     node.server.kill()
-    page.shows("This node is not responding.", "#banner")
-    page.until("the readiness to be cleared", lambda: "is ready" not in page.text())
+    page.shows("The server is not responding.", "#banner")
+    page.shows("The state of the cluster is unknown.", ".verdict")
     sandbox.passed("the console reports that its node is down")
     lost_quorum(sandbox, browser)
     tokens(sandbox, browser)
@@ -141,8 +141,7 @@ def lost_quorum(sandbox, browser):
     page.until("a retry to succeed", retry)
     ensure_equal("the version", 2, clients[0].item("setting")["version"])
     page.close()
-    for node in NODES:
-        cluster.kill(node)
+    cluster.destroy()
     sandbox.passed("without a quorum, an applied write is not reported as failed")
 
 

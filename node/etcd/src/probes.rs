@@ -94,7 +94,7 @@ pub(super) async fn respond(app: &App, uri: &Uri) -> Result<Response, Error> {
     match uri.path() {
         "/version" => Ok(maintenance::version()),
         "/health" => health(app, uri).await,
-        "/metrics" => Ok(app.scrape(UNAUTHENTICATED.principal).await?),
+        "/metrics" => Ok(app.scrape(UNAUTHENTICATED.principal, None).await?),
         _ => check(app, uri).await,
     }
 }

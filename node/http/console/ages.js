@@ -1,14 +1,15 @@
-// The Ages view: lists a name's ages, appends to them, and offers the compute endpoints.
-// Parameter: `name`.
+// The Ages view: lists the names and one name's ages, appends, and offers the compute endpoints.
+// Parameters: `name` is the open name, and `prefix` and `after` select the page of names.
 
 import { getJson, isAddressable } from './api.js';
 import { renderCompute } from './compute.js';
-import { createTable, el, field, row, span, update } from './dom.js';
+import { createTable, el, field, pageLinks, row, span, update } from './dom.js';
 import { formatCount, formatName, formatNumber, fromSingleLine, toSingleLine } from './format.js';
-import { link } from './page.js';
+import { childController, link, poll } from './page.js';
 import { createWriter } from './writer.js';
 
 const SHOWN_AGES_MAX = 100;
+const PAGE_NAMES = 20;
 
 const renderIntroduction = () => [
   el('h2', {}, 'Age lists'),
@@ -22,6 +23,20 @@ const renderIntroduction = () => [
   ),
 ];
 
+/** Creates one page of names. `href` returns the current link with some parameters changed. */
+function createNames(signal, { prefix, after }, href) {
+  const table = createTable('Names', ['Name', 'Ages'], 'No matching names.');
+  const pages = span('pages');
+  poll(signal, async () => {
+    const { items, next } = await getJson('/age', { prefix, after, limit: PAGE_NAMES });
+    const nameLink = name => el('a', { className: 'name', href: href({ name }) }, formatName(name));
+    const toRow = ({ name, count }) => ({ id: name, cells: [nameLink(name), formatNumber(count)] });
+    table.show(items.map(toRow));
+    update(pages, pageLinks(after, next, after => href({ after })));
+  });
+  return [table.element, row(pages)];
+}
+
 export function agesView(signal) {
   const name = el('input', { name: 'name', required: true, size: 12 });
   const age = el('input', { name: 'age', inputMode: 'numeric', size: 3 });
@@ -30,7 +45,26 @@ export function agesView(signal) {
   const controls = el('fieldset', {}, inputs);
   const writer = createWriter(signal, controls);
   const result = el('div');
+  const prefix = el('input', { name: 'prefix', size: 12 });
+  const names = el('div');
   let linkedName = '';
+  let place = {};
+  let namesController;
+  const href = changes => link('ages', { ...place, ...changes });
+
+  function showNames(next) {
+    const isSamePage = next.prefix === place.prefix && next.after === place.after;
+    place = next;
+    if (isSamePage) return;
+    namesController?.abort();
+    namesController = childController(signal);
+    names.replaceChildren(...createNames(namesController.signal, place, href));
+  }
+
+  prefix.oninput = () => {
+    showNames({ ...place, prefix: prefix.value.toWellFormed() || null, after: null });
+    history.replaceState(history.state, '', href());
+  };
 
   // A list has no size limit, so it is read on request instead of being polled.
   async function list(listed) {
@@ -71,7 +105,8 @@ export function agesView(signal) {
         writer.say(`Appended ${entry.age} to ${formatName(entry.name)}.`, 'good');
       }
     }
-    history.replaceState(history.state, '', link('ages', { name: entry.name }));
+    place.name = entry.name;
+    history.replaceState(history.state, '', href());
     list(entry.name);
   }
 
@@ -81,11 +116,16 @@ export function agesView(signal) {
     event.preventDefault();
     form.requestSubmit(append);
   };
-  const lists = el('section', {}, renderIntroduction(), form, writer.element, result);
+  const index = el('div', {}, el('h2', {}, 'Names'), row(field('Prefix', prefix)), names);
+  const columns = el('div', { className: 'age-lists' }, index, result);
+  const lists = el('section', {}, renderIntroduction(), form, writer.element, columns);
   return {
     element: el('div', { className: 'halves' }, lists, renderCompute()),
     navigate(parameters) {
-      linkedName = parameters.get('name') ?? '';
+      const get = key => [key, parameters.get(key)];
+      showNames(Object.fromEntries(['prefix', 'after', 'name'].map(get)));
+      prefix.value = place.prefix ?? '';
+      linkedName = place.name ?? '';
       name.value = toSingleLine(linkedName);
       if (linkedName) list(linkedName);
       else result.replaceChildren();

@@ -1,9 +1,12 @@
-// Sends requests to the node that served the page.
+// Sends requests to the address that served the page. Behind a load balancer, each request may
+// reach another node.
 //
 // The console polls and never opens a stream. Over HTTP/1.1, all tabs of a browser share six
 // connections to a node, so six streams would block every other request.
 
 const TIMEOUT_MS = 20_000;
+/** Maximum length of a plain-text error that is shown. */
+const REASON_LENGTH_MAX = 500;
 const AUTHORIZATION_ITEM = 'hearth-authorization';
 
 /** Returns the value of the Authorization header, which is empty before a login. */
@@ -31,7 +34,7 @@ export class ApiError extends Error {
  */
 export async function request(
   path,
-  { authorization = getAuthorization(), headers = {}, ...options } = {},
+  { authorization = getAuthorization(), headers = {}, timeoutMs = TIMEOUT_MS, ...options } = {},
 ) {
   let response, text;
   try {
@@ -41,17 +44,19 @@ export async function request(
       cache: 'no-store',
       // A redirect to a proxy's login page must not pass for a successful write.
       redirect: 'error',
-      signal: AbortSignal.timeout(TIMEOUT_MS),
+      signal: AbortSignal.timeout(timeoutMs),
     });
     text = await response.text();
   } catch {
-    throw new ApiError('This node is not responding.', 0);
+    throw new ApiError('The server is not responding.', 0);
   }
   if (response.ok) return { headers: response.headers, text };
   if ([401, 403].includes(response.status)) dispatchEvent(new Event('accessdenied'));
-  const isProblem = response.headers.get('content-type') === 'application/problem+json';
-  const problem = isProblem ? JSON.parse(text) : {};
-  throw new ApiError(problem.detail ?? `HTTP status ${response.status}`, response.status, problem);
+  const type = response.headers.get('content-type') ?? '';
+  const problem = type === 'application/problem+json' ? JSON.parse(text) : {};
+  const reason = type.startsWith('text/plain') && text.trim().slice(0, REASON_LENGTH_MAX);
+  const message = problem.detail ?? (reason || `HTTP status ${response.status}`);
+  throw new ApiError(message, response.status, problem);
 }
 
 /** Encodes parameters, without those that are null or undefined. Slashes stay readable. */
@@ -62,8 +67,8 @@ export function encodeQuery(parameters) {
 }
 
 /** Reads JSON. Session IDs become strings, because etcd clients choose IDs above 2^53. */
-export async function getJson(path, parameters = {}) {
-  const { text } = await request(path + encodeQuery(parameters));
+export async function getJson(path, parameters = {}, options = {}) {
+  const { text } = await request(path + encodeQuery(parameters), options);
   return JSON.parse(text.replace(/"(session|next)":(\d+)/g, '"$1":"$2"'));
 }
 

@@ -14,8 +14,9 @@ function renderEndpoint(path, description, label, resultName) {
       const { headers, text } = await request(path);
       const elapsed = formatDuration(Math.ceil(performance.now() - startedAt));
       const source = headers.get('hearth-source') === 'pool' ? 'precomputed' : 'computed live';
+      const origin = [source, headers.get('hearth-node')].filter(Boolean).join(' on ');
       const value = el('b', {}, formatNumber(JSON.parse(text)));
-      update(result, `${resultName} `, value, span('muted', ` (${source}, ${elapsed})`));
+      update(result, `${resultName} `, value, span('muted', ` (${origin}, ${elapsed})`));
     } catch (error) {
       update(result, span('bad', error.message));
     }
@@ -29,7 +30,7 @@ export const renderCompute = () =>
     'section',
     { className: 'compute' },
     el('h2', {}, 'Compute'),
-    el('p', {}, 'These endpoints run on this node, and do not use the store.'),
+    el('p', {}, 'These endpoints run on any node, and do not use the store.'),
     renderEndpoint('/cpu', 'sums 100,000 random integers from 0 to 100.', 'Compute a sum', 'Sum'),
     renderEndpoint(
       '/local_program',

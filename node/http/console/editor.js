@@ -136,7 +136,7 @@ export function createEditor(signal, key, onClose) {
     };
     const cancel = () => {
       panel.replaceChildren();
-      controls.querySelector(':is(textarea, .hex):not([hidden])').focus();
+      controls.querySelector(':is(textarea, pre):not([hidden])').focus();
     };
     const style = write.method === 'DELETE' ? 'danger' : 'primary';
     const buttons = row(button(label, submit, style), button('Cancel', cancel));

@@ -5,18 +5,26 @@
 // - `navigate(parameters)` shows the URLSearchParams, at first and after each change.
 // - `mayNavigate(parameters)` prompts if that change would lose something.
 // - `showCluster(cluster)` receives each response to `GET /v1/cluster`.
-// - `clearCluster()` is called if that request fails.
+// - `clearCluster(error)` is called if that request fails.
+// - `showSamples()` is called after each sample of the metrics.
 
 import { agesView } from './ages.js';
 import { getAuthorization, getJson, setCredentials } from './api.js';
 import { update } from './dom.js';
 import { keysView } from './keys.js';
 import { locksView } from './locks.js';
-import { membersView } from './members.js';
+import { logsView } from './logs.js';
+import { findLeader, membersView } from './members.js';
 import { confirmDiscard, findWarning, poll, refreshNow, setOtherNodes } from './page.js';
-import { takeSample } from './samples.js';
+import { STATUS_TIMEOUT_MS, takeSample } from './samples.js';
 
-const VIEWS = { members: membersView, keys: keysView, ages: agesView, locks: locksView };
+const VIEWS = {
+  members: membersView,
+  keys: keysView,
+  ages: agesView,
+  locks: locksView,
+  logs: logsView,
+};
 
 // Only hearthd has the age lists and the compute endpoints.
 fetch('/age', { method: 'OPTIONS' }).then(
@@ -24,7 +32,7 @@ fetch('/age', { method: 'OPTIONS' }).then(
   () => {},
 );
 
-const nodeStatus = document.getElementById('node-status');
+const leaderStatus = document.getElementById('leader');
 let current = null;
 /** The index of the shown entry in the browser's history, for undoing a declined navigation. */
 let position = history.state ?? 0;
@@ -96,20 +104,21 @@ loginForm.onsubmit = event => {
 history.replaceState(position, '');
 show();
 poll(new AbortController().signal, async () => {
-  const cluster = await getJson('/v1/cluster').catch(error => {
-    update(nodeStatus);
-    current.clearCluster?.();
+  const options = { timeoutMs: STATUS_TIMEOUT_MS };
+  const cluster = await getJson('/v1/cluster', {}, options).catch(error => {
+    update(leaderStatus);
+    current.clearCluster?.(error);
     throw error;
   });
-  const { node, leader, members } = cluster;
-  setOtherNodes(
-    members
-      .filter(member => member.name !== node && member.http && member.state !== 'unreachable')
-      .map(({ name, http }) => ({ name, url: `${location.protocol}//${http}/` })),
-  );
-  const leadership = leader === node ? 'leader' : leader ? `leader: ${leader}` : 'no leader';
-  update(nodeStatus, `${node} (${leadership})`);
-  document.title = `Hearth: ${node}`;
+  const nodes = cluster.members
+    .filter(member => member.http)
+    .map(({ name, http }) => ({ name, url: `${location.protocol}//${http}/` }));
+  const isOwn = ({ url }) => URL.canParse(url) && new URL(url).origin === location.origin;
+  // Behind a load balancer, the browser may be unable to reach the members' own addresses.
+  setOtherNodes(nodes.some(isOwn) ? nodes.filter(node => !isOwn(node)) : []);
+  const leader = findLeader(cluster);
+  update(leaderStatus, !cluster.removed && (leader ? `Leader: ${leader.name}` : 'No leader'));
+  current.showCluster?.(cluster);
   await takeSample(cluster);
-  await current.showCluster?.(cluster);
+  current.showSamples?.();
 });

@@ -1,22 +1,97 @@
-// The Members view: this node's readiness and traffic, and the cluster's members.
+// The Members view: the cluster's state, members and traffic.
+//
+// Behind a load balancer, each response may come from another node. The view therefore shows
+// nothing that only the responding node knows.
 
-import { request } from './api.js';
 import { renderChart } from './chart.js';
 import { createTable, el, span, update } from './dom.js';
-import { formatBytes, formatDuration, formatNumber } from './format.js';
+import { formatBytes, formatCount, formatNumber } from './format.js';
 import { samples } from './samples.js';
 
+const UNKNOWN = 'The state of the cluster is unknown.';
+const STATE_FAULTS = {
+  unreachable: 'is unreachable',
+  quarantined: 'is quarantined',
+  shutdown: 'is stopping',
+};
+
+const formatList = items => new Intl.ListFormat('en-GB').format(items);
 const stat = (value, name, className = '') =>
   el('div', {}, el('b', { className }, value), span('muted', name));
 
-function renderCharts(members) {
-  const lags = members.map(({ name }) => [name, sample => sample.lags.get(name)]);
+const votersOf = ({ members }) => members.filter(member => member.role === 'voter');
+const countReachable = cluster => votersOf(cluster).filter(it => it.state !== 'unreachable').length;
+const hasQuorum = cluster => countReachable(cluster) >= cluster.quorum;
+
+/** Returns the member that can commit writes, if any. A deposed leader may still claim the role. */
+export function findLeader(cluster) {
+  if (cluster.removed || !hasQuorum(cluster)) return undefined;
+  const latestTerm = Math.max(...votersOf(cluster).map(member => member.term));
+  // The state `quarantined` hides a member's Raft state.
+  const claims = ({ name, state }) =>
+    state === 'leader' || (state === 'quarantined' && name === cluster.leader);
+  return cluster.members.find(member => claims(member) && member.term === latestTerm);
+}
+
+function listFaults({ name, awaited, state, disk_low: isDiskLow, lost_values: lost }) {
+  const faults = [
+    !awaited && STATE_FAULTS[state],
+    isDiskLow && 'is low on disk space',
+    lost && `has ${formatCount(lost, 'lost value')}`,
+  ];
+  return faults.filter(Boolean).map(fault => `${name} ${fault}`);
+}
+
+/** Returns the verdict's class, its first sentence and any details. */
+function assess(cluster) {
+  const { quorum, members } = cluster;
+  const [voters, reachable] = [votersOf(cluster), countReachable(cluster)];
+  if (!hasQuorum(cluster)) {
+    const count = `${reachable} of ${formatCount(voters.length, 'voter')}`;
+    const verb = reachable === 1 ? 'is' : 'are';
+    return [
+      'bad',
+      `The quorum is lost: ${count} ${verb} reachable, and ${quorum} are needed.`,
+      'Writes and linearizable reads fail. The reachable nodes still serve reads with ' +
+        'consistency=local, which may be stale, and the compute endpoints.',
+    ];
+  }
+  const faults = formatList(members.flatMap(listFaults));
+  if (!findLeader(cluster)) {
+    const details = `Writes and linearizable reads wait for an election. ${faults && `${faults}.`}`;
+    return ['bad', 'The cluster has no leader.', details];
+  }
+  if (!faults) return ['good', 'The cluster is healthy.'];
+  // A write needs a quorum of voters that are reachable and have space.
+  const details =
+    reachable - voters.filter(member => member.disk_low).length < quorum &&
+    'Writes are rejected if they add data, because too few voters have space. Reads and deletes ' +
+      'still work.';
+  return ['warn', `The cluster is available, but ${faults}.`, details];
+}
+
+function renderStats(cluster) {
+  const { members, failures_left: tolerated } = cluster;
+  const failures = tolerated === 1 ? 'failure' : 'failures';
+  const latest = members.find(member => member.lag === 0);
+  const reachable = `${countReachable(cluster)} of ${votersOf(cluster).length}`;
   return [
-    renderChart('Request rate', 'requests/s on this node', [
+    hasQuorum(cluster)
+      ? stat(tolerated, `voter ${failures} tolerated`, tolerated ? '' : 'warn')
+      : stat(reachable, 'voters reachable', 'bad'),
+    stat(formatNumber(latest?.keys), 'keys'),
+    stat(formatBytes(latest?.data_bytes), 'data'),
+  ];
+}
+
+function renderCharts(names) {
+  const lags = names.map(name => [name, sample => sample.lags.get(name)]);
+  return [
+    renderChart('Request rate', 'requests/s in the cluster', [
       ['all', sample => sample.requestRate],
       ['server errors', sample => sample.errorRate],
     ]),
-    renderChart('Latency', 'ms on this node', [
+    renderChart('Latency', 'ms in the cluster', [
       ['p50', sample => sample.p50Ms],
       ['p99', sample => sample.p99Ms],
     ]),
@@ -24,50 +99,65 @@ function renderCharts(members) {
   ];
 }
 
-function memberRow(member) {
-  const state = member.awaited ? 'not started' : member.state;
-  const className = { unreachable: 'bad', leader: 'good' }[state] ?? '';
+function memberRow(member, leader) {
+  let state = member.awaited ? 'not started' : member.state;
+  if (state === 'leader' && member !== leader) state = 'leader without a quorum';
+  const isFaulty = state in STATE_FAULTS || member.state === 'leader';
+  const className = state === 'leader' ? 'good' : isFaulty ? 'bad' : '';
   const role = member.role === 'learner' && state !== 'learner' && ' (learner)';
   const cells = [
     el('b', {}, member.name),
     el('span', { className, title: member.error ?? '' }, state, role),
     formatNumber(member.lag),
-    member.last_contact_ms !== null && `${formatDuration(member.last_contact_ms)} ago`,
     formatNumber(member.keys),
-    formatBytes(member.disk_free_bytes),
+    span(member.disk_low ? 'warn' : '', formatBytes(member.disk_free_bytes)),
     member.version,
     member.http,
   ];
   return { id: member.name, cells };
 }
 
+function describeMissing({ requestRate, missing, error }) {
+  if (requestRate === undefined)
+    return error && `Cannot read the request rate and latency: ${error.message}`;
+  return missing.length > 0 && `The request rate and latency exclude ${formatList(missing)}.`;
+}
+
 export function membersView() {
-  const [readiness, stats] = [el('p'), el('div', { className: 'stats' })];
-  const headings =
-    ['Member', 'State', 'Lag', 'Last contact', 'Keys', 'Disk free', 'Version', 'Client address'];
+  const [verdict, stats] = [el('p', { className: 'verdict' }), el('div', { className: 'stats' })];
+  const headings = ['Member', 'State', 'Lag', 'Keys', 'Disk free', 'Version', 'Client address'];
   const table = createTable('Members', headings, 'No members.');
   const [charts, note] = [el('div', { className: 'charts' }), el('p', { className: 'warn' })];
+  const [known, content] = [[stats, table.element, charts, note], el('div', {}, 'Loading…')];
 
-  async function showCluster({ node, members, failures_left: tolerated }) {
-    table.show(members.map(memberRow));
-    const failure = await request('/readyz?verbose').then(() => null, error => error.message);
-    const verdict = failure ? 'This node is not ready. ' : 'This node is ready.';
-    update(readiness, el('b', { className: failure ? 'bad' : 'good' }, verdict), failure);
-    const local = members.find(member => member.name === node);
-    const failures = tolerated === 1 ? 'failure' : 'failures';
-    update(
-      stats,
-      stat(tolerated, `voter ${failures} tolerated`, tolerated ? '' : 'warn'),
-      stat(formatNumber(local?.keys), 'keys'),
-      stat(formatBytes(local?.data_bytes), 'data'),
-    );
-    update(charts, renderCharts(members));
-    const { error } = samples.at(-1);
-    update(note, error && `Cannot read the request rate and latency: ${error.message}`);
+  function showVerdict(className, sentence, details) {
+    verdict.className = `verdict ${className}`;
+    update(verdict, el('b', {}, sentence), details && ` ${details}`);
   }
 
-  // "Ready" must not stay on screen once the node has stopped responding.
-  const clearCluster = () => update(readiness);
-  const element = el('div', {}, readiness, stats, table.element, charts, note);
-  return { element, showCluster, clearCluster };
+  function showUnknown(details) {
+    showVerdict('bad', UNKNOWN, details);
+    content.replaceChildren();
+    update(charts);
+    update(note);
+  }
+
+  function showCluster(cluster) {
+    const { node, removed, members } = cluster;
+    if (removed)
+      return showUnknown(`${node} responded, but was removed, so its information is stale.`);
+    showVerdict(...assess(cluster));
+    update(stats, renderStats(cluster));
+    table.show(members.map(member => memberRow(member, findLeader(cluster))));
+    if (!stats.parentNode) content.replaceChildren(...known);
+  }
+
+  function showSamples() {
+    const latest = samples.at(-1);
+    update(charts, renderCharts([...latest.lags.keys()]));
+    update(note, describeMissing(latest));
+  }
+
+  const clearCluster = error => showUnknown(`The status request failed: ${error.message}`);
+  return { element: el('div', {}, verdict, content), showCluster, showSamples, clearCluster };
 }

@@ -17,7 +17,7 @@ let otherNodes = [];
 
 export const link = (view, parameters = {}) => `#${view}${encodeQuery(parameters)}`;
 
-/** Sets the `{name, url}` of the nodes to offer if this one stops responding. */
+/** Sets the `{name, url}` of the nodes to offer if the page's own node stops responding. */
 export function setOtherNodes(nodes) {
   otherNodes = nodes;
 }

@@ -6,6 +6,10 @@ import { formatBytes, formatCount, formatNumber } from './format.js';
 
 const VALUE_BYTES_MAX = 1.5 * 1024 * 1024;
 const HEX_BYTES_MAX = 64 * 1024;
+/** Indentation grows with the square of the nesting depth. */
+const FORMATTED_LENGTH_MAX = 8 * 1024 * 1024;
+/** A string, an empty container, punctuation, or a number or literal. */
+const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[[{]\s*[\]}]|[[\]{},:]|[^\s[\]{},:]+/g;
 const BYTE_ORDER_MARK = '\ufeff';
 const narrowWindow = matchMedia('(max-width: 36rem)');
 
@@ -31,6 +35,29 @@ export function findJsonError(bytes) {
   } catch (error) {
     return error.message;
   }
+}
+
+/**
+ * Returns a JSON object or array with indentation, or null for any other value. Only whitespace
+ * changes: parsing would round large numbers, drop duplicate keys and reorder numeric keys.
+ */
+function formatJson(bytes) {
+  const text = decodeText(bytes) ?? '';
+  if (!/^\s*[[{]/.test(text) || findJsonError(bytes)) return null;
+  let [output, depth] = ['', 0];
+  const newline = () => `\n${'  '.repeat(depth)}`;
+  for (const [token] of text.matchAll(JSON_TOKEN)) {
+    if (token === '{' || token === '[') depth++;
+    if (token === '}' || token === ']') {
+      depth--;
+      output += newline();
+    }
+    output += /^[[{]/.test(token) ? token.replace(/\s/g, '') : token;
+    if (token === ':') output += ' ';
+    if (token === '{' || token === '[' || token === ',') output += newline();
+    if (output.length > FORMATTED_LENGTH_MAX) return null;
+  }
+  return text.endsWith('\n') ? `${output}\n` : output;
 }
 
 /** Returns lines of an offset, bytes in hexadecimal, and the same bytes as ASCII. */
@@ -83,26 +110,46 @@ export function createValueField(key, { onUpload, onError }) {
   const textarea = el('textarea', { ariaLabel: 'Value', spellcheck: false });
   const picker = el('input', { type: 'file', hidden: true });
   const note = span('muted');
-  const hex = el('pre', { className: 'hex', tabIndex: 0 });
-  const toggle = button('', () => {
-    textarea.hidden = !textarea.hidden;
-    renderHex();
+  const viewer = el('pre', { tabIndex: 0 });
+  const showText = button('Show text', () => show('text'));
+  const showHex = button('Show hex', () => show('hex'));
+  const edit = button('Edit', () => show('text'));
+  const format = button('Format', () => {
+    textarea.value = formatJson(get());
+    show('text');
+    textarea.dispatchEvent(new Event('input', { bubbles: true }));
   });
-  let original, editable;
+  let original, editable, mode;
 
-  function renderHex() {
-    hex.hidden = !textarea.hidden;
-    hex.textContent = hex.hidden ? '' : hexDump(get());
-    toggle.textContent = hex.hidden ? 'Show hex' : 'Show text';
+  /** Shows the value as `text`, `hex` or `formatted`. Only `text` is editable. */
+  function render() {
+    const formatted = formatJson(get());
+    textarea.hidden = mode !== 'text';
+    viewer.hidden = mode === 'text';
+    viewer.className = mode;
+    viewer.textContent = mode === 'hex' ? hexDump(get()) : mode === 'formatted' ? formatted : '';
+    edit.hidden = mode !== 'formatted' || textarea.readOnly;
+    showText.hidden = mode === 'text' || editable.text === null || !edit.hidden;
+    showHex.hidden = mode === 'hex';
+    format.hidden = textarea.readOnly || formatted === null || formatted === textarea.value;
+    const hint = mode === 'formatted' && 'Formatted for display only. ';
+    update(note, hint, isWritable && editable.note);
   }
-  narrowWindow.onchange = renderHex;
+  narrowWindow.onchange = textarea.oninput = render;
+
+  function show(next) {
+    mode = next;
+    render();
+    // The button that had the focus is now hidden.
+    (mode === 'text' ? textarea : viewer).focus();
+  }
 
   function set(bytes) {
     [original, editable] = [bytes, toEditable(bytes)];
     Object.assign(textarea, { value: editable.text, readOnly: !isWritable || !editable.encode });
-    update(note, isWritable && editable.note);
-    textarea.hidden = toggle.hidden = editable.text === null;
-    renderHex();
+    const isAsStored = [null, editable.text].includes(formatJson(bytes));
+    mode = editable.text === null ? 'hex' : isAsStored ? 'text' : 'formatted';
+    render();
   }
   const isTyped = () => !textarea.readOnly && textarea.value !== editable.text;
   const get = () => (isTyped() ? editable.encode(textarea.value) : original);
@@ -127,6 +174,6 @@ export function createValueField(key, { onUpload, onError }) {
 
   const upload = isWritable && button('Upload…', () => picker.click());
   set(new Uint8Array());
-  const actions = row(upload, downloadButton(key, get), toggle, note);
-  return { element: el('div', {}, textarea, hex, actions, picker), get, set };
+  const actions = row(edit, format, upload, downloadButton(key, get), showText, showHex, note);
+  return { element: el('div', {}, textarea, viewer, actions, picker), get, set };
 }

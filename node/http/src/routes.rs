@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::handler::Handler;
 use axum::http::Method;
 use bytes::Bytes;
-use hearth_node::request::app::{App, ETCD_URL_TOPIC};
+use hearth_node::request::app::{App, ETCD_URL_TOPIC, METRICS_TOPIC};
 use hearth_raft::Action::{Administer, IssueToken, Lease, Monitor, Public, Read, Write};
 
 use crate::api::logs::rpc;
@@ -112,6 +112,7 @@ pub async fn handle_member_request(
 ) -> Result<Bytes, String> {
     match topic {
         rpc::TOPIC => rpc::handle_request(&app.diagnostics.recent_logs, request),
+        METRICS_TOPIC => app.encode_metrics().map(Into::into).map_err(|error| error.to_string()),
         diagnose::TOPIC => diagnose::collect_local(app).await,
         tokens::UNIT_ROLES_TOPIC => {
             Ok(serde_json::json!(*app.access.unit_roles.lock()).to_string().into())

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use hearth_monitoring::metrics::gauge_vec;
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
@@ -34,6 +35,9 @@ pub const ETCD_LIMITS_TOPIC: &str = "etcd_limits";
 const EXPIRING_TOKENS_MAX: usize = 32;
 /// Upper bound on the size of a scrape response.
 const SCRAPE_BYTES_MAX: usize = 256 * 1024;
+/// The topic of the peer RPC that requests a member's metrics, and the time that it may take.
+pub const METRICS_TOPIC: &str = "metrics";
+const MEMBER_SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The capacity of [`App::diagnostic_buffers`].
 const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 
@@ -193,11 +197,25 @@ impl App {
     }
 
     /// Returns the response to a scrape by `principal`.
-    pub async fn scrape(&self, principal: Option<&str>) -> Result<Response, Problem> {
+    pub async fn scrape(
+        &self,
+        principal: Option<&str>,
+        member: Option<&str>,
+    ) -> Result<Response, Problem> {
         let reservation = self.diagnostic_buffers.reserve(principal, SCRAPE_BYTES_MAX).await?;
-        let text =
-            self.encode_metrics().map_err(|it| Problem::new(Code::Internal, it.to_string()))?;
-        let body = reservation.into_body(text.into());
+        let text = match member.filter(|name| *name != self.name) {
+            None => self
+                .encode_metrics()
+                .map(Bytes::from)
+                .map_err(|it| Problem::new(Code::Internal, it.to_string()))?,
+            Some(name) => {
+                let call =
+                    self.call_member(name, METRICS_TOPIC, Bytes::new(), MEMBER_SCRAPE_TIMEOUT);
+                call.await
+                    .map_err(|it| Problem::new(Code::MemberUnreachable, format!("{name}: {it}")))?
+            }
+        };
+        let body = reservation.into_body(text);
         Ok(([(CONTENT_TYPE, registry::CONTENT_TYPE)], body).into_response())
     }
 

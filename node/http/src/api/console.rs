@@ -42,6 +42,7 @@ const FILES: &[(&str, &str)] = embed![
     "keys.js",
     "kv.js",
     "locks.js",
+    "logs.js",
     "main.js",
     "members.js",
     "names.js",
@@ -56,7 +57,7 @@ errors!(FileErrors: InvalidParameter, NotFound);
 
 /// Open the web console
 ///
-/// A page that shows members, keys, age lists, locks and sessions. It loads no external resources.
+/// A page that shows members, keys, age lists, locks, sessions and logs. It loads no external resources.
 #[utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
     responses(

@@ -1,20 +1,26 @@
-//! `/metrics`: this node's Prometheus metrics.
+//! `/metrics`: the Prometheus metrics of this node or of another member.
 
 use axum::http::Uri;
 use axum::response::Response;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::reject_query;
+use hearth_node::server::parameters::Parameters;
 
 use crate::openapi::errors;
 
-errors!(ScrapeErrors: Overloaded, InvalidParameter);
+errors!(ScrapeErrors: Overloaded, InvalidParameter, MemberUnreachable);
 
-/// Get this node's metrics
+/// Get a node's metrics
 ///
 /// Uses the Prometheus text format.
 #[utoipa::path(
     get, path = "/metrics", tag = "health", operation_id = "metrics",
+    params(
+        (
+            "node" = Option<String>, Query,
+            description = "The name of a member. Defaults to the node that receives the request"
+        )
+    ),
     responses(
         (
             status = 200,
@@ -26,6 +32,6 @@ errors!(ScrapeErrors: Overloaded, InvalidParameter);
     ),
 )]
 pub(crate) async fn scrape(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    reject_query(&uri)?;
-    caller.app.scrape(caller.principal_name()).await
+    let member = caller.app.selected_member(&Parameters::parse(&uri, &["node"])?)?;
+    caller.app.scrape(caller.principal_name(), member.as_deref()).await
 }
