@@ -15,7 +15,7 @@ use hearth_client::txn::{Op, Txn};
 async fn main() -> Result<()> {
     let key = env::args().nth(1).unwrap_or("visits".to_owned());
     let client = connection::client()?;
-    let increment = Txn::unconditional([Op::Add { key: key.clone(), by: 1 }]);
+    let increment = Txn::unconditional([Op::add(key.clone(), 1)]);
     for event in io::stdin().lines() {
         let event = event?;
         // The idempotency key comes from the event, so it is the same after a restart. The cluster

@@ -154,7 +154,7 @@ pub(crate) fn txn_delete(key: &str) -> TxnOp {
 }
 
 pub(crate) fn txn_add(key: &str, by: i64) -> TxnOp {
-    TxnOp::Add { key: key.into(), by }
+    TxnOp::Add { key: key.into(), by, options: Default::default() }
 }
 
 pub(crate) fn txn(conditions: Vec<Condition>, then: Vec<TxnOp>, or_else: Vec<TxnOp>) -> Op {

@@ -6,7 +6,9 @@ use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use hearth_state::command::key::Key;
-use hearth_state::command::op::{Condition, Expiry, Op, Precondition, Predicate, Txn, TxnOp};
+use hearth_state::command::op::{
+    AddOptions, Condition, Expiry, Op, Precondition, Predicate, Txn, TxnOp,
+};
 use hearth_state::command::reply::{Rejection, Reply, TxnError};
 use hearth_state::command::reply::{SessionError, TxnReply, TxnResult, TxnValue};
 use hearth_state::state::contents::State;
@@ -188,7 +190,7 @@ impl Model {
                 Reply::Deleted { existed: true }
             }
             Op::Add { key, by, .. } => self
-                .add(revision, key, *by)
+                .add(revision, key, *by, AddOptions::default())
                 .map_or_else(|reason| txn_failed(0, reason), Reply::Added),
             &Op::Compact { revision: requested, .. } if requested > self.revision => {
                 let current = self.revision;
@@ -380,21 +382,40 @@ impl Model {
                 version: v.version,
                 expires_in_ms: v.expires_at_ms.map(|at| at.saturating_sub(self.clock_ms)),
             })),
-            TxnOp::Add { key, by } => TxnResult::Added(self.add(revision, key, *by)?),
+            TxnOp::Add { key, by, options } => {
+                TxnResult::Added(self.add(revision, key, *by, *options)?)
+            }
             _ => unreachable!("not generated"),
         })
     }
 
-    fn add(&mut self, revision: u64, key: &Key, by: i64) -> Result<i64, TxnError> {
+    fn add(
+        &mut self,
+        revision: u64,
+        key: &Key,
+        by: i64,
+        options: AddOptions,
+    ) -> Result<i64, TxnError> {
         let old = self.keys.get(key).cloned();
         let text = old.as_ref().map_or("0", |v| str::from_utf8(&v.bytes).unwrap());
         let number: i64 = text.parse().map_err(|_| TxnError::NotAnInteger)?;
         let sum = number.checked_add(by).ok_or(TxnError::Overflow)?;
+        let bound = match by.signum() {
+            1 => options.max.filter(|max| sum > *max),
+            -1 => options.min.filter(|min| sum < *min),
+            _ => None,
+        };
+        if let Some(bound) = bound {
+            let expires_in_ms =
+                old.and_then(|v| Some(v.expires_at_ms?.saturating_sub(self.clock_ms)));
+            return Err(TxnError::OutOfBounds { value: number, bound, expires_in_ms });
+        }
         let content_type = old.as_ref().map_or("text/plain", |v| &v.content_type);
-        self.put(revision, key, sum.to_string().as_bytes(), content_type, None);
-        let new = self.keys.get_mut(key).unwrap();
-        (new.expires_at_ms, new.session) =
-            old.map_or((None, None), |v| (v.expires_at_ms, v.session));
+        self.put(revision, key, sum.to_string().as_bytes(), content_type, options.ttl_ms);
+        if let Some(old) = old {
+            let new = self.keys.get_mut(key).unwrap();
+            (new.expires_at_ms, new.session) = (old.expires_at_ms, old.session);
+        }
         Ok(sum)
     }
 
@@ -569,7 +590,13 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
         ),
         key().prop_map(|key| TxnOp::Delete { key }),
         key().prop_map(|key| TxnOp::Get { key }),
-        (key(), -9..9i64).prop_map(|(key, by)| TxnOp::Add { key, by }),
+        (key(), -9..9i64, ttl(), prop::option::of(-9..0i64), prop::option::of(0..9i64)).prop_map(
+            |(key, by, ttl_ms, min, max)| TxnOp::Add {
+                key,
+                by,
+                options: AddOptions { ttl_ms, min, max }
+            }
+        ),
     ]
 }
 

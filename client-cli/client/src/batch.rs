@@ -78,7 +78,7 @@ impl Operation {
     /// Adds `by` to the integer value of a key.
     pub fn add(key: impl Into<String>, by: i64) -> Self {
         let key = key.into();
-        Self::new(Body::Key(Op::Add { key, by }))
+        Self::new(Body::Key(Op::add(key, by)))
     }
 
     /// Appends an age to a list.
@@ -320,7 +320,9 @@ mod tests {
             results[1],
             BatchOpResult::Written { status: 200, revision: 6, result: Some(-1), replayed: true }
         );
-        assert!(matches!(&results[2], BatchOpResult::Read { value, .. } if value == "x"));
+        assert!(
+            matches!(&results[2], BatchOpResult::Read { value: Some(value), .. } if value.0 == "x")
+        );
         assert_eq!(
             results.iter().map(BatchOpResult::is_inconclusive).collect::<Vec<_>>(),
             [false, false, false, true]

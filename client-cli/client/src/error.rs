@@ -206,6 +206,7 @@ impl Problem {
                 Code::SessionNotFound,
                 Code::NotAnInteger,
                 Code::IntegerOverflow,
+                Code::OutOfBounds,
                 Code::SessionFull,
                 Code::LockTaken,
             ]

@@ -34,6 +34,7 @@ use crate::kv::{Consistency, DeleteOptions, PutOptions};
 use crate::list::ListOptions;
 use crate::txn::{self, TxnOpResult};
 use crate::watch::{self, Change, WatchOptions};
+use crate::wire::format_ms;
 
 impl Client {
     /// Returns the typed store. It has this client's credentials and fences.
@@ -145,11 +146,11 @@ impl RemoteStore {
                     self.0.kv_delete(&key, &DeleteOptions { only_if, idempotency_key }).await?;
                 Written { is_deleted: revision.is_some(), ..written }
             }
-            Write::Txn { conditions, then, or_else } => {
+            Write::Txn { conditions, operations } => {
                 let txn = txn::Txn {
                     conditions: conditions.into_iter().map(to_condition).collect(),
-                    then: then.into_iter().map(to_op).collect(),
-                    or_else: or_else.into_iter().map(to_op).collect(),
+                    then: operations.into_iter().map(to_op).collect(),
+                    or_else: Vec::new(),
                 };
                 let response = self.0.txn(&txn, idempotency_key.as_ref()).await?;
                 let sum = match response.results.last() {
@@ -198,7 +199,9 @@ fn to_op(operation: Operation) -> txn::Op {
             txn::Op::put(key, value, Some(CONTENT_TYPE.to_owned()), ttl, None)
         }
         Operation::Delete { key } => txn::Op::Delete { key },
-        Operation::Add { key, by } => txn::Op::Add { key, by },
+        Operation::Add { key, by, ttl, max } => {
+            txn::Op::Add { key, by, ttl: ttl.map(format_ms), min: None, max }
+        }
     }
 }
 

@@ -21,9 +21,9 @@ use crate::wire::format_ms;
 impl Client {
     /// Applies a transaction.
     ///
-    /// Fails with [`Error::Api`] and the code `not_an_integer` or `integer_overflow` (409) if an
-    /// `add` is invalid, or `result_too_large` (413) if the transaction reads too much data. In
-    /// these cases nothing is applied.
+    /// Fails with [`Error::Api`] and the code `not_an_integer`, `integer_overflow` or
+    /// `out_of_bounds` (409) if an `add` fails, `key_not_found` (404) if a `touch` does, or
+    /// `result_too_large` (413) if the transaction reads too much data. Nothing is then applied.
     pub async fn txn(
         &self,
         txn: &Txn,
@@ -91,6 +91,16 @@ pub enum Op {
         key: String,
         #[serde(default = "default_increment")]
         by: i64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ttl: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        min: Option<i64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        max: Option<i64>,
+    },
+    Touch {
+        key: String,
+        ttl: String,
     },
 }
 
@@ -158,6 +168,11 @@ impl Op {
     ) -> Self {
         let (value, ttl) = (Some(Base64(value)), ttl.map(format_ms));
         Self::Put { key, value, text: None, content_type, ttl, session }
+    }
+
+    /// Returns an addition without a TTL or bounds.
+    pub fn add(key: String, by: i64) -> Self {
+        Self::Add { key, by, ttl: None, min: None, max: None }
     }
 
     fn validate(&self) -> Result<(), &'static str> {

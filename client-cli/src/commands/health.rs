@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hearth_client::client::{Call, Client};
-use hearth_client::cluster::ClusterStatus;
+use hearth_client::cluster::{ClusterStatus, MemberState};
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::health;
@@ -13,6 +13,8 @@ use hearth_client::retry::RequestKind;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
+use super::status::unreachable_cause;
+use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 use crate::support::text::escape_control_chars;
@@ -23,7 +25,9 @@ use crate::support::text::escape_control_chars;
 /// Prints one line per endpoint, in the order given. An unreachable endpoint fails the check named
 /// `reachable`, and one that lacks the etcd API of the others fails `etcd_api`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "With -o json: \
+#[command(after_help = "With the default endpoints, those without a node are left out, and the \
+    members that the cluster reports as unhealthy are listed by name instead.\n\
+    With -o json: \
     [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}]}]. \
     took_ms is omitted if there was no response.")]
 pub struct Health {}
@@ -53,9 +57,18 @@ struct FailedCheck {
 impl Health {
     /// Probes the endpoints and prints the results. Returns [`Failure::Reported`] if any endpoint
     /// is not ready.
-    pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+    pub async fn run(
+        self,
+        connection: ConnectionArgs,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
+        let is_guess = connection.has_default_endpoints()?;
+        let client = &connection.client(output)?;
         let mut results = probe_all(client, Duration::MAX).await;
         check_etcd_api(client, &mut results).await;
+        if is_guess {
+            replace_guesses(client, &mut results).await;
+        }
         if output.format == Format::Json {
             output.json(&results)?;
         } else {
@@ -65,6 +78,35 @@ impl Health {
         }
         check_cluster_ids(&results)?;
         if results.iter().all(|line| line.healthy) { Ok(()) } else { Err(Failure::Reported) }
+    }
+}
+
+/// Replaces the endpoints that did not respond with the unhealthy members. If no node lists the
+/// members, as without the read role, any of those endpoints may be one, so they stay.
+async fn replace_guesses(client: &Client, results: &mut Vec<EndpointHealth>) {
+    let responder = client.endpoints().zip(&*results).find(|(_, it)| it.took_ms.is_some());
+    let Some((endpoint, _)) = responder else { return };
+    let response = client.send_to(endpoint, &Call::get(RequestKind::Read, "/v1/cluster")).await;
+    let Ok(cluster) = response.and_then(|it| it.json::<ClusterStatus>()) else { return };
+    results.retain(|it| it.took_ms.is_some());
+    for member in cluster.members.into_iter().filter(|member| !member.awaited) {
+        let is_probed = results.iter().any(|it| Some(&it.endpoint) == member.http.as_ref());
+        let (name, reason) = match &member.error {
+            Some(error) => (REACHABILITY_CHECK, unreachable_cause(&member, error)),
+            None if is_probed => continue,
+            None if member.disk_low => ("disk", "free space is below storage.disk_free_min"),
+            None if member.state == MemberState::Quarantined => ("state", "it is quarantined"),
+            None => continue,
+        };
+        let failing = vec![FailedCheck { name: name.to_owned(), reason: reason.to_owned() }];
+        let endpoint = member.name;
+        results.push(EndpointHealth {
+            endpoint,
+            healthy: false,
+            cluster_id: None,
+            took_ms: None,
+            failing,
+        });
     }
 }
 

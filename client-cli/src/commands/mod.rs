@@ -138,7 +138,7 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
     // cluster.
     match cli.command {
         Command::Status(command) => command.run(&connection.client(output)?, output).await,
-        Command::Health(command) => command.run(&connection.client(output)?, output).await,
+        Command::Health(command) => command.run(connection, output).await,
         Command::Logs(command) => command.run(&connection.client(output)?, output).await,
         Command::Diagnose(command) => command.run(&connection.client(output)?, output).await,
         Command::Cluster(command) => command.run(connection, output).await,

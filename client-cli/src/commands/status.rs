@@ -61,14 +61,19 @@ impl Status {
     }
 
     fn print_table(&self, cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Failure> {
+        let is_quorum_lost = cluster.reachable_voter_count() < cluster.quorum;
+        let members = cluster.members.iter();
         if self.wide {
-            output.table(WIDE_HEADER, cluster.members.iter().map(wide_row).collect())?;
+            output.table(WIDE_HEADER, members.map(|it| wide_row(it, is_quorum_lost)).collect())?;
         } else {
-            output.table(HEADER, cluster.members.iter().map(row).collect())?;
+            output.table(HEADER, members.map(|it| row(it, is_quorum_lost)).collect())?;
         }
         for member in cluster.members.iter().filter(|member| !member.awaited) {
             if let Some(error) = &member.error {
-                output.line(&escape_control_chars(&unreachable_line(member, error)))?;
+                let (Member { name, peer, .. }, cause) = (member, unreachable_cause(member, error));
+                output.line(&escape_control_chars(&format!(
+                    "{name} is unreachable at {peer}: {cause}"
+                )))?;
             }
         }
         for member in cluster.members.iter().filter(|it| is_quarantined(it)) {
@@ -79,6 +84,11 @@ impl Status {
         for member in &cluster.members {
             let name = escape_control_chars(&member.name);
             let plural = |count| if count == 1 { "" } else { "s" };
+            if let Some(free) = member.disk_free_bytes.filter(|_| member.disk_low) {
+                let heading = output.paint(Colour::Red, &format!("{name} IS LOW ON DISK SPACE: "));
+                let free = format_size(free);
+                output.line(&format!("{heading}{free} is less than storage.disk_free_min"))?;
+            }
             if let Some(count) = member.repairs {
                 let files = format!("{count} damaged file{}", plural(count));
                 output.line(&format!("{name} has repaired {files}. Check its disk"))?;
@@ -97,7 +107,6 @@ impl Status {
             return output
                 .line(&(output.paint(Colour::Red, &heading) + &escape_control_chars(reason)));
         }
-        let is_quorum_lost = cluster.reachable_voter_count() < cluster.quorum;
         let quorum_warning =
             if is_quorum_lost { output.paint(Colour::Red, "QUORUM LOST: ") } else { String::new() };
         output.line(&(quorum_warning + &summary(cluster)))?;
@@ -136,18 +145,23 @@ const WIDE_HEADER: [&str; 14] = [
     "DISK FREE",
 ];
 
-fn row(member: &Member) -> [String; 5] {
+fn row(member: &Member, is_quorum_lost: bool) -> [String; 5] {
+    let state = match member.state {
+        _ if member.awaited => "reserved",
+        MemberState::Leader if is_quorum_lost => "leader without a quorum",
+        state => state_name(state),
+    };
     [
         member.name.clone(),
         format_role(member),
-        if member.awaited { "reserved" } else { state_name(member.state) }.to_owned(),
+        state.to_owned(),
         member.http.clone().unwrap_or_else(placeholder),
         format_number(member.lag),
     ]
 }
 
-fn wide_row(member: &Member) -> [String; 14] {
-    let [name, role, state, http, lag] = row(member);
+fn wide_row(member: &Member, is_quorum_lost: bool) -> [String; 14] {
+    let [name, role, state, http, lag] = row(member, is_quorum_lost);
     [
         name,
         member.id.to_string(),
@@ -180,13 +194,12 @@ fn placeholder() -> String {
     "-".to_owned()
 }
 
-/// Formats a server error such as `not sent: 127.0.0.1:7083: Connection refused (os error
-/// 111)` as `n4 is unreachable at 127.0.0.1:7083: Connection refused`.
-fn unreachable_line(member: &Member, error: &str) -> String {
-    let Member { name, peer, .. } = member;
-    let cause = error.trim_start_matches("not sent: ").trim_start_matches(&format!("{peer}: "));
-    let cause = cause.split(" (os error ").next().unwrap_or(cause);
-    format!("{name} is unreachable at {peer}: {cause}")
+/// Shortens a server error such as `not sent: 127.0.0.1:7083: Connection refused (os error 111)` to
+/// `Connection refused`.
+pub(super) fn unreachable_cause<'a>(member: &Member, error: &'a str) -> &'a str {
+    let cause = error.trim_start_matches("not sent: ");
+    let cause = cause.split_once(&format!("{}: ", member.peer)).map_or(cause, |(_, rest)| rest);
+    cause.split(" (os error ").next().unwrap_or(cause)
 }
 
 /// Formats a member's role. A `standby` is a learner that is promoted once it has caught up and the
@@ -222,9 +235,11 @@ fn state_name(state: MemberState) -> &'static str {
 fn summary(cluster: &ClusterStatus) -> String {
     let (voters, reachable, quorum) =
         (cluster.voter_count(), cluster.reachable_voter_count(), cluster.quorum);
+    // The last known leader remains until an election, which needs a quorum.
     let leader = cluster
         .leader
         .as_deref()
+        .filter(|_| reachable >= quorum)
         .map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
     escape_control_chars(&format!(
         "quorum {quorum} of {voters}, {reachable} voter{} reachable; {leader}; term {}; revision \

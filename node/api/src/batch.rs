@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::Base64;
 #[cfg(feature = "openapi")]
 use crate::error::Code;
 use crate::error::Outcome;
@@ -60,10 +61,13 @@ pub enum BatchOpResult {
         content_type: Option<String>,
         /// Milliseconds until the key expires, or null if it has no TTL.
         expires_in_ms: Option<u64>,
-        /// The value, in base64.
-        #[cfg_attr(feature = "openapi", schema(value_type = String))]
-        #[serde(with = "crate::encoding::base64_bytes")]
-        value: Bytes,
+        /// The value in base64, unless `text` has it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+        value: Option<Base64<Bytes>>,
+        /// The value, if it is text and the request had `text=true`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        text: Option<String>,
     },
     /// A write was applied.
     Written {

@@ -96,6 +96,10 @@ pub struct Member {
     pub last_contact_ms: Option<u64>,
     /// Free space on the member's data disk.
     pub disk_free_bytes: Option<u64>,
+    /// True if the free space is below the responding node's `storage.disk_free_min`, and otherwise
+    /// absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_low: bool,
     /// Size of the member's current data, without its history.
     pub data_bytes: Option<u64>,
     /// Number of keys.

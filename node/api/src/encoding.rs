@@ -39,26 +39,6 @@ impl Visitor<'_> for BytesVisitor {
     }
 }
 
-/// Serde adapter that encodes a `Bytes` field like [`Base64`].
-pub(crate) mod base64_bytes {
-    use bytes::Bytes;
-
-    use super::{Base64, Deserialize, Deserializer, Serialize, Serializer};
-
-    pub(crate) fn serialize<S: Serializer>(
-        bytes: &Bytes,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        Base64(bytes).serialize(serializer)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Bytes, D::Error> {
-        Base64::deserialize(deserializer).map(|bytes| bytes.0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -88,6 +88,8 @@ codes! {
         "Value is not an integer"
     IntegerOverflow       "integer_overflow"        409 stop
         "Integer overflow"
+    OutOfBounds           "out_of_bounds"           409 stop
+        "Sum out of bounds"
     NameTaken             "name_taken"              409 stop
         "Name already in use"
     TokenConfigured       "token_configured"        409 stop

@@ -98,10 +98,13 @@ pub struct KeyItem<'a> {
     /// The session that the key is attached to. Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<u64>,
-    /// The value in Base64. Present only with `values=true`.
+    /// The value in Base64. Present with `values=true` or `text=true`, unless `text` has it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub value: Option<Base64<Cow<'a, [u8]>>>,
+    /// The value, if it is text and the request had `text=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub text: Option<Cow<'a, str>>,
 }
 
 /// A request to discard history.

@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::Base64;
+
 /// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -42,6 +44,11 @@ pub enum TxnOpResult {
         /// The new value.
         result: i64,
     },
+    /// A key got a new TTL.
+    Touch {
+        /// The key.
+        key: String,
+    },
     /// A key was read.
     Get {
         /// The key.
@@ -70,8 +77,11 @@ pub struct KeyValue {
     pub content_type: Option<String>,
     /// Time until the key expires. Null if it has no TTL.
     pub expires_in_ms: Option<u64>,
-    /// The value, in base64.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    #[serde(with = "crate::encoding::base64_bytes")]
-    pub value: Bytes,
+    /// The value in base64, unless `text` has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub value: Option<Base64<Bytes>>,
+    /// The value, if it is text and the request had `text=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
 }

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use hearth_raft::{
-    Action, Change, EventId, Fence, IdempotencyKey, Key, KeyRange, Op, PinnedRecord, Precondition,
-    Predicate, RangeRequest, Reply, SessionError, Txn, TxnError, TxnOp, TxnResult, View,
-    WatchOutcome, Watcher, WriteContext,
+    Action, AddOptions, Change, EventId, Fence, IdempotencyKey, Key, KeyRange, Op, PinnedRecord,
+    Precondition, Predicate, RangeRequest, Reply, SessionError, Txn, TxnError, TxnOp, TxnResult,
+    View, WatchOutcome, Watcher, WriteContext,
 };
 use hearth_store::backend::{
     Backend, CONTENT_TYPE, Condition, Expiry, Operation, Page, PageRequest, Write, Written,
@@ -126,7 +126,7 @@ impl LocalStore {
         match &op {
             Op::Put { key, .. } | Op::Delete { key, .. } => authorize_update(&caller, key).await?,
             Op::Txn(txn) => {
-                let operations = txn.then.iter().chain(&txn.or_else).filter_map(|op| match op {
+                let operations = txn.then.iter().filter_map(|op| match op {
                     TxnOp::Put { key, .. } | TxnOp::Delete { key } | TxnOp::Add { key, .. } => {
                         Some(key)
                     }
@@ -147,10 +147,9 @@ impl LocalStore {
         let writes = &handler.as_deref().unwrap_or(self).writes;
         writes.fetch_add(1, Ordering::Relaxed);
         let result = self.commit(&caller, &op, key).await;
-        let has_else = matches!(&op, Op::Txn(txn) if !txn.or_else.is_empty());
         if result.as_ref().map_or_else(
             |problem| problem.outcome() == Outcome::NotApplied,
-            |written| written.is_conflict && !has_else,
+            |written| written.is_conflict,
         ) {
             writes.fetch_sub(1, Ordering::Relaxed);
         }
@@ -351,17 +350,19 @@ fn to_op(write: Write, bytes: &mut usize) -> Op {
         Write::Delete { key, only_if } => {
             Op::Delete { key: key.into(), only_if: Vec::from_iter(only_if.map(precondition)) }
         }
-        Write::Txn { conditions, then, or_else } => {
-            let mut to_txn_op = |operation| match operation {
+        Write::Txn { conditions, operations } => {
+            let to_ms = |ttl: Option<Duration>| NonZeroU64::new(ttl?.as_millis().try_into().ok()?);
+            let to_txn_op = |operation| match operation {
                 Operation::Put { key, value, ttl } => {
                     *bytes += value.len();
-                    let ttl_ms =
-                        ttl.and_then(|it| NonZeroU64::new(it.as_millis().try_into().ok()?));
                     let (key, content_type) = (key.into(), content_type());
-                    TxnOp::Put { key, value, content_type, ttl_ms, session: None }
+                    TxnOp::Put { key, value, content_type, ttl_ms: to_ms(ttl), session: None }
                 }
                 Operation::Delete { key } => TxnOp::Delete { key: key.into() },
-                Operation::Add { key, by } => TxnOp::Add { key: key.into(), by },
+                Operation::Add { key, by, ttl, max } => {
+                    let options = AddOptions { ttl_ms: to_ms(ttl), min: None, max };
+                    TxnOp::Add { key: key.into(), by, options }
+                }
             };
             let conditions =
                 conditions.into_iter().map(|(key, condition)| hearth_raft::Condition {
@@ -370,8 +371,8 @@ fn to_op(write: Write, bytes: &mut usize) -> Op {
                 });
             Op::Txn(Txn {
                 conditions: conditions.collect(),
-                then: then.into_iter().map(&mut to_txn_op).collect(),
-                or_else: or_else.into_iter().map(to_txn_op).collect(),
+                then: operations.into_iter().map(to_txn_op).collect(),
+                or_else: Vec::new(),
             })
         }
     }
@@ -395,6 +396,11 @@ fn to_written(reply: Reply, revision: u64) -> Result<Written, Problem> {
         }
         Reply::TxnFailed { reason: TxnError::Overflow, .. } => {
             (Code::IntegerOverflow, "add: the sum overflows a 64-bit integer")
+        }
+        Reply::TxnFailed {
+            reason: TxnError::OutOfBounds { value, bound, expires_in_ms }, ..
+        } => {
+            return Err(Problem::out_of_bounds("", value, bound, expires_in_ms));
         }
         Reply::KeyReused => {
             (Code::IdempotencyKeyReused, "the idempotency key was used for a different write")

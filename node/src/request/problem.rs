@@ -76,6 +76,23 @@ impl Problem {
         Self::new(Code::Internal, format!("cannot serialize the response: {error}"))
     }
 
+    /// Returns the problem for an addition at `location` that would take `value` beyond `bound`.
+    /// `Retry-After` is the time until the counter expires.
+    pub fn out_of_bounds(
+        location: &str,
+        value: i64,
+        bound: i64,
+        expires_in_ms: Option<u64>,
+    ) -> Self {
+        let detail = format!(
+            "{location}add: the value is {value}, and the sum would cross the bound {bound}"
+        );
+        Self {
+            retry_after: expires_in_ms.map(Duration::from_millis),
+            ..Self::new(Code::OutOfBounds, detail)
+        }
+    }
+
     /// Overrides the code's default for `retryable`.
     pub fn with_retryable(self, retryable: bool) -> Self {
         Self { retryable, ..self }

@@ -24,6 +24,15 @@ impl Parameters {
         Self::parse_with_repeated(uri, known, &[])
     }
 
+    /// Like [`Parameters::parse`], but ignores the parameters that are not in `known`.
+    pub fn parse_known(uri: &Uri, known: &[&'static str]) -> Result<Self, Problem> {
+        let is_known = |pair: &&str| {
+            let name = pair.split_once('=').map_or(*pair, |(name, _)| name);
+            known.contains(&&*percent_decode_str(name).decode_utf8_lossy())
+        };
+        Self::from_pairs(pairs(uri).filter(is_known), known, &[])
+    }
+
     /// Parses the query, allowing the parameters in `repeated` to occur more than once.
     ///
     /// # Errors
@@ -33,8 +42,16 @@ impl Parameters {
         known: &[&'static str],
         repeated: &[&str],
     ) -> Result<Self, Problem> {
+        Self::from_pairs(pairs(uri), known, repeated)
+    }
+
+    fn from_pairs<'a>(
+        pairs: impl Iterator<Item = &'a str>,
+        known: &[&'static str],
+        repeated: &[&str],
+    ) -> Result<Self, Problem> {
         let mut parsed: Vec<(&'static str, String)> = Vec::new();
-        for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+        for pair in pairs {
             let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = percent_decode("parameter", Code::InvalidParameter, raw_name)?;
             let Some(name) = known.iter().find(|known| **known == name) else {
@@ -99,12 +116,16 @@ impl Parameters {
     }
 }
 
+fn pairs(uri: &Uri) -> impl Iterator<Item = &str> {
+    uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty())
+}
+
 /// Returns the first value of `name`, ignoring all other parameters.
 ///
 /// # Errors
 /// Fails if the query is badly encoded.
 pub fn first_value(uri: &Uri, name: &'static str) -> Result<Option<String>, Problem> {
-    for pair in uri.query().unwrap_or_default().split('&') {
+    for pair in pairs(uri) {
         let (raw_name, raw_value) = pair.split_once('=').unwrap_or((pair, ""));
         if percent_decode("parameter", Code::InvalidParameter, raw_name)? == name {
             return decode_value(name, raw_value).map(Some);
@@ -195,12 +216,6 @@ pub fn has_wait(uri: &Uri) -> bool {
 impl Consistency {
     /// Query parameters that select the consistency level.
     pub const PARAMETERS: [&str; 2] = ["consistency", "max_staleness"];
-
-    /// Parses `?consistency=` or `?max_staleness=`, defaulting to linearizable. Rejects any other
-    /// parameter.
-    pub fn from_query(uri: &Uri) -> Result<Self, Problem> {
-        Self::from_parameters(&Parameters::parse(uri, &Self::PARAMETERS)?)
-    }
 
     /// Returns the level that the parameters select, defaulting to linearizable.
     pub fn from_parameters(parameters: &Parameters) -> Result<Self, Problem> {

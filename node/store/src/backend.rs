@@ -86,7 +86,7 @@ pub enum Expiry {
 pub enum Write {
     Put { key: String, value: Bytes, expiry: Expiry, only_if: Option<Condition> },
     Delete { key: String, only_if: Option<Condition> },
-    Txn { conditions: Vec<(String, Condition)>, then: Vec<Operation>, or_else: Vec<Operation> },
+    Txn { conditions: Vec<(String, Condition)>, operations: Vec<Operation> },
 }
 
 /// A part of a transaction.
@@ -95,7 +95,7 @@ pub enum Write {
 pub enum Operation {
     Put { key: String, value: Bytes, ttl: Option<Duration> },
     Delete { key: String },
-    Add { key: String, by: i64 },
+    Add { key: String, by: i64, ttl: Option<Duration>, max: Option<i64> },
 }
 
 /// The result of a [`Write`].

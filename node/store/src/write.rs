@@ -40,9 +40,17 @@ impl Store {
 
     /// Adds to a counter atomically. A missing key counts as 0. The result is the sum, an `i64`.
     ///
-    /// Fails with [`Code::NotAnInteger`] or [`Code::IntegerOverflow`].
+    /// Fails with [`Code::NotAnInteger`] or [`Code::IntegerOverflow`]. [`Add::ttl`] and [`Add::max`]
+    /// need feature level 9, which every new cluster has.
     pub fn add(&self, key: impl Into<Key<i64>>, by: i64) -> Add {
-        Add { store: self.clone(), key: key.into().into_text(), by, ttl: None, once: None }
+        Add {
+            store: self.clone(),
+            key: key.into().into_text(),
+            by,
+            ttl: None,
+            max: None,
+            once: None,
+        }
     }
 
     /// Replaces a value with the result of `change`, and returns the new entry. The key keeps its
@@ -111,7 +119,7 @@ impl Store {
                 return Err(Error::new(Code::BodyTooLarge, detail));
             }
         }
-        let write = Write::Txn { conditions, then: operations, or_else: Vec::new() };
+        let write = Write::Txn { conditions, operations };
         match self.write(write, once).await? {
             Written { is_conflict: true, .. } => {
                 let detail = "a condition of the transaction does not hold. Nothing was changed";
@@ -265,6 +273,7 @@ pub struct Add {
     key: Result<String>,
     by: i64,
     ttl: Option<Duration>,
+    max: Option<i64>,
     once: Option<String>,
 }
 
@@ -273,6 +282,11 @@ impl Add {
     /// TTL, so the sum counts the events of a fixed window, as a rate limit needs.
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl: Some(ttl), ..self }
+    }
+
+    /// Fails with [`Code::OutOfBounds`], and changes nothing, if an increment would exceed `max`.
+    pub fn max(self, max: i64) -> Self {
+        Self { max: Some(max), ..self }
     }
 
     /// See [`Put::once`].
@@ -287,21 +301,13 @@ impl IntoFuture for Add {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let (key, by) = (self.key?, self.by);
-            let (mut conditions, mut or_else) = (Vec::new(), Vec::new());
-            if let Some(ttl) = self.ttl {
-                let ttl = Some(Duration::from_millis(ttl_ms(ttl)?));
-                conditions.push((key.clone(), Condition::Exists));
-                or_else.push(Operation::Put { key: key.clone(), value: encode(&by)?, ttl });
-            }
-            let write = Write::Txn { conditions, then: vec![Operation::Add { key, by }], or_else };
-            match self.store.write(write, self.once).await? {
-                Written { is_conflict: true, .. } => Ok(by),
-                written => written.sum.ok_or_else(|| {
-                    Error::new(Code::Internal, "the store returned no sum")
-                        .with_outcome(Outcome::Unknown, false)
-                }),
-            }
+            let ttl = self.ttl.map(ttl_ms).transpose()?.map(Duration::from_millis);
+            let add = Operation::Add { key: self.key?, by: self.by, ttl, max: self.max };
+            let write = Write::Txn { conditions: Vec::new(), operations: vec![add] };
+            self.store.write(write, self.once).await?.sum.ok_or_else(|| {
+                Error::new(Code::Internal, "the store returned no sum")
+                    .with_outcome(Outcome::Unknown, false)
+            })
         })
     }
 }
@@ -395,7 +401,12 @@ impl Txn {
 
     /// See [`Store::add`].
     pub fn add(self, key: impl Into<Key<i64>>, by: i64) -> Self {
-        self.push(key.into().into_text().map(|key| Operation::Add { key, by }))
+        self.push(key.into().into_text().map(|key| Operation::Add {
+            key,
+            by,
+            ttl: None,
+            max: None,
+        }))
     }
 
     /// See [`Put::once`].

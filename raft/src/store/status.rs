@@ -114,6 +114,8 @@ pub struct QuotaUsage {
     pub memory_bytes: u64,
     /// The memory quota.
     pub memory_bytes_max: u64,
+    /// The free disk space below which writes are rejected.
+    pub disk_free_min: u64,
 }
 
 /// This node's current status. Cheap to obtain.

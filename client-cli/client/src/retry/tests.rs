@@ -106,6 +106,7 @@ fn every_code_is_classified_as_definitive_or_not() {
         "lock_lost",
         "lock_taken",
         "not_an_integer",
+        "out_of_bounds",
         "precondition_failed",
         "prefix_too_large",
         "result_too_large",

@@ -133,7 +133,7 @@ pub(super) fn txn(data: DataArgs) -> Result<Workload, Failure> {
     let run_prefix = unique_prefix(&data.prefix);
     let (from, to) = (format!("{run_prefix}from/"), format!("{run_prefix}to/"));
     let call: MakeCall = Box::new(move |key| {
-        let add = |prefix, by| Op::Add { key: format!("{prefix}{key}"), by };
+        let add = |prefix, by| Op::add(format!("{prefix}{key}"), by);
         let txn = Txn::unconditional([add(&from, -1), add(&to, 1)]);
         Call::write(Method::POST, "/v1/txn", None).json(&txn)
     });

@@ -120,9 +120,9 @@ pub(super) async fn reserve_member(
             "copy the members' tokens.toml to the new machine. Run this there, with their other \
              security settings:\n\n  {start}"
         )),
-        (Format::Table, Ok(start)) => {
-            output.line(&format!("run this on the new machine:\n\n  {start}"))
-        }
+        (Format::Table, Ok(start)) => output.line(&format!(
+            "run this on the new machine, with an empty data directory:\n\n  {start}"
+        )),
         (Format::Table, Err(_)) => Ok(()),
     }
 }

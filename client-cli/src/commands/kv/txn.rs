@@ -26,8 +26,9 @@ The transaction is a JSON object. Every part is optional:
 A condition has a key and one of exists (true or false), revision, version (for both, 0 means \
 that the key is absent), text, value (base64), or token (the key names a lock that is held with \
 this fencing token). The operations are put (key, text or value, optional \
-content_type, optional ttl or session), delete (key), get (key) and add (key, optional by, \
-default 1; the value is a decimal 64-bit integer). Each operation sees the effects of earlier \
+content_type, optional ttl or session), delete (key), get (key), touch (key, ttl) and add \
+(key, optional by, default 1; optional ttl for a new key; optional min and max; the value is a \
+decimal 64-bit integer). Each operation sees the effects of earlier \
 ones. The limit is 128 operations and 128 conditions.
 
 The command succeeds even if `else` was applied. With -o json: {\"succeeded\",\"revision\",\
@@ -77,8 +78,10 @@ fn row(op_result: &TxnOpResult) -> [String; 3] {
         TxnOpResult::Get { key, record: None, .. } => ("get", key, "no such key".to_owned()),
         TxnOpResult::Add { key, result } => ("add", key, result.to_string()),
         TxnOpResult::Get { key, record: Some(stored), .. } => {
-            ("get", key, format!("revision {}: {}", stored.revision, preview_value(&stored.value)))
+            let value = stored.value.as_ref().map_or(&[][..], |value| &value.0);
+            ("get", key, format!("revision {}: {}", stored.revision, preview_value(value)))
         }
+        TxnOpResult::Touch { key } => ("touch", key, "renewed".to_owned()),
     };
     [op.to_owned(), key.clone(), result]
 }

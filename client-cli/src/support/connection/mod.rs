@@ -203,6 +203,11 @@ impl ConnectionArgs {
         Ok(Client::new(self.endpoints, options)?)
     }
 
+    /// Returns whether the client will try the default ports, because nothing names an endpoint.
+    pub(crate) fn has_default_endpoints(&self) -> Result<bool, Failure> {
+        Ok(self.endpoints.is_empty() && self.selected_context()?.is_none())
+    }
+
     fn read_user(&self, output: &mut Output<'_>) -> Result<Option<User>, Failure> {
         let Some(user) = &self.user else {
             if self.password_file.is_some() {

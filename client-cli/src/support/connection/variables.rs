@@ -18,7 +18,7 @@ const OTHER_PREFIXES: [&str; 4] = [
     // The command of `hearth lock`
     "LOCK SESSION",
     // Compose and the load balancer
-    "ALERTMANAGER_ EDGE_ GRAFANA_ HOSTS IMAGE MORE_ROLE NODES PROMETHEUS_",
+    "ALERTMANAGER_ EDGE_ GRAFANA_ IMAGE MORE_ROLE NODES PROMETHEUS_",
     // The build and the tests
     "BUILD_ GLIBC_ SCRIPT SIMULATION SOURCE TEST_ TRANSCRIPTS VERSION",
 ];

@@ -321,8 +321,8 @@ impl Worker {
             Request::Get(key) => read_call(path(key)?),
             Request::Transfer { from, to, client, value } => {
                 let txn = Txn::unconditional([
-                    Op::Add { key: full_key(Key::Counter(from)), by: -1 },
-                    Op::Add { key: full_key(Key::Counter(to)), by: 1 },
+                    Op::add(full_key(Key::Counter(from)), -1),
+                    Op::add(full_key(Key::Counter(to)), 1),
                     Op::put(
                         full_key(Key::Marker(client)),
                         value.to_string().into(),

@@ -227,7 +227,10 @@ fn txn_error(reason: TxnError) -> Error {
             "the request reads more than {bytes_max} bytes. Omit prev_kv, or read the keys with a \
              separate Range request"
         ),
-        TxnError::Session(..) | TxnError::NotAnInteger | TxnError::Overflow => {
+        TxnError::Session(..)
+        | TxnError::NotAnInteger
+        | TxnError::Overflow
+        | TxnError::OutOfBounds { .. } => {
             return Problem::unexpected_response().into();
         }
     };

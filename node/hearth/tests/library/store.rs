@@ -93,6 +93,7 @@ async fn counters(store: Store) -> Result<()> {
     // A later TTL does not move the end of the window.
     assert_eq!(store.add(NUMBERS.key("a"), -41).ttl(HOUR * 9).await?, -1);
     assert!(store.get(NUMBERS.key("a")).await?.unwrap().expires_in.unwrap() <= HOUR);
+    assert_fails(store.add(NUMBERS.key("new"), 2).max(1).await, Code::OutOfBounds, "bound 1");
     assert_fails(store.add(NUMBERS.key("a"), i64::MIN).await, Code::IntegerOverflow, "overflows");
 
     store.add(NUMBERS.key("b"), 5).ttl(Duration::from_millis(1)).await?;

@@ -1,5 +1,5 @@
 //! `/age`: age lists keyed by name. Paths and bodies are compatible with the service that Hearth
-//! replaces.
+//! replaces, whose two routes also ignore unknown query parameters.
 //!
 //! The lists are not keys: the state machine stores an age in a few bytes, and appends it without a
 //! read. These handlers therefore use the request layer instead of a [`hearth::Store`].
@@ -113,7 +113,6 @@ impl AgeRows {
 
 /// Appends an age to the list of a name.
 async fn append(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
-    reject_query(&head.uri)?;
     let ReceivedBody { bytes, reservation } =
         receive(&caller, "body", &head.headers, body, JSON_BYTES_MAX).await?;
     let (name, age) = parse_append_body(&bytes)?;
@@ -130,7 +129,8 @@ async fn list(
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
     let name = path::name(&uri)?;
-    let consistency = Consistency::from_query(&uri)?;
+    let parameters = Parameters::parse_known(&uri, &Consistency::PARAMETERS)?;
+    let consistency = Consistency::from_parameters(&parameters)?;
     let conditions = ReadPreconditions::new(&headers)?;
     let (view, mut headers) = read_view(&caller, consistency, None).await?;
     let list = view.ages.get(name.as_str());

@@ -62,9 +62,7 @@ async fn cpu(State(state): State<Arc<(Cpu, Context)>>, request: Request) -> Resu
 
 /// Runs the configured program, and returns its exit status.
 async fn local_program(State(program): State<LocalProgram>, request: Request) -> Result<Response> {
-    if let Some((name, _)) = parameters(&check_input(request).await?).next() {
-        return Err(Error::new(Code::InvalidParameter, format!("{name}: unknown parameter")));
-    }
+    check_input(request).await?;
     program.run().await.map(json_response).map_err(|error| {
         let code = match error {
             LocalProgramError::Overloaded { retry_after } => {
@@ -121,19 +119,13 @@ async fn check_input(request: Request) -> Result<Uri> {
     Ok(head.uri)
 }
 
-fn parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
-    let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
-    pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
-}
-
-/// Parses the optional `count` parameter, and rejects duplicate and unknown parameters.
+/// Parses the optional `count` parameter. Others are ignored, as by the service that Hearth replaces.
 fn parse_count(uri: &Uri) -> Result<Option<usize>> {
     let reject = |detail: String| Err(Error::new(Code::InvalidParameter, detail));
     let mut count = None;
-    for (name, text) in parameters(uri) {
-        if name != "count" {
-            return reject(format!("{name}: unknown parameter; only count is supported"));
-        }
+    let pairs = uri.query().unwrap_or_default().split('&');
+    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    for (_, text) in pairs.filter(|(name, _)| *name == "count") {
         let number = text.parse().ok().filter(|it| (1..=COUNT_MAX).contains(it));
         let Some(number) = number.filter(|_| !text.starts_with('+')) else {
             return reject(format!("count: {text:?} is not a number from 1 to {COUNT_MAX}"));
@@ -153,7 +145,7 @@ mod tests {
     fn parses_count_parameter() {
         let parse = |uri| parse_count(&Uri::from_static(uri)).map_err(|it| it.detail().to_owned());
         assert_eq!(parse("/cpu?"), Ok(None));
-        assert_eq!(parse("/cpu?count=1000"), Ok(Some(1000)));
+        assert_eq!(parse("/cpu?_=%&count=1000"), Ok(Some(1000)));
         assert!(parse("/cpu?count").unwrap_err().starts_with("count: "));
         assert_eq!(parse("/cpu?count=1&count=1").unwrap_err(), "count: specified more than once");
     }

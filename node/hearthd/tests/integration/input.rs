@@ -41,7 +41,10 @@ fn every_route_rejects_input_that_it_does_not_declare() {
                     "{line} {headers:?} {body}: {problem}"
                 );
             };
-            rejects(&format!("{line}?unknown=1"), &[], "", "");
+            // The service that Hearth replaces ignored unknown parameters.
+            if !["GET /cpu", "GET /local_program", "PUT /age", "GET /age/1"].contains(&&*line) {
+                rejects(&format!("{line}?unknown=1"), &[], "", "");
+            }
             if operation.get("requestBody").is_none() {
                 rejects(&line, &[], r#"{"ttl":"60s"}"#, "takes no body");
             }

@@ -137,6 +137,18 @@ fn stalled_reader_receives_large_values_intact() {
     }
 }
 
+/// A long value is sent in parts, which must not split a character.
+#[test]
+fn streams_long_text() {
+    let (node, value) = (TestNode::start_ready(&[]), "a€\"\n😀\u{2028}".repeat(20_000));
+    let mut stream = node.send("GET /v1/watch?key=k&text=true HTTP/1.0\r\nhost: x\r\n\r\n");
+    raw::read_until(&mut stream, "\nid: ").unwrap();
+    assert!(node.put_key("k", &value).starts_with("HTTP/1.1 20"));
+    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
+    let data = lines.find_map(|line| Some(line.strip_prefix("data: ")?.to_owned())).unwrap();
+    assert!(serde_json::from_str::<Value>(&data).unwrap()["text"] == value);
+}
+
 /// The write timeout applies to a watch just as to any other response.
 #[test]
 fn disconnects_stalled_watcher() {

@@ -21,8 +21,8 @@ use hearth_raft::{
 };
 use utoipa::IntoParams;
 
-use crate::api::txn::read_memory_bytes;
 use crate::extract::consistency::{ReadQuery, RevisionQuery, read_view};
+use crate::extract::encoding::ValueEncoding;
 use crate::extract::range::{RangeQuery, Selection};
 use crate::extract::write::{WriteHeaders, WriteOptions};
 use crate::extract::{RequestHead, path};
@@ -61,8 +61,7 @@ pub(crate) struct ListQuery {
     /// 4 MiB.
     #[param(minimum = 1, maximum = 1000, default = 100)]
     limit: Option<u64>,
-    /// Whether to include the values.
-    #[param(default = false)]
+    /// Whether to include the values. The default is the value of `text`.
     values: Option<bool>,
     /// Whether to list the keys in descending order.
     #[param(default = false)]
@@ -96,11 +95,11 @@ pub(crate) struct DeleteQuery {
 /// prefix, like a folder.
 #[utoipa::path(
     get, path = "/v1/kv", tag = "keys", operation_id = "kv_list",
-    params(RangeQuery, ListQuery, RevisionQuery, ReadQuery),
+    params(RangeQuery, ListQuery, ValueEncoding, RevisionQuery, ReadQuery),
     responses((status = 200, description = "A page of keys", body = KeyPage<'static>), ListErrors),
 )]
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    const LIST_PARAMETERS: [&str; 11] = [
+    const LIST_PARAMETERS: [&str; 12] = [
         "prefix",
         "delimiter",
         "start",
@@ -108,6 +107,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
         "after",
         "limit",
         "values",
+        "text",
         "reverse",
         "count",
         "revision",
@@ -116,7 +116,8 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let known = [&LIST_PARAMETERS[..], &Consistency::PARAMETERS].concat();
     let params = Parameters::parse(&uri, &known)?;
     let limit = params.limit(LIMIT_DEFAULT, PAGE_KEYS_MAX.into())?;
-    let values = params.flag("values")?;
+    let encoding = ValueEncoding::from_parameters(&params)?;
+    let values = params.flag("values")? || encoding.text && params.get("values").is_none();
     let request = &RangeRequest {
         range: Selection::from_query(&uri)?.range,
         rollup: parse_rollup(&params)?,
@@ -139,7 +140,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     }
     let read = |view: View| async move {
         let page = store.range(view, request.clone()).await?;
-        let bytes = page_memory_bytes(request, &page);
+        let bytes = page_memory_bytes(request, &page, encoding);
         Ok::<_, Problem>(((page, bytes), ResultSize::unpaced(bytes)))
     };
     let ((page, bytes), reservation) = caller.read_and_reserve(view, read).await?;
@@ -154,7 +155,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
         false => Vec::new(),
     };
     headers.insert(HEARTH_REVISION, page.revision.into());
-    let body = to_key_page(request, &page, &values, store.now_ms());
+    let body = to_key_page(request, &page, &values, encoding, store.now_ms());
     Ok((headers, reservation.into_response(&body)?).into_response())
 }
 
@@ -212,13 +213,13 @@ fn parse_cursor(after: &str) -> Result<Key, Problem> {
 }
 
 /// Returns an upper bound on the page's size as JSON, plus the values to be read for it.
-fn page_memory_bytes(request: &RangeRequest, page: &RangePage) -> usize {
+fn page_memory_bytes(request: &RangeRequest, page: &RangePage, encoding: ValueEncoding) -> usize {
     let item = |(key, record): &(Key, PinnedRecord)| {
         let value_bytes = if request.count_values { record.value_bytes() } else { 0 };
         ITEM_JSON_BYTES
             + key_json_bytes(key)
             + json_string_bytes(&*record.content_type)
-            + read_memory_bytes(value_bytes as u64)
+            + encoding.memory_bytes(value_bytes as u64)
     };
     let prefix = |entry: &CommonPrefix| PREFIX_JSON_BYTES + key_json_bytes(&entry.prefix);
     PAGE_JSON_BYTES
@@ -239,19 +240,25 @@ fn to_key_page<'a>(
     request: &RangeRequest,
     page: &'a RangePage,
     values: &'a [Bytes],
+    encoding: ValueEncoding,
     now_ms: u64,
 ) -> KeyPage<'a> {
-    let items = page.records.iter().enumerate().map(|(index, (key, record))| KeyItem {
-        key: key.to_string_lossy(),
-        key_base64: key.as_binary().map(|key| Base64(key.into())),
-        revision: record.revision,
-        created_revision: record.created_revision,
-        version: record.version,
-        size: record.value_bytes(),
-        content_type: content_type(record).map(Into::into),
-        expires_in_ms: record.expires_in_ms(now_ms),
-        session: record.session(),
-        value: values.get(index).map(|value| Base64(value[..].into())),
+    let items = page.records.iter().enumerate().map(|(index, (key, record))| {
+        let value = values.get(index);
+        let text = value.and_then(|value| encoding.as_text(value));
+        KeyItem {
+            key: key.to_string_lossy(),
+            key_base64: key.as_binary().map(|key| Base64(key.into())),
+            revision: record.revision,
+            created_revision: record.created_revision,
+            version: record.version,
+            size: record.value_bytes(),
+            content_type: content_type(record).map(Into::into),
+            expires_in_ms: record.expires_in_ms(now_ms),
+            session: record.session(),
+            value: value.filter(|_| text.is_none()).map(|value| Base64(value[..].into())),
+            text: text.map(Into::into),
+        }
     });
     let prefixes = page.prefixes.iter().map(|entry| PrefixItem {
         prefix: entry.prefix.to_string_lossy(),

@@ -10,10 +10,10 @@ use hearth_api::txn::{KeyValue, TxnOpResult, TxnResponse};
 use hearth_node::request::caller::Caller;
 use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::{self, reject_query};
+use hearth_node::server::parameters;
 use hearth_raft::{
-    CACHED_READ_BYTES_MAX, Condition, Op, Precondition, Predicate, Reply, Store, TXN_OPS_MAX,
-    TXN_READ_BYTES_MAX, Txn, TxnError, TxnOp, TxnResult, VALUE_BYTES_MAX,
+    AddOptions, Attachment, CACHED_READ_BYTES_MAX, Condition, Op, Precondition, Predicate, Reply,
+    Store, TXN_OPS_MAX, TXN_READ_BYTES_MAX, Txn, TxnError, TxnOp, TxnResult, VALUE_BYTES_MAX,
 };
 use serde::Deserialize;
 use utoipa::ToSchema;
@@ -22,7 +22,8 @@ use crate::api::kv::{validate_content_type, validate_ttl};
 use crate::extract::body::{
     JsonInteger, ReceivedBody, invalid_body, read_json, receive, strip_bom,
 };
-use crate::extract::operation::{Binary, BoundedList, OperationFields};
+use crate::extract::encoding::ValueEncoding;
+use crate::extract::operation::{Binary, BoundedList, OperationFields, required};
 use crate::extract::write::{WriteHeaders, WriteOptions};
 use crate::extract::{RequestHead, path, session};
 use crate::openapi::errors;
@@ -34,6 +35,7 @@ const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) const OPERATION_BYTES: usize = 1024;
 
 errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger, IntegerOverflow,
+    OutOfBounds, KeyNotFound,
     BodyTooLarge, ResultTooLarge, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded,
     NoLeader, OutcomeUnknown, StorageFull, LockLost, SessionNotFound, SessionFull);
 
@@ -91,7 +93,7 @@ pub(crate) struct Base64Text(String);
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "lowercase", try_from = "OperationFields")]
 pub(crate) enum TxnOperation {
-    /// Writes a key. Exactly one of `value` and `text` must be set.
+    /// Writes a key. Exactly one of `text` and `value` must be set.
     Put {
         #[schema(min_length = 1, max_length = 16384)]
         key: String,
@@ -127,6 +129,23 @@ pub(crate) enum TxnOperation {
         #[serde(default)]
         #[schema(value_type = i64)]
         by: JsonInteger<i64>,
+        /// The key's TTL, if this operation creates it. An existing key keeps its own.
+        #[schema(inline, value_type = Option<TimeToLive>)]
+        ttl: Option<String>,
+        /// A decrement to less than this fails the transaction.
+        #[schema(value_type = Option<i64>)]
+        min: Option<JsonInteger<i64>>,
+        /// An increment to more than this fails the transaction.
+        #[schema(value_type = Option<i64>)]
+        max: Option<JsonInteger<i64>>,
+    },
+    /// Gives a key a new TTL, and keeps its value. It counts as a write. A missing key fails the
+    /// transaction.
+    Touch {
+        #[schema(min_length = 1, max_length = 16384)]
+        key: String,
+        #[schema(inline, value_type = TimeToLive)]
+        ttl: String,
     },
 }
 
@@ -145,27 +164,31 @@ impl TryFrom<OperationFields> for TxnOperation {
             },
             "delete" => Self::Delete { key: fields.take_key()? },
             "get" => Self::Get { key: fields.take_key()? },
-            "add" => Self::Add { key: fields.take_key()?, by: fields.take_increment() },
-            _ => return Err(fields.unknown_op_error("`put`, `delete`, `get`, `add`")),
+            "add" => Self::Add {
+                key: fields.take_key()?,
+                by: fields.take_increment(),
+                ttl: fields.ttl.take(),
+                min: fields.min.take(),
+                max: fields.max.take(),
+            },
+            "touch" => {
+                Self::Touch { key: fields.take_key()?, ttl: required("ttl", fields.ttl.take())? }
+            }
+            _ => return Err(fields.unknown_op_error("`put`, `delete`, `get`, `add`, `touch`")),
         };
         fields.finish().map(|()| operation)
     }
 }
 
-/// Returns the memory needed to read `value_bytes` of values: the values plus their base64
-/// encoding.
-pub(crate) fn read_memory_bytes(value_bytes: u64) -> usize {
-    usize::try_from(value_bytes + value_bytes.div_ceil(3) * 4).unwrap_or(usize::MAX)
-}
-
 /// Apply a transaction
 ///
 /// Atomically applies `then` if all conditions hold, and `else` otherwise. Each operation sees the
-/// effects of earlier ones. The errors `not_an_integer`, `integer_overflow` and `result_too_large`
-/// identify the failing operation, and mean that nothing was applied.
+/// effects of earlier ones. The errors `not_an_integer`, `integer_overflow`, `out_of_bounds`,
+/// `key_not_found` and `result_too_large` identify the failing operation, and mean that nothing was
+/// applied.
 #[utoipa::path(
     post, path = "/v1/txn", tag = "keys", operation_id = "txn_apply",
-    params(WriteHeaders),
+    params(ValueEncoding, WriteHeaders),
     request_body(content = TxnRequest, description = "At most 4 MiB"),
     responses(
         (status = 200, description = "The transaction was applied", body = TxnResponse),
@@ -177,7 +200,7 @@ pub(crate) async fn apply(
     head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    reject_query(&head.uri)?;
+    let encoding = ValueEncoding::from_query(&head.uri)?;
     let store = caller.store().await?;
     let ReceivedBody { bytes, mut reservation } =
         receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
@@ -195,7 +218,11 @@ pub(crate) async fn apply(
         .filter_map(|op| if let TxnOp::Get { key } = op { Some(&**key) } else { None })
         .collect();
     let expected_bytes = expected_read_bytes(store, &gets);
-    let cost = Cost::of_bytes(expected_bytes);
+    // A touch writes the value again.
+    let touched: Vec<&[u8]> = operations()
+        .filter_map(|op| if let TxnOp::Set { key, .. } = op { Some(&**key) } else { None })
+        .collect();
+    let cost = Cost::of_bytes(expected_bytes + expected_read_bytes(store, &touched));
 
     // An applied write can no longer be rejected, so memory for its response is reserved first. The
     // state machine enforces the reserved size. If the local estimate was too low, the transaction
@@ -207,7 +234,7 @@ pub(crate) async fn apply(
     if !gets.is_empty() {
         options.context.read_bytes_max =
             (expected_bytes as u64).clamp(CACHED_READ_BYTES_MAX, read_bytes_max);
-        response_bytes += read_memory_bytes(CACHED_READ_BYTES_MAX);
+        response_bytes += encoding.memory_bytes(CACHED_READ_BYTES_MAX);
     }
     caller.grow(&mut reservation, response_bytes).await?;
     let (has_gets, op) = (!gets.is_empty(), Op::Txn(txn));
@@ -215,7 +242,7 @@ pub(crate) async fn apply(
         let read_bytes = options.context.read_bytes_max;
         let mut read_reservation = None;
         if has_gets && read_bytes > CACHED_READ_BYTES_MAX {
-            read_reservation = Some(caller.reserve(read_memory_bytes(read_bytes)).await?);
+            read_reservation = Some(caller.reserve(encoding.memory_bytes(read_bytes)).await?);
         }
         caller.pace(cost).await?;
         let (written, headers) = options.write(&caller, &op).await?;
@@ -239,7 +266,7 @@ pub(crate) async fn apply(
             let results = keys
                 .into_iter()
                 .zip(reply.results)
-                .map(|(key, result)| op_result(key, result))
+                .map(|(key, result)| op_result(key, result, encoding))
                 .collect::<Result<_, _>>()?;
             let (succeeded, revision) = (reply.succeeded, written.revision);
             let response = TxnResponse { succeeded, revision, results };
@@ -285,35 +312,47 @@ pub(crate) fn rejection_problem(location: &str, reason: TxnError) -> Problem {
         TxnError::Overflow => {
             (Code::IntegerOverflow, "add: the sum overflows a 64-bit integer".into())
         }
+        TxnError::OutOfBounds { value, bound, expires_in_ms } => {
+            return Problem::out_of_bounds(location, value, bound, expires_in_ms);
+        }
+        TxnError::KeyNotFound => (Code::KeyNotFound, "touch: the key does not exist".into()),
         TxnError::ResultTooLarge { bytes_max } => (
             Code::ResultTooLarge,
-            format!("get: the values read exceed the total limit of {bytes_max} bytes"),
+            format!("the values read exceed the total limit of {bytes_max} bytes"),
         ),
         // The HTTP API has no operations that fail in these ways.
-        TxnError::KeyNotFound
-        | TxnError::Compacted
-        | TxnError::FutureRevision
-        | TxnError::TooManyKeys { .. } => return Problem::unexpected_response(),
+        TxnError::Compacted | TxnError::FutureRevision | TxnError::TooManyKeys { .. } => {
+            return Problem::unexpected_response();
+        }
     };
     Problem::new(code, format!("{location}{detail}"))
 }
 
-fn op_result(key: String, result: TxnResult) -> Result<TxnOpResult, Problem> {
+fn op_result(
+    key: String,
+    result: TxnResult,
+    encoding: ValueEncoding,
+) -> Result<TxnOpResult, Problem> {
     Ok(match result {
         TxnResult::Put { created } => TxnOpResult::Put { key, created },
         TxnResult::Deleted { existed } => TxnOpResult::Delete { key, deleted: existed },
         TxnResult::Added(sum) => TxnOpResult::Add { key, result: sum },
+        TxnResult::Set { .. } => TxnOpResult::Touch { key },
         TxnResult::Get(stored) => TxnOpResult::Get {
             key,
             found: stored.is_some(),
-            record: stored.map(|stored| KeyValue {
-                revision: stored.revision,
-                created_revision: stored.created_revision,
-                version: stored.version,
-                content_type: Some(stored.content_type.to_string())
-                    .filter(|media_type| !media_type.is_empty()),
-                expires_in_ms: stored.expires_in_ms,
-                value: stored.value,
+            record: stored.map(|stored| {
+                let (value, text) = encoding.fields(stored.value);
+                KeyValue {
+                    revision: stored.revision,
+                    created_revision: stored.created_revision,
+                    version: stored.version,
+                    content_type: Some(stored.content_type.to_string())
+                        .filter(|media_type| !media_type.is_empty()),
+                    expires_in_ms: stored.expires_in_ms,
+                    value,
+                    text,
+                }
             }),
         },
         _ => return Err(Problem::unexpected_response()),
@@ -363,6 +402,7 @@ fn operation_keys_of(ops: &[TxnOperation]) -> Vec<String> {
         TxnOperation::Put { key, .. }
         | TxnOperation::Delete { key }
         | TxnOperation::Get { key }
+        | TxnOperation::Touch { key, .. }
         | TxnOperation::Add { key, .. } => key.clone(),
     };
     ops.iter().map(key).collect()
@@ -417,9 +457,26 @@ impl TxnOperation {
             },
             Self::Delete { key } => TxnOp::Delete { key: validate_key(location, key)?.into() },
             Self::Get { key } => TxnOp::Get { key: validate_key(location, key)?.into() },
-            Self::Add { key, by: JsonInteger(by) } => {
-                TxnOp::Add { key: validate_key(location, key)?.into(), by }
+            Self::Add { min: Some(JsonInteger(min)), max: Some(JsonInteger(max)), .. }
+                if min > max =>
+            {
+                return Err(invalid_body(format!("{location}: min: {min} exceeds max, {max}")));
             }
+            Self::Add { key, by, ttl, min, max } => TxnOp::Add {
+                key: validate_key(location, key)?.into(),
+                by: by.0,
+                options: AddOptions {
+                    ttl_ms: ttl.map(|text| parse_ttl_ms(location, &text)).transpose()?,
+                    min: min.map(|it| it.0),
+                    max: max.map(|it| it.0),
+                },
+            },
+            Self::Touch { key, ttl } => TxnOp::Set {
+                key: validate_key(location, key)?.into(),
+                value: None,
+                session: Attachment::Ttl(parse_ttl_ms(location, &ttl)?),
+                return_previous: false,
+            },
         })
     }
 }
@@ -441,7 +498,9 @@ fn decode_value(
         (None, Some(text)) => Bytes::from(text),
         (Some(Binary(Ok(bytes))), None) => bytes,
         (Some(Binary(Err(error))), None) => {
-            return Err(invalid_body(format!("{location}: value: invalid base64: {error}")));
+            return Err(invalid_body(format!(
+                "{location}: value: invalid base64 ({error}). Send a string in text instead"
+            )));
         }
         (Some(_), Some(_)) => {
             return Err(invalid_body(format!(
@@ -504,7 +563,7 @@ mod tests {
             ttl_ms: std::num::NonZeroU64::new(ttl_ms),
             session: None,
         };
-        let add = |by| TxnOp::Add { key: "n".into(), by };
+        let add = |by| TxnOp::Add { key: "n".into(), by, options: AddOptions::default() };
         assert_eq!(txn.then, [put("a", b"\0\xff", "x/y", 1500), put("b", b"", "", 0), add(1)]);
         let expected = [TxnOp::Get { key: "a".into() }, TxnOp::Delete { key: "b".into() }, add(-5)];
         assert_eq!(txn.or_else, expected);

@@ -9,7 +9,7 @@ use utoipa::IntoParams;
 
 use crate::response::data_headers;
 
-/// OpenAPI description of the mutually exclusive parameters that [`Consistency::from_query`]
+/// OpenAPI description of the mutually exclusive parameters that [`Consistency::from_parameters`]
 /// parses.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -58,13 +58,18 @@ mod tests {
     use std::time::Duration;
 
     use axum::http::Uri;
+    use hearth_node::server::parameters::Parameters;
     use proptest::prelude::*;
 
     use super::*;
 
+    fn from_query(uri: &Uri) -> Result<Consistency, Problem> {
+        Consistency::from_parameters(&Parameters::parse(uri, &Consistency::PARAMETERS)?)
+    }
+
     #[test]
     fn parses_consistency_parameters() {
-        let parse = |uri| Consistency::from_query(&Uri::from_static(uri)).unwrap();
+        let parse = |uri| from_query(&Uri::from_static(uri)).unwrap();
         assert_eq!(parse("/k?"), Consistency::Linearizable);
         assert_eq!(parse("/k?consistency=local"), Consistency::Local);
         assert_eq!(
@@ -82,7 +87,7 @@ mod tests {
                 (linearizable|local|[0-9]{0,25}(ms|s|h|y|)|\\PC{0,5})(&|)){0,3}"
         ) {
             let Ok(uri) = Uri::try_from(format!("/k?{query}")) else { return Ok(()) };
-            let Ok(parsed) = Consistency::from_query(&uri) else { return Ok(()) };
+            let Ok(parsed) = from_query(&uri) else { return Ok(()) };
             let canonical = match parsed {
                 Consistency::Linearizable => "consistency=linearizable".to_owned(),
                 Consistency::Local => "consistency=local".to_owned(),
@@ -94,7 +99,7 @@ mod tests {
                     format!("max_staleness={years}y{seconds}s{ms}ms")
                 }
             };
-            let reparsed = Consistency::from_query(&format!("/k?{canonical}").parse().unwrap());
+            let reparsed = from_query(&format!("/k?{canonical}").parse().unwrap());
             prop_assert_eq!(reparsed.unwrap(), parsed);
         }
     }

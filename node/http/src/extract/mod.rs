@@ -3,6 +3,7 @@
 
 pub mod body;
 pub mod consistency;
+pub(crate) mod encoding;
 pub(crate) mod operation;
 pub mod path;
 pub mod preconditions;

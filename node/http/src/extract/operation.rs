@@ -32,6 +32,8 @@ pub(crate) struct OperationFields {
     pub(crate) session: Option<JsonInteger<u64>>,
     #[serde(default, deserialize_with = "deserialize_non_null")]
     pub(crate) by: Option<JsonInteger<i64>>,
+    pub(crate) min: Option<JsonInteger<i64>>,
+    pub(crate) max: Option<JsonInteger<i64>>,
     pub(crate) exists: Option<bool>,
     pub revision: Option<JsonInteger<u64>>,
     pub(crate) idempotency_key: Option<String>,
@@ -76,6 +78,8 @@ impl OperationFields {
             ttl,
             session,
             by,
+            min,
+            max,
             exists,
             revision,
             idempotency_key,
@@ -90,6 +94,8 @@ impl OperationFields {
             ("ttl", ttl.is_some()),
             ("session", session.is_some()),
             ("by", by.is_some()),
+            ("min", min.is_some()),
+            ("max", max.is_some()),
             ("exists", exists.is_some()),
             ("revision", revision.is_some()),
             ("idempotency_key", idempotency_key.is_some()),
@@ -101,7 +107,7 @@ impl OperationFields {
     }
 }
 
-fn required<T>(name: &str, value: Option<T>) -> Result<T, String> {
+pub(crate) fn required<T>(name: &str, value: Option<T>) -> Result<T, String> {
     value.ok_or_else(|| format!("missing field `{name}`"))
 }
 

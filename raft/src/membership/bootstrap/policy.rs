@@ -42,7 +42,7 @@ pub enum BootstrapError {
     #[error(
         "data_dir is empty, but {name} at {peer} already belongs to a cluster: this node lost its \
          disk, has a new one, or was removed. Mount its disk, or start it once with --rejoin to \
-         replace member {local_name}"
+         replace member {local_name} (in a container, set HEARTH_REJOIN=true)"
     )]
     AlreadyFormed {
         /// This node's name.

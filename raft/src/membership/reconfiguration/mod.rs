@@ -452,7 +452,11 @@ impl MembershipManager {
                 }
                 match self.removal_reason() {
                     Some(reason) => {
-                        tracing::warn!(reason, "this node is no longer a cluster member; stop it")
+                        tracing::warn!(
+                            reason,
+                            "this node is no longer a cluster member; stop it. Before you add it \
+                             again, delete the contents of data_dir"
+                        )
                     }
                     None => tracing::info!("this node is a cluster member again"),
                 }

@@ -104,6 +104,7 @@ impl Store {
             data_bytes_max: self.options.data_bytes_max,
             memory_bytes: self.state.memory_usage().0,
             memory_bytes_max: self.options.memory_bytes_max,
+            disk_free_min: self.options.disk_free_min,
         }
     }
 

@@ -14,12 +14,12 @@ use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::key::Key;
 use crate::command::level::{LEVEL_8, LEVEL_9, LEVEL_OLDEST};
 use crate::command::op::{
-    AGE_YEARS_MAX, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX, IDEMPOTENCY_KEY_BYTES_MAX,
-    IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey, KEY_BYTES_MAX,
-    LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX,
-    NAME_BYTES_MAX, Op, Precondition, Predicate, SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS,
-    SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp,
-    VALUE_BYTES_MAX, is_valid_session_id,
+    AGE_YEARS_MAX, Attachment, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX,
+    IDEMPOTENCY_KEY_BYTES_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey,
+    KEY_BYTES_MAX, LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX,
+    LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op, Precondition, Predicate, SESSION_METADATA_BYTES_MAX,
+    SESSION_TTL_MS, SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX,
+    TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX, is_valid_session_id,
 };
 use crate::command::principal::Submitter;
 use crate::command::query::{KeyValue, Operand, RangeQuery};
@@ -153,7 +153,6 @@ impl OpV1<'_> {
             | Self::Expire { .. }
             | Self::PutWith { .. }
             | Self::DeleteIf { .. }
-            | Self::Txn(_)
             | Self::Import { .. }
             | Self::AgeDeleteIf { .. }
             | Self::PutInSession { .. }
@@ -171,6 +170,7 @@ impl OpV1<'_> {
             | Self::Compact { .. } => LEVEL_OLDEST,
             Self::CompactWithDeletions { .. } | Self::SetAccounts(_) => LEVEL_8,
             Self::CreateLogin { .. } => LEVEL_9,
+            Self::Txn(txn) => txn.required_level(),
         }
     }
 }
@@ -296,11 +296,11 @@ impl TxnOp {
             Self::Put { key, value, content_type, ttl_ms, .. } => {
                 check_put(limits, key, value, content_type, *ttl_ms)
             }
-            Self::Delete { key } | Self::Get { key } | Self::Add { key, .. } => {
-                check_text("key", key, limits.key_bytes)
-            }
-            Self::Set { key, value, .. } => {
-                check_put(limits, key, value.as_deref().unwrap_or_default(), "", None)
+            Self::Delete { key } | Self::Get { key } => check_text("key", key, limits.key_bytes),
+            Self::Add { key, options, .. } => check_put(limits, key, b"", "", options.ttl_ms),
+            Self::Set { key, value, session, .. } => {
+                let ttl_ms = if let Attachment::Ttl(ms) = session { Some(*ms) } else { None };
+                check_put(limits, key, value.as_deref().unwrap_or_default(), "", ttl_ms)
             }
             Self::DeleteRange { range, .. } | Self::Range(RangeQuery { range, .. }) => {
                 check_range(limits, &range.start, range.end.as_deref())
@@ -535,6 +535,20 @@ mod tests {
             (has_version("k"), "level 7"),
             (has_version(""), "if[0].key: must not be empty"),
         ]);
+    }
+
+    #[test]
+    fn ttls_and_bounds_in_transactions_need_level_9() {
+        let samples = crate::state::tests::golden::sample_ops();
+        let Some((_, Op::Txn(sample))) = samples.into_iter().find(|it| it.0 == "txn with ttls")
+        else {
+            unreachable!()
+        };
+        for op in sample.then {
+            let nested = TxnOp::Txn(Txn { or_else: vec![op], ..Txn::default() });
+            let txn = Op::Txn(Txn { then: vec![nested], ..Txn::default() });
+            assert_eq!(Command::encode(&txn).unwrap().check().unwrap().0, LEVEL_9);
+        }
     }
 
     #[test]

@@ -486,9 +486,11 @@ pub enum TxnOp {
         key: Key,
         /// The amount to add.
         by: i64,
+        /// Anything but the default needs feature level 9.
+        options: AddOptions,
     },
-    /// Sets the value and the session of a key. A key that keeps either must exist, both before the
-    /// transaction and at this operation.
+    /// Sets the value and the session of a key. A key that keeps either must exist at this operation and,
+    /// unless it gets a TTL, before the transaction.
     Set {
         /// The key to set.
         key: Key,
@@ -534,6 +536,17 @@ impl TxnOp {
     }
 }
 
+/// The TTL and the bounds of a [`TxnOp::Add`]. The layout is frozen.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddOptions {
+    /// The TTL of a key that the operation creates, in milliseconds.
+    pub ttl_ms: Option<NonZeroU64>,
+    /// A decrement fails if the sum would be less than this.
+    pub min: Option<i64>,
+    /// An increment fails if the sum would be greater than this.
+    pub max: Option<i64>,
+}
+
 /// The session of a key after a [`TxnOp::Set`]. The layout is frozen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Attachment {
@@ -543,6 +556,8 @@ pub enum Attachment {
     Session(u64),
     /// The key keeps its session or TTL.
     Unchanged,
+    /// The key expires after this many milliseconds. Needs feature level 9.
+    Ttl(NonZeroU64),
 }
 
 /// Client-chosen identifier of a write, which is applied only once no matter how often it is

@@ -250,4 +250,13 @@ pub enum TxnError {
         /// Maximum number of keys.
         keys_max: u64,
     },
+    /// An addition would cross one of its bounds.
+    OutOfBounds {
+        /// The current value.
+        value: i64,
+        /// The bound.
+        bound: i64,
+        /// Time until the key expires, if it exists and has a TTL.
+        expires_in_ms: Option<u64>,
+    },
 }

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::key::{Key, KeyRange};
+use crate::command::level::{LEVEL_9, LEVEL_OLDEST};
 use crate::command::nesting;
-use crate::command::op::{Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
+use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, RangeQuery};
 
 #[derive(Serialize, Deserialize)]
@@ -83,6 +84,12 @@ pub(super) enum TxnOpV1<'a> {
     },
     Range(RangeQuery),
     Txn(#[serde(borrow, deserialize_with = "nesting::deserialize")] TxnV1<'a>),
+    AddWith {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        by: i64,
+        options: AddOptions,
+    },
 }
 
 impl<'a> From<&'a Txn> for TxnV1<'a> {
@@ -106,6 +113,16 @@ impl TxnV1<'_> {
             then: ops(self.then),
             or_else: ops(self.or_else),
         }
+    }
+
+    /// Returns the feature level that the operations of all branches require.
+    pub(super) fn required_level(&self) -> u16 {
+        let levels = self.then.iter().chain(&self.or_else).map(|op| match op {
+            TxnOpV1::AddWith { .. } | TxnOpV1::Set { session: Attachment::Ttl(_), .. } => LEVEL_9,
+            TxnOpV1::Txn(txn) => txn.required_level(),
+            _ => LEVEL_OLDEST,
+        });
+        levels.max().unwrap_or(LEVEL_OLDEST)
     }
 
     /// Appends the ranges whose values are compared or kept, and those whose values are returned if
@@ -173,7 +190,10 @@ impl<'a> From<&'a TxnOp> for TxnOpV1<'a> {
             }
             TxnOp::Delete { key } => Self::Delete { key },
             TxnOp::Get { key } => Self::Get { key },
-            TxnOp::Add { key, by } => Self::Add { key, by: *by },
+            TxnOp::Add { key, by, options } if *options == AddOptions::default() => {
+                Self::Add { key, by: *by }
+            }
+            TxnOp::Add { key, by, options } => Self::AddWith { key, by: *by, options: *options },
             TxnOp::Set { key, value, session, return_previous } => Self::Set {
                 key,
                 value: value.as_deref(),
@@ -201,7 +221,10 @@ impl TxnOpV1<'_> {
             },
             Self::Delete { key } => TxnOp::Delete { key: key.into() },
             Self::Get { key } => TxnOp::Get { key: key.into() },
-            Self::Add { key, by } => TxnOp::Add { key: key.into(), by },
+            Self::Add { key, by } => {
+                TxnOp::Add { key: key.into(), by, options: AddOptions::default() }
+            }
+            Self::AddWith { key, by, options } => TxnOp::Add { key: key.into(), by, options },
             Self::Set { key, value, session, return_previous } => TxnOp::Set {
                 key: key.into(),
                 value: value.map(|value| command.slice_ref(value)),

@@ -38,9 +38,9 @@ impl Put {
 /// All branches of a transaction count, because its conditions may change before it is applied.
 pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
     let old = |key: &[u8]| state.and_then(|state| state.get(key));
-    let add = |key: &[u8]| match old(key) {
+    let add = |key: &[u8], has_ttl| match old(key) {
         Some(_) => 0,
-        None => key_bytes(key.len(), Some(COUNTER_BYTES_MAX), COUNTER_BYTES_MAX, false),
+        None => key_bytes(key.len(), Some(COUNTER_BYTES_MAX), COUNTER_BYTES_MAX, has_ttl),
     };
     match op {
         Op::Put { key, value, content_type, expiry, .. } => {
@@ -51,7 +51,7 @@ pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
             };
             put.growth_bytes(key, state)
         }
-        Op::Add { key, .. } => add(key),
+        Op::Add { key, .. } => add(key, false),
         Op::AgeAppend { name, .. } => {
             let list = state.and_then(|state| state.ages.get(name.as_str()));
             let ages = list.map_or(0, |list| list.len());
@@ -76,12 +76,12 @@ pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
                         is_expiring: match session {
                             Attachment::Unchanged => None,
                             Attachment::Detached => Some(false),
-                            Attachment::Session(_) => Some(true),
+                            Attachment::Session(_) | Attachment::Ttl(_) => Some(true),
                         },
                     };
                     put.growth_bytes(key, state)
                 }
-                TxnOp::Add { key, .. } => add(key),
+                TxnOp::Add { key, options, .. } => add(key, options.ttl_ms.is_some()),
                 TxnOp::Delete { .. }
                 | TxnOp::DeleteRange { .. }
                 | TxnOp::Get { .. }

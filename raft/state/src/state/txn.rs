@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::command::key::{Key, KeyRange};
 use crate::command::level::LEVEL_8;
-use crate::command::op::{Attachment, PREFIX_KEYS_MAX, Txn, TxnOp};
+use crate::command::op::{AddOptions, Attachment, PREFIX_KEYS_MAX, Txn, TxnOp};
 use crate::command::query::{KeyValue, RangeQuery, RangeResult};
 use crate::command::reply::{Reply, SessionError, TxnError, TxnResult, TxnValue};
 use crate::state::contents::State;
@@ -97,7 +97,9 @@ impl State {
         let TxnOp::Set { key, value, session, .. } = op else {
             return Ok(());
         };
-        if (value.is_none() || *session == Attachment::Unchanged) && self.get(key).is_none() {
+        // This is etcd's rule. An operation that sets a TTL may follow one that creates the key.
+        let keeps_part = value.is_none() || *session == Attachment::Unchanged;
+        if keeps_part && !matches!(session, Attachment::Ttl(_)) && self.get(key).is_none() {
             return Err(TxnError::KeyNotFound);
         }
         match *session {
@@ -156,7 +158,9 @@ impl State {
                     })
                 }
             }),
-            TxnOp::Add { key, by } => TxnResult::Added(self.add_to_counter(changes, key, *by)?),
+            TxnOp::Add { key, by, options } => {
+                TxnResult::Added(self.add_to_counter(changes, key, *by, *options)?)
+            }
             TxnOp::Set { key, value, session, return_previous } => {
                 let previous = return_previous.then(|| self.get(key)).flatten();
                 let previous =
@@ -185,6 +189,7 @@ impl State {
         let old = || self.get(key).ok_or(TxnError::KeyNotFound);
         let expiry = match session {
             Attachment::Unchanged => old()?.expires_at_ms,
+            Attachment::Ttl(ttl_ms) => self.expiry_after(Some(ttl_ms)),
             Attachment::Detached | Attachment::Session(_) => None,
         };
         let (value, content_type) = match value {
@@ -198,7 +203,7 @@ impl State {
             Attachment::Session(id) => self
                 .put_in_session(changes, key.clone(), &value, &content_type, id)
                 .map_err(|rejection| TxnError::Session(id, rejection))?,
-            Attachment::Detached | Attachment::Unchanged => {
+            Attachment::Detached | Attachment::Unchanged | Attachment::Ttl(_) => {
                 self.upsert(changes, key.clone(), &value, |_| (content_type, expiry))
             }
         };
@@ -352,8 +357,10 @@ impl State {
         changes: &mut Changes,
         key: &Key,
         by: i64,
+        options: AddOptions,
     ) -> Result<i64, TxnError> {
-        let number = match self.get(key) {
+        let old = self.get(key);
+        let number = match old {
             // A stored value is too long to be an integer.
             Some(old) => {
                 old.inline_value().and_then(parse_integer).ok_or(TxnError::NotAnInteger)?
@@ -361,9 +368,15 @@ impl State {
             None => 0,
         };
         let sum = number.checked_add(by).ok_or(TxnError::Overflow)?;
+        let min = options.min.filter(|min| by < 0 && sum < *min);
+        if let Some(bound) = min.or(options.max.filter(|max| by > 0 && sum > *max)) {
+            let expires_in_ms = old.and_then(|old| old.expires_in_ms(self.clock_ms));
+            return Err(TxnError::OutOfBounds { value: number, bound, expires_in_ms });
+        }
+        let expiry = self.expiry_after(options.ttl_ms);
         self.upsert(changes, key.clone(), sum.to_string().as_bytes(), |old| match old {
             Some(old) => (old.content_type.clone(), old.expires_at_ms),
-            None => (COUNTER_CONTENT_TYPE.into(), None),
+            None => (COUNTER_CONTENT_TYPE.into(), expiry),
         });
         Ok(sum)
     }

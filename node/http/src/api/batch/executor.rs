@@ -22,6 +22,7 @@ use tokio::sync::OnceCell;
 
 use crate::api::batch::results::{failed_result, not_found, precondition_failed, written_result};
 use crate::api::txn;
+use crate::extract::encoding::ValueEncoding;
 use crate::extract::session;
 use crate::extract::write::WriteOptions;
 use crate::response::content_type;
@@ -85,6 +86,7 @@ impl ValidatedOp {
 pub(super) struct BatchExecutor<'a> {
     caller: &'a Caller,
     options: WriteOptions,
+    encoding: ValueEncoding,
     /// The revision of a linearizable read. Every read of the batch reflects at least this.
     read_revision: OnceCell<Result<u64, Problem>>,
     /// Total size of the values read so far, in bytes.
@@ -99,12 +101,14 @@ impl<'a> BatchExecutor<'a> {
     pub(super) fn new(
         caller: &'a Caller,
         options: WriteOptions,
+        encoding: ValueEncoding,
         reservation: Reservation,
         reserved_read_bytes: usize,
     ) -> Self {
         Self {
             caller,
             options,
+            encoding,
             read_revision: OnceCell::new(),
             read_bytes: AtomicUsize::new(0),
             reserved_read_bytes,
@@ -286,9 +290,11 @@ impl<'a> BatchExecutor<'a> {
         }
         let store = self.caller.store().await?;
         if read_bytes > self.reserved_read_bytes {
-            let memory = self.caller.reserve(txn::read_memory_bytes(value_bytes as u64)).await?;
+            let memory =
+                self.caller.reserve(self.encoding.memory_bytes(value_bytes as u64)).await?;
             self.reservation.lock().merge(memory);
         }
+        let (value, text) = self.encoding.fields(store.read_value(&record).await?);
         Ok(BatchOpResult::Read {
             status: StatusCode::OK.as_u16(),
             revision: record.revision,
@@ -296,7 +302,8 @@ impl<'a> BatchExecutor<'a> {
             version: record.version,
             content_type: content_type(&record).map(str::to_owned),
             expires_in_ms: record.expires_in_ms(store.now_ms()),
-            value: store.read_value(&record).await?,
+            value,
+            text,
         })
     }
 }

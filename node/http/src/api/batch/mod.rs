@@ -24,7 +24,6 @@ use hearth_node::request::admission::Work;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::reject_query;
 use hearth_raft::{Expiry, IdempotencyKey, Op, Precondition, TxnOp};
 use serde::Deserialize;
 use utoipa::ToSchema;
@@ -34,6 +33,7 @@ use crate::api::txn::{self, Base64Text};
 use crate::extract::body::{
     JsonInteger, ReceivedBody, invalid_body, read_json, receive, strip_bom,
 };
+use crate::extract::encoding::ValueEncoding;
 use crate::extract::operation::{Binary, BoundedList, OperationFields};
 use crate::extract::write::{WriteHeaders, WriteOptions};
 use crate::extract::{RequestHead, path};
@@ -174,7 +174,7 @@ impl TryFrom<OperationFields> for BatchOperation {
 /// can be retried safely.
 #[utoipa::path(
     post, path = "/v1/batch", tag = "keys", operation_id = "batch_apply",
-    params(WriteHeaders),
+    params(ValueEncoding, WriteHeaders),
     request_body(
         content((BatchRequest = "application/json")),
         description = "At most 4 MiB of JSON"
@@ -192,7 +192,7 @@ pub(crate) async fn apply(
     head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    reject_query(&head.uri)?;
+    let encoding = ValueEncoding::from_query(&head.uri)?;
     let mut options = WriteOptions::new(&head)?;
     let store = caller.store().await?;
     let ReceivedBody { bytes, mut reservation } =
@@ -214,13 +214,13 @@ pub(crate) async fn apply(
         tasks.iter().filter(|task| task.write.is_none()).map(|task| task.target.name()).collect();
     let read_bytes = txn::expected_read_bytes(store, &reads);
     if read_bytes > 0 {
-        reservation.merge(caller.reserve(txn::read_memory_bytes(read_bytes as u64)).await?);
+        reservation.merge(caller.reserve(encoding.memory_bytes(read_bytes as u64)).await?);
     }
     let cost = Cost::of_bytes(read_bytes).max(Cost(tasks.len()));
     caller.pace(cost).await?;
     options.context.bulk = caller.is_bulk();
     let _permit = caller.admit(Work::Batch { operations: tasks.len() }).await?;
-    let executor = BatchExecutor::new(&caller, options, reservation, read_bytes);
+    let executor = BatchExecutor::new(&caller, options, encoding, reservation, read_bytes);
     let results = BatchResponse { results: executor.run(&tasks).await };
     let response = executor.into_reservation().into_response(&results)?;
     Ok((data_headers(store, store.revision()), response).into_response())

@@ -75,7 +75,7 @@ pub async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Cluste
         }),
         members: reports
             .into_iter()
-            .map(|report| to_member_json(report, highest_applied, &names))
+            .map(|report| to_member_json(report, highest_applied, quota.disk_free_min, &names))
             .collect(),
     }))
 }
@@ -83,6 +83,7 @@ pub async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Cluste
 fn to_member_json(
     status: MemberStatus,
     highest_applied: Option<u64>,
+    disk_free_min: u64,
     names: &BTreeMap<u64, String>,
 ) -> Member {
     let name = |id: u64| names.get(&id).cloned().unwrap_or_else(|| id.to_string());
@@ -118,6 +119,7 @@ fn to_member_json(
             .last_contact
             .map(|contact| u64::try_from(contact.as_millis()).unwrap_or(u64::MAX)),
         disk_free_bytes: report.map(|report| report.disk_free_bytes),
+        disk_low: report.is_some_and(|report| report.disk_free_bytes < disk_free_min),
         data_bytes: report.map(|report| report.data_bytes),
         keys: report.map(|report| report.keys),
         repairs: status.repairs.map(|it| it.repairs).filter(|n| *n > 0),

@@ -23,6 +23,7 @@ use utoipa::IntoParams;
 
 use crate::api::watch::stream::{EventContents, EventStream};
 use crate::extract::RequestHead;
+use crate::extract::encoding::ValueEncoding;
 use crate::extract::range::{RangeQuery, Selection};
 use crate::openapi::errors;
 use crate::response::{EVENT_STREAM, X_ACCEL_BUFFERING, data_headers};
@@ -68,7 +69,7 @@ pub(crate) struct LastEventId {
 /// arrive in revision order, without gaps or duplicates.
 ///
 /// - `put`: an object with `key`, `revision`, `created_revision`, `version`, `created`,
-///   `content_type`, `size`, `expires_in_ms` and `value`. The value is base64-encoded.
+///   `content_type`, `size`, `expires_in_ms` and either `text` or `value`, in base64.
 ///   `expires_in_ms` is omitted if the key has no TTL, and `session` is added if the key is
 ///   attached to a session.
 /// - `delete` and `expire`: `{"key","revision"}`.
@@ -81,7 +82,7 @@ pub(crate) struct LastEventId {
 /// `Last-Event-ID` or as `after`. An idle stream sends a comment and a new `id` every 15 seconds.
 #[utoipa::path(
     get, path = "/v1/watch", tag = "keys", operation_id = "watch",
-    params(RangeQuery, WatchQuery, LastEventId),
+    params(RangeQuery, WatchQuery, ValueEncoding, LastEventId),
     responses(
         (
             status = 200,
@@ -102,12 +103,13 @@ pub async fn watch(
     caller: Caller,
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
-    let known = ["prefix", "key", "start", "end", "after", "values", "previous"];
+    let known = ["prefix", "key", "start", "end", "after", "values", "text", "previous"];
     let parameters = Parameters::parse(&uri, &known)?;
     let range = Selection::from_query(&uri)?.range;
     let after = resume_after(&parameters, &headers)?;
     let contents = EventContents {
         values: parameters.get("values").is_none() || parameters.flag("values")?,
+        encoding: ValueEncoding::from_parameters(&parameters)?,
         previous: parameters.flag("previous")?,
     };
     let permit = caller.app.streams.acquire(caller.principal_name())?;

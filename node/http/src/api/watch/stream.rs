@@ -27,6 +27,7 @@ use hyper::body::{Body, Frame};
 use serde::Serialize;
 use tokio::time::{Instant, Sleep};
 
+use crate::extract::encoding::ValueEncoding;
 use crate::response::{content_type, json_line};
 
 /// Maximum number of events read from the history at once. They keep inline values in memory.
@@ -44,14 +45,19 @@ const _: () = assert!(VALUE_PART_BYTES.is_multiple_of(3));
 #[derive(Clone, Copy)]
 pub(super) struct EventContents {
     pub(super) values: bool,
+    pub(super) encoding: ValueEncoding,
     pub(super) previous: bool,
 }
 
 /// A piece of an event that has not been written yet.
 enum Fragment {
     Text(Cow<'static, str>),
-    /// The value of a record from this offset on, to be written as base64.
-    Value(PinnedRecord, usize),
+    /// The field with the value of a record, from `offset` on. `is_text` is set with the first part.
+    Value {
+        record: PinnedRecord,
+        offset: usize,
+        is_text: bool,
+    },
 }
 
 /// The lifecycle of a stream.
@@ -140,11 +146,10 @@ impl EventStream {
         self.fragments.push_back(Fragment::Text(text.into()));
     }
 
-    /// Adds the `value` field to the open JSON object, if values were requested.
+    /// Adds the field `value` or `text` to the open JSON object, if values were requested.
     fn queue_value(&mut self, record: PinnedRecord) {
         if self.contents.values {
-            self.queue_text(",\"value\":\"");
-            self.fragments.push_back(Fragment::Value(record, 0));
+            self.fragments.push_back(Fragment::Value { record, offset: 0, is_text: false });
             self.queue_text("\"");
         }
     }
@@ -187,7 +192,7 @@ impl EventStream {
             match fragment {
                 _ if out.len() >= CHUNK_BYTES => return,
                 Fragment::Text(text) => out.push_str(text),
-                Fragment::Value(record, offset) => {
+                Fragment::Value { record, offset, is_text } => {
                     let stored = match record.inline_value() {
                         Some(_) => None,
                         None => loaded.take().or_else(|| record.try_read()),
@@ -195,10 +200,21 @@ impl EventStream {
                     let Some(value) = record.inline_value().or(stored.as_deref()) else {
                         return;
                     };
-                    let end = value.len().min(*offset + VALUE_PART_BYTES);
-                    BASE64_STANDARD.encode_string(&value[*offset..end], out);
-                    *offset = end;
-                    if end < value.len() {
+                    if *offset == 0 {
+                        *is_text = self.contents.encoding.as_text(value).is_some();
+                        out.push_str(if *is_text { ",\"text\":\"" } else { ",\"value\":\"" });
+                    }
+                    let part = &value[*offset..value.len().min(*offset + VALUE_PART_BYTES)];
+                    if let Some(chunk) = is_text.then(|| part.utf8_chunks().next()).flatten() {
+                        // A character that the end of the part cuts is left for the next one.
+                        let json = json_line(&chunk.valid());
+                        out.push_str(&json[1..json.len() - 1]);
+                        *offset += chunk.valid().len();
+                    } else {
+                        BASE64_STANDARD.encode_string(part, out);
+                        *offset += part.len();
+                    }
+                    if *offset < value.len() {
                         continue;
                     }
                 }
@@ -257,7 +273,7 @@ impl EventStream {
                 return Poll::Ready(None);
             }
             // A read starts only while hyper waits for data, so its result is consumed promptly.
-            if let Some(Fragment::Value(record, _)) = self.fragments.front() {
+            if let Some(Fragment::Value { record, .. }) = self.fragments.front() {
                 let (caller, record) = (Arc::clone(&self.caller), record.clone());
                 self.read = Some(Box::pin(async move { caller.read_value(&record).await }));
                 continue;

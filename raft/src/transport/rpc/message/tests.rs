@@ -201,6 +201,10 @@ fn replies() -> Samples<Reply> {
     let txn_errors = vec![
         ("txn failed", TxnError::NotAnInteger),
         ("txn failed, overflow", TxnError::Overflow),
+        (
+            "txn failed, out of bounds",
+            TxnError::OutOfBounds { value: 1, bound: 2, expires_in_ms: Some(258) },
+        ),
         ("txn failed, result too large", TxnError::ResultTooLarge { bytes_max: 258 }),
         ("txn failed, session", TxnError::Session(258, SessionError::NoSession)),
         ("txn failed, key not found", TxnError::KeyNotFound),

@@ -240,7 +240,8 @@ impl State {
                     return failed;
                 }
                 let rejected = |reason| Reply::TxnFailed { succeeded: true, operation: 0, reason };
-                self.add_to_counter(changes, &key, by).map_or_else(rejected, Reply::Added)
+                self.add_to_counter(changes, &key, by, Default::default())
+                    .map_or_else(rejected, Reply::Added)
             }
             Op::CreateToken { id, name, ttl_ms, data } => {
                 self.create_token(changes, &id, &name, ttl_ms, &data)
@@ -342,12 +343,14 @@ impl State {
         content_type: &str,
         ttl_ms: Option<NonZeroU64>,
     ) -> bool {
+        self.put_with_expiry(changes, key, value, content_type, self.expiry_after(ttl_ms))
+    }
+
+    /// Returns the time at which a TTL that starts now ends.
+    pub(super) fn expiry_after(&self, ttl_ms: Option<NonZeroU64>) -> Option<NonZeroU64> {
         // Add one millisecond, because both clock readings may have been rounded down and a key
         // must never expire early.
-        let expires_at_ms = ttl_ms
-            .map(|ttl_ms| ttl_ms.saturating_add(self.clock_ms).saturating_add(1))
-            .map(|at_ms| at_ms.min(EXPIRY_TIME_MS_MAX));
-        self.put_with_expiry(changes, key, value, content_type, expires_at_ms)
+        Some(ttl_ms?.saturating_add(self.clock_ms).saturating_add(1).min(EXPIRY_TIME_MS_MAX))
     }
 
     /// Sets a key with an absolute expiry time and returns whether it was created.

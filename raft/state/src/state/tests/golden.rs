@@ -6,7 +6,7 @@ use super::*;
 use crate::command::accounts::{Accounts, Permission, User};
 use crate::command::context::Fence;
 use crate::command::key::KeyRange;
-use crate::command::op::Attachment;
+use crate::command::op::{AddOptions, Attachment};
 use crate::command::principal::{Grant, Principal};
 use crate::command::query::{Operand, Operator, RangeQuery, RangeResult, SortKey};
 use crate::command::reply::{TxnReply, TxnResult};
@@ -94,6 +94,21 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
         ("delete prefix", Op::DeletePrefix { prefix: "a".into() }),
         ("txn", full_txn()),
         ("txn with ranges", Op::Txn(range_txn())),
+        (
+            "txn with ttls",
+            txn_of([
+                TxnOp::Add {
+                    key: "a".into(),
+                    by: 1,
+                    options: AddOptions {
+                        ttl_ms: NonZeroU64::new(258),
+                        min: Some(-2),
+                        max: Some(3),
+                    },
+                },
+                set("a", None, Attachment::Ttl(NonZeroU64::MIN)),
+            ]),
+        ),
         ("import", import(258, vec![entry("a", b"v", 3, Some(4))], &["b"])),
         ("expire", Op::Expire { keys_max: 258 }),
         ("age delete if", Op::AgeDelete { name: "n".into(), only_if: all_preconditions() }),
