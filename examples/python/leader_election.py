@@ -6,65 +6,31 @@ Usage: python leader_election.py [ELECTION [CANDIDATE]]
 import contextlib
 import os
 import sys
-import time
-from urllib.parse import quote
 
-from connection import Rejected, Unavailable, request
-
-# Time after which a crashed leader is replaced.
-TTL_SECONDS = 10
+import hearth
 
 
-def renew(session):
-    """Returns the time until which the session certainly lives, counted from before the request."""
-    sent = time.monotonic()
-    request("POST", f"/v1/sessions/{session}/keepalive", idempotent=True)
-    return sent + TTL_SECONDS
-
-
-def wait_until_elected(session, name, candidate):
-    """Returns the fencing token. `keep` preserves the queue entry between the short waits."""
-    params = {"session": session, "wait": "2s", "keep": "true"}
-    while True:
-        renew(session)
-        try:
-            return request("PUT", f"/v1/elections/{name}", params=params, data=candidate.encode(),
-                           idempotent=True).json()["token"]
-        except Rejected as error:
-            if error.code != "lock_taken":
-                raise
-
-
-def campaign(election, candidate):
-    """Campaigns under a new session, and then works until an error occurs."""
-    name = quote(election, safe="")
-    params = {"ttl": f"{TTL_SECONDS}s", "name": candidate}
-    session = request("POST", "/v1/sessions", params=params).json()["session"]
-    try:
-        print(f"{candidate} is a candidate", flush=True)
-        token = wait_until_elected(session, name, candidate)
-        print(f"{candidate} leads with token {token}", flush=True)
-        while True:
-            # Start only work that ends before the session can expire.
-            if renew(session) - time.monotonic() > TTL_SECONDS / 2:
-                # A paused process cannot notice that it was replaced. The fence rejects its writes.
-                request("PUT", f"/v1/kv/{name}/last-run-by", data=candidate.encode(),
-                        headers={"If-Fence": f"{name}/{token}"})
-                time.sleep(1)
-    finally:
-        # Closing the session lets the next candidate lead now instead of after the TTL.
-        with contextlib.suppress(Rejected, Unavailable):
-            request("DELETE", f"/v1/sessions/{session}")
+def campaign(client, election, candidate):
+    print(f"{candidate} is a candidate", flush=True)
+    # A crashed leader is replaced after the TTL. Leaving the block lets the next one lead at once.
+    with client.campaign(election, candidate, ttl=10) as term:
+        print(f"{candidate} leads with token {term.token}", flush=True)
+        while not term.lost:
+            # The process can be paused and replaced right here. The fence then rejects its write.
+            client.put(f"{election}/last-run-by", candidate, fence=term)
+            term.wait_lost(1)
 
 
 def main(election="scheduler", candidate=f"pid-{os.getpid()}"):
-    while True:
-        try:
-            campaign(election, candidate)
-        except (Rejected, Unavailable) as error:
-            if isinstance(error, Rejected) and error.code not in ("session_not_found", "lock_lost"):
-                raise
-            print(f"starting over: {error}", file=sys.stderr)
+    with hearth.Client() as client:
+        while True:
+            try:
+                campaign(client, election, candidate)
+            except (hearth.Lost, hearth.Unavailable, hearth.OutcomeUnknown,
+                    hearth.Rejected) as error:
+                if isinstance(error, hearth.Rejected) and error.code != "lock_lost":
+                    raise
+                print(f"starting over: {error}", file=sys.stderr)
 
 
 if __name__ == "__main__":

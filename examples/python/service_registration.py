@@ -5,41 +5,24 @@ Usage: python service_registration.py [KEY [ADDRESS]]
 
 import contextlib
 import sys
-import time
-from urllib.parse import quote
 
-from connection import Rejected, Unavailable, request
-
-# Time after which the key of a crashed instance disappears.
-TTL_SECONDS = 10
-
-
-def register(key, address):
-    """Registers under a new session, and renews it until an error occurs."""
-    params = {"ttl": f"{TTL_SECONDS}s", "name": address}
-    session = request("POST", "/v1/sessions", params=params).json()["session"]
-    try:
-        path = f"/v1/kv/{quote(key, safe='')}"
-        request("PUT", path, params={"session": session}, data=address.encode())
-        print(f"registered {key} in session {session}", flush=True)
-        while True:
-            time.sleep(TTL_SECONDS / 3)
-            request("POST", f"/v1/sessions/{session}/keepalive", idempotent=True)
-    except KeyboardInterrupt:
-        # Closing the session deletes the key now instead of after the TTL.
-        with contextlib.suppress(Rejected, Unavailable):
-            request("DELETE", f"/v1/sessions/{session}")
-        raise
+import hearth
 
 
 def main(key="services/web/1", address="10.0.0.7:80"):
-    while True:
-        try:
-            register(key, address)
-        except (Rejected, Unavailable) as error:
-            if isinstance(error, Rejected) and error.code != "session_not_found":
-                raise
-            print(f"starting over: {error}", file=sys.stderr)
+    with hearth.Client() as client:
+        while True:
+            try:
+                # The key disappears when the block is left, or one TTL after a crash.
+                with client.session(ttl=10, name=address) as session:
+                    client.put(key, address, session=session)
+                    print(f"registered {key} in session {session.id}", flush=True)
+                    session.wait_lost()
+            except (hearth.Lost, hearth.Unavailable, hearth.OutcomeUnknown,
+                    hearth.Rejected) as error:
+                if isinstance(error, hearth.Rejected) and error.code != "session_not_found":
+                    raise
+                print(f"starting over: {error}", file=sys.stderr)
 
 
 if __name__ == "__main__":

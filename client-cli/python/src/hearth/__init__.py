@@ -1,0 +1,14 @@
+"""A thread-safe client for Hearth. Start with `Client`. All durations are in seconds."""
+
+from . import op
+from ._client import Client
+from ._errors import (
+    CertificateError, Compacted, HearthError, Lost, OutcomeUnknown, Rejected, Unavailable,
+)
+from ._session import Lock, Session
+from ._types import Entry, Event, Listing, OpResult, TxnResult
+
+__all__ = [
+    "CertificateError", "Client", "Compacted", "Entry", "Event", "HearthError", "Listing", "Lock",
+    "Lost", "OpResult", "OutcomeUnknown", "Rejected", "Session", "TxnResult", "Unavailable", "op",
+]

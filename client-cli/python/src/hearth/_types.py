@@ -1,0 +1,84 @@
+import base64
+import math
+from dataclasses import dataclass
+from typing import Any, Literal
+from urllib.parse import quote
+
+Json = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A key and its value. `expires_in` is None for a key without a TTL."""
+
+    key: str
+    value: bytes
+    revision: int
+    version: int
+    expires_in: float | None
+
+
+@dataclass(frozen=True)
+class Listing:
+    """The keys under a prefix as of `revision`, in byte order."""
+
+    revision: int
+    entries: list[Entry]
+
+
+@dataclass(frozen=True)
+class Event:
+    """A change to a key. Only a put has an `entry`. To resume a watch, pass `id` as `after`."""
+
+    id: str
+    type: Literal["put", "delete", "expire"]
+    key: str
+    revision: int
+    entry: Entry | None
+
+
+@dataclass(frozen=True)
+class OpResult:
+    """The result of a transaction's operation. Other operations' fields are None."""
+
+    key: str
+    created: bool | None
+    deleted: bool | None
+    count: int | None  # The value after an add.
+    entry: Entry | None  # The result of a get, if the key exists.
+
+
+@dataclass(frozen=True)
+class TxnResult:
+    """`replayed` is true if an earlier attempt with the same idempotency key was applied."""
+
+    succeeded: bool
+    revision: int
+    results: list[OpResult]
+    replayed: bool
+
+
+def parse_key(item: Json) -> str:
+    # The etcd API can write keys that are not UTF-8. They must stay distinct from each other.
+    if exact := item.get("key_base64"):
+        return base64.b64decode(exact).decode(errors="surrogateescape")
+    return str(item["key"])
+
+
+def parse_entry(item: Json) -> Entry:
+    ttl = item.get("expires_in_ms")
+    return Entry(parse_key(item), base64.b64decode(item["value"]), item["revision"],
+                 item["version"], None if ttl is None else ttl / 1000)
+
+
+def duration(seconds: float | None) -> str | None:
+    return None if seconds is None else f"{math.ceil(seconds * 1000)}ms"
+
+
+def segment(name: str) -> str:
+    # httpx would resolve "." and ".." as relative path segments.
+    return quote(name, safe="", errors="surrogateescape").replace(".", "%2E")
+
+
+def present(**fields: Any) -> Json:
+    return {name: value for name, value in fields.items() if value is not None}

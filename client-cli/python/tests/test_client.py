@@ -1,0 +1,328 @@
+"""Tests the installed package against three nodes. `.ci/checks/examples` runs this file."""
+
+import concurrent.futures
+import contextlib
+import http.server
+import itertools
+import json
+import os
+import signal
+import sys
+import threading
+import unittest
+
+import httpx
+
+import hearth
+from etcd_scenarios.cluster import Cluster
+from etcd_scenarios.sandbox import TIMEOUT_SECONDS, Sandbox, ensure, wait_until
+from hearth import op
+
+# Long enough that nothing expires during a test, however slow the machine is.
+LONG = 3600
+
+
+def admin(method, path, **options):
+    return client._transport.send(method, path, **options)
+
+
+def eventually(attempt):
+    """Repeats a step with a short TTL, which a slow machine may let expire too early."""
+    def survived():
+        with contextlib.suppress(hearth.Lost):
+            return attempt()
+
+    return wait_until(attempt.__name__, survived)
+
+
+def background(function):
+    """Unlike an executor's thread, this one cannot keep a failed test from exiting."""
+    future = concurrent.futures.Future()
+
+    def run():
+        try:
+            future.set_result(function())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
+
+
+class Case(unittest.TestCase):
+    @contextlib.contextmanager
+    def fails(self, kind, code):
+        with self.assertRaises(kind) as caught:
+            yield caught
+        self.assertEqual((type(caught.exception), caught.exception.code), (kind, code))
+
+
+class Data(Case):
+    def test_awkward_names(self):
+        events = client.watch()
+        for name in ".", "..", "a/../b", "/a//", "%2F%", "a b+c?d#e&f", "å\u2028\u0085":
+            revision = client.put(name, b"\xff\n\n")
+            entry = hearth.Entry(name, b"\xff\n\n", revision, 1, None)
+            self.assertEqual(client.get(name), entry)
+            self.assertIn(entry, client.list(name).entries)
+            self.assertEqual(next(event for event in events if event.key == name).entry, entry)
+            with client.lock(name, ttl=LONG) as lock:
+                self.assertTrue(client.delete(name, fence=lock))
+            self.assertIsNone(client.get(name))
+            self.assertFalse(client.delete(name))
+        with self.assertRaises(hearth.Rejected):
+            client.delete("")
+
+    def test_conditions_and_ttl(self):
+        revision = client.put("cas", "a", if_revision=0, ttl=LONG)
+        self.assertTrue(0 < client.get("cas").expires_in <= LONG + 1)
+        with self.fails(hearth.Rejected, "precondition_failed"):
+            client.put("cas", "b", if_revision=0)
+        client.put("cas", "b", if_revision=revision)
+        with self.fails(hearth.Rejected, "precondition_failed"):
+            client.delete("cas", if_revision=revision)
+        self.assertEqual(client.get("cas", revision=revision).value, b"a")
+
+    def test_list_reads_all_pages_at_one_revision(self):
+        # A page ends at 4 MiB.
+        for number in range(6):
+            revision = client.put(f"page/{number}", bytes(900_000))
+        with hearth.Client(cluster.http, timeout=TIMEOUT_SECONDS, attempt_timeout=60) as reader:
+            send, pages = reader._transport.send, []
+
+            def send_then_delete(*arguments, **options):
+                pages.append(send(*arguments, **options))
+                client.delete("page/5")
+                return pages[-1]
+
+            reader._transport.send = send_then_delete
+            listing = reader.list("page/")
+        self.assertGreater(len(pages), 1)
+        self.assertEqual((len(listing.entries), listing.entries[-1].revision), (6, revision))
+        client.txn(*(op.delete(entry.key) for entry in listing.entries))
+
+    def test_ages(self):
+        for age in 36, 7:
+            client.add_age("Ada L.", age)
+        self.assertEqual(client.ages("Ada L."), [36, 7])
+        client.delete_ages("Ada L.")
+        self.assertEqual(client.ages("Ada L."), [])
+
+    def test_transactions(self):
+        def run():
+            return client.txn(op.put("t", "true"), op.add("n", 2), op.delete("none"),
+                              when=[op.check("t", exists=False)], otherwise=[op.get("t")])
+
+        put, add, delete = run().results
+        self.assertEqual((put.created, add.count, delete.deleted), (True, 2, False))
+        second = run()
+        self.assertEqual((second.succeeded, second.results[0].entry.value), (False, b"true"))
+        client.put("large", bytes(20_000))
+        read = client.txn(op.get("large"), when=[op.check("t", value="true")])
+        self.assertEqual(read.results[0].entry.value, bytes(20_000))
+
+    def test_bounded_add(self):
+        client.txn(op.add("rate", ttl=LONG, min=0, max=2))
+        self.assertEqual(client.txn(op.add("rate", ttl=9 * LONG, max=2)).results[0].count, 2)
+        self.assertLessEqual(client.get("rate").expires_in, LONG + 1)
+        for by in 1, -3:
+            with self.fails(hearth.Rejected, "out_of_bounds") as caught:
+                client.txn(op.put("rate-other", ""), op.add("rate", by, min=0, max=2))
+            self.assertTrue(0 < caught.exception.retry_after <= LONG + 1)
+        self.assertEqual((client.get("rate").value, client.get("rate-other")), (b"2", None))
+
+    def test_touch(self):
+        client.put("touched", "kept", ttl=LONG)
+        self.assertEqual(client.txn(op.touch("touched", 9 * LONG)).results[0].key, "touched")
+        entry = client.get("touched")
+        self.assertEqual(entry.value, b"kept")
+        self.assertGreater(entry.expires_in, 2 * LONG)
+        with self.fails(hearth.Rejected, "key_not_found"):
+            client.txn(op.touch("missing", 1))
+
+    def test_watch_resumes_within_a_revision_until_compaction(self):
+        events = client.watch("w/")
+        client.txn(op.put("w/a", ""), op.put("w/b", "", ttl=0.001))
+        first = next(events)
+        resumed = itertools.islice(client.watch("w/", after=first.id), 2)
+        self.assertEqual([(e.type, e.key) for e in resumed], [("put", "w/b"), ("expire", "w/b")])
+        admin("POST", "/v1/compact", json={"revision": client.put("w/a", "")})
+        # A linearizable read makes the node that serves the watch apply the compaction.
+        client.get("w/a")
+        with self.fails(hearth.Compacted, "compacted"):
+            next(client.watch("w/a", exact=True, after=first.id))
+
+
+class Outcomes(Case):
+    def proxy(self, *script, **options):
+        """Returns a client whose attempts get, in turn: `drop`, `forward` or an error code."""
+        steps, seen = iter(script), []
+        self.seen = seen
+
+        class Handler(http.server.BaseHTTPRequestHandler):
+            def do_PUT(self):
+                step, body = next(steps), self.rfile.read(int(self.headers["Content-Length"]))
+                seen.append(self.headers)
+                if step in ("drop", "forward"):
+                    headers = {n: v for n, v in self.headers.items() if n.startswith("I")}
+                    for node in itertools.cycle(cluster.http):
+                        reply = httpx.put(f"http://{node}{self.path}", content=body,
+                                          headers=headers, timeout=TIMEOUT_SECONDS)
+                        if not reply.is_server_error:
+                            break
+                elif step == "bad_gateway":
+                    reply = httpx.Response(502)
+                else:
+                    problem = {"code": step, "detail": "", "outcome": "not_applied",
+                               "retryable": step == "no_leader"}
+                    reply = httpx.Response(400, content=json.dumps(problem),
+                                           headers={"Content-Type": "application/problem+json"})
+                if step != "drop":
+                    self.send_response_only(reply.status_code)
+                    for header in reply.headers.items():
+                        self.send_header(*header)
+                    self.send_header("Connection", "close")
+                    self.end_headers()
+                    self.wfile.write(reply.content)
+
+        server = self.enterContext(http.server.HTTPServer((sandbox.host, 0), Handler))
+        background(lambda: server.serve_forever(0.01))
+        self.addCleanup(server.shutdown)
+        options = {"timeout": TIMEOUT_SECONDS, "attempt_timeout": TIMEOUT_SECONDS, **options}
+        return self.enterContext(hearth.Client(f"{sandbox.host}:{server.server_port}", **options))
+
+    def test_lost_response_is_applied_once(self):
+        self.proxy("drop", "no_leader", "forward", user="u", password="p").add_age("once", 1)
+        self.assertEqual(client.ages("once"), [1])
+        self.assertEqual(["Idempotency-Key-Age" in h for h in self.seen], [False, True, True])
+        self.assertEqual(self.seen[0]["Authorization"], "Basic dTpw")
+
+    def test_rejection_describes_only_its_attempt(self):
+        for first in "drop", "bad_gateway":
+            with self.fails(hearth.OutcomeUnknown, "forbidden"):
+                self.proxy(first, "no_leader", "forbidden").put("o", "")
+        with self.fails(hearth.Rejected, "forbidden"):
+            self.proxy("no_leader", "forbidden").put("o", "")
+
+    def test_replayed_rejection_is_certain(self):
+        with self.fails(hearth.Rejected, "precondition_failed"):
+            self.proxy("drop", "forward").put("absent", "", if_revision=1)
+
+    def test_deadline(self):
+        with self.fails(hearth.OutcomeUnknown, None):
+            self.proxy("drop", timeout=0).put("o", "")
+        with self.fails(hearth.Unavailable, None):
+            hearth.Client(sandbox.address(), timeout=0).put("o", "")
+
+
+class Locks(Case):
+    def test_taken_and_revoked(self):
+        with self.fails(hearth.Lost, "lock_lost"), client.lock("revoked", ttl=LONG) as lock:
+            for wait in 0, 0.1:
+                with self.fails(hearth.Rejected, "lock_taken"):
+                    client.lock("revoked", ttl=LONG, wait=wait)
+            admin("DELETE", f"/v1/sessions/{lock.id}")
+            with self.fails(hearth.Rejected, "lock_lost"):
+                client.put("revoked", "", fence=lock)
+            self.assertTrue(lock.lost)
+        with self.fails(hearth.Lost, "session_not_found"), client.lock("revoked", ttl=LONG) as lock:
+            admin("DELETE", f"/v1/sessions/{lock.id}")
+
+    def test_renews_itself_until_the_quorum_is_lost(self):
+        def outlive_the_ttl():
+            lock = client.lock("quorum", ttl=2)
+            client.put("timer", "", ttl=3)
+            wait_until("the timer", lambda: not client.get("timer"))
+            lock.check()
+            return lock
+
+        lock = eventually(outlive_the_ttl)
+        cluster.kill(0)
+        cluster.kill(1)
+        try:
+            self.assertTrue(lock.wait_lost(TIMEOUT_SECONDS))
+            self.assertRaises(hearth.Lost, lock.check)
+        finally:
+            cluster.start(0, 1)
+        lock.close()
+
+    def test_paused_process(self):
+        child = sandbox.start("paused", sys.executable, "-c", f"""if True:
+            import contextlib, hearth, signal
+            client, lock = hearth.Client({cluster.http}, timeout={TIMEOUT_SECONDS}), None
+            while not lock:
+                with contextlib.suppress(hearth.Lost):
+                    lock = client.lock("paused", ttl=2)
+            signal.raise_signal(signal.SIGSTOP)
+            assert lock.lost""")
+        wait_until("the pause", lambda: os.waitid(
+            os.P_PID, child.pid, os.WSTOPPED | os.WEXITED | os.WNOHANG | os.WNOWAIT))
+        with client.lock("paused", ttl=LONG, wait=TIMEOUT_SECONDS):
+            child.send_signal(signal.SIGCONT)
+            self.assertEqual(child.wait(TIMEOUT_SECONDS), 0, sandbox.log("paused"))
+
+
+class Failover(Case):
+    def test_threads_share_a_client_while_leaders_are_killed(self):
+        stop, holder = threading.Event(), threading.Lock()
+        self.addCleanup(stop.set)
+        counts, tokens, watched = [], [], []
+        events = client.watch("f/")
+
+        def add():
+            while not stop.is_set():
+                counts.append(client.txn(op.add("f/a"), op.add("f/b")).results[0].count)
+
+        def contend():
+            while not stop.is_set():
+                with client.lock("mutex", ttl=LONG) as lock:
+                    self.assertTrue(holder.acquire(blocking=False), "two holders")
+                    client.put("guarded", str(int(client.get("guarded").value) + 1), fence=lock)
+                    tokens.append(lock.token)
+                    holder.release()
+
+        def watch():
+            for event in itertools.takewhile(lambda event: event.key != "f/end", events):
+                watched.append((event.key, int(event.entry.value)))
+
+        def wait_for_progress():
+            goals = [(done, len(done) + more) for done, more in
+                     ((counts, 20), (tokens, 2), (watched, 20))]
+            wait_until("progress", lambda: any(task.done() for task in (*workers, watcher))
+                       or all(len(done) >= goal for done, goal in goals))
+
+        client.put("guarded", "0")
+        watcher = background(watch)
+        workers = [background(task) for task in [add] * 8 + [contend] * 3]
+        # Each node leads and is killed once, so every connection breaks, also that of the watch.
+        for node in cluster.nodes:
+            wait_until("the leadership transfer", lambda: httpx.post(
+                f"http://{cluster.http[node]}/v1/cluster/leader", json={"to": f"n{node}"},
+                timeout=TIMEOUT_SECONDS,
+            ) and admin("GET", "/v1/cluster").json()["leader"] == f"n{node}")
+            wait_for_progress()
+            cluster.kill(node)
+            wait_for_progress()
+            cluster.start(node)
+        stop.set()
+        for worker in workers:
+            worker.result(TIMEOUT_SECONDS)
+        client.put("f/end", "")
+        watcher.result(TIMEOUT_SECONDS)
+
+        expected = range(1, len(counts) + 1)
+        self.assertEqual(sorted(counts), list(expected))
+        self.assertEqual(watched, [(key, count) for count in expected for key in ("f/a", "f/b")])
+        self.assertEqual(tokens, sorted(set(tokens)))
+        self.assertEqual(int(client.get("guarded").value), len(tokens))
+
+
+if __name__ == "__main__":
+    # Exiting kills the nodes.
+    for number in signal.SIGHUP, signal.SIGTERM:
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    with Sandbox("python", None) as sandbox:
+        cluster = Cluster(sandbox, "hearth")
+        with hearth.Client(cluster.http, timeout=TIMEOUT_SECONDS, attempt_timeout=30) as client:
+            ensure(unittest.main(exit=False).result.wasSuccessful(), "a test failed")
+        sandbox.passed("the package's tests")
