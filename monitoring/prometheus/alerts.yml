@@ -4,6 +4,8 @@
 #
 # Each cluster is one scrape job, so every aggregation and join keeps the label `job`. Metrics that
 # other programs also export are selected by the job's name, which must contain `hearth`.
+#
+# Joins include `instance`, because a node that changes its address has two sets of series for a while.
 groups:
   - name: hearth-cluster
     rules:
@@ -75,10 +77,12 @@ groups:
       # Compares the nodes at the highest applied index. A pause in writes lets all nodes reach it.
       - alert: HearthStatesDiffer
         expr: |
-          max by (job) (hearth_store_state_hash and on (job, node) hearth_raft_applied_index
-              == on (job) group_left () max by (job) (hearth_raft_applied_index))
-            != min by (job) (hearth_store_state_hash and on (job, node) hearth_raft_applied_index
-              == on (job) group_left () max by (job) (hearth_raft_applied_index))
+          max by (job) (hearth_store_state_hash and on (job, instance, node)
+              hearth_raft_applied_index
+                == on (job) group_left () max by (job) (hearth_raft_applied_index))
+            != min by (job) (hearth_store_state_hash and on (job, instance, node)
+              hearth_raft_applied_index
+                == on (job) group_left () max by (job) (hearth_raft_applied_index))
         keep_firing_for: 1h
         labels: {severity: critical}
         annotations:
@@ -126,10 +130,12 @@ groups:
   - name: hearth-requests
     rules:
       # Multiwindow burn rates: 2 % of the monthly error budget in one hour, or 5 % in six hours.
+      # The minimum count keeps a single bad request from paging anyone if there is little traffic.
       - alert: HearthErrors
         expr: |
           job:hearth_http_errors:ratio_rate1h > 14.4 * 0.001
             and job:hearth_http_errors:ratio_rate5m > 14.4 * 0.001
+            and job:hearth_http_errors:increase6h >= 10
         labels: {severity: critical}
         annotations:
           summary: '{{ $value | humanizePercentage }} of requests failed in the last hour.'
@@ -138,6 +144,7 @@ groups:
         expr: |
           job:hearth_http_errors:ratio_rate6h > 6 * 0.001
             and job:hearth_http_errors:ratio_rate30m > 6 * 0.001
+            and job:hearth_http_errors:increase6h >= 10
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of requests failed in the last 6 hours.'
@@ -147,6 +154,7 @@ groups:
         expr: |
           job:hearth_http_slow:ratio_rate1h > 14.4 * 0.01
             and job:hearth_http_slow:ratio_rate5m > 14.4 * 0.01
+            and job:hearth_http_slow:increase6h >= 10
         labels: {severity: critical}
         annotations:
           summary: >-
@@ -156,6 +164,7 @@ groups:
         expr: |
           job:hearth_http_slow:ratio_rate6h > 6 * 0.01
             and job:hearth_http_slow:ratio_rate30m > 6 * 0.01
+            and job:hearth_http_slow:increase6h >= 10
         labels: {severity: warning}
         annotations:
           summary: >-
@@ -204,7 +213,8 @@ groups:
 
       - alert: HearthDiskFull
         expr: |
-          hearth_store_disk_free_bytes < on (job, node) hearth_limit{key="storage.disk_free_min"}
+          hearth_store_disk_free_bytes
+            < on (job, instance, node) hearth_limit{key="storage.disk_free_min"}
         labels: {severity: critical}
         annotations:
           summary: >-
@@ -222,7 +232,9 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthdiskfull
 
       - alert: HearthStoreFull
-        expr: hearth_store_bytes > on (job, node) 0.9 * hearth_limit{key="storage.data_bytes_max"}
+        expr: |
+          hearth_store_bytes
+            > on (job, instance, node) 0.9 * hearth_limit{key="storage.data_bytes_max"}
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -234,7 +246,7 @@ groups:
       - alert: HearthMemoryQuotaFull
         expr: |
           hearth_store_memory_bytes
-            > on (job, node) 0.9 * hearth_limit{key="storage.memory_bytes_max"}
+            > on (job, instance, node) 0.9 * hearth_limit{key="storage.memory_bytes_max"}
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -246,8 +258,8 @@ groups:
       - alert: HearthCheckpointOld
         expr: |
           time() - hearth_store_checkpoint_timestamp_seconds > 900
-            and on (job, node) hearth_raft_applied_index
-              > on (job, node) hearth_raft_snapshot_index
+            and on (job, instance, node) hearth_raft_applied_index
+              > on (job, instance, node) hearth_raft_snapshot_index
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -307,7 +319,7 @@ groups:
         # One principal may use only 75 % of the table.
         expr: |
           hearth_store_idempotency_bytes
-            > on (job, node) 0.65 * hearth_limit{key="idempotency.bytes_max"}
+            > on (job, instance, node) 0.65 * hearth_limit{key="idempotency.bytes_max"}
         labels: {severity: warning}
         annotations:
           summary: >-

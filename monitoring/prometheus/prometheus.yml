@@ -17,6 +17,9 @@ scrape_configs:
   - job_name: hearth
     dns_sd_configs:
       - {names: [nodes, compute], type: A, port: 8080, refresh_interval: 5s}
+    # A container's address changes when it restarts, but its series must stay the same.
+    metric_relabel_configs:
+      - {source_labels: [node], regex: (.+), target_label: instance}
 
   # The dashboards expect the name of the nodes' job followed by `-edge`.
   - job_name: hearth-edge

@@ -25,6 +25,8 @@ groups:
         expr: |
           sum by (job) (rate(hearth_http_responses_total{class="5xx"}[6h]))
             / (sum by (job) (rate(hearth_http_responses_total[6h])) > 0)
+      - record: job:hearth_http_errors:increase6h
+        expr: sum by (job) (increase(hearth_http_responses_total{class="5xx"}[6h]))
 
       - record: job:hearth_http_slow:ratio_rate5m
         expr: |
@@ -50,6 +52,11 @@ groups:
               route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange", le="0.1024"}[6h]))
             / (sum by (job) (rate(hearth_http_request_duration_seconds_count{
               route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange"}[6h])) > 0)
+      - record: job:hearth_http_slow:increase6h
+        expr: |
+          job:hearth_http_slow:ratio_rate6h
+            * sum by (job) (increase(hearth_http_request_duration_seconds_count{
+              route=~"/age.*|/v1/kv.*|/v1/txn|Range|Put|Txn|DeleteRange"}[6h]))
 
   - name: hearth-raft
     rules:

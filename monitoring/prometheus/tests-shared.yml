@@ -54,7 +54,7 @@ tests:
       - {series: 'hearth_raft_term{job="hearth-b"}', values: 1+1x10}
       - {series: 'hearth_http_responses_total{job="hearth-a", class="ok"}', values: 0+9000x10}
       - {series: 'hearth_http_responses_total{job="hearth-a", class="5xx"}', values: 0x10}
-      - {series: 'hearth_http_responses_total{job="hearth-b", class="5xx"}', values: 0+1x10}
+      - {series: 'hearth_http_responses_total{job="hearth-b", class="5xx"}', values: 0+2x10}
       - {series: 'hearth_backup_age_seconds{job="hearth-a"}', values: 60x10}
       - {series: 'hearth_backup_age_seconds{job="hearth-b"}', values: 9000x10}
       - {series: 'hearth_limit{job="hearth-a", key="backup.interval"}', values: 86400x10}
@@ -81,4 +81,18 @@ tests:
           - {labels: '{alertname="HearthNoQuorum", job="hearth-b"}', value: 1}
       - expr: group by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 20m
+        exp_samples: []
+
+  - name: a node with two addresses and one failed request raise no alert
+    interval: 1m
+    input_series:
+      - {series: 'hearth_raft_voters_reachable{job="hearth"}', values: 3x10}
+      - {series: 'hearth_raft_applied_index{job="hearth", instance="a", node="n1"}', values: 1x10}
+      - {series: 'hearth_raft_applied_index{job="hearth", instance="b", node="n1"}', values: 2x10}
+      - {series: 'hearth_store_state_hash{job="hearth", instance="a", node="n1"}', values: 7x10}
+      - {series: 'hearth_store_state_hash{job="hearth", instance="b", node="n1"}', values: 8x10}
+      - {series: 'hearth_http_responses_total{job="hearth", class="5xx"}', values: 0x8 1 1}
+    promql_expr_test:
+      - expr: group by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 10m
         exp_samples: []
