@@ -63,15 +63,14 @@ check_arguments() {
 }
 
 # Prints the reference, with its tag, of an image in the Compose file.
-compose_image() { grep -oE "image: $1:\S+" cluster/compose.yaml | cut -d' ' -f2; }
+compose_image() { grep -oE "image: $1:\S+" compose.yaml | cut -d' ' -f2; }
 
-# allow_bridge_traffic NETWORK
+# allow_bridge_traffic BRIDGE
 # An engine that does not manage the firewall can leave the FORWARD policy at DROP with no rule for
-# its own networks. The rule added here matches only traffic within this network's bridge.
+# its own networks. The rule added here matches only traffic within this bridge.
 forward_rule=()
 allow_bridge_traffic() {
-  local bridge rules
-  bridge=br-$(docker network inspect --format '{{printf "%.12s" .Id}}' "$1")
+  local bridge=$1 rules
   rules=$(iptables --wait --list-rules 2>/dev/null) || return 0
   if [[ $rules = *'-P FORWARD DROP'* && $rules != *"$bridge"* ]]; then
     forward_rule=(FORWARD --in-interface "$bridge" --out-interface "$bridge" --jump ACCEPT)
@@ -80,7 +79,10 @@ allow_bridge_traffic() {
 }
 
 remove_bridge_rule() {
-  [ ${#forward_rule[@]} -eq 0 ] || iptables --wait --delete "${forward_rule[@]}"
+  # Docker may have deleted the rule with the network.
+  if [ ${#forward_rule[@]} -gt 0 ] && iptables --wait --check "${forward_rule[@]}" 2>/dev/null; then
+    iptables --wait --delete "${forward_rule[@]}"
+  fi
 }
 
 # Prints the address of a Debian archive: DEBIAN_MIRROR, the system's, or debootstrap's default.

@@ -1,4 +1,4 @@
-# Definitions shared by the scripts in this directory. Source it from this directory.
+# Definitions shared by the scripts in this directory. Source it from the repository's root.
 
 fail() {
   echo "$(basename "$0"): $*" >&2
@@ -7,14 +7,17 @@ fail() {
 
 docker info >/dev/null 2>&1 || fail 'cannot connect to the Docker engine (docker info failed)'
 if docker compose version >/dev/null 2>&1; then
-  compose=(docker compose --file compose.yaml)
+  compose=(docker compose)
 elif command -v docker-compose >/dev/null; then
-  compose=(docker-compose --file compose.yaml)
+  compose=(docker-compose)
 else
   fail 'neither the docker compose plugin nor docker-compose is installed'
 fi
-export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-hearth}
-export COMPOSE_PROFILES=${COMPOSE_PROFILES-alerts,dashboards,logs}
+# The scripts must see these variables as Compose does.
+while IFS='=' read -r name value; do
+  [ -n "${!name:-}" ] || export "$name=${value%% *}"
+done < <(sed 's/^ *\(export \)\{0,1\}//' .env | tr -d "\"'\r" |
+  grep -E '^(COMPOSE_PROJECT_NAME|HEARTH_IMAGE|HEARTH_\w+_ADDRESS)=')
 
 containers() {
   docker ps --all \

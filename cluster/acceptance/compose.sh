@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Starts the cluster in cluster/compose.yaml with `cluster/up`, sends requests through the load
+# Starts the cluster in compose.yaml with `cluster/up`, sends requests through the load
 # balancer, queries Prometheus, kills the leader and waits for the alert, stops a majority, and then
 # removes all containers and volumes. Prints one PASS line per check. On the first failure, prints
 # the last lines of the container logs and exits non-zero.
@@ -11,7 +11,6 @@ cd "$(dirname "$0")/../.."
 source .ci/prelude.sh
 require docker curl etcdctl jq python3
 require_image
-cd cluster
 
 export HEARTH_EDGE_ADDRESS=${HEARTH_EDGE_ADDRESS:-127.0.0.1:18080}
 export HEARTH_EDGE_ETCD_ADDRESS=${HEARTH_EDGE_ETCD_ADDRESS:-127.0.0.1:12379}
@@ -25,7 +24,7 @@ export COMPOSE_PROFILES=
 # Timeout for each step.
 step_timeout_seconds=90
 
-source ./.compose.sh
+source cluster/.compose.sh
 reason='a command failed; see the output above the logs'
 fail() { reason=$*; exit 1; }
 
@@ -46,13 +45,13 @@ tear_down() {
     "${compose[@]}" ps >&2 || true
     "${compose[@]}" logs --no-color --tail 60 >&2 || true
   fi
-  ./down --volumes >/dev/null 2>&1 ||
+  cluster/down --volumes >/dev/null 2>&1 ||
     echo 'compose: some containers may remain; check docker ps' >&2
   docker rm --force --volumes "${standalone-}" >/dev/null 2>&1 || true
   [ $status -eq 0 ] || echo "compose: FAILED: $reason" >&2
   exit $status
 }
-./down --volumes >/dev/null 2>&1 || true
+cluster/down --volumes >/dev/null 2>&1 || true
 trap tear_down EXIT
 trap 'fail interrupted' HUP INT TERM
 
@@ -72,13 +71,14 @@ docker rm --force --volumes "$standalone" >/dev/null
 pass 'docker run: an unreachable container logs the flags to add, and is reachable with them'
 
 output=$("${compose[@]}" up --detach 2>&1) || fail "docker compose up: $output"
-allow_bridge_traffic "${COMPOSE_PROJECT_NAME}_default"
+network=$(docker network inspect --format '{{.Id}}' "${COMPOSE_PROJECT_NAME}_default")
+allow_bridge_traffic "br-${network:0:12}"
 services=$(containers --format '{{.Label "com.docker.compose.service"}}' | sort | xargs)
 [ "$services" = 'edge n1 n2 n3 prometheus' ] || fail "docker compose up started: $services"
 until_true 'the cluster is ready' curl -fsS "$edge/readyz"
 pass "docker compose up starts $services"
 
-output=$(./up --no-build 2>&1) || fail "cluster/up: $output"
+output=$(cluster/up --no-build 2>&1) || fail "cluster/up: $output"
 until_true 'the load balancer responds' curl -fsS "$edge/readyz"
 pass 'cluster/up: all containers are healthy and the load balancer responds'
 
@@ -131,7 +131,7 @@ compute 2 >/dev/null || compute 2 >/dev/null ||
   fail 'GET /cpu and GET /local_program, which takes over 2 s without its lock file'
 pass 'GET /cpu and GET /local_program'
 
-output=$(./load-test --duration 15s 2>&1) || fail "cluster/load-test: $output"
+output=$(cluster/load-test --duration 15s 2>&1) || fail "cluster/load-test: $output"
 verdict=$(grep -o 'all [0-9]* responses' <<<"$output") || fail "cluster/load-test: $output"
 pass "cluster/load-test: $verdict are consistent"
 
@@ -147,7 +147,7 @@ until_true 'Prometheus reports one leader' is_true 'sum(hearth_raft_is_leader) =
   sleep 0.2
 done) >/dev/null 2>&1 &
 traffic=$!
-query_report=$(../monitoring/check "$prometheus" 2>&1) || fail "$query_report"
+query_report=$(monitoring/check "$prometheus" 2>&1) || fail "$query_report"
 kill $traffic
 pass "Prometheus: every target is up; $query_report"
 
@@ -273,12 +273,12 @@ until_true 'the alert is resolved' is_true \
 pass 'both nodes have restarted and caught up, and the alert is resolved'
 
 # Scale up and down without changing any file.
-output=$(./up --no-build --nodes 5 2>&1) || fail "cluster/up --nodes 5: $output"
+output=$(cluster/up --no-build --nodes 5 2>&1) || fail "cluster/up --nodes 5: $output"
 mapfile -t joined < <(joined_nodes | cut -d ' ' -f 2)
 [ ${#joined[@]} -eq 2 ] || fail "two nodes should have joined, not ${#joined[@]}"
 for node in "${joined[@]}"; do
   until_true "requests reach the joined node $node" is_served_by age/Ada "$node"
 done
-output=$(./up --no-build --nodes 3 2>&1) || fail "cluster/up --nodes 3: $output"
+output=$(cluster/up --no-build --nodes 3 2>&1) || fail "cluster/up --nodes 3: $output"
 until_true 'the joined nodes have left the cluster' three_members
 pass 'two more nodes join, serve requests through the load balancer, and leave'

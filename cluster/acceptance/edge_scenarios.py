@@ -543,6 +543,11 @@ def check(sandbox):
     sandbox.passed("with all nodes down, HAProxy returns an error in the nodes' format")
     check_compute_only(sandbox, balancer, client, nodes[:3])
 
+    lines = balancer.log.read_text().splitlines()[:-1]
+    requests = [json.loads(line) for line in lines if line.startswith("{")]
+    ensure(any("+" in line["retries"] for line in requests), "no request moved to another node")
+    sandbox.passed(f"all {len(requests)} request lines are JSON")
+
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

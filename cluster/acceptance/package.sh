@@ -132,8 +132,8 @@ wait
 rm "$work"/{dev,n4}.log
 pass 'Getting started, as an ordinary user'
 
-docker network create "$name" >/dev/null
-allow_bridge_traffic "$name"
+network=$(docker network create "$name")
+allow_bridge_traffic "br-${network:0:12}"
 for machine in admin "${hosts[@]}"; do
   docker network connect --alias "$machine" "$name" "$name-$machine"
 done

@@ -566,7 +566,7 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
         Duration::from_secs(1 + 2 + 7 + 7 + 3)
     );
 
-    let compose = include_str!("../../../../cluster/compose.yaml");
+    let compose = include_str!("../../../../compose.yaml");
     let kubernetes = include_str!("../../../../cluster/kubernetes/hearth.yaml");
     let unit = include_str!("../../../../cluster/systemd/hearthd.service");
     let toml = concat!(env!("CARGO_MANIFEST_DIR"), "/../../cluster/systemd/hearthd.toml");
@@ -580,7 +580,7 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
     for (grace_period, args) in [
         (
             value_of(compose, "stop_grace_period: "),
-            ["--shutdown-delay", value_of(compose, "HEARTH_SHUTDOWN_DELAY: ")],
+            ["--shutdown-delay", value_of(compose, "HEARTH_SHUTDOWN_DELAY:-")],
         ),
         (
             value_of(kubernetes, "terminationGracePeriodSeconds: "),

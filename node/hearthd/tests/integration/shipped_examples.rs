@@ -5,13 +5,14 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use regex::Regex;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-const COMPOSE: &str = "cluster/compose.yaml";
+const COMPOSE: &str = "compose.yaml";
 const SHIPPED: [&str; 6] = ["README.md", "Dockerfile", "cluster", "docs", "examples", "monitoring"];
-const EXEMPT: [&str; 4] = [COMPOSE, "cluster/acceptance", "cluster/local", "cluster/testing"];
+const EXEMPT: [&str; 3] = ["cluster/acceptance", "cluster/local", "cluster/testing"];
 
 fn files(path: PathBuf) -> Vec<PathBuf> {
     if EXEMPT.iter().any(|it| path.ends_with(it)) || path.ends_with(".venv") {
@@ -48,4 +49,18 @@ fn compose_publishes_only_on_loopback() {
     let list = Regex::new(&format!(r"ports:( \[{port}\]|(\n +- {port})+)\n+ *\w")).unwrap();
     assert_eq!(list.find_iter(&compose).count(), compose.matches("ports:").count());
     assert!(!compose.contains("network_mode"));
+}
+
+#[test]
+fn compose_passes_on_every_setting() {
+    let read = |file| fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
+    let passed = read(COMPOSE).replace([' ', ':'], "\n") + &read("cluster/settings.env");
+    let help = Command::new(env!("CARGO_BIN_EXE_hearthd")).arg("--help").output().unwrap().stdout;
+    let help = String::from_utf8(help).unwrap();
+    assert!(help.contains("HEARTH_REJOIN="), "{help}");
+    for found in Regex::new(r"env:\s+(HEARTH_\w+)=").unwrap().captures_iter(&help) {
+        // The image sets the data directory.
+        let is_passed = passed.lines().chain(["HEARTH_DATA_DIR"]).any(|name| name == &found[1]);
+        assert!(is_passed, "add {} to cluster/settings.env", &found[1]);
+    }
 }

@@ -24,14 +24,14 @@ async fn cli_adds_and_removes_a_member() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_the_settings_of_compose_report_one_leader() {
-    let compose = include_str!("../../../../../cluster/compose.yaml");
+    let compose = include_str!("../../../../../compose.yaml");
     let settings = compose.split_once("&node-environment\n").unwrap().1.lines();
     let settings = settings.map_while(|line| line.strip_prefix("  "));
-    // The test chooses the addresses, and Compose substitutes the variables.
+    // The test chooses the addresses.
     let settings: Vec<_> = settings
         .filter_map(|line| line.split_once(": "))
-        .filter(|(name, value)| name.starts_with("HEARTH_") && !value.contains([':', '$']))
-        .map(|(name, value)| (name, value.trim_matches('\'')))
+        .filter_map(|(name, value)| Some((name, value.split_once(":-")?.1.strip_suffix('}')?)))
+        .filter(|(_, value)| !value.contains(':'))
         .collect();
     assert!(settings.contains(&("HEARTH_LOG_FORMAT", "json")), "{settings:?}");
     let mut cluster = Cluster::prepare(Options::default()).unwrap();

@@ -1,5 +1,7 @@
-# `docker compose up` in this directory starts three nodes, the load balancer and Prometheus.
-# `./up` also enables the profiles for alerts, dashboards and logs. See README.md.
+# `docker compose up` starts three nodes, the load balancer and Prometheus. `cluster/up` also starts
+# alerts, dashboards and logs. See docs/how-to/run-with-compose.md.
+#
+# The nodes get every HEARTH_* setting in cluster/settings.env from your environment or from .env.
 #
 # Authentication is disabled, so only the load balancer (the service `edge`) and the monitoring UIs
 # are published, and only on loopback. To change the ports, set HEARTH_EDGE_ADDRESS,
@@ -12,8 +14,8 @@
 # automatically: enable the profile `more` and pass `--scale more=N`, as `cluster/up --nodes` does.
 # `--scale compute=N` adds nodes that run only the compute endpoints, under the DNS name `compute`.
 #
-# There is no `version:` key. Without it, docker-compose follows the Compose specification, and the
-# Compose plugin warns if it is present.
+# There is no `version:` key, which the Compose plugin warns about, and no `name:` key, which
+# docker-compose 1.x rejects. The project's name is in .env.
 
 x-service: &service
   restart: unless-stopped
@@ -23,6 +25,14 @@ x-service: &service
     driver: json-file
     options: {max-size: 20m, max-file: '5'}
 
+# Failures do not count during the start period, which ends at the first success. A slow machine
+# therefore only delays `up --wait`.
+x-healthcheck: &healthcheck
+  interval: 5s
+  timeout: 15s
+  retries: 3
+  start_period: 24h
+
 x-node: &node
   <<: *service
   image: ${HEARTH_IMAGE:-hearth:local}
@@ -30,6 +40,7 @@ x-node: &node
   pull_policy: never
   # Must exceed the maximum shutdown time: HEARTH_SHUTDOWN_DELAY + 2 * HEARTH_SHUTDOWN_TIMEOUT + 5 s.
   stop_grace_period: 35s
+  env_file: [cluster/settings.env]
   read_only: true
   tmpfs: ['/tmp:size=16m']
   expose: ['8080', '2379', '7080']
@@ -39,11 +50,8 @@ x-node: &node
   mem_limit: 4g
   pids_limit: 2048
   healthcheck:
+    <<: *healthcheck
     test: [CMD, hearth, health]
-    interval: 5s
-    timeout: 4s
-    retries: 3
-    start_period: 20s
 
 x-node-environment: &node-environment
   HEARTH_INITIAL_CLUSTER: ${HEARTH_INITIAL_CLUSTER:-n1=n1:7080,n2=n2:7080,n3=n3:7080}
@@ -51,26 +59,25 @@ x-node-environment: &node-environment
   HEARTH_ETCD_LISTEN: 0.0.0.0:2379
   HEARTH_PEER_LISTEN: 0.0.0.0:7080
   # These addresses are on the project's private network.
-  HEARTH_INSECURE: 'true'
-  HEARTH_NO_AUTH: 'true'
+  HEARTH_INSECURE: ${HEARTH_INSECURE:-true}
+  HEARTH_NO_AUTH: ${HEARTH_NO_AUTH:-true}
   # Restricts the Host header, because DNS rebinding lets a web page reach a loopback port. To use
-  # your own host name, set HEARTH_HOSTS to that name or to *.
-  HEARTH_HTTP_HOSTS: ${HEARTH_HOSTS:-localhost}
+  # your own host name, set this to that name or to *.
+  HEARTH_HTTP_HOSTS: ${HEARTH_HTTP_HOSTS:-localhost}
   # The load balancer is on the same network, in whichever subnet Docker assigns.
-  HEARTH_HTTP_PROXIES: 10.0.0.0/8,172.16.0.0/12,192.168.0.0/16
+  HEARTH_HTTP_PROXIES: ${HEARTH_HTTP_PROXIES:-10.0.0.0/8,172.16.0.0/12,192.168.0.0/16}
   # Also caps the memory quota, which otherwise follows from mem_limit.
-  HEARTH_STORAGE_DATA_BYTES_MAX: 1GiB
+  HEARTH_STORAGE_DATA_BYTES_MAX: ${HEARTH_STORAGE_DATA_BYTES_MAX:-1GiB}
   # Gives the load balancer time to detect the shutdown.
-  HEARTH_SHUTDOWN_DELAY: 3s
-  HEARTH_LOG_FORMAT: json
-  HEARTH_LOG_LEVEL: ${HEARTH_LOG_LEVEL:-info}
-  HEARTH_COMPUTE_LOCAL_PROGRAM_ENV: VERY_IMPORTANT_LOCK=/etc/hearth/very-important.lock
+  HEARTH_SHUTDOWN_DELAY: ${HEARTH_SHUTDOWN_DELAY:-3s}
+  HEARTH_LOG_FORMAT: ${HEARTH_LOG_FORMAT:-json}
+  HEARTH_COMPUTE_LOCAL_PROGRAM_ENV: ${HEARTH_COMPUTE_LOCAL_PROGRAM_ENV:-VERY_IMPORTANT_LOCK=/etc/hearth/very-important.lock}
 
 services:
   n1:
     <<: *node
     build:
-      context: ..
+      context: .
       args:
         PROFILE: ${HEARTH_BUILD_PROFILE:-release}
     hostname: n1
@@ -79,7 +86,7 @@ services:
       HEARTH_NAME: n1
       HEARTH_PEER_ADVERTISE: n1:7080
       HEARTH_HTTP_ADVERTISE: n1:8080
-    volumes: ['n1-data:/data', './very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['n1-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
   n2:
     <<: *node
     hostname: n2
@@ -88,7 +95,7 @@ services:
       HEARTH_NAME: n2
       HEARTH_PEER_ADVERTISE: n2:7080
       HEARTH_HTTP_ADVERTISE: n2:8080
-    volumes: ['n2-data:/data', './very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['n2-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
   n3:
     <<: *node
     hostname: n3
@@ -97,29 +104,30 @@ services:
       HEARTH_NAME: n3
       HEARTH_PEER_ADVERTISE: n3:7080
       HEARTH_HTTP_ADVERTISE: n3:8080
-    volumes: ['n3-data:/data', './very-important.lock:/etc/hearth/very-important.lock:ro']
-  # The fourth and fifth bootstrap nodes, for `cluster/up --nodes 5`. They must also be listed in
-  # HEARTH_INITIAL_CLUSTER.
+    volumes: ['n3-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
+  # The fourth and fifth nodes. They join, and become voters once both have.
   n4:
     <<: *node
-    profiles: [five]
+    profiles: [n4]
     hostname: n4
     environment:
       <<: *node-environment
       HEARTH_NAME: n4
+      HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_PEER_ADVERTISE: n4:7080
       HEARTH_HTTP_ADVERTISE: n4:8080
-    volumes: ['n4-data:/data', './very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['n4-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
   n5:
     <<: *node
-    profiles: [five]
+    profiles: [n5]
     hostname: n5
     environment:
       <<: *node-environment
       HEARTH_NAME: n5
+      HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_PEER_ADVERTISE: n5:7080
       HEARTH_HTTP_ADVERTISE: n5:8080
-    volumes: ['n5-data:/data', './very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['n5-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
 
   # Joins as a learner, which serves all requests but does not vote. With HEARTH_MORE_ROLE=voter, it
   # is promoted once it has caught up. The node is named after its first container, and keeps its
@@ -133,7 +141,7 @@ services:
       HEARTH_INITIAL_CLUSTER: ''
       HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_CLUSTER_ROLE: ${HEARTH_MORE_ROLE:-learner}
-    volumes: ['./very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['./cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
 
   # Nodes without data or membership. While any is running, the load balancer sends them all compute
   # requests.
@@ -149,7 +157,7 @@ services:
       HEARTH_COMPUTE_ONLY: 'true'
       HEARTH_INITIAL_CLUSTER: ''
       HEARTH_ETCD_LISTEN: ''
-    volumes: ['./very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['./cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
 
   # Does not wait for healthy nodes: compute endpoints need no leader, and one failed node would
   # prevent the load balancer from starting.
@@ -167,42 +175,39 @@ services:
     ports:
       - '${HEARTH_EDGE_ADDRESS:-127.0.0.1:8080}:8080'
       - '${HEARTH_EDGE_ETCD_ADDRESS:-127.0.0.1:2379}:2379'
-    volumes: ['./haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro']
+    volumes: ['./cluster/haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro']
     healthcheck:
+      <<: *healthcheck
       test: [CMD, bash, -c,
         'exec 3<>/dev/tcp/127.0.0.1/8404 && printf "GET /healthz HTTP/1.0\r\n\r\n" >&3
         && grep -q " 200 " <&3']
-      interval: 5s
-      timeout: 4s
-      retries: 3
-      start_period: 10s
 
   prometheus:
     <<: *service
-    image: prom/prometheus:v2.53.3
+    image: prom/prometheus:v3.13.5
     command:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=15d
       - --storage.tsdb.retention.size=4GB
+      # A restarted Prometheus does not mark old series as stale. With the default, it would show a
+      # stopped cluster as healthy for five minutes.
+      - --query.lookback-delta=15s
       - --web.external-url=http://${HEARTH_PROMETHEUS_ADDRESS:-127.0.0.1:9090}
     read_only: true
     tmpfs: ['/tmp:size=16m']
     mem_limit: 1g
     ports: ['${HEARTH_PROMETHEUS_ADDRESS:-127.0.0.1:9090}:9090']
     volumes:
-      - ../monitoring/prometheus:/etc/prometheus:ro
+      - ./monitoring/prometheus:/etc/prometheus:ro
       - prometheus-data:/prometheus
     healthcheck:
+      <<: *healthcheck
       test: [CMD, promtool, check, healthy, '--url=http://127.0.0.1:9090']
-      interval: 10s
-      timeout: 5s
-      retries: 3
-      start_period: 30s
 
   alertmanager:
     <<: *service
-    image: prom/alertmanager:v0.28.1
+    image: prom/alertmanager:v0.35.1
     profiles: [alerts]
     command:
       - --config.file=/etc/alertmanager/alertmanager.yml
@@ -213,67 +218,56 @@ services:
     mem_limit: 256m
     ports: ['${HEARTH_ALERTMANAGER_ADDRESS:-127.0.0.1:9093}:9093']
     volumes:
-      - ../monitoring/alertmanager:/etc/alertmanager:ro
+      - ./monitoring/alertmanager:/etc/alertmanager:ro
       - alertmanager-data:/alertmanager
     healthcheck:
-      test: [CMD, wget, -q, -O, /dev/null, 'http://127.0.0.1:9093/-/healthy']
-      interval: 10s
-      timeout: 5s
-      retries: 3
-      start_period: 30s
+      <<: *healthcheck
+      test: [CMD, amtool, '--alertmanager.url=http://127.0.0.1:9093', cluster, show]
 
   grafana:
     <<: *service
-    image: grafana/grafana:11.6.0
+    image: grafana/grafana:12.4.16
     profiles: [dashboards]
-    depends_on:
-      prometheus:
-        condition: service_healthy
     environment:
       GF_SECURITY_ADMIN_PASSWORD__FILE: /run/secrets/grafana-password
       GF_ANALYTICS_REPORTING_ENABLED: 'false'
       GF_ANALYTICS_CHECK_FOR_UPDATES: 'false'
       GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: 'false'
+      GF_PLUGINS_PREINSTALL_DISABLED: 'true'
       GF_USERS_ALLOW_SIGN_UP: 'false'
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/overview.json
     mem_limit: 512m
     ports: ['${HEARTH_GRAFANA_ADDRESS:-127.0.0.1:3000}:3000']
     secrets: [grafana-password]
     volumes:
-      - ../monitoring/grafana/provisioning:/etc/grafana/provisioning:ro
-      - ../monitoring/grafana/dashboards:/etc/grafana/dashboards:ro
+      - ./monitoring/grafana/provisioning:/etc/grafana/provisioning:ro
+      - ./monitoring/grafana/dashboards:/etc/grafana/dashboards:ro
       - grafana-data:/var/lib/grafana
     healthcheck:
+      <<: *healthcheck
       test: [CMD, wget, -q, --spider, 'http://127.0.0.1:3000/api/health']
-      interval: 10s
-      timeout: 5s
-      retries: 3
-      start_period: 60s
 
   loki:
     <<: *service
-    image: grafana/loki:3.4.2
+    image: grafana/loki:3.7.11
     profiles: [logs]
     command: [-config.file=/etc/loki/loki.yaml]
     read_only: true
     tmpfs: ['/tmp:size=64m']
     mem_limit: 1g
     volumes:
-      - ../monitoring/loki:/etc/loki:ro
+      - ./monitoring/loki:/etc/loki:ro
       - loki-data:/loki
-    # Images from 3.6 on have no wget. Loki takes at least 15 s to become ready.
+    # The image has no shell and no wget.
     healthcheck:
-      test: [CMD, /busybox/wget, -q, -O, /dev/null, 'http://127.0.0.1:3100/ready']
-      interval: 5s
-      timeout: 4s
-      retries: 3
-      start_period: 60s
+      <<: *healthcheck
+      test: [CMD, /usr/bin/loki, -health, '-health.url=http://127.0.0.1:3100/ready']
 
   # Reads all container output from the Docker socket. That is equivalent to root access on the
   # host, so no port is published.
   collector:
     <<: *service
-    image: grafana/alloy:v1.9.2
+    image: grafana/alloy:v1.22.0
     # Alloy runs as root and needs this to enter /var/lib/alloy, which only another user can access.
     cap_add: [DAC_OVERRIDE]
     profiles: [logs]
@@ -283,23 +277,20 @@ services:
       COMPOSE_PROJECT: ${COMPOSE_PROJECT_NAME:-hearth}
     mem_limit: 512m
     volumes:
-      - ../monitoring/loki/config.alloy:/etc/alloy/config.alloy:ro
+      - ./monitoring/loki/config.alloy:/etc/alloy/config.alloy:ro
       - /var/run/docker.sock:/var/run/docker.sock:ro
       - collector-data:/var/lib/alloy/data
     # The image has bash but no HTTP client.
     healthcheck:
+      <<: *healthcheck
       test: [CMD, bash, -c,
         'exec 3<>/dev/tcp/127.0.0.1/12345 && printf "GET /-/ready HTTP/1.0\r\n\r\n" >&3
         && grep -q " 200 " <&3']
-      interval: 5s
-      timeout: 4s
-      retries: 3
-      start_period: 30s
 
 secrets:
   # Generated by cluster/up.
   grafana-password:
-    file: ./local/grafana-password
+    file: ./cluster/local/grafana-password
 
 volumes:
   n1-data:
