@@ -234,7 +234,8 @@ three_members() { curl -fsS --max-time 10 "$edge/v1/cluster" | jq -e '.members |
 three_members >/dev/null || fail 'a compute-only node has become a member'
 pass 'two compute-only nodes serve /cpu through the load balancer, are scraped, and have no volume'
 
-as_root() { etcdctl --endpoints "$HEARTH_EDGE_ETCD_ADDRESS" --user root:secret "$@" &>/dev/null; }
+as_root() { etcdctl --endpoints "$HEARTH_EDGE_ETCD_ADDRESS" --command-timeout 30s --dial-timeout 30s \
+  --user root:secret "$@" >/dev/null; }
 { as_root user add root:secret && as_root user grant-role root root && as_root auth enable; } ||
   fail 'etcdctl auth enable'
 is_refused() { [ "$(curl -s --max-time 10 -o /dev/null -w '%{http_code}' "$edge/cpu")" = 401 ]; }
