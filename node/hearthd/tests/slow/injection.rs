@@ -50,7 +50,8 @@ fn samples() -> Vec<(&'static str, Value)> {
         {"op": "put", "key": "k", "text": "t", "content_type": "text/plain", "ttl": "1h"},
         {"op": "put", "key": "s", "text": "t", "session": null},
         {"op": "put", "key": "k", "value": "dA=="},
-        {"op": "add", "key": "n", "by": 1},
+        {"op": "add", "key": "n", "by": 1, "ttl": "1h", "min": 0, "max": 1000000},
+        {"op": "touch", "key": "k", "ttl": "1h"},
     ]);
     let conditions = json!([
         {"key": "k", "text": "t"}, {"key": "k", "value": "dA=="}, {"key": "k", "exists": true},
