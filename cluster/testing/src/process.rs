@@ -205,10 +205,11 @@ pub fn log_tail(log: &Path) -> String {
 }
 
 /// Builds a command for `program` that does not inherit any `HEARTH_` or `ETCD_` environment
-/// variables.
+/// variables. If `HEARTH_TEST_WRAPPER` names a program, that gets the command line to execute.
 pub fn command(program: &Path, arguments: &[String]) -> Command {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null());
+    let wrapper = std::env::var_os("HEARTH_TEST_WRAPPER");
+    let mut command = Command::new(wrapper.as_deref().unwrap_or(program.as_os_str()));
+    command.args(wrapper.map(|_| program)).args(arguments).stdin(Stdio::null());
     for (name, _) in std::env::vars_os() {
         if name.as_encoded_bytes().starts_with(b"HEARTH_")
             || name.as_encoded_bytes().starts_with(b"ETCD_")

@@ -3,21 +3,22 @@
 //! ```text
 //! bench storage --before old/hearthd
 //! bench storage --only recovery --rounds 3
+//! cluster/testing/limits bench storage --only reboot
 //! ```
 //!
 //! Known limitation: all nodes and the load generator share this machine's CPUs and disk.
 
+mod reboot;
 mod recovery;
 mod small_keys;
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{ValueEnum, value_parser};
-use hearth_testing::{Options, cli, process};
+use hearth_testing::{Options, binary, cli, process};
 
 use crate::output::{self, median};
 use crate::setup::{self, ServerArguments};
@@ -60,8 +61,18 @@ pub struct Arguments {
     servers: ServerArguments,
 }
 
+impl Arguments {
+    /// Returns the current build, and etcd unless it is skipped.
+    fn systems(&self) -> Result<Vec<(System, &Path)>> {
+        let etcd = (!self.skip_etcd).then_some((System::Etcd, self.etcd.as_path()));
+        Ok([(System::Hearth, binary::hearthd()?)].into_iter().chain(etcd).collect())
+    }
+}
+
 #[derive(Clone, Copy, ValueEnum)]
 enum Scenario {
+    /// The first list and backup with an empty page cache, next to etcd.
+    Reboot,
     /// Catch-up, restart, memory and restore with 4 KiB values, next to etcd.
     Recovery,
     /// Restart and memory with many 256-byte values, next to --before.
@@ -72,6 +83,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     setup::print_machine()?;
     for scenario in &arguments.only {
         match scenario {
+            Scenario::Reboot => reboot::run(&arguments).await?,
             Scenario::Recovery => recovery::run(&arguments).await?,
             Scenario::SmallKeys => small_keys::run(&arguments).await?,
         }
@@ -83,6 +95,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 /// one cluster runs at a time. A second system serves as the reference for the first.
 async fn compare<const N: usize>(
     systems: &[(System, &Path)],
+    api: Api,
     options: Options,
     rounds: u32,
     quantities: [&str; N],
@@ -93,7 +106,7 @@ async fn compare<const N: usize>(
         for (&(system, program), results) in systems.iter().zip(&mut results) {
             let directory = tempfile::TempDir::with_prefix("hearth-storage-")?;
             let mut target =
-                TargetCluster::start(system, Api::Http, program, directory.path(), options.clone())
+                TargetCluster::start(system, api, program, directory.path(), options.clone())
                     .await
                     .with_context(|| format!("cannot start {}", program.display()))?;
             let measured = measure(&mut target, directory.path()).await;
@@ -132,11 +145,22 @@ async fn measure_restarts(target: &mut TargetCluster, node: usize) -> Result<(f6
     Ok((median(seconds), median(memory_mib)))
 }
 
-/// Returns the command that saves a backup from the Hearth node at `address` to `file`.
-fn backup_command(address: SocketAddr, file: &Path) -> Result<Command> {
-    let mut command = cli::command(&[address.into()], &["backup", "save"])?;
-    command.arg(file);
-    Ok(command)
+/// Returns the command that saves a backup from `node` to `file`.
+fn save_command(
+    arguments: &Arguments,
+    target: &TargetCluster,
+    node: usize,
+    file: &Path,
+) -> Result<Command> {
+    let mut save = match target.hearth() {
+        Some(cluster) => cli::command(&[cluster.node(node).http.into()], &["backup", "save"])?,
+        None => {
+            let endpoints = format!("--endpoints={}", target.address(node));
+            command(&arguments.etcd.with_file_name("etcdctl"), &[&endpoints, "snapshot", "save"])
+        }
+    };
+    save.arg(file);
+    Ok(save)
 }
 
 /// Returns the command `program ARGUMENTS`.

@@ -14,12 +14,12 @@ use hearth_workload::load::Requester;
 use tokio::time::Interval;
 
 use super::{
-    Arguments, FILL_CONNECTIONS, REPEATS, backup_command, command, compare, measure_restarts,
+    Arguments, FILL_CONNECTIONS, REPEATS, command, compare, measure_restarts, save_command,
     time_command,
 };
 use crate::output::median;
 use crate::requests;
-use crate::versus::client::Client;
+use crate::versus::client::{Api, Client};
 use crate::versus::target::{System, TargetCluster};
 use crate::versus::workloads::Keys;
 
@@ -33,10 +33,6 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
         "\n{} MiB of 4 KiB values on three nodes; catch-up under {} puts/s",
         arguments.data_mib, arguments.rate
     );
-    let mut systems = vec![(System::Hearth, binary::hearthd()?)];
-    if !arguments.skip_etcd {
-        systems.push((System::Etcd, &arguments.etcd));
-    }
     let quantities = [
         "load, s",
         "catch-up, s",
@@ -48,10 +44,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
         "restore, s",
     ];
     let options = arguments.servers.options(3, &[]);
-    compare(&systems, options, arguments.rounds, quantities, async |target, directory| {
-        measure(arguments, target, directory).await
-    })
-    .await
+    let measure = async |target: &mut _, directory: &_| measure(arguments, target, directory).await;
+    compare(&arguments.systems()?, Api::Http, options, arguments.rounds, quantities, measure).await
 }
 
 async fn measure(
@@ -106,16 +100,13 @@ fn measure_restore(
     directory: &Path,
 ) -> Result<(f64, f64)> {
     let (file, restored) = (directory.join("backup"), directory.join("restored"));
-    let (mut save, mut restore) = if target.system == System::Etcd {
-        let tool =
-            |name, action| command(&arguments.etcd.with_file_name(name), &["snapshot", action]);
-        let mut save = tool("etcdctl", "save");
-        save.arg(&file).arg(format!("--endpoints={}", target.address(0)));
-        (save, tool("etcdutl", "restore"))
-    } else {
-        (backup_command(target.address(0), &file)?, command(binary::hearthd()?, &["restore"]))
+    let mut restore = match target.system {
+        System::Etcd => {
+            command(&arguments.etcd.with_file_name("etcdutl"), &["snapshot", "restore"])
+        }
+        _ => command(binary::hearthd()?, &["restore"]),
     };
-    let backup_seconds = time_command(&mut save)?;
+    let backup_seconds = time_command(&mut save_command(arguments, target, 0, &file)?)?;
     restore.arg(&file).arg("--data-dir").arg(&restored);
     let mut restore_seconds = Vec::new();
     for _ in 0..REPEATS {

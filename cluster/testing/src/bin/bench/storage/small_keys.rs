@@ -9,6 +9,7 @@ use hearth_testing::binary;
 
 use super::{Arguments, FILL_CONNECTIONS, compare, measure_restarts};
 use crate::requests::{self, BATCH_PUTS};
+use crate::versus::client::Api;
 use crate::versus::target::{System, TargetCluster};
 
 const VALUE_BYTES: usize = 256;
@@ -21,7 +22,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<()> {
     systems.extend(arguments.before.as_deref().map(|before| (System::Baseline, before)));
     let options = arguments.servers.options(3, &[CHECKPOINT_FLAG]);
     let quantities = ["restart after kill -9, s", "anonymous memory after restart, MiB"];
-    compare(&systems, options, arguments.rounds, quantities, async |target, _| {
+    compare(&systems, Api::Http, options, arguments.rounds, quantities, async |target, _| {
         measure(arguments.keys, target).await
     })
     .await

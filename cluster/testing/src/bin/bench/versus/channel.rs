@@ -8,7 +8,7 @@
 use std::future::poll_fn;
 use std::net::SocketAddr;
 
-use anyhow::{Context, Error, Result, anyhow, bail, ensure};
+use anyhow::{Context, Error, Result, anyhow, bail};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::future::try_join_all;
 use h2::client::SendRequest;
@@ -16,7 +16,6 @@ use h2::{RecvStream, SendStream};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, Version, header};
 use prost::Message;
-use prost::encoding::encode_varint;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
 
@@ -73,19 +72,6 @@ impl Channel {
         Ok(response)
     }
 
-    /// Performs a unary call, and reads the response with [`Stream::skim`].
-    pub async fn skim(
-        &mut self,
-        path: &'static str,
-        message: Bytes,
-        field: u64,
-    ) -> Result<Skimmed> {
-        let mut stream = self.start(path, message, true).await?;
-        let response = stream.skim(field).await?;
-        stream.finish().await?;
-        Ok(response)
-    }
-
     /// Starts a bidirectional call with a first framed message.
     pub async fn stream(&mut self, path: &'static str, message: Bytes) -> Result<Stream> {
         self.start(path, message, false).await
@@ -108,17 +94,8 @@ impl Channel {
         if head.status != StatusCode::OK || head.headers.contains_key("grpc-status") {
             return Err(status_failure(head.status, &head.headers));
         }
-        Ok(Stream { requests, responses, chunk: Bytes::new(), received_bytes: 0 })
+        Ok(Stream { requests, responses, chunk: Bytes::new() })
     }
-}
-
-/// A message from which all but the first item of a repeated field were removed.
-pub struct Skimmed {
-    pub message: Bytes,
-    /// Original number of items.
-    pub items: usize,
-    /// Encoded size of the smallest item.
-    pub item_bytes_min: usize,
 }
 
 /// A call in progress. It keeps its connection open.
@@ -128,7 +105,6 @@ pub struct Stream {
     responses: RecvStream,
     /// The unread part of the latest HTTP/2 frame.
     chunk: Bytes,
-    received_bytes: usize,
 }
 
 impl Stream {
@@ -148,36 +124,6 @@ impl Stream {
         Ok(message.into())
     }
 
-    /// Waits for the next message, and counts the items of its repeated `field` as they arrive.
-    /// Buffering and decoding a large message would cost about as much as serving it.
-    pub async fn skim(&mut self, field: u64) -> Result<Skimmed> {
-        const VARINT: u64 = 0;
-        const LENGTH_DELIMITED: u64 = 2;
-        let end = self.read_prefix().await? + self.position();
-        let (mut message, mut items, mut item_bytes_min) = (Vec::new(), 0, usize::MAX);
-        while self.position() < end {
-            let (key, number) = (self.read_varint().await?, self.read_varint().await?);
-            let length = match key & 7 {
-                VARINT => 0,
-                LENGTH_DELIMITED => usize::try_from(number)?,
-                other => bail!("unexpected wire type {other}"),
-            };
-            if key >> 3 == field {
-                items += 1;
-                item_bytes_min = item_bytes_min.min(length);
-                if items > 1 {
-                    self.read(length, |_| {}).await?;
-                    continue;
-                }
-            }
-            encode_varint(key, &mut message);
-            encode_varint(number, &mut message);
-            self.read(length, |part| message.extend_from_slice(part)).await?;
-        }
-        ensure!(self.position() == end, "a field extends beyond its message");
-        Ok(Skimmed { message: message.into(), items, item_bytes_min })
-    }
-
     /// Checks that the call succeeds without another message.
     async fn finish(&mut self) -> Result<()> {
         while self.chunk.is_empty() {
@@ -191,10 +137,6 @@ impl Stream {
         bail!("data after the response message")
     }
 
-    fn position(&self) -> usize {
-        self.received_bytes - self.chunk.len()
-    }
-
     /// Returns the length of the next message.
     async fn read_prefix(&mut self) -> Result<usize> {
         let mut prefix = [0; FRAME_HEADER_BYTES];
@@ -204,21 +146,6 @@ impl Stream {
             [0, length @ ..] => Ok(u32::from_be_bytes(length) as usize),
             _ => bail!("unsupported compression"),
         }
-    }
-
-    async fn read_varint(&mut self) -> Result<u64> {
-        let mut number = 0;
-        for shift in (0..u64::BITS).step_by(7) {
-            while self.chunk.is_empty() {
-                self.next_chunk().await?;
-            }
-            let byte = self.chunk.get_u8();
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok(number);
-            }
-        }
-        bail!("invalid varint")
     }
 
     /// Passes the next `length` bytes to `consume`, in parts.
@@ -241,7 +168,6 @@ impl Stream {
             return Err(status_failure(StatusCode::OK, &trailers));
         };
         self.responses.flow_control().release_capacity(chunk.len())?;
-        self.received_bytes += chunk.len();
         self.chunk = chunk;
         Ok(())
     }

@@ -25,10 +25,6 @@ use super::channel::{Channel, Stream, encode_frame};
 use super::workloads::{Action, Keys, LEASED, PODS, QUIET, SMALL, TXN_PUTS, WATCHED};
 use crate::requests;
 
-/// Field numbers of `RangeResponse::kvs` and `WatchResponse::events`.
-const KVS_FIELD: u64 = 2;
-const EVENTS_FIELD: u64 = 11;
-
 /// Values are slices of these bytes, so that they differ but cost nothing to generate.
 static RANDOM: LazyLock<Vec<u8>> = LazyLock::new(|| requests::random_value(4 << 20));
 
@@ -271,20 +267,20 @@ impl Client {
         for first in (0..PODS.count).step_by(page) {
             let request =
                 RangeRequest { limit, revision, keys_only, ..range(PODS.key(first), PODS.end()) };
-            let found =
-                self.channel()?.skim(path::RANGE, encode_frame(&request), KVS_FIELD).await?;
-            let RangeResponse { header, kvs, more, count } = RangeResponse::decode(found.message)?;
+            let RangeResponse { header, kvs, more, count } =
+                self.call(path::RANGE, request).await?;
             if revision == 0 {
                 revision = header.context("no header")?.revision;
             }
             let remaining = PODS.count - first;
-            ensure!(found.items == page, "a page has {} pods", found.items);
+            ensure!(kvs.len() == page, "a page has {} pods", kvs.len());
             ensure!(
                 usize::try_from(count)? == remaining && more == (remaining > page),
                 "wrong count"
             );
-            ensure!(kvs[0].key == request.key && kvs[0].mod_revision <= revision, "wrong pod");
-            ensure!((found.item_bytes_min < PODS.value_bytes) == keys_only, "wrong value size");
+            ensure!(kvs[0].key == PODS.key(first) && kvs[0].mod_revision <= revision, "wrong pod");
+            let value_bytes = if keys_only { 0 } else { PODS.value_bytes };
+            ensure!(kvs.iter().all(|kv| kv.value.len() == value_bytes), "wrong value size");
         }
         Ok(())
     }
@@ -321,10 +317,12 @@ pub async fn watch_pods(channel: &Channel, start_revision: i64) -> Result<Stream
 
 /// Returns the number of events in the next message of [`watch_pods`].
 pub async fn receive_pod_events(stream: &mut Stream) -> Result<usize> {
-    let events = stream.skim(EVENTS_FIELD).await?;
-    ensure!(!WatchResponse::decode(events.message)?.canceled, "the watch was cancelled");
-    ensure!(events.item_bytes_min > 2 * PODS.value_bytes, "an event lacks a value");
-    Ok(events.items)
+    let WatchResponse { canceled, events, .. } = WatchResponse::decode(stream.receive().await?)?;
+    ensure!(!canceled, "the watch was cancelled");
+    let pairs = events.iter().flat_map(|event| event.kv.iter().chain(&event.prev_kv));
+    let values = pairs.filter(|kv| kv.value.len() == PODS.value_bytes).count();
+    ensure!(values == 2 * events.len(), "an event lacks a value");
+    Ok(events.len())
 }
 
 /// Returns the revision of the only event in the next message.

@@ -5,6 +5,7 @@
 //! bench versus --rounds 5 --svg docs/images/benchmark.svg
 //! bench versus --skip-etcd --workloads 'get-64,pods-list*' --rounds 1 --seconds 20
 //! bench versus --skip-etcd --before old/hearthd --seconds 0.5
+//! cluster/testing/limits --round-trip-ms 40 bench versus --workloads put-256B-64 --rate 200
 //! bench versus --http --workloads put-64,get-64 -- --log-level warn
 //! ```
 //!
@@ -14,7 +15,8 @@
 //! affects them equally. The tables show medians over the rounds.
 //!
 //! The client shares the CPUs with the servers, so it is kept cheap: it uses one thread, and no HTTP
-//! or gRPC library above the connection. The tables show its cost next to that of the servers.
+//! or gRPC library above the connection. It decodes every response in full, as any real client
+//! must. The tables show its cost next to that of the servers.
 //!
 //! Known limitations:
 //! - The single client thread can be the bottleneck.
@@ -44,8 +46,8 @@ use crate::setup::{self, ServerArguments};
 
 /// Maximum total CPU usage of idle servers: enough for heartbeats, but not for a checkpoint.
 const IDLE_CORES_MAX: f64 = 0.15;
-const IDLE_WINDOW: Duration = Duration::from_millis(50);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const IDLE_WINDOW: Duration = Duration::from_millis(500);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Compare throughput, latency and CPU cost with etcd or another Hearth build, on three nodes each.
 #[derive(clap::Args)]
@@ -58,11 +60,21 @@ pub struct Arguments {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     workloads: Vec<String>,
     /// Measurement time per workload and round, in seconds.
-    #[arg(long, default_value = "3", value_parser = parse_seconds)]
+    #[arg(long, default_value = "5", value_parser = parse_seconds)]
     seconds: Duration,
     /// Warm-up time before each measurement, in seconds.
-    #[arg(long, default_value = "0.1", value_parser = parse_seconds)]
+    #[arg(long, default_value = "1", value_parser = parse_seconds)]
     warmup: Duration,
+    /// Start this many operations per second in total, instead of as many as possible. The latency
+    /// of a late operation counts from the time that it was due.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    /// Number of clients, instead of each workload's own.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    clients: Option<u16>,
+    /// Send the measured operations to one member only.
+    #[arg(long, value_enum)]
+    through: Option<Role>,
     /// Number of rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
@@ -80,6 +92,13 @@ pub struct Arguments {
     etcd: PathBuf,
     #[command(flatten)]
     servers: ServerArguments,
+}
+
+/// The discriminant is an index into [`TargetCluster::addresses`].
+#[derive(Clone, Copy, clap::ValueEnum)]
+enum Role {
+    Leader,
+    Follower,
 }
 
 fn parse_seconds(text: &str) -> Result<Duration> {

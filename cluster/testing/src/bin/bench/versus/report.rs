@@ -11,9 +11,19 @@ use super::target::System;
 use super::workloads::{Action, Workload};
 use crate::output::{self, format_value};
 
-const METRICS: [&str; 4] = ["op/s", "p99 ms", "server CPU µs/op", "client CPU µs/op"];
+const METRICS: [&str; 8] = [
+    "op/s",
+    "p50 ms",
+    "p99 ms",
+    "server CPU µs/op",
+    "client CPU µs/op",
+    // For each member, and only under `cluster/testing/limits`.
+    "KiB written/op",
+    "writes/op",
+    "flushes/op",
+];
 const RATE: usize = 0;
-const SERVER_CPU: usize = 2;
+const SERVER_CPU: usize = 3;
 const SYSTEMS: [System; 3] = [System::Hearth, System::Baseline, System::Etcd];
 
 /// Measured values, in the order of [`METRICS`].
@@ -46,14 +56,21 @@ impl Report {
             .collect()
     }
 
+    /// Returns the names of the metrics that were measured.
+    fn columns(&self) -> &'static [&'static str] {
+        let first = self.rounds.values().flatten().next();
+        &METRICS[..first.map_or(0, |it| it.iter().take_while(|value| !value.is_nan()).count())]
+    }
+
     fn medians_table(&self) -> Table {
-        let mut table = output::table(2, [&["workload", "system"][..], &METRICS[..]].concat());
+        let mut table = output::table(2, [&["workload", "system"], self.columns()].concat());
         table.load_style(ASCII_MARKDOWN);
         for workload in &self.workloads {
             for system in SYSTEMS {
                 if let Some(medians) = self.medians(workload.name, system) {
                     let labels = [workload.name.to_owned(), system.to_string()];
-                    table.add_row(labels.into_iter().chain(medians.map(format_value)));
+                    let cells = medians.map(format_value).into_iter().take(self.columns().len());
+                    table.add_row(labels.into_iter().chain(cells));
                 }
             }
         }
@@ -62,15 +79,7 @@ impl Report {
                 ["resume-1", "resume-200"].map(|name| self.medians(name, system))
             {
                 let ratio = format!("{:.1} ×", many[SERVER_CPU] / one[SERVER_CPU]);
-                let system = system.to_string();
-                table.add_row([
-                    "resume-200 ÷ resume-1",
-                    system.as_str(),
-                    "",
-                    "",
-                    ratio.as_str(),
-                    "",
-                ]);
+                table.add_row(["resume-200 ÷ resume-1", &system.to_string(), "", "", "", &ratio]);
             }
         }
         table
@@ -138,11 +147,10 @@ impl fmt::Display for Report {
                 continue;
             }
             let title = format!("hearth ÷ {other}");
-            let mut table =
-                output::table(1, [title.as_str(), "rate", "p99", "server CPU", "client CPU"]);
+            let mut table = output::table(1, [&[title.as_str()], self.columns()].concat());
             table.load_style(ASCII_MARKDOWN);
             for &(name, metrics) in ratios.iter().chain(&summarize(&ratios)) {
-                let cells = metrics.map(|ratio| format!("{ratio:.2}"));
+                let cells = metrics[..self.columns().len()].iter().map(|it| format!("{it:.2}"));
                 table.add_row(std::iter::once(name.to_owned()).chain(cells));
             }
             writeln!(out, "\n{table}")?;
@@ -153,8 +161,8 @@ impl fmt::Display for Report {
 
 /// Formats the results of one round.
 pub fn describe(metrics: Metrics) -> String {
-    let values = metrics.map(format_value).into_iter().zip(METRICS);
-    values.map(|(value, name)| format!("{value} {name}")).collect::<Vec<_>>().join("  ")
+    let values = metrics.into_iter().zip(METRICS).filter(|(value, _)| !value.is_nan());
+    Vec::from_iter(values.map(|(value, name)| format!("{} {name}", format_value(value)))).join("  ")
 }
 
 fn summarize(ratios: &[(&str, Metrics)]) -> [(&'static str, Metrics); 3] {

@@ -1,5 +1,6 @@
 //! Preparation and measurement of one workload on one system.
 
+use std::array::from_fn;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use hearth_testing::sys;
 use hearth_workload::load::Recorder;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
 use super::Arguments;
 use super::channel::Channel;
@@ -84,7 +85,13 @@ impl Store {
 
     async fn run(&self, workload: Workload, arguments: &Arguments) -> Result<Metrics> {
         let action = workload.action;
-        let mut clients = self.clients(workload.connections, workload.clients).await?;
+        let count = arguments.clients.map_or(workload.clients, usize::from);
+        let mut addresses = self.cluster.addresses().await?;
+        if let Some(role) = arguments.through {
+            addresses = vec![addresses[role as usize]];
+        }
+        let connections = workload.connections.min(count);
+        let mut clients = Client::connect(self.cluster.api, &addresses, connections, count).await?;
         // These tasks end only if they fail.
         let mut background = JoinSet::<Result<()>>::new();
         // Each watcher has a permit for every event that it has received.
@@ -124,14 +131,9 @@ impl Store {
             _ => {}
         }
         let windows = async {
-            // One of these operations can take seconds, and in practice they find the caches cold.
-            if !matches!(
-                action,
-                Action::List(_) | Action::ListPast(_) | Action::Replay | Action::Resume(_)
-            ) {
-                self.run_for(arguments.warmup, action, &mut clients, &deliveries).await?;
-            }
-            self.run_for(arguments.seconds, action, &mut clients, &deliveries).await
+            let Arguments { warmup, seconds, rate, .. } = *arguments;
+            self.run_for(warmup, rate, action, &mut clients, &deliveries).await?;
+            self.run_for(seconds, rate, action, &mut clients, &deliveries).await
         };
         tokio::select! {
             metrics = windows => metrics,
@@ -144,6 +146,7 @@ impl Store {
     async fn run_for(
         &self,
         duration: Duration,
+        rate: Option<u32>,
         action: Action,
         clients: &mut Vec<Client>,
         deliveries: &[Arc<Semaphore>],
@@ -157,18 +160,27 @@ impl Store {
         let past = self.history.map_or(0, |(_, revision)| revision);
         let (recorder, mut tasks) = (Arc::new(Recorder::new(1)), JoinSet::new());
         let (servers_before, client_before) = (self.cluster.cpu_time()?, sys::cpu_time("self")?);
-        let started = Instant::now();
-        for mut client in clients.drain(..) {
+        let (disk_before, started) = (self.cluster.disk_counts(0..NODES), Instant::now());
+        let count = u32::try_from(clients.len())?;
+        for (mut client, first) in clients.drain(..).zip(0..) {
             let recorder = Arc::clone(&recorder);
             tasks.spawn(async move {
-                let mut now = Instant::now();
-                for _ in 0..operations_max {
-                    client.perform(action, past).await?;
-                    let sent = std::mem::replace(&mut now, Instant::now());
-                    recorder.record_success(0, now - sent, false);
-                    if now - started >= duration {
+                let mut sent = Instant::now();
+                for number in (first..).step_by(count as usize).take(operations_max) {
+                    let due = rate.map_or(sent, |it| started + Duration::from_secs(number) / it);
+                    if due - started >= duration && (rate.is_some() || number != first) {
                         break;
                     }
+                    // The timer's error is not part of the latency.
+                    let due = if due > sent {
+                        sleep_until(due.into()).await;
+                        Instant::now()
+                    } else {
+                        due
+                    };
+                    client.perform(action, past).await?;
+                    sent = Instant::now();
+                    recorder.record_success(0, sent - due, false);
                 }
                 anyhow::Ok(client)
             });
@@ -184,30 +196,35 @@ impl Store {
         let window = Window { elapsed: started.elapsed(), results };
         let servers = self.cluster.cpu_time()?.saturating_sub(servers_before);
         let client = sys::cpu_time("self")?.saturating_sub(client_before);
+        let disk = self.cluster.disk_counts(0..NODES);
+        let operations = (window.results.successes() * NODES as u64) as f64;
+        let [_, writes, bytes, flushes] = from_fn(|i| (disk[i] - disk_before[i]) / operations);
         Ok([
             window.rate(),
+            window.quantile_ms(0.5),
             window.quantile_ms(0.99),
             window.cpu_per_success_us(servers),
             window.cpu_per_success_us(client),
+            bytes / 1024.0,
+            writes,
+            flushes,
         ])
     }
 
     async fn fill(&self, keys: Keys, puts: usize, batch: usize) -> Result<()> {
         // Writing to the leader avoids the cost of forwarding.
-        let clients = self.clients(1, if batch == 1 { 128 } else { 8 }).await?;
+        let clients = self.leader_clients(if batch == 1 { 128 } else { 8 }).await?;
         let writes = try_join_all(clients.into_iter().map(|client| client.fill(keys, puts, batch)));
         let written = timeout(TIMEOUT, writes).await?;
         written.map(drop).with_context(|| format!("load {}", self.cluster.log_tails()))
     }
 
     async fn client(&self) -> Result<Client> {
-        Ok(self.clients(1, 1).await?.remove(0))
+        Ok(self.leader_clients(1).await?.remove(0))
     }
 
-    async fn clients(&self, connections: usize, clients: usize) -> Result<Vec<Client>> {
-        let mut addresses = self.cluster.addresses().await?;
-        addresses.truncate(connections);
-        Client::connect(self.cluster.api, &addresses, connections, clients).await
+    async fn leader_clients(&self, count: usize) -> Result<Vec<Client>> {
+        Client::connect(self.cluster.api, &self.cluster.addresses().await?[..1], 1, count).await
     }
 
     async fn channels(&self, count: usize) -> Result<Vec<Channel>> {

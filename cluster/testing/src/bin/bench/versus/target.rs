@@ -2,12 +2,13 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use hearth_testing::cluster::READY_TIMEOUT;
+use hearth_testing::cluster::{READY_TIMEOUT, STOP_TIMEOUT};
 use hearth_testing::etcd::EtcdCluster;
 use hearth_testing::process::{Process, log_tail};
 use hearth_testing::{Cluster, Options, wait};
@@ -89,6 +90,19 @@ impl TargetCluster {
         }
     }
 
+    /// Returns the reads, writes, written bytes and flushes of the volumes of `nodes` since they
+    /// started. Only `cluster/testing/limits` counts them; otherwise they are NaN.
+    pub fn disk_counts(&self, nodes: Range<usize>) -> [f64; 4] {
+        let files = Vec::from_iter(nodes.map(|i| match &self.backend {
+            Backend::Hearth(cluster) => cluster.node(i).data_dir.with_extension("counts"),
+            Backend::Etcd(etcd) => etcd.members[i].log.with_extension("").join("data.counts"),
+        }));
+        let count = |file, field| -> Option<f64> {
+            std::fs::read_to_string(file).ok()?.split_whitespace().nth(field)?.parse().ok()
+        };
+        std::array::from_fn(|i| files.iter().map(|file| count(file, i).unwrap_or(f64::NAN)).sum())
+    }
+
     /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> Result<usize> {
         let cluster = match &self.backend {
@@ -147,7 +161,19 @@ impl TargetCluster {
         Ok(())
     }
 
-    /// Starts the killed node `i`, and returns the time until it serves linearizable reads.
+    /// Shuts node `i` down.
+    pub async fn terminate(&mut self, i: usize) -> Result<ExitStatus> {
+        match &mut self.backend {
+            Backend::Hearth(cluster) => cluster.terminate(i).await,
+            Backend::Etcd(etcd) => {
+                let mut process = etcd.members[i].process.take().context("etcd is down")?;
+                process.signal(rustix::process::Signal::TERM)?;
+                process.wait_exit(STOP_TIMEOUT).await
+            }
+        }
+    }
+
+    /// Starts the stopped node `i`, and returns the time until it serves linearizable reads.
     pub async fn restart(&mut self, i: usize) -> Result<Duration> {
         let started = Instant::now();
         match &mut self.backend {
