@@ -2,12 +2,18 @@
 //!
 //! A *batch* is one log entry. It results in one log append, one message to each follower, one
 //! fsync on each node, and one apply. Its commands share these fixed costs, mainly three fsyncs and
-//! the wakeups of a dozen tasks. At most [`BATCHES_IN_FLIGHT_MAX`] batches are therefore in flight,
-//! and the second starts only once it has as many commands as the first. Otherwise the few clients
-//! that were served first would repeatedly get a batch to themselves. If no batch is in flight, a
-//! command waits only for others that are ready at the same moment. No timer is involved: the
-//! slower the disks, the larger the batches. A batch that has reached [`BATCH_BYTES_MAX`] gains
-//! nothing by waiting, so more of those may be in flight.
+//! the wakeups of a dozen tasks. The time at which a batch starts depends on the bottleneck:
+//!
+//! - **The CPU.** At most [`BATCHES_IN_FLIGHT_MAX`] batches are in flight, and the second starts only
+//!   once it has as many commands as the first. Otherwise the few clients that were served first
+//!   would repeatedly get a batch to themselves. If no batch is in flight, a command waits only for
+//!   others that are ready at the same moment. A batch that has reached [`BATCH_BYTES_MAX`] gains
+//!   nothing by waiting, so more of those may be in flight.
+//! - **The distance.** Further batches start as a [`Pipeline`] allows, so that a command does not
+//!   wait for its predecessor's round trip.
+//! - **The sync.** Clients that write again after each response would split into two groups, of
+//!   which each waits for the other's sync. A batch therefore *gathers*: it waits up to half a sync
+//!   for the clients of its predecessor, as Linux's jbd2 does. If they do not return, it stops that.
 //!
 //! A queued command has not been proposed yet. It is withdrawn, and its caller receives a "not
 //! proposed" error, if this node loses leadership or the command's deadline passes.
@@ -22,7 +28,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use hearth_state::command::batch::CommandBatch;
+use hearth_state::threads::pipeline::Pipeline;
 use hearth_state::threads::yielding::yield_to_others;
 use hearth_state::types::raft::{Responder, TypeConfig};
 use hearth_state::types::write_outcome::ProposeError;
@@ -44,8 +52,8 @@ use crate::consensus::proposal::{Caller, Proposal, node_stopped};
 use crate::consensus::state_machine::Raft;
 use crate::consensus::write_cost::BATCH_CHANGE_BYTES_MAX;
 
-/// Maximum number of batches in flight. With one, the disks would idle while responses are in
-/// transit. With more, batches get smaller and cost more CPU time per command.
+/// Maximum number of batches in flight between nearby members. With one, the disks would idle while
+/// responses are in transit. With more, batches get smaller and cost more CPU time per command.
 const BATCHES_IN_FLIGHT_MAX: usize = 2;
 /// The same limit for starting a batch that has reached [`BATCH_BYTES_MAX`].
 const FULL_BATCHES_IN_FLIGHT_MAX: usize = 8;
@@ -53,6 +61,10 @@ const FULL_BATCHES_IN_FLIGHT_MAX: usize = 8;
 const BATCH_COMMANDS_MAX: usize = 4096;
 /// Maximum size of a batch. A larger command gets a batch to itself.
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Shortest sync for which batches gather. Half of it must be worth a timer of 1 ms resolution.
+const GATHER_SYNC_MIN: Duration = Duration::from_millis(4);
+/// Number of batches that do not gather after the clients have failed to return.
+const GATHER_BACKOFF_BATCHES: u32 = 32;
 /// Interval at which commands are checked for timeouts and loss of leadership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -65,7 +77,7 @@ pub(crate) struct ProposalBatcher {
 
 struct Shared {
     queue: Mutex<Queue>,
-    /// Notified when a new command allows a batch to start.
+    /// Notified when a new command allows a batch to start, now or at a known time.
     ready: Notify,
     metrics: Arc<ConsensusMetrics>,
 }
@@ -89,6 +101,22 @@ struct Queue {
     commands_in_flight: usize,
     /// The memory that is reserved for the commands that are queued or in flight.
     reserved_memory_bytes: u64,
+    pipeline: Pipeline,
+    /// The estimated duration of a sync on the quorum.
+    sync: Duration,
+    /// Set while batches gather.
+    gathering: Option<Gathering>,
+    /// Number of batches to complete before gathering is tried again.
+    gather_backoff: u32,
+}
+
+/// The wait for the clients of the batches that have completed since the last one started.
+#[derive(Clone, Copy)]
+struct Gathering {
+    responses: usize,
+    /// The commands that have arrived after those responses.
+    arrivals: usize,
+    deadline: Instant,
 }
 
 /// Returns the memory that is reserved for `proposals`.
@@ -100,21 +128,44 @@ impl Queue {
     fn push(&mut self, proposal: Proposal) {
         self.bytes += CommandBatch::framed_bytes(&proposal.command);
         self.proposals.push_back(proposal);
+        if let Some(gathering) = &mut self.gathering {
+            gathering.arrivals += 1;
+        }
     }
 
-    /// Returns whether a batch may start.
+    /// Returns whether a batch may start regardless of the time.
     fn can_start(&self) -> bool {
         if self.bytes >= BATCH_BYTES_MAX {
             return self.batches_in_flight < FULL_BATCHES_IN_FLIGHT_MAX;
+        }
+        if let Some(Gathering { responses, arrivals, .. }) = self.gathering {
+            return self.batches_in_flight == 0
+                && !self.proposals.is_empty()
+                && arrivals >= responses;
         }
         self.batches_in_flight < BATCHES_IN_FLIGHT_MAX
             && self.proposals.len() >= self.commands_in_flight.clamp(1, BATCH_COMMANDS_MAX)
     }
 
+    /// Returns the time at which a batch may start even if nothing else happens.
+    fn start_at(&self) -> Option<Instant> {
+        match self.gathering {
+            _ if self.proposals.is_empty() => None,
+            Some(gathering) => (self.batches_in_flight == 0).then_some(gathering.deadline),
+            // All batches that arrive during a sync share the next one.
+            None => self.pipeline.overlap_at(self.batches_in_flight, self.sync),
+        }
+    }
+
     /// Removes the commands of the next batch, if it may start.
     fn take_batch(&mut self) -> Option<Vec<Proposal>> {
-        if !self.can_start() {
+        if !self.can_start() && self.start_at().is_none_or(|at| at > Instant::now()) {
             return None;
+        }
+        match &mut self.gathering {
+            Some(it) if 2 * it.arrivals >= it.responses => (it.responses, it.arrivals) = (0, 0),
+            Some(_) => (self.gathering, self.gather_backoff) = (None, GATHER_BACKOFF_BATCHES),
+            None => {}
         }
         let (mut count, mut bytes, mut change_bytes) = (0, 0, 0);
         for proposal in self.proposals.iter().take(BATCH_COMMANDS_MAX) {
@@ -138,17 +189,28 @@ impl Queue {
         self.commands_in_flight -= commands;
     }
 
+    /// Records the success of a batch, after this node's last sync took `sync`.
+    fn learn_from(&mut self, started: Instant, commands: usize, sync: Duration) {
+        self.pipeline.finish(started);
+        self.gather_backoff = self.gather_backoff.saturating_sub(1);
+        // The followers can commit without a leader whose disk is slower.
+        let latency = self.pipeline.lowest_latency();
+        self.sync = sync.min(latency);
+        let gathers = self.gather_backoff == 0 && self.sync >= GATHER_SYNC_MIN.max(latency / 2);
+        let earlier = self.gathering.map_or(0, |it| it.responses.saturating_sub(it.arrivals));
+        self.gathering = gathers.then(|| Gathering {
+            responses: earlier + commands,
+            arrivals: 0,
+            deadline: Instant::now() + self.sync / 2,
+        });
+    }
+
     /// Removes and returns the commands whose callers match `should_withdraw`.
     fn withdraw(&mut self, should_withdraw: impl Fn(&Caller) -> bool) -> Vec<Proposal> {
-        let mut withdrawn = Vec::new();
-        self.bytes = 0;
-        for proposal in std::mem::take(&mut self.proposals) {
-            if should_withdraw(&proposal.caller) {
-                withdrawn.push(proposal)
-            } else {
-                self.push(proposal)
-            }
-        }
+        let (withdrawn, kept): (Vec<_>, _) =
+            self.proposals.drain(..).partition(|it| should_withdraw(&it.caller));
+        self.proposals = kept.into();
+        self.bytes = self.proposals.iter().map(|it| CommandBatch::framed_bytes(&it.command)).sum();
         self.reserved_memory_bytes -= reserved_memory_bytes(&withdrawn);
         withdrawn
     }
@@ -198,7 +260,8 @@ impl ProposalBatcher {
         let could_start = queue.can_start();
         queue.reserved_memory_bytes += proposal.cost.memory_bytes;
         queue.push(proposal);
-        if !could_start && queue.can_start() {
+        let needs_timer = queue.proposals.len() == 1 && queue.start_at().is_some();
+        if !could_start && queue.can_start() || needs_timer {
             drop(queue);
             self.shared.ready.notify_one();
         }
@@ -219,6 +282,7 @@ struct InFlightBatch {
     commands: usize,
     /// The memory that is reserved for those commands.
     memory_bytes: u64,
+    started: Instant,
     result: oneshot::Receiver<ClientWriteResult<TypeConfig>>,
 }
 
@@ -240,6 +304,8 @@ impl BatchTask {
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let is_busy = !self.in_flight.is_empty() || self.stall.is_backlog_full();
+            let start_at = self.shared.queue.lock().start_at();
+            let start_at = start_at.filter(|_| !self.stall.is_backlog_full());
             tokio::select! {
                 biased;
                 (batch, result) = next_completed(&mut self.in_flight) => {
@@ -259,6 +325,7 @@ impl BatchTask {
                 // Yield so that all commands that are ready join this batch.
                 () = self.shared.ready.notified() => tokio::task::yield_now().await,
                 () = self.stall.backlog_drained() => {}
+                Some(()) = OptionFuture::from(start_at.map(tokio::time::sleep_until)) => {}
             }
             while !self.stall.is_backlog_full() {
                 let Some(proposals) = self.shared.queue.lock().take_batch() else {
@@ -290,7 +357,14 @@ impl BatchTask {
         let batch = CommandBatch::stamped(&commands, clock_ms, self.capacity.data_bytes_max());
         drop(commands);
         let (sender, result) = oneshot::channel();
-        self.in_flight.push(InFlightBatch { callers, commands: count, memory_bytes, result });
+        let started = self.shared.queue.lock().pipeline.start();
+        self.in_flight.push(InFlightBatch {
+            callers,
+            commands: count,
+            memory_bytes,
+            started,
+            result,
+        });
         let responder = Responder(Box::new(move |result| drop(sender.send(result))));
         // If the Raft core is down or its queue stays full, the responder is dropped, which
         // completes the batch. Waiting longer would delay the deadlines of other commands.
@@ -305,6 +379,8 @@ impl BatchTask {
         let error = match result {
             Some(Ok(written)) => {
                 assert_eq!(written.data.len(), batch.callers.len());
+                let sync = self.stall.previous_sync();
+                self.shared.queue.lock().learn_from(batch.started, batch.commands, sync);
                 let now = Instant::now();
                 for caller in &batch.callers {
                     self.durations.observe((now - caller.submitted_at).as_secs_f64());
@@ -371,6 +447,7 @@ async fn next_completed(
 mod tests {
     use hearth_state::command::Command;
     use hearth_state::command::op::Op;
+    use tokio::time::advance;
 
     use super::*;
     use crate::consensus::proposal::Recipient;
@@ -406,6 +483,50 @@ mod tests {
         assert!(!queue.can_start());
         queue.finish_batch(3, 0);
         assert_eq!(start(&mut queue), [BATCH_COMMANDS_MAX]);
+    }
+
+    /// Completes a batch of `commands` that took `latency_ms`, of which `sync_ms` was the sync.
+    fn complete(queue: &mut Queue, commands: usize, latency_ms: u64, sync_ms: u64) {
+        let [latency, sync] = [latency_ms, sync_ms].map(Duration::from_millis);
+        queue.finish_batch(commands, 0);
+        queue.learn_from(Instant::now() - latency, commands, sync);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_overlap_only_between_distant_members() {
+        for (latency_ms, batches) in [(1, 2), (40, 32)] {
+            let mut queue = Queue::default();
+            push(&mut queue, 1, 10);
+            start(&mut queue);
+            complete(&mut queue, 1, latency_ms, 0);
+            for _ in 0..100 {
+                advance(Duration::from_millis(2)).await;
+                push(&mut queue, 1, 10);
+                start(&mut queue);
+            }
+            assert_eq!(queue.batches_in_flight, batches);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_sync_waits_for_clients_only_while_they_return() {
+        let mut queue = Queue::default();
+        push(&mut queue, 8, 10);
+        assert_eq!(start(&mut queue), [8]);
+        complete(&mut queue, 8, 12, 10);
+        push(&mut queue, 7, 10);
+        assert!(start(&mut queue).is_empty());
+        push(&mut queue, 1, 10);
+        assert_eq!(start(&mut queue), [8]);
+
+        complete(&mut queue, 8, 12, 10);
+        push(&mut queue, 3, 10);
+        assert!(start(&mut queue).is_empty());
+        advance(Duration::from_millis(5)).await;
+        assert_eq!(start(&mut queue), [3]);
+        complete(&mut queue, 3, 12, 10);
+        push(&mut queue, 1, 10);
+        assert_eq!(start(&mut queue), [1]);
     }
 
     #[test]

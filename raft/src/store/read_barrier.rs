@@ -26,7 +26,7 @@ pub(crate) struct ReadBarrier {
 
 impl ReadBarrier {
     pub(super) fn new(router: Arc<LeaderRouter>, state: StateHandle) -> Self {
-        let read_index = Coalescer::new(move || {
+        let request = move || {
             let router = Arc::clone(&router);
             async move {
                 let started = Instant::now();
@@ -39,9 +39,9 @@ impl ReadBarrier {
                 }
                 index
             }
-        });
+        };
         Self {
-            read_index,
+            read_index: Coalescer::pipelined(request, Result::is_ok),
             state,
             freshness: Freshness::new(),
             is_refreshing: AtomicBool::new(false),

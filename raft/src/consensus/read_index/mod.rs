@@ -91,10 +91,11 @@ impl ReadIndex {
             last_quorum: Mutex::default(),
         });
         let shared = Arc::clone(&checker);
-        let coalesced = Coalescer::new(move || {
+        let confirm = move || {
             let checker = Arc::clone(&shared);
             async move { checker.confirm_read_index().await }
-        });
+        };
+        let coalesced = Coalescer::pipelined(confirm, Result::is_ok);
         Self { checker, coalesced }
     }
 

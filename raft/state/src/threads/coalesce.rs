@@ -1,39 +1,76 @@
 //! Request coalescing: one request serves all waiting callers.
 
 use std::future::Future;
+use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+use crate::threads::pipeline::Pipeline;
 
 /// Capacity of the queue of waiting callers. When it is full, further callers block.
 const QUEUE_CAPACITY: usize = 64 * 1024;
 
 /// Serves many concurrent callers with a single request.
 ///
-/// At most one request is in flight. Callers that arrive in the meantime share the next request,
-/// never the current one, whose result could be stale for a read index.
+/// Callers that arrive while a request is in flight share the next request, never the current one,
+/// whose result could be stale for a read index.
 pub struct Coalescer<T> {
     sender: mpsc::Sender<oneshot::Sender<T>>,
 }
 
 impl<T: Clone + Send + 'static> Coalescer<T> {
-    /// Spawns the task that calls `request`. The task exits when the last handle is dropped.
-    pub fn new<F, A>(request: F) -> Self
-    where
-        F: Fn() -> A + Send + 'static,
-        A: Future<Output = T> + Send,
-    {
+    /// Spawns the task that calls `request`, with one request in flight at a time. The task exits
+    /// when the last handle is dropped.
+    pub fn new<A: Future<Output = T> + Send>(request: impl Fn() -> A + Send + 'static) -> Self {
+        Self::pipelined(request, |_| false)
+    }
+
+    /// Like [`Coalescer::new`], but requests overlap as a [`Pipeline`] allows. It learns the latency
+    /// from each response that `is_success`.
+    pub fn pipelined<A: Future<Output = T> + Send>(
+        request: impl Fn() -> A + Send + 'static,
+        is_success: fn(&T) -> bool,
+    ) -> Self {
         let (sender, mut queue) = mpsc::channel::<oneshot::Sender<T>>(QUEUE_CAPACITY);
         tokio::spawn(async move {
+            let (mut in_flight, mut pipeline) = (FuturesUnordered::new(), Pipeline::default());
             let mut waiters = Vec::new();
-            while queue.recv_many(&mut waiters, QUEUE_CAPACITY).await > 0 {
+            loop {
+                let (is_idle, overlap_at) =
+                    (in_flight.is_empty(), pipeline.overlap_at(in_flight.len(), Duration::ZERO));
+                let next_callers = async {
+                    if let Some(at) = overlap_at.filter(|at| !is_idle && *at > Instant::now()) {
+                        sleep_until(at).await;
+                    }
+                    queue.recv_many(&mut waiters, QUEUE_CAPACITY).await > 0
+                };
+                tokio::select! {
+                    biased;
+                    Some(started) = in_flight.next() => {
+                        if let Some(started) = started {
+                            pipeline.finish(started);
+                        }
+                        continue;
+                    }
+                    true = next_callers, if is_idle || overlap_at.is_some() => {}
+                    else => return,
+                }
                 // Callers whose input has arrived join this request instead of causing another.
                 tokio::task::yield_now().await;
                 waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(QUEUE_CAPACITY));
-                let response = request().await;
-                for waiter in waiters.drain(..) {
-                    // A waiter may have given up.
-                    drop(waiter.send(response.clone()));
-                }
+                let (waiters, started, response) =
+                    (std::mem::take(&mut waiters), pipeline.start(), request());
+                in_flight.push(async move {
+                    let response = response.await;
+                    for waiter in waiters {
+                        // A waiter may have given up.
+                        drop(waiter.send(response.clone()));
+                    }
+                    is_success(&response).then_some(started)
+                });
             }
         });
         Self { sender }
@@ -53,6 +90,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use futures_util::future::join_all;
     use tokio::sync::Semaphore;
 
     use super::*;
@@ -89,5 +127,20 @@ mod tests {
             assert_eq!(waiter.await.unwrap(), 2);
         }
         assert_eq!(requests.load(Ordering::SeqCst), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn distant_requests_overlap_but_never_serve_a_later_caller() {
+        const ROUND_TRIP: Duration = Duration::from_millis(40);
+        let request = || async { (Instant::now(), tokio::time::sleep(ROUND_TRIP).await).0 };
+        let coalescer = &Coalescer::pipelined(request, |_| true);
+        coalescer.request().await;
+        join_all((0..200).map(|ms| async move {
+            tokio::time::sleep(Duration::from_millis(ms)).await;
+            let called = Instant::now();
+            assert!(coalescer.request().await.unwrap() >= called);
+            assert!(called.elapsed() <= ROUND_TRIP + Duration::from_millis(3));
+        }))
+        .await;
     }
 }

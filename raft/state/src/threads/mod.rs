@@ -3,5 +3,6 @@
 pub mod background;
 pub mod blocking;
 pub mod coalesce;
+pub mod pipeline;
 pub mod throttle;
 pub mod yielding;

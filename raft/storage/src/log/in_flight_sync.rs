@@ -99,10 +99,13 @@ impl StallDetector {
     /// Returns how long the log has been blocked, if that exceeds the timeout. A disk that is
     /// steadily slow gets up to three timeouts, or equally slow nodes would pass leadership around.
     pub fn stalled_for(&self) -> Option<Duration> {
-        let previous =
-            Duration::from_millis(self.in_flight_sync.previous_ms.load(Ordering::Relaxed));
-        let limit = (2 * previous).clamp(self.timeout, self.timeout.saturating_mul(3));
+        let limit = (2 * self.previous_sync()).clamp(self.timeout, self.timeout.saturating_mul(3));
         self.in_flight_sync.elapsed().filter(|elapsed| *elapsed > limit)
+    }
+
+    /// Returns the duration of the last completed sync, in whole milliseconds.
+    pub fn previous_sync(&self) -> Duration {
+        Duration::from_millis(self.in_flight_sync.previous_ms.load(Ordering::Relaxed))
     }
 
     /// Returns whether the disk is slower than the writers. The followers can commit without the
