@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_etcd_api::proto::ResponseHeader;
-use hearth_node::limits::STREAM_WINDOW_BYTES;
 use hearth_node::request::admission::Work;
 use hearth_node::request::body::BODY_COPIES;
 use hearth_node::request::buffers::Reservation;
@@ -175,8 +174,8 @@ impl Call {
         if self.is_public() || bytes <= UNCHARGED_BYTES_MAX {
             return Ok(None);
         }
-        let unread_bytes = bytes.min(STREAM_WINDOW_BYTES as usize + received_bytes);
         let (buffers, principal) = (&self.store().await?.buffers, self.principal_name());
+        let unread_bytes = bytes.min(buffers.window_bytes() + received_bytes);
         Ok(Some(buffers.reserve_patient_body(principal, bytes * BODY_COPIES, unread_bytes).await?))
     }
 

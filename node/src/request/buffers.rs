@@ -36,10 +36,24 @@ const SMALL_BYTES_MAX: usize = 64 * 1024;
 /// The backlog is as large as the budget, within these bounds.
 const BACKLOG_BYTES_MIN: usize = 64 << 20;
 pub(crate) const BACKLOG_BYTES_MAX: usize = 256 << 20;
+/// Number of requests that can wait in the backlog with a full flow-control window each.
+const BACKLOG_WINDOWS: usize = 128;
 /// Approximate memory of a waiting request without its body: the task, the future and the stream.
 const WAITER_BYTES: usize = 8 * 1024;
 /// One connection's patient requests may use a budget for reads divided by this.
 const CONNECTION_SHARE_DIVISOR: usize = 4;
+
+/// Returns the flow-control window of an HTTP/2 stream, for a budget of `bytes_max`: the data that a
+/// client can send per round trip, and before its memory is reserved. With the default budget, the
+/// largest value fits.
+pub fn window_bytes(bytes_max: u64) -> u32 {
+    let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+    u32::try_from(backlog_bytes(bytes_max) / BACKLOG_WINDOWS).unwrap_or(u32::MAX)
+}
+
+fn backlog_bytes(bytes_max: usize) -> usize {
+    bytes_max.clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX)
+}
 
 /// The client on whose behalf a request waits.
 #[derive(Clone, Copy, Default)]
@@ -90,9 +104,14 @@ impl Buffers {
             reads: [2, 4].map(eighths),
             patient_bodies: [1, 3].map(eighths),
             large_writes: eighths(6),
-            backlog: Budget::new(units(bytes_max.clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX))),
+            backlog: Budget::new(units(backlog_bytes(bytes_max))),
             timeout,
         }
+    }
+
+    /// See [`window_bytes`].
+    pub fn window_bytes(&self) -> usize {
+        self.backlog.limit(None) * UNIT_BYTES / BACKLOG_WINDOWS
     }
 
     /// Counts a waiting request that holds `bytes` of unreserved data, until the permit is dropped.

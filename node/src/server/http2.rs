@@ -26,13 +26,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::limits::{RequestLimits, STREAM_WINDOW_BYTES};
 use crate::request::buffers::BACKLOG_BYTES_MAX;
 use crate::request::streams::IsStream;
 use crate::server::authority_repair::AuthorityRepair;
 use crate::server::body::{DrainLimits, RequestBody, UnreadBodySlot};
 use crate::server::connection::Connection;
-use crate::server::stream_executor::{StreamExecutor, StreamSet};
+use crate::server::stream_executor::StreamSet;
 use crate::server::timeout_stream::{ClientStream, TIMEOUT_CHECK_INTERVAL, TimeoutStream};
 use crate::server::write_batcher::WriteBatcher;
 
@@ -51,14 +50,17 @@ struct ConnectionLimits {
     allows_late_resets: bool,
 }
 
-/// 100 streams is the minimum that RFC 9113 recommends. The windows match the HTTP/1 buffer size.
+/// 100 streams is the minimum that RFC 9113 recommends. The window matches the HTTP/1 buffer size.
 const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     streams_max: 100,
-    window_bytes: STREAM_WINDOW_BYTES,
+    window_bytes: 64 * 1024,
     resets_max: 200,
     reset_period: Duration::from_secs(1),
     allows_late_resets: false,
 };
+/// Number of connections to the HTTP API that get the window of a gRPC stream instead. It bounds
+/// their unread data, which no budget covers.
+pub(super) const LARGE_WINDOWS_MAX: usize = 32;
 /// A gRPC client sends all its calls over one connection, and ends a stream by cancelling it.
 const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     // In addition to `watch.streams_max`. A client queues calls silently at this limit, so the
@@ -101,7 +103,18 @@ where
     let limits = if is_grpc { GRPC_LIMITS } else { HTTP_LIMITS };
     let activity = Arc::new(ActivityTracker::new(limits));
     let (mut streams, executor) = StreamSet::new(is_grpc);
-    let mut builder = http2_builder(executor, &server.limits, limits);
+    let large_window = server.large_windows.try_acquire().ok().filter(|_| !is_grpc);
+    let stream_window_bytes = match is_grpc || large_window.is_some() {
+        true => server.limits.window_bytes,
+        false => limits.window_bytes,
+    };
+    let mut builder = http2::Builder::new(executor);
+    builder
+        .max_concurrent_streams(limits.streams_max)
+        .max_header_list_size(u32::try_from(server.limits.header_bytes_max).unwrap_or(u32::MAX))
+        .initial_stream_window_size(stream_window_bytes)
+        .initial_connection_window_size(limits.window_bytes.max(stream_window_bytes))
+        .max_send_buf_size(SEND_BUFFER_BYTES_MAX);
     if is_grpc {
         let watches_max = u32::try_from(server.app.streams.streams_max()).unwrap_or(u32::MAX);
         builder
@@ -184,21 +197,6 @@ async fn certificate_expiry(connection: &Connection) {
         // The wall clock may jump.
         tokio::time::sleep(left().saturating_sub(margin).min(TIMEOUT_CHECK_INTERVAL)).await;
     }
-}
-
-fn http2_builder(
-    executor: StreamExecutor,
-    limits: &RequestLimits,
-    connection: ConnectionLimits,
-) -> http2::Builder<StreamExecutor> {
-    let mut builder = http2::Builder::new(executor);
-    builder
-        .max_concurrent_streams(connection.streams_max)
-        .max_header_list_size(u32::try_from(limits.header_bytes_max).unwrap_or(u32::MAX))
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(connection.window_bytes)
-        .max_send_buf_size(SEND_BUFFER_BYTES_MAX);
-    builder
 }
 
 /// Handles one request on an HTTP/2 connection.

@@ -34,6 +34,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::Uri;
 use hearth_api::headers::PROBLEM_JSON;
+use tokio::sync::Semaphore;
 
 use crate::addresses::TrustConfig;
 use crate::limits::RequestLimits;
@@ -62,6 +63,7 @@ pub struct Server {
     https: Option<Arc<HttpsAcceptor>>,
     /// Ensures that the warning about a peer connecting to this port is logged only once.
     peer_warning: Once,
+    large_windows: Semaphore,
 }
 
 /// The endpoints that a listener serves.
@@ -106,6 +108,7 @@ impl Server {
             proxies: TrustedProxies::new(trust.proxies),
             https,
             peer_warning: Once::new(),
+            large_windows: Semaphore::new(http2::LARGE_WINDOWS_MAX),
         })
     }
 

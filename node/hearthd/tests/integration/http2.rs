@@ -64,7 +64,7 @@ async fn read_body(mut body: RecvStream) -> String {
 async fn responses_match_http_1() {
     let node = TestNode::start_ready(&[]);
     let mut client = Client::connect(&node).await;
-    // Larger than both flow-control windows.
+    // Larger than the client's flow-control windows.
     let value = "v".repeat(1_000_000);
     let put = client.request("PUT", "/v1/kv/a", &value).await;
     assert_eq!(put.status(), 201);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, stream};
+use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
 use hearth_etcd_api::proto::{
     LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, RangeResponse, WatchCommand,
@@ -59,6 +60,26 @@ async fn read(response: ResponseFuture, mut bytes_min: usize) -> Option<String> 
         bytes_min = bytes_min.checked_sub(bytes)?;
     }
     Some(body.trailers().await.unwrap().unwrap()["grpc-status"].to_str().unwrap().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn largest_value_takes_one_round_trip_on_both_apis() {
+    const BYTES: usize = 1600 << 10;
+    let (cluster, _) = start_etcd_with(single_node(&["--http-buffer-bytes-max=256MiB"])).await;
+    let node = cluster.node(0);
+    for (address, method, path) in [(node.etcd, "POST", path::PUT), (node.http, "PUT", "/v1/kv/k")]
+    {
+        let socket = tokio::net::TcpStream::connect(address).await.unwrap();
+        let handshake = h2::client::Builder::new().max_send_buffer_size(BYTES).handshake(socket);
+        let (mut sender, connection) = handshake.await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::builder().method(method).uri(format!("http://localhost{path}"));
+        let request = request.header("content-type", "application/grpc").body(()).unwrap();
+        let (_response, mut body): (_, SendStream<Bytes>) =
+            sender.send_request(request, false).unwrap();
+        body.reserve_capacity(BYTES);
+        wait_until("the windows allow the whole body", async || body.capacity() == BYTES).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
