@@ -36,6 +36,17 @@ pub(crate) fn try_read_at(file: &File, buffer: &mut [u8], offset: u64) -> bool {
     false
 }
 
+/// Starts reading `bytes` of `file` into the page cache. This is only a hint, which macOS ignores.
+#[cfg_attr(target_os = "macos", allow(unused_variables, reason = "macOS has no such call"))]
+pub(crate) fn read_ahead(file: &File, offset: u64, bytes: u64) {
+    #[cfg(target_os = "linux")]
+    if let Err(error) =
+        rustix::fs::fadvise(file, offset, bytes.try_into().ok(), rustix::fs::Advice::WillNeed)
+    {
+        tracing::debug!(%error, "failed to read ahead");
+    }
+}
+
 /// Starts writing the dirty pages of `file` to disk, and frees those that are already written. This
 /// is only a hint: it makes nothing durable, and leaves write errors for the next sync to report.
 #[cfg(target_os = "linux")]

@@ -59,6 +59,15 @@ pub async fn read_values(
     Ok(values)
 }
 
+/// Returns the stored values of `records` that this node can read at its first attempt. Blocks on
+/// disk I/O, and leaves the cache alone.
+pub fn read_stored_values(records: &[PinnedRecord]) -> Vec<Option<Bytes>> {
+    let mut values = vec![None; records.len()];
+    fill(records, &mut values, false);
+    fill(records, &mut values, true);
+    values
+}
+
 /// Reads as many of the missing `values` as it can.
 fn fill(records: &[PinnedRecord], values: &mut [Option<Bytes>], may_block: bool) {
     let missing = records.iter().zip(values).filter(|(_, slot)| slot.is_none());

@@ -14,7 +14,7 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
@@ -36,6 +36,13 @@ pub(super) const DATA_OFFSET: u64 = MAGIC.len() as u64;
 const SYNC_BYTES: u64 = 8 << 20;
 /// Size of one read when a whole file is verified.
 const SCRUB_CHUNK_BYTES: usize = 256 << 10;
+
+/// A file is read ahead in regions of this size. A volume of 125 MB/s reads one in 34 ms, which
+/// bounds the delay for a sync of the Raft log.
+const REGION_BYTES: usize = 4 << 20;
+/// Number of small reads from a region after which all of it is read. On a volume that counts
+/// 256 KiB as one operation, that costs at most 24 more.
+pub(super) const REGION_READS_MAX: u8 = 8;
 
 /// The manifest's description of a finished value file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +71,8 @@ pub struct ValueFile {
     is_suspect: AtomicBool,
     /// The addresses of the corrupt values that no member could supply.
     lost_values: Mutex<BTreeSet<u64>>,
+    /// The number of small reads from each region, up to 255. They cover twice a full segment.
+    region_reads: [AtomicU8; 32],
 }
 
 impl ValueFile {
@@ -77,6 +86,7 @@ impl ValueFile {
             is_listed: AtomicBool::new(false),
             is_suspect: AtomicBool::new(false),
             lost_values: Mutex::default(),
+            region_reads: Default::default(),
         })
     }
 
@@ -173,7 +183,27 @@ impl ValueFile {
 
     /// Fills `buffer` from `offset` on. The caller must verify the bytes.
     pub(super) fn read_at(&self, file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let region = offset / REGION_BYTES as u64;
+        if buffer.len() < SCRUB_CHUNK_BYTES
+            && self.count_small_read(region)
+            && let Err(error) =
+                file.read_at(&mut vec![0; REGION_BYTES], region * REGION_BYTES as u64)
+        {
+            // The read below tells whether the caller's bytes are affected.
+            tracing::debug!(%error, file = %self.path.display(), "failed to read ahead");
+        }
         file.read_exact_at(buffer, offset).map_err(|error| self.classify_read_error(&error))
+    }
+
+    /// Counts a read, and returns whether to load its region into the page cache. Values lie in the
+    /// order of their writes, so a list would otherwise read every page separately. A region is
+    /// loaded only once, because a store that does not fit in memory would evict it unused.
+    pub(super) fn count_small_read(&self, region: u64) -> bool {
+        let reads = usize::try_from(region).ok().and_then(|it| self.region_reads.get(it));
+        let count = |reads: &AtomicU8| {
+            reads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_add(1))
+        };
+        reads.map(count) == Some(Ok(REGION_READS_MAX))
     }
 
     /// Verifies the whole of a finished file against its hash. Calls `pause` after each read.

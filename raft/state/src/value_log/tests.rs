@@ -20,7 +20,7 @@ use crate::testing::fixtures::{apply_next, dump_state, put, state_after, value_o
 use crate::testing::golden;
 use crate::testing::seed::seed;
 use crate::value_log::builder::ValueImporter;
-use crate::value_log::file::DATA_OFFSET;
+use crate::value_log::file::{DATA_OFFSET, REGION_READS_MAX};
 use crate::value_log::segment::{OpenFile, block_bytes};
 use crate::value_log::writer::BackgroundWriter;
 
@@ -124,6 +124,15 @@ fn detects_every_bit_flip() {
         assert!(has_suspect_file(&log));
         assert_corrupt(log.files()[0].verify(|| ()));
     }
+}
+
+#[test]
+fn reads_each_region_ahead_once() {
+    let (_disk, log, _) = small_file();
+    let due =
+        |region| Vec::from_iter((0..1000).filter(|_| log.files()[0].count_small_read(region)));
+    let once = || vec![usize::from(REGION_READS_MAX)];
+    assert_eq!([1, 2, 1, u64::MAX].map(due), [once(), once(), vec![], vec![]]);
 }
 
 #[test]

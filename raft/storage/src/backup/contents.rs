@@ -5,13 +5,14 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearth_state::mvcc::values::read_stored_values;
 use hearth_state::snapshot::items::{
     self, ItemKindV1, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, StreamKind,
 };
 use hearth_state::snapshot::restore::StateBuilder;
 use hearth_state::state::contents::State;
 use hearth_state::state::history::History;
-use hearth_state::state::record::{INLINE_VALUE_BYTES_MAX, Metadata, Record};
+use hearth_state::state::record::{INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record};
 use hearth_state::threads::throttle::{Activity, Throttle, ThrottleControl};
 
 /// Size of the chunks in which items are written. Throttling applies after each chunk.
@@ -38,9 +39,23 @@ pub(super) fn write(state: &State, activity: &Activity, out: &mut impl Write) ->
         ..state.clone()
     }))?;
     let (mut read_value, mut value) = (state.value_reader(), Vec::new());
-    for (key, record) in state.keys.iter() {
+    let mut keys = state.keys.iter();
+    let batches = std::iter::from_fn(|| {
+        let (mut batch, mut pinned, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while bytes < CHUNK_BYTES
+            && let Some((key, record)) = keys.next()
+        {
+            bytes += size_of::<PinnedRecord>() + record.value_bytes();
+            batch.push((key, record));
+            pinned.push(state.pin_record(key, record));
+        }
+        (bytes > 0).then(|| batch.into_iter().zip(read_stored_values(&pinned)))
+    });
+    for ((key, record), stored) in batches.flatten() {
         value.clear();
-        read_value(key, record, &mut value)?;
+        if stored.is_none() {
+            read_value(key, record, &mut value)?;
+        }
         if record.is_small_but_stored() {
             writer.put(&ItemV2::StoredValue)?;
         }
@@ -51,7 +66,7 @@ pub(super) fn write(state: &State, activity: &Activity, out: &mut impl Write) ->
             version: record.version,
             expires_at_ms: record.expires_at_ms,
             content_type: &record.content_type,
-            value: &value,
+            value: stored.as_deref().unwrap_or(&value),
         })?;
     }
     for entry in items::entries(state, (ItemKindV1::Ages, b"".as_slice())) {
