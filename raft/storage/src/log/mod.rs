@@ -256,7 +256,8 @@ impl LogStore {
             current_vote,
         });
         let ballast = Ballast::new(dir.parent().unwrap_or(dir));
-        let writer = Writer { dir: dir.to_owned(), marker_path, segment, ballast };
+        let writer =
+            Writer { dir: dir.to_owned(), marker_path, segment, ballast, frame_bytes_mean: 0 };
         let writer = writer.spawn(Arc::clone(&shared))?;
         Ok(Self {
             shared: Arc::new(LogStoreInner { shared, dir: dir.to_owned(), writer, _lock: lock }),

@@ -24,7 +24,8 @@ const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// not have to write a new file length or allocate blocks. Enough for about 3,000 puts of 300
 /// bytes.
 const PREALLOCATE_BYTES: u64 = 1 << 20;
-/// For a frame of this size, writing as many zeros costs more than a new file length.
+/// While frames are this large on average, writing as many zeros costs more than a new file length
+/// for each.
 const LARGE_FRAME_BYTES: usize = 64 << 10;
 
 /// The writer's state, including the active segment.
@@ -33,6 +34,8 @@ pub(super) struct Writer {
     pub(super) marker_path: PathBuf,
     pub(super) segment: Segment,
     pub(super) ballast: Ballast,
+    /// A moving average. One small frame among large ones must not cause a megabyte of zeros.
+    pub(super) frame_bytes_mean: usize,
 }
 
 impl Writer {
@@ -197,11 +200,12 @@ impl Writer {
     fn append(&mut self, group: &WriteGroup, shared: &SharedLog) -> io::Result<()> {
         assert!(group.frame.offset >= self.segment.end, "a frame must not overwrite a durable one");
         let end = group.frame.end();
+        self.frame_bytes_mean = (7 * self.frame_bytes_mean + group.frame.bytes.len()) / 8;
         if end > self.segment.file_len {
             // Preallocate first so that the frame write cannot run out of space. A failed frame
             // write is never retried.
             self.retry_while_disk_full(shared, |writer| {
-                if group.frame.bytes.len() >= LARGE_FRAME_BYTES && writer.segment.allocate(end) {
+                if writer.frame_bytes_mean >= LARGE_FRAME_BYTES && writer.segment.allocate(end) {
                     return Ok(());
                 }
                 writer.segment.preallocate(end, end + PREALLOCATE_BYTES)
