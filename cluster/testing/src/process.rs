@@ -205,7 +205,7 @@ pub fn log_tail(log: &Path) -> String {
 }
 
 /// Builds a command for `program` that does not inherit any `HEARTH_` or `ETCD_` environment
-/// variables. If `HEARTH_TEST_WRAPPER` names a program, that gets the command line to execute.
+/// variables. If `HEARTH_TEST_WRAPPER` is set, that program runs with the command line as arguments.
 pub fn command(program: &Path, arguments: &[String]) -> Command {
     let wrapper = std::env::var_os("HEARTH_TEST_WRAPPER");
     let mut command = Command::new(wrapper.as_deref().unwrap_or(program.as_os_str()));

@@ -71,7 +71,7 @@ impl Arguments {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Scenario {
-    /// The first list and backup with an empty page cache, next to etcd.
+    /// The first list and backup with an empty page cache. Requires cluster/testing/limits.
     Reboot,
     /// Catch-up, restart, memory and restore with 4 KiB values, next to etcd.
     Recovery,

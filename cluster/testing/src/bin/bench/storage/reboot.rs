@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 
 use super::{Arguments, compare, save_command, time_command};
@@ -32,6 +32,7 @@ async fn measure(
     target: &mut TargetCluster,
     directory: &Path,
 ) -> Result<[f64; 4]> {
+    ensure!(!target.disk_counts(0..1)[0].is_nan(), "run this under cluster/testing/limits");
     let leader = target.leader().await?;
     let writers = Client::connect(Api::Grpc, &[target.address(leader)], 1, WRITERS).await?;
     try_join_all(writers.into_iter().zip(0..).map(async |(mut client, first)| {
@@ -41,19 +42,25 @@ async fn measure(
         anyhow::Ok(())
     }))
     .await?;
-    let (node, mut results) = ((leader + 1) % 3, [0.0; 4]);
-    for first in [0, 2] {
-        target.terminate(node).await?;
-        let started = Instant::now();
-        target.restart(node).await?;
-        if first == 0 {
-            let mut clients = Client::connect(Api::Grpc, &[target.address(node)], 1, 1).await?;
-            clients[0].perform(Action::List(500), 0).await?;
-        } else {
-            time_command(&mut save_command(arguments, target, node, &directory.join("backup"))?)?;
-        }
-        results[first] = started.elapsed().as_secs_f64();
-        results[first + 1] = target.disk_counts(node..node + 1)[0];
-    }
-    Ok(results)
+    let node = (leader + 1) % 3;
+    let cost = |target: &TargetCluster, started: Instant| {
+        let [reads, ..] = target.disk_counts(node..node + 1);
+        (started.elapsed().as_secs_f64(), reads)
+    };
+    let started = reboot(target, node).await?;
+    let mut clients = Client::connect(Api::Grpc, &[target.address(node)], 1, 1).await?;
+    clients[0].perform(Action::List(500), 0).await?;
+    let (list_seconds, list_reads) = cost(target, started);
+    let started = reboot(target, node).await?;
+    time_command(&mut save_command(arguments, target, node, &directory.join("backup"))?)?;
+    let (backup_seconds, backup_reads) = cost(target, started);
+    Ok([list_seconds, list_reads, backup_seconds, backup_reads])
+}
+
+/// Stops and starts `node`, and returns the time at which it was started.
+async fn reboot(target: &mut TargetCluster, node: usize) -> Result<Instant> {
+    target.terminate(node).await?;
+    let started = Instant::now();
+    target.restart(node).await?;
+    Ok(started)
 }

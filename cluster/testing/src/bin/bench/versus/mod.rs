@@ -65,8 +65,8 @@ pub struct Arguments {
     /// Warm-up time before each measurement, in seconds.
     #[arg(long, default_value = "1", value_parser = parse_seconds)]
     warmup: Duration,
-    /// Start this many operations per second in total, instead of as many as possible. The latency
-    /// of a late operation counts from the time that it was due.
+    /// Start this many operations per second in total, instead of as many as possible. Latency is
+    /// measured from the scheduled start, to avoid coordinated omission.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Number of clients, instead of each workload's own.

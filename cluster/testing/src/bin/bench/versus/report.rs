@@ -150,7 +150,9 @@ impl fmt::Display for Report {
             let mut table = output::table(1, [&[title.as_str()], self.columns()].concat());
             table.load_style(ASCII_MARKDOWN);
             for &(name, metrics) in ratios.iter().chain(&summarize(&ratios)) {
-                let cells = metrics[..self.columns().len()].iter().map(|it| format!("{it:.2}"));
+                let cells = metrics[..self.columns().len()].iter().map(|ratio| {
+                    if ratio.is_finite() { format!("{ratio:.2}") } else { String::new() }
+                });
                 table.add_row(std::iter::once(name.to_owned()).chain(cells));
             }
             writeln!(out, "\n{table}")?;

@@ -165,22 +165,23 @@ impl Store {
         for (mut client, first) in clients.drain(..).zip(0..) {
             let recorder = Arc::clone(&recorder);
             tasks.spawn(async move {
-                let mut sent = Instant::now();
+                let mut completed = Instant::now();
                 for number in (first..).step_by(count as usize).take(operations_max) {
-                    let due = rate.map_or(sent, |it| started + Duration::from_secs(number) / it);
+                    let offset = rate.map(|rate| Duration::from_secs(number) / rate);
+                    let mut due = offset.map_or(completed, |offset| started + offset);
+                    // Without a rate, each client performs at least one operation.
                     if due - started >= duration && (rate.is_some() || number != first) {
+                        sleep_until((started + duration).into()).await;
                         break;
                     }
-                    // The timer's error is not part of the latency.
-                    let due = if due > sent {
+                    if due > completed {
                         sleep_until(due.into()).await;
-                        Instant::now()
-                    } else {
-                        due
-                    };
+                        // The timer's error is not part of the latency.
+                        due = Instant::now();
+                    }
                     client.perform(action, past).await?;
-                    sent = Instant::now();
-                    recorder.record_success(0, sent - due, false);
+                    completed = Instant::now();
+                    recorder.record_success(0, completed - due, false);
                 }
                 anyhow::Ok(client)
             });
