@@ -12,8 +12,9 @@
 //! - **The distance.** Further batches start as a [`Pipeline`] allows, so that a command does not
 //!   wait for its predecessor's round trip.
 //! - **The sync.** Clients that write again after each response would split into two groups, of
-//!   which each waits for the other's sync. A batch therefore *gathers*: it waits up to half a sync
-//!   for the clients of its predecessor, as Linux's jbd2 does. If they do not return, it stops that.
+//!   which each waits for the other's sync. A *commit delay*, as in PostgreSQL, therefore holds a
+//!   batch for up to half a sync until the clients of its predecessor have written again. If most
+//!   do not, the next [`DELAY_BACKOFF_BATCHES`] batches have no delay.
 //!
 //! A queued command has not been proposed yet. It is withdrawn, and its caller receives a "not
 //! proposed" error, if this node loses leadership or the command's deadline passes.
@@ -61,10 +62,10 @@ const FULL_BATCHES_IN_FLIGHT_MAX: usize = 8;
 const BATCH_COMMANDS_MAX: usize = 4096;
 /// Maximum size of a batch. A larger command gets a batch to itself.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Shortest sync for which batches gather. Half of it must be worth a timer of 1 ms resolution.
-const GATHER_SYNC_MIN: Duration = Duration::from_millis(4);
-/// Number of batches that do not gather after the clients have failed to return.
-const GATHER_BACKOFF_BATCHES: u32 = 32;
+/// Shortest and longest commit delay. A shorter one is not worth a timer of 1 ms resolution.
+const DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
+/// Number of batches without a commit delay after one that was in vain.
+const DELAY_BACKOFF_BATCHES: u32 = 32;
 /// Interval at which commands are checked for timeouts and loss of leadership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -103,16 +104,16 @@ struct Queue {
     reserved_memory_bytes: u64,
     pipeline: Pipeline,
     /// The estimated duration of a sync on the quorum.
-    sync: Duration,
-    /// Set while batches gather.
-    gathering: Option<Gathering>,
-    /// Number of batches to complete before gathering is tried again.
-    gather_backoff: u32,
+    sync_duration: Duration,
+    /// Set while batches have a commit delay.
+    delay: Option<CommitDelay>,
+    /// Number of batches to complete before a commit delay is tried again.
+    delay_backoff: u32,
 }
 
 /// The wait for the clients of the batches that have completed since the last one started.
 #[derive(Clone, Copy)]
-struct Gathering {
+struct CommitDelay {
     responses: usize,
     /// The commands that have arrived after those responses.
     arrivals: usize,
@@ -128,8 +129,8 @@ impl Queue {
     fn push(&mut self, proposal: Proposal) {
         self.bytes += CommandBatch::framed_bytes(&proposal.command);
         self.proposals.push_back(proposal);
-        if let Some(gathering) = &mut self.gathering {
-            gathering.arrivals += 1;
+        if let Some(delay) = &mut self.delay {
+            delay.arrivals += 1;
         }
     }
 
@@ -138,7 +139,7 @@ impl Queue {
         if self.bytes >= BATCH_BYTES_MAX {
             return self.batches_in_flight < FULL_BATCHES_IN_FLIGHT_MAX;
         }
-        if let Some(Gathering { responses, arrivals, .. }) = self.gathering {
+        if let Some(CommitDelay { responses, arrivals, .. }) = self.delay {
             return self.batches_in_flight == 0
                 && !self.proposals.is_empty()
                 && arrivals >= responses;
@@ -149,11 +150,11 @@ impl Queue {
 
     /// Returns the time at which a batch may start even if nothing else happens.
     fn start_at(&self) -> Option<Instant> {
-        match self.gathering {
-            _ if self.proposals.is_empty() => None,
-            Some(gathering) => (self.batches_in_flight == 0).then_some(gathering.deadline),
+        match self.delay {
+            _ if self.proposals.is_empty() || self.bytes >= BATCH_BYTES_MAX => None,
+            Some(delay) => (self.batches_in_flight == 0).then_some(delay.deadline),
             // All batches that arrive during a sync share the next one.
-            None => self.pipeline.overlap_at(self.batches_in_flight, self.sync),
+            None => self.pipeline.overlap_at(self.batches_in_flight, self.sync_duration),
         }
     }
 
@@ -162,9 +163,10 @@ impl Queue {
         if !self.can_start() && self.start_at().is_none_or(|at| at > Instant::now()) {
             return None;
         }
-        match &mut self.gathering {
+        match &mut self.delay {
+            // The delay continues if at least half of the clients have returned.
             Some(it) if 2 * it.arrivals >= it.responses => (it.responses, it.arrivals) = (0, 0),
-            Some(_) => (self.gathering, self.gather_backoff) = (None, GATHER_BACKOFF_BATCHES),
+            Some(_) => (self.delay, self.delay_backoff) = (None, DELAY_BACKOFF_BATCHES),
             None => {}
         }
         let (mut count, mut bytes, mut change_bytes) = (0, 0, 0);
@@ -189,19 +191,21 @@ impl Queue {
         self.commands_in_flight -= commands;
     }
 
-    /// Records the success of a batch, after this node's last sync took `sync`.
-    fn learn_from(&mut self, started: Instant, commands: usize, sync: Duration) {
+    /// Records the success of a batch, after this node's last sync took `sync_duration`.
+    fn record_success(&mut self, started: Instant, commands: usize, sync_duration: Duration) {
         self.pipeline.finish(started);
-        self.gather_backoff = self.gather_backoff.saturating_sub(1);
+        self.delay_backoff = self.delay_backoff.saturating_sub(1);
         // The followers can commit without a leader whose disk is slower.
         let latency = self.pipeline.lowest_latency();
-        self.sync = sync.min(latency);
-        let gathers = self.gather_backoff == 0 && self.sync >= GATHER_SYNC_MIN.max(latency / 2);
-        let earlier = self.gathering.map_or(0, |it| it.responses.saturating_sub(it.arrivals));
-        self.gathering = gathers.then(|| Gathering {
-            responses: earlier + commands,
+        self.sync_duration = sync_duration.min(latency);
+        // A commit delay empties the pipeline, which pays only if the sync is most of the latency.
+        let delay = self.sync_duration / 2;
+        let is_useful = self.delay_backoff == 0 && delay >= DELAY_RANGE.0.max(latency / 4);
+        let outstanding = self.delay.map_or(0, |it| it.responses.saturating_sub(it.arrivals));
+        self.delay = is_useful.then(|| CommitDelay {
+            responses: outstanding + commands,
             arrivals: 0,
-            deadline: Instant::now() + self.sync / 2,
+            deadline: Instant::now() + delay.min(DELAY_RANGE.1),
         });
     }
 
@@ -357,7 +361,7 @@ impl BatchTask {
         let batch = CommandBatch::stamped(&commands, clock_ms, self.capacity.data_bytes_max());
         drop(commands);
         let (sender, result) = oneshot::channel();
-        let started = self.shared.queue.lock().pipeline.start();
+        let started = self.shared.queue.lock().pipeline.start(self.in_flight.len());
         self.in_flight.push(InFlightBatch {
             callers,
             commands: count,
@@ -380,7 +384,7 @@ impl BatchTask {
             Some(Ok(written)) => {
                 assert_eq!(written.data.len(), batch.callers.len());
                 let sync = self.stall.previous_sync();
-                self.shared.queue.lock().learn_from(batch.started, batch.commands, sync);
+                self.shared.queue.lock().record_success(batch.started, batch.commands, sync);
                 let now = Instant::now();
                 for caller in &batch.callers {
                     self.durations.observe((now - caller.submitted_at).as_secs_f64());
@@ -489,12 +493,12 @@ mod tests {
     fn complete(queue: &mut Queue, commands: usize, latency_ms: u64, sync_ms: u64) {
         let [latency, sync] = [latency_ms, sync_ms].map(Duration::from_millis);
         queue.finish_batch(commands, 0);
-        queue.learn_from(Instant::now() - latency, commands, sync);
+        queue.record_success(Instant::now() - latency, commands, sync);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn batches_overlap_only_between_distant_members() {
-        for (latency_ms, batches) in [(1, 2), (40, 32)] {
+    async fn batches_overlap_between_distant_members_until_one_is_overdue() {
+        for (latency_ms, batches) in [(1, 2), (40, 21)] {
             let mut queue = Queue::default();
             push(&mut queue, 1, 10);
             start(&mut queue);
@@ -502,7 +506,9 @@ mod tests {
             for _ in 0..100 {
                 advance(Duration::from_millis(2)).await;
                 push(&mut queue, 1, 10);
-                start(&mut queue);
+                if !start(&mut queue).is_empty() {
+                    queue.pipeline.start(1);
+                }
             }
             assert_eq!(queue.batches_in_flight, batches);
         }

@@ -62,7 +62,7 @@ impl<T: Clone + Send + 'static> Coalescer<T> {
                 tokio::task::yield_now().await;
                 waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(QUEUE_CAPACITY));
                 let (waiters, started, response) =
-                    (std::mem::take(&mut waiters), pipeline.start(), request());
+                    (std::mem::take(&mut waiters), pipeline.start(in_flight.len()), request());
                 in_flight.push(async move {
                     let response = response.await;
                     for waiter in waiters {
