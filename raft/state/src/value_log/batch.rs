@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::sys::{read_ahead, try_read_at};
+use crate::value_log::file::SCAN_READS_MIN;
 use crate::value_log::{Segment, ValueFile, ValueRef};
 
 /// Maximum number of unwanted bytes between two values of one read. Copying them costs about as much
@@ -43,15 +44,21 @@ pub(crate) fn read_batch<'a>(
     let runs: Vec<_> = runs.collect();
     let open = |handle: &ValueFile| {
         let open_files = &handle.directory.open_files;
-        open_files.get(&handle.number).or_else(|| {
-            let file = Arc::new(may_block.then(|| handle.open_for_reading().ok())??);
-            open_files.insert(handle.number, Arc::clone(&file));
-            Some(file)
-        })
+        let cached = open_files.get(&handle.number);
+        if cached.is_some() || !may_block {
+            return cached;
+        }
+        let file = Arc::new(handle.open_for_reading().ok()?);
+        open_files.insert(handle.number, Arc::clone(&file));
+        Some(file)
     };
     if may_block && runs.len() > 1 {
         for (handle, range, _) in &runs {
-            open(handle).inspect(|file| read_ahead(file, range.start as u64, range.len() as u64));
+            let Some(file) = open(handle) else { continue };
+            if runs.len() >= SCAN_READS_MIN {
+                handle.prepare_scan(&file, range.start as u64);
+            }
+            read_ahead(&file, range.start as u64, range.len() as u64);
         }
     }
     for (handle, Range { start, end }, run) in runs {

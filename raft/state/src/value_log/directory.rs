@@ -39,6 +39,8 @@ pub struct ValueDirectory {
     pub(super) cache: Cache<CacheKey, Bytes, ValueWeighter>,
     /// Recently read files, by number. Opening one may block.
     pub(super) open_files: Cache<u64, Arc<File>>,
+    /// Held while a region of a file is read ahead.
+    pub(super) region_load: Mutex<()>,
     pub counters: ValueCounters,
     /// The threads on which async tasks read values.
     pub reads: BlockingPool,
@@ -103,6 +105,7 @@ impl ValueDirectory {
             next_number: AtomicU64::new(last_number + 1),
             cache: Cache::with_options(options, ValueWeighter, hasher, lifecycle),
             open_files: Cache::new(OPEN_FILES_MAX),
+            region_load: Mutex::default(),
             counters: ValueCounters::default(),
             reads: BlockingPool::new(READS_MAX),
             replicas: Replicas::default(),

@@ -40,7 +40,11 @@ const SCRUB_CHUNK_BYTES: usize = 256 << 10;
 /// A file is read ahead in regions of this size. A volume of 125 MB/s reads one in 34 ms, which
 /// bounds the delay for a sync of the Raft log.
 const REGION_BYTES: usize = 4 << 20;
-/// Number of small reads from a region after which all of it is read. On a volume that counts
+/// Number of reads from which their reader counts as a scan.
+pub(super) const SCAN_READS_MIN: usize = 16;
+/// Number of regions that can be read ahead. They cover two full segments.
+const REGIONS_MAX: usize = (128 << 20) / REGION_BYTES;
+/// Number of reads by scans from a region after which all of it is read. On a volume that counts
 /// 256 KiB as one operation, that costs at most 24 more.
 pub(super) const REGION_READS_MAX: u8 = 8;
 
@@ -71,8 +75,8 @@ pub struct ValueFile {
     is_suspect: AtomicBool,
     /// The addresses of the corrupt values that no member could supply.
     lost_values: Mutex<BTreeSet<u64>>,
-    /// The number of small reads from each region, up to 255. They cover twice a full segment.
-    region_reads: [AtomicU8; 32],
+    /// The number of reads by scans from each region, up to 255.
+    region_reads: [AtomicU8; REGIONS_MAX],
 }
 
 impl ValueFile {
@@ -183,22 +187,28 @@ impl ValueFile {
 
     /// Fills `buffer` from `offset` on. The caller must verify the bytes.
     pub(super) fn read_at(&self, file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let region = offset / REGION_BYTES as u64;
-        if buffer.len() < SCRUB_CHUNK_BYTES
-            && self.count_small_read(region)
-            && let Err(error) =
-                file.read_at(&mut vec![0; REGION_BYTES], region * REGION_BYTES as u64)
-        {
-            // The read below tells whether the caller's bytes are affected.
-            tracing::debug!(%error, file = %self.path.display(), "failed to read ahead");
-        }
         file.read_exact_at(buffer, offset).map_err(|error| self.classify_read_error(&error))
     }
 
-    /// Counts a read, and returns whether to load its region into the page cache. Values lie in the
-    /// order of their writes, so a list would otherwise read every page separately. A region is
-    /// loaded only once, because a store that does not fit in memory would evict it unused.
-    pub(super) fn count_small_read(&self, region: u64) -> bool {
+    /// Prepares a read at `offset` that is one of many. Values are stored in write order, not key
+    /// order, so a list would read every page separately. After a few such reads, this loads their
+    /// region into the page cache. It blocks, because a hint would flood the disk's queue.
+    pub(super) fn prepare_scan(&self, file: &File, offset: u64) {
+        let region = offset / REGION_BYTES as u64;
+        if self.count_scan(region) {
+            let _turn = self.directory.region_load.lock();
+            if let Err(error) =
+                file.read_at(&mut vec![0; REGION_BYTES], region * REGION_BYTES as u64)
+            {
+                // The caller's own read tells whether its bytes are affected.
+                tracing::debug!(%error, file = %self.path.display(), "failed to load a region");
+            }
+        }
+    }
+
+    /// Counts a read, and returns whether to load its region. That happens only once, because a
+    /// store that does not fit in memory would evict it unused.
+    pub(super) fn count_scan(&self, region: u64) -> bool {
         let reads = usize::try_from(region).ok().and_then(|it| self.region_reads.get(it));
         let count = |reads: &AtomicU8| {
             reads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_add(1))

@@ -13,7 +13,7 @@ use parking_lot::RwLock;
 
 use crate::storage_error::corruption;
 use crate::value_log::directory::ValueDirectory;
-use crate::value_log::file::{DATA_OFFSET, FileWriter, ValueFile};
+use crate::value_log::file::{DATA_OFFSET, FileWriter, SCAN_READS_MIN, ValueFile};
 use crate::value_log::index::{ChangeSummary, Extent, Mark, SegmentIndex, ValueRef};
 
 /// Size of the blocks in which appended bytes are buffered and written.
@@ -68,7 +68,11 @@ impl Contents {
 
 /// The file that a reader used last, kept open for its next read.
 #[derive(Default)]
-pub struct OpenFile(Option<(u64, File)>);
+pub struct OpenFile {
+    file: Option<(u64, File)>,
+    /// The reader's number of reads from any file.
+    reads: usize,
+}
 
 impl Segment {
     /// Creates an empty segment that begins at address `start`.
@@ -298,10 +302,14 @@ impl Segment {
         else {
             return Err(self.corruption_error(address, "no data at this address"));
         };
-        let file = match &mut open_file.0 {
+        let file = match &mut open_file.file {
             Some((number, file)) if *number == handle.number => file,
             slot => &mut slot.insert((handle.number, handle.open_for_reading()?)).1,
         };
+        open_file.reads += 1;
+        if open_file.reads >= SCAN_READS_MIN {
+            handle.prepare_scan(file, offset);
+        }
         buffer.resize(usize::try_from(available).map_or(bytes_max, |n| n.min(bytes_max)), 0);
         handle.read_at(file, buffer, offset)
     }

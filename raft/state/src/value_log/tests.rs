@@ -129,8 +129,7 @@ fn detects_every_bit_flip() {
 #[test]
 fn reads_each_region_ahead_once() {
     let (_disk, log, _) = small_file();
-    let due =
-        |region| Vec::from_iter((0..1000).filter(|_| log.files()[0].count_small_read(region)));
+    let due = |region| Vec::from_iter((0..1000).filter(|_| log.files()[0].count_scan(region)));
     let once = || vec![usize::from(REGION_READS_MAX)];
     assert_eq!([1, 2, 1, u64::MAX].map(due), [once(), once(), vec![], vec![]]);
 }
