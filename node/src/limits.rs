@@ -23,8 +23,6 @@ pub struct RequestLimits {
     pub write_timeout: Duration,
     /// Maximum time that a connection may stay open without a request.
     pub idle_timeout: Duration,
-    /// See [`window_bytes`](crate::request::buffers::window_bytes).
-    pub window_bytes: u32,
 }
 
 /// Admission control limits for the store, from the `http.*` settings.
@@ -54,6 +52,10 @@ pub struct StreamLimits {
     /// Idle time after which a stream sends a heartbeat.
     pub heartbeat_interval: Duration,
 }
+
+/// The initial flow-control window of an HTTP/2 stream: the data that a client can send per round
+/// trip, and before it is read.
+pub const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 
 /// Limits of the etcd API, from the `etcd.*` settings. Every member applies those of the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

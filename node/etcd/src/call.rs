@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_etcd_api::proto::ResponseHeader;
+use hearth_node::limits::STREAM_WINDOW_BYTES;
 use hearth_node::request::admission::Work;
 use hearth_node::request::body::BODY_COPIES;
 use hearth_node::request::buffers::Reservation;
@@ -175,7 +176,9 @@ impl Call {
             return Ok(None);
         }
         let (buffers, principal) = (&self.store().await?.buffers, self.principal_name());
-        let unread_bytes = bytes.min(buffers.window_bytes() + received_bytes);
+        let window_bytes = self.connection.as_ref().and_then(|it| it.window_bytes.get());
+        let window_bytes = *window_bytes.unwrap_or(&STREAM_WINDOW_BYTES) as usize;
+        let unread_bytes = bytes.min(window_bytes + received_bytes);
         Ok(Some(buffers.reserve_patient_body(principal, bytes * BODY_COPIES, unread_bytes).await?))
     }
 

@@ -1,5 +1,5 @@
 //! Sends a large message in pieces, so that its memory can be taken back from a client that has
-//! stopped reading. Data that hyper has received can be freed only by closing the connection.
+//! stopped reading. Data that h2 has received can be freed only by closing the connection.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -14,7 +14,7 @@ use tonic::Code;
 use crate::call::Call;
 use crate::error::Error;
 
-/// Maximum size of a piece. hyper holds two per response.
+/// Maximum size of a piece. The connection holds two per response.
 pub(super) const PIECE_BYTES_MAX: usize = 32 * 1024;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which an unread message may keep memory that other clients are waiting for.

@@ -36,24 +36,12 @@ const SMALL_BYTES_MAX: usize = 64 * 1024;
 /// The backlog is as large as the budget, within these bounds.
 const BACKLOG_BYTES_MIN: usize = 64 << 20;
 pub(crate) const BACKLOG_BYTES_MAX: usize = 256 << 20;
-/// Number of requests that can wait in the backlog with a full flow-control window each.
+/// Number of requests that can wait in the backlog with the largest flow-control window each.
 const BACKLOG_WINDOWS: usize = 128;
 /// Approximate memory of a waiting request without its body: the task, the future and the stream.
 const WAITER_BYTES: usize = 8 * 1024;
 /// One connection's patient requests may use a budget for reads divided by this.
 const CONNECTION_SHARE_DIVISOR: usize = 4;
-
-/// Returns the flow-control window of an HTTP/2 stream, for a budget of `bytes_max`: the data that a
-/// client can send per round trip, and before its memory is reserved. With the default budget, the
-/// largest value fits.
-pub fn window_bytes(bytes_max: u64) -> u32 {
-    let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-    u32::try_from(backlog_bytes(bytes_max) / BACKLOG_WINDOWS).unwrap_or(u32::MAX)
-}
-
-fn backlog_bytes(bytes_max: usize) -> usize {
-    bytes_max.clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX)
-}
 
 /// The client on whose behalf a request waits.
 #[derive(Clone, Copy, Default)]
@@ -66,11 +54,15 @@ pub struct Requester<'a> {
 /// One connection's part of the budgets for small and for large reads. A client that stops reading
 /// therefore delays no other.
 #[derive(Default)]
-pub struct ConnectionShare([OnceLock<Arc<Semaphore>>; 2]);
+pub struct ConnectionShare {
+    reads: [OnceLock<Arc<Semaphore>>; 2],
+    /// The flow-control window of each stream, if it has grown.
+    pub window_bytes: OnceLock<u32>,
+}
 
 impl ConnectionShare {
     pub fn is_exhausted(&self) -> bool {
-        self.0.iter().filter_map(OnceLock::get).any(|share| share.available_permits() == 0)
+        self.reads.iter().filter_map(OnceLock::get).any(|share| share.available_permits() == 0)
     }
 }
 
@@ -104,14 +96,16 @@ impl Buffers {
             reads: [2, 4].map(eighths),
             patient_bodies: [1, 3].map(eighths),
             large_writes: eighths(6),
-            backlog: Budget::new(units(backlog_bytes(bytes_max))),
+            backlog: Budget::new(units(bytes_max.clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX))),
             timeout,
         }
     }
 
-    /// See [`window_bytes`].
-    pub fn window_bytes(&self) -> usize {
-        self.backlog.limit(None) * UNIT_BYTES / BACKLOG_WINDOWS
+    /// Returns the size to which the flow-control window of a stream may grow. Returns `None` while
+    /// many requests wait, because the backlog counts them with their present windows.
+    pub(crate) fn window_bytes_max(&self) -> Option<usize> {
+        let units = self.backlog.limit(None) / BACKLOG_WINDOWS;
+        (self.backlog.used() <= units / 2).then_some(units * UNIT_BYTES)
     }
 
     /// Counts a waiting request that holds `bytes` of unreserved data, until the permit is dropped.
@@ -235,7 +229,7 @@ impl Buffers {
         bytes: usize,
     ) -> Option<(Arc<Semaphore>, u32)> {
         let capacity = self.reads[size_class(bytes)].limit(None).div_ceil(CONNECTION_SHARE_DIVISOR);
-        let share = &requester.connection?.0[size_class(bytes)];
+        let share = &requester.connection?.reads[size_class(bytes)];
         let share = share.get_or_init(|| Arc::new(Semaphore::new(capacity)));
         Some((Arc::clone(share), u32::try_from(units(bytes).min(capacity)).unwrap_or(u32::MAX)))
     }

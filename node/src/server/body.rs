@@ -6,10 +6,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Either};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::Sleep;
+
+use crate::server::http2_stream::IncomingStream;
 
 /// Maximum time and bytes spent draining a request after an early rejection, so that the client
 /// sees the response instead of a connection reset.
@@ -19,6 +21,9 @@ pub(super) const LINGER_BYTES_MAX: usize = 8 * 1024 * 1024;
 const DRAIN_BYTES_MAX: u64 = 64 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// A request body in HTTP/1 or HTTP/2.
+type RawBody = Either<Incoming, IncomingStream>;
+
 /// Error for a request body that took longer than `http.body_timeout` to arrive.
 #[derive(Debug, thiserror::Error)]
 #[error("not fully received within {0:?}")]
@@ -26,7 +31,7 @@ pub struct BodyTimeout(pub(crate) Duration);
 
 /// Unread remainder of a dropped request body.
 pub(super) struct UnreadBody {
-    body: Incoming,
+    body: RawBody,
     /// Reading the body failed, so the start of the next request is unknown.
     is_broken: bool,
 }
@@ -83,7 +88,7 @@ impl DrainLimits {
 /// Request body with a read timeout. On drop, any unread remainder is saved for draining.
 pub(super) struct RequestBody {
     /// `None` once the body has been fully read.
-    body: Option<Incoming>,
+    body: Option<RawBody>,
     is_broken: bool,
     unread_slot: Arc<UnreadBodySlot>,
     timeout: Duration,
@@ -92,7 +97,7 @@ pub(super) struct RequestBody {
 }
 
 impl RequestBody {
-    pub(super) fn new(body: Incoming, timeout: Duration, unread_slot: Arc<UnreadBodySlot>) -> Self {
+    pub(super) fn new(body: RawBody, timeout: Duration, unread_slot: Arc<UnreadBodySlot>) -> Self {
         Self { body: Some(body), is_broken: false, unread_slot, timeout, sleep: None }
     }
 }
@@ -123,7 +128,7 @@ impl HttpBody for RequestBody {
                 Some(Err(_)) => self.is_broken = true,
                 Some(Ok(_)) => {}
             }
-            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+            return Poll::Ready(frame);
         }
         let timeout = self.timeout;
         let sleep = self.sleep.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use axum::body::Body;
 use axum::http::header::{CONNECTION, EXPECT};
 use axum::http::{HeaderValue, Request, Response};
+use http_body_util::Either;
 use hyper::body::{Body as _, Incoming};
 
 use crate::request::streams::IsStream;
@@ -31,7 +32,11 @@ pub(super) async fn handle(
         if body.is_end_stream() {
             return Body::empty();
         }
-        Body::new(RequestBody::new(body, body_timeout, Arc::clone(connection.unread_body())))
+        Body::new(RequestBody::new(
+            Either::Left(body),
+            body_timeout,
+            Arc::clone(connection.unread_body()),
+        ))
     });
     let mut response = connection.dispatch(request).await;
     if let Some(rest) = connection.unread_body().take()

@@ -1,36 +1,41 @@
 //! Cleartext HTTP/2 with prior knowledge (RFC 9113, section 3.3): concurrent requests on one
 //! connection, with the same responses as HTTP/1.
 //!
-//! The HTTP/1 connection limits also apply here. hyper limits concurrent requests and header size,
+//! The HTTP/1 connection limits also apply here. h2 limits concurrent requests and header size,
 //! and [`RequestBody`] enforces the body timeout. [`ActivityTracker`] tracks the rest: a connection
 //! is closed if it is idle, if the client stops reading a response, or if the client cancels
 //! requests at an abusive rate. A gRPC stream may stay unread indefinitely, because closing its
 //! connection would end all watches and leases of the client.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{Request, Response};
+use axum::http::header::{CONTENT_TYPE, DATE};
+use axum::http::{HeaderValue, Request, Response};
 use bytes::{Buf, Bytes};
-use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
+use h2::RecvStream;
+use h2::server::SendResponse;
+use http_body_util::Either;
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::limits::STREAM_WINDOW_BYTES;
 use crate::request::buffers::BACKLOG_BYTES_MAX;
 use crate::request::streams::IsStream;
 use crate::server::authority_repair::AuthorityRepair;
 use crate::server::body::{DrainLimits, RequestBody, UnreadBodySlot};
 use crate::server::connection::Connection;
+use crate::server::flow_control::grown_window;
+use crate::server::http2_stream::{IncomingStream, send_response};
 use crate::server::stream_executor::StreamSet;
 use crate::server::timeout_stream::{ClientStream, TIMEOUT_CHECK_INTERVAL, TimeoutStream};
 use crate::server::write_batcher::WriteBatcher;
@@ -50,17 +55,14 @@ struct ConnectionLimits {
     allows_late_resets: bool,
 }
 
-/// 100 streams is the minimum that RFC 9113 recommends. The window matches the HTTP/1 buffer size.
+/// 100 streams is the minimum that RFC 9113 recommends. The windows match the HTTP/1 buffer size.
 const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     streams_max: 100,
-    window_bytes: 64 * 1024,
+    window_bytes: STREAM_WINDOW_BYTES,
     resets_max: 200,
     reset_period: Duration::from_secs(1),
     allows_late_resets: false,
 };
-/// Number of connections to the HTTP API that get the window of a gRPC stream instead. It bounds
-/// their unread data, which no budget covers.
-pub(super) const LARGE_WINDOWS_MAX: usize = 32;
 /// A gRPC client sends all its calls over one connection, and ends a stream by cancelling it.
 const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     // In addition to `watch.streams_max`. A client queues calls silently at this limit, so the
@@ -94,7 +96,7 @@ pub(super) async fn serve<S>(
     stream: TimeoutStream<S>,
     connection: Arc<Connection>,
     mut stop: watch::Receiver<bool>,
-) -> hyper::Result<()>
+) -> Result<(), h2::Error>
 where
     S: ClientStream + Send + 'static,
 {
@@ -103,24 +105,18 @@ where
     let limits = if is_grpc { GRPC_LIMITS } else { HTTP_LIMITS };
     let activity = Arc::new(ActivityTracker::new(limits));
     let (mut streams, executor) = StreamSet::new(is_grpc);
-    let large_window = server.large_windows.try_acquire().ok().filter(|_| !is_grpc);
-    let stream_window_bytes = match is_grpc || large_window.is_some() {
-        true => server.limits.window_bytes,
-        false => limits.window_bytes,
-    };
-    let mut builder = http2::Builder::new(executor);
+    let mut builder = h2::server::Builder::new();
     builder
         .max_concurrent_streams(limits.streams_max)
         .max_header_list_size(u32::try_from(server.limits.header_bytes_max).unwrap_or(u32::MAX))
-        .initial_stream_window_size(stream_window_bytes)
-        .initial_connection_window_size(limits.window_bytes.max(stream_window_bytes))
-        .max_send_buf_size(SEND_BUFFER_BYTES_MAX);
+        .initial_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(limits.window_bytes)
+        .max_send_buffer_size(SEND_BUFFER_BYTES_MAX);
     if is_grpc {
         let watches_max = u32::try_from(server.app.streams.streams_max()).unwrap_or(u32::MAX);
         builder
             .max_concurrent_streams(limits.streams_max.saturating_add(watches_max))
-            .auto_date_header(false)
-            .max_local_error_reset_streams(GRPC_STREAM_ERRORS_MAX)
+            .max_local_error_reset_streams(Some(GRPC_STREAM_ERRORS_MAX))
             // A burst of calls whose deadlines have passed must not end the client's watches.
             .max_pending_accept_reset_streams(limits.resets_max as usize);
     }
@@ -130,14 +126,10 @@ where
             && !server.app.store.get().is_some_and(|store| store.buffers.is_short_for_reads())
     };
     let mut expiry = pin!(certificate_expiry(&connection));
-    let service = {
-        let (connection, activity) = (Arc::clone(&connection), Arc::clone(&activity));
-        service_fn(move |request| {
-            handle_stream(Arc::clone(&connection), Arc::clone(&activity), request)
-        })
-    };
     let stream = WriteBatcher::new(AuthorityRepair::new(stream, is_grpc), is_grpc);
-    let mut connection_future = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let mut http2 = builder.handshake(stream).await?;
+    let growth = OptionFuture::from(http2.ping_pong().map(|it| grown_window(&connection, it)));
+    let (mut growth, mut _window_permit) = (pin!(growth.fuse()), None);
     let mut closing_since = None;
     loop {
         let now = Instant::now();
@@ -161,23 +153,36 @@ where
                     return Ok(());
                 }
                 if deadline <= now {
-                    connection_future.as_mut().graceful_shutdown();
+                    http2.graceful_shutdown();
                     closing_since = Some(now);
                     continue;
                 }
                 deadline
             }
         };
+        let accept_streams = poll_fn(|cx| {
+            if let Poll::Ready(Some(Some((bytes, permit)))) = growth.poll_unpin(cx) {
+                _window_permit = permit;
+                http2.set_target_window_size(bytes.max(limits.window_bytes));
+                // This fails only if the client has not acknowledged the first settings.
+                http2.set_initial_window_size(bytes)?;
+            }
+            while let Some((request, sender)) = ready!(http2.poll_accept(cx)?) {
+                let (connection, activity) = (Arc::clone(&connection), Arc::clone(&activity));
+                executor.execute(serve_stream(connection, activity, request, sender));
+            }
+            Poll::Ready(Ok(()))
+        });
         tokio::select! {
-            result = streams.run(connection_future.as_mut()) => return result,
+            result = streams.run(accept_streams) => return result,
             () = activity.too_many_resets.notified() => return Ok(()),
             // Also completes if the sender is dropped.
             _ = stop.wait_for(|stop| *stop), if closing_since.is_none() => {
-                connection_future.as_mut().graceful_shutdown();
+                http2.graceful_shutdown();
                 closing_since = Some(Instant::now());
             }
             () = expiry.as_mut(), if closing_since.is_none() => {
-                connection_future.as_mut().graceful_shutdown();
+                http2.graceful_shutdown();
                 closing_since = Some(Instant::now());
             }
             () = tokio::time::sleep_until(wake_at.min(now + TIMEOUT_CHECK_INTERVAL)) => {}
@@ -199,20 +204,50 @@ async fn certificate_expiry(connection: &Connection) {
     }
 }
 
-/// Handles one request on an HTTP/2 connection.
-async fn handle_stream(
+/// Handles one request and sends its response, unless the client cancels it.
+async fn serve_stream(
     connection: Arc<Connection>,
     activity: Arc<ActivityTracker>,
-    request: Request<Incoming>,
-) -> Result<Response<ResponseBody>, Infallible> {
+    request: Request<RecvStream>,
+    mut sender: SendResponse<ResponseChunk>,
+) {
+    let response = {
+        let mut response = pin!(handle_request(connection, activity, request));
+        poll_fn(|cx| match response.poll_unpin(cx) {
+            Poll::Ready(response) => Poll::Ready(Some(response)),
+            Poll::Pending => sender.poll_reset(cx).map(|_| None),
+        })
+        .await
+    };
+    let Some(response) = response else { return };
+    if let Err(error) = send_response(sender, response).await {
+        tracing::trace!(%error, "an HTTP/2 response ended early");
+    }
+}
+
+async fn handle_request(
+    connection: Arc<Connection>,
+    activity: Arc<ActivityTracker>,
+    request: Request<RecvStream>,
+) -> Response<ResponseBody> {
     let guard = RequestGuard::new(activity);
     let body_timeout = connection.server.body_timeout();
     let unread = Arc::<UnreadBodySlot>::default();
-    let request = request.map(|body| match body.is_end_stream() {
-        true => Body::empty(),
-        false => Body::new(RequestBody::new(body, body_timeout, Arc::clone(&unread))),
-    });
-    let response = connection.dispatch(request).await;
+    let request = {
+        let (head, stream) = request.into_parts();
+        let stream = Either::Right(IncomingStream::new(stream, &head.headers));
+        let body = match stream.is_end_stream() {
+            true => Body::empty(),
+            false => Body::new(RequestBody::new(stream, body_timeout, Arc::clone(&unread))),
+        };
+        Request::from_parts(head, body)
+    };
+    let mut response = connection.dispatch(request).await;
+    if !connection.server.service.serves_grpc
+        && let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
+    {
+        response.headers_mut().entry(DATE).or_insert(date);
+    }
     if let Some(rest) = unread.take() {
         // Dropping the body immediately would reset the stream after the response. RFC 9113,
         // section 8.1, requires clients to read the response anyway, but curl 7.88 does not.
@@ -221,7 +256,7 @@ async fn handle_stream(
     let is_stream = response.extensions().get::<IsStream>().is_some();
     let is_timed = !is_stream
         || response.headers().get(CONTENT_TYPE).is_none_or(|it| it != "application/grpc");
-    Ok(response.map(|body| ResponseBody { body, guard, is_stream, is_timed }))
+    response.map(|body| ResponseBody { body, guard, is_stream, is_timed })
 }
 
 /// Tracks the activity on a connection in order to enforce its timeouts and reset limit.
@@ -307,7 +342,7 @@ impl ActivityTracker {
     }
 }
 
-/// Guard that tracks a request from its headers until the whole response has been passed to hyper.
+/// Guard that tracks a request from its headers until the whole response has been passed to h2.
 struct RequestGuard {
     activity: Arc<ActivityTracker>,
     started: Instant,
@@ -379,6 +414,7 @@ impl Drop for ResponseBody {
 }
 
 /// Chunk of a response, dropped once its last byte has been sent to the client.
+#[derive(Default)]
 struct ResponseChunk {
     bytes: Bytes,
     /// The tracker and the key in [`ActivityState::chunks`], if the write timeout applies.

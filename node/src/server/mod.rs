@@ -11,10 +11,12 @@ mod authority_repair;
 pub mod bind;
 pub mod body;
 pub mod connection;
+mod flow_control;
 pub mod guarded_body;
 mod hosts;
 mod http1;
 mod http2;
+mod http2_stream;
 pub mod listener;
 mod members;
 pub mod parameters;
@@ -63,7 +65,7 @@ pub struct Server {
     https: Option<Arc<HttpsAcceptor>>,
     /// Ensures that the warning about a peer connecting to this port is logged only once.
     peer_warning: Once,
-    large_windows: Semaphore,
+    grown_windows: Semaphore,
 }
 
 /// The endpoints that a listener serves.
@@ -108,7 +110,7 @@ impl Server {
             proxies: TrustedProxies::new(trust.proxies),
             https,
             peer_warning: Once::new(),
-            large_windows: Semaphore::new(http2::LARGE_WINDOWS_MAX),
+            grown_windows: Semaphore::new(flow_control::GROWN_WINDOWS_MAX),
         })
     }
 

@@ -41,8 +41,8 @@ const RUNNING: u8 = 4;
 #[derive(Clone)]
 pub(super) struct StreamExecutor(Option<Arc<Wakeups>>);
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
-    fn execute(&self, stream: F) {
+impl StreamExecutor {
+    pub(super) fn execute(&self, stream: impl Future<Output = ()> + Send + 'static) {
         let Some(wakeups) = &self.0 else { return spawn_movable(Box::pin(stream)) };
         wakeups.new_streams.lock().push(Stream(Box::pin(stream)));
         wakeups.wake(STREAMS);
@@ -166,7 +166,6 @@ impl StreamSet {
 
 #[cfg(test)]
 mod tests {
-    use hyper::rt::Executor;
     use tokio::sync::oneshot;
 
     use super::*;

@@ -8,7 +8,6 @@ use hearth_monitoring::traces::{self, TraceOptions};
 use hearth_node::addresses::TrustConfig;
 use hearth_node::audit;
 use hearth_node::limits::{AdmissionLimits, EtcdLimits, RequestLimits, StreamLimits};
-use hearth_node::request::buffers::window_bytes;
 use hearth_node::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
 use hearth_raft::{BootstrapPolicy, Member, MembershipOptions, StoreOptions, TRANSFER_TIMEOUT};
 
@@ -214,7 +213,6 @@ fn request_limits(s: &Settings) -> RequestLimits {
         body_timeout: s.http_body_timeout,
         write_timeout: s.http_write_timeout,
         idle_timeout: s.http_idle_timeout,
-        window_bytes: window_bytes(s.http_buffer_bytes_max.as_u64()),
     }
 }
 

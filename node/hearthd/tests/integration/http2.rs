@@ -64,7 +64,7 @@ async fn read_body(mut body: RecvStream) -> String {
 async fn responses_match_http_1() {
     let node = TestNode::start_ready(&[]);
     let mut client = Client::connect(&node).await;
-    // Larger than the client's flow-control windows.
+    // Larger than both flow-control windows.
     let value = "v".repeat(1_000_000);
     let put = client.request("PUT", "/v1/kv/a", &value).await;
     assert_eq!(put.status(), 201);
@@ -145,6 +145,19 @@ async fn closes_idle_connection_and_keeps_busy_one() {
     }
     assert!(started.elapsed() >= Duration::from_secs(2));
     idle.task.await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn reset_without_an_error_does_not_complete_a_body() {
+    let node = TestNode::start_ready(&[]);
+    let mut client = Client::connect(&node).await;
+    let request = Request::put("http://x/v1/kv/a").body(()).unwrap();
+    let (_response, mut body) = client.sender.send_request(request, false).unwrap();
+    body.send_data("half".into(), false).unwrap();
+    client.request("PUT", "/v1/kv/b", "the node has read the first half").await;
+    body.send_reset(Reason::NO_ERROR);
+    client.request("PUT", "/v1/kv/b", "the node has read the reset").await;
+    assert_eq!(client.request("GET", "/v1/kv/a", "").await.status(), 404);
 }
 
 /// A client that never opens its flow-control window must not keep the pending response buffered

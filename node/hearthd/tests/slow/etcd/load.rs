@@ -15,6 +15,7 @@ use hearth_etcd_api::{Code, Message, path};
 use hearth_testing::cluster::Cluster;
 use hearth_testing::etcd_requests::{put_request, range};
 use hearth_testing::http::Client as HttpClient;
+use hearth_testing::network::Network;
 use http::Request;
 use tokio::time::timeout;
 
@@ -63,13 +64,15 @@ async fn read(response: ResponseFuture, mut bytes_min: usize) -> Option<String> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn largest_value_takes_one_round_trip_on_both_apis() {
+async fn distant_client_sends_the_largest_value_in_one_round_trip() {
     const BYTES: usize = 1600 << 10;
     let (cluster, _) = start_etcd_with(single_node(&["--http-buffer-bytes-max=256MiB"])).await;
-    let node = cluster.node(0);
+    let (node, network) = (cluster.node(0), Network::opaque());
+    network.set_delays([(node.name.clone(), Duration::from_millis(20))]);
     for (address, method, path) in [(node.etcd, "POST", path::PUT), (node.http, "PUT", "/v1/kv/k")]
     {
-        let socket = tokio::net::TcpStream::connect(address).await.unwrap();
+        let relay = network.start_relay(&node.name, address).unwrap();
+        let socket = tokio::net::TcpStream::connect(relay.address).await.unwrap();
         let handshake = h2::client::Builder::new().max_send_buffer_size(BYTES).handshake(socket);
         let (mut sender, connection) = handshake.await.unwrap();
         tokio::spawn(connection);
