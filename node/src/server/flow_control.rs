@@ -28,17 +28,17 @@ pub(super) async fn grown_window(
     connection: &Connection,
     mut pings: PingPong,
 ) -> Option<(u32, Option<SemaphorePermit<'_>>)> {
-    let mut bytes = usize::MAX;
-    for _ in 0..PINGS {
-        let started = Instant::now();
-        pings.ping(Ping::opaque()).await.ok()?;
-        bytes = bytes.min(usize::try_from(started.elapsed().as_millis()).ok()? * BYTES_PER_MS);
-        if bytes <= 2 * STREAM_WINDOW_BYTES as usize {
-            return None;
-        }
-    }
-    let server = &connection.server;
+    let (server, mut bytes) = (&connection.server, usize::MAX);
     loop {
+        // A retry measures again, because the load that prevented growth also delayed the pings.
+        for _ in 0..PINGS {
+            let started = Instant::now();
+            pings.ping(Ping::opaque()).await.ok()?;
+            bytes = bytes.min(usize::try_from(started.elapsed().as_millis()).ok()? * BYTES_PER_MS);
+            if bytes <= 2 * STREAM_WINDOW_BYTES as usize {
+                return None;
+            }
+        }
         let permit = (!server.service.serves_grpc).then(|| server.grown_windows.try_acquire());
         if let Ok(permit) = permit.transpose()
             && let Some(bytes_max) =

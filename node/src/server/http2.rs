@@ -76,6 +76,9 @@ const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     allows_late_resets: true,
 };
 const _: () = assert!(GRPC_LIMITS.window_bytes as usize > BACKLOG_BYTES_MAX);
+/// Memory for the unread small frames of an HTTP connection, about 1,000. h2 closes the connection
+/// beyond it, and its default is too small for a body that is sent line by line.
+const HTTP_FRAME_OVERHEAD_BYTES_MAX: usize = 256 * 1024;
 /// A request that is cancelled later than this has been waited for.
 const EARLY_RESET_AGE_MAX: Duration = Duration::from_millis(10);
 /// Maximum number of stream errors in the life of a gRPC connection. h2 counts every frame that
@@ -119,6 +122,8 @@ where
             .max_local_error_reset_streams(Some(GRPC_STREAM_ERRORS_MAX))
             // A burst of calls whose deadlines have passed must not end the client's watches.
             .max_pending_accept_reset_streams(limits.resets_max as usize);
+    } else {
+        builder.data_frame_budget(HTTP_FRAME_OVERHEAD_BYTES_MAX);
     }
     let may_stall = || {
         is_grpc
@@ -164,8 +169,9 @@ where
             if let Poll::Ready(Some(Some((bytes, permit)))) = growth.poll_unpin(cx) {
                 _window_permit = permit;
                 http2.set_target_window_size(bytes.max(limits.window_bytes));
-                // This fails only if the client has not acknowledged the first settings.
-                http2.set_initial_window_size(bytes)?;
+                if let Err(error) = http2.set_initial_window_size(bytes) {
+                    tracing::debug!(%error, "the client has not acknowledged the first settings");
+                }
             }
             while let Some((request, sender)) = ready!(http2.poll_accept(cx)?) {
                 let (connection, activity) = (Arc::clone(&connection), Arc::clone(&activity));

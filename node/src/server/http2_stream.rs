@@ -68,7 +68,7 @@ impl Body for IncomingStream {
 ///
 /// # Errors
 /// Fails if the client resets the stream or the connection ends.
-pub(super) async fn send_response<B: Body<Data: Default> + Unpin>(
+pub(super) async fn send_response<B: Body<Data: Default, Error: std::fmt::Display> + Unpin>(
     mut sender: SendResponse<B::Data>,
     response: Response<B>,
 ) -> Result<(), h2::Error> {
@@ -84,7 +84,10 @@ pub(super) async fn send_response<B: Body<Data: Default> + Unpin>(
     while !is_last {
         let next_frame = poll_fn(|cx| match stream.poll_reset(cx)? {
             Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
-            Poll::Pending => Pin::new(&mut body).poll_frame(cx).map(|it| Ok(it.map(Result::ok))),
+            Poll::Pending => Pin::new(&mut body).poll_frame(cx).map(|frame| {
+                let log = |error: B::Error| tracing::debug!(%error, "the body of a response failed");
+                Ok(frame.map(|frame| frame.map_err(log).ok()))
+            }),
         });
         let data = match next_frame.await?.map(|frame| frame.map(Frame::into_data)) {
             Some(Some(Ok(data))) => data,

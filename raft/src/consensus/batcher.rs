@@ -151,7 +151,7 @@ impl Queue {
     /// Returns the time at which a batch may start even if nothing else happens.
     fn start_at(&self) -> Option<Instant> {
         match self.delay {
-            _ if self.proposals.is_empty() || self.bytes >= BATCH_BYTES_MAX => None,
+            _ if self.proposals.is_empty() => None,
             Some(delay) => (self.batches_in_flight == 0).then_some(delay.deadline),
             // All batches that arrive during a sync share the next one.
             None => self.pipeline.overlap_at(self.batches_in_flight, self.sync_duration),

@@ -148,6 +148,18 @@ async fn closes_idle_connection_and_keeps_busy_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn accepts_a_body_in_many_small_frames() {
+    let node = TestNode::start_ready(&[]);
+    let mut client = Client::connect(&node).await;
+    let request = Request::put("http://x/v1/kv/a").body(()).unwrap();
+    let (response, mut body) = client.sender.send_request(request, false).unwrap();
+    for line in 1..=500 {
+        body.send_data("a line\n".into(), line == 500).unwrap();
+    }
+    assert_eq!(response.await.unwrap().status(), 201);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn reset_without_an_error_does_not_complete_a_body() {
     let node = TestNode::start_ready(&[]);
     let mut client = Client::connect(&node).await;
