@@ -116,7 +116,7 @@ pub use membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
 pub use membership::reconfiguration::MembershipOptions;
 pub use recovery::error::RecoveryError;
 pub use recovery::foreign::{ForeignState, restore_foreign};
-pub use recovery::new_cluster::{NewCluster, RestoreCounts, TokenPolicy};
+pub use recovery::new_cluster::{NewCluster, RestoreCounts, RevisionPolicy, TokenPolicy};
 pub use recovery::rejoin::rejoin;
 pub use recovery::restore::restore;
 pub use recovery::survivor::{SurvivingNode, SurvivingState};

@@ -10,8 +10,12 @@ use super::failure::Failure;
 /// Replaces this process with `hearthd ARGS`, which handles all output and prompts. Returns only if
 /// it cannot be started.
 pub(crate) fn exec_hearthd(args: impl IntoIterator<Item = OsString>) -> Failure {
+    unavailable(&Command::new(hearthd_path()).args(args).exec())
+}
+
+/// Returns the failure for a `hearthd` that could not be started.
+pub(crate) fn unavailable(error: &std::io::Error) -> Failure {
     let program = hearthd_path();
-    let error = Command::new(&program).args(args).exec();
     Failure::Failed(format!(
         "cannot run {}, which this command requires: {error}",
         program.display()

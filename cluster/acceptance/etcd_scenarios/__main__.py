@@ -8,7 +8,7 @@ import signal
 import sys
 
 from . import (access, certificates, etcdctl, integration, kubernetes, libraries, load, patroni,
-               secrets, servers, services, snapshot, suites, switch, vault)
+               restore, secrets, servers, services, snapshot, suites, switch, vault)
 from .sandbox import Sandbox
 
 # The longest come first, so that the concurrent scenarios finish at about the same time.
@@ -25,6 +25,7 @@ DEFAULT = {
     "certificate-renewal": services.certificate_renewal,
     "etcdctl": etcdctl.commands,
     "secrets": secrets.search,
+    "restore": restore.exchange,
     "traefik": servers.traefik,
     "coredns": servers.coredns,
     "etcd3gw": libraries.etcd3gw_client,
@@ -42,7 +43,7 @@ SOAK = {
     "etcd-client-suite": suites.etcd_client,
 }
 NEED_HEARTH = {"differential", "differential-stress", "overload", "services", "certificate-renewal",
-               "certificates", "switch", "snapshot-speed", "access", "secrets"}
+               "certificates", "switch", "snapshot-speed", "access", "secrets", "restore"}
 SCENARIOS = DEFAULT | SOAK
 
 

@@ -12,7 +12,9 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use hearth_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
 use hearth_etcd_api::snapshot::{self, SnapshotKeys, SnapshotReader, SnapshotState};
-use hearth_raft::{ForeignState, Key, Member, NewCluster, Record, State, lock_name_of_key};
+use hearth_raft::{
+    ForeignState, Key, Member, NewCluster, Record, RevisionPolicy, State, lock_name_of_key,
+};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tonic::Code;
@@ -60,11 +62,15 @@ pub(super) async fn save(
 
 fn write(view: &State, send: &mut dyn FnMut(SnapshotResponse) -> io::Result<()>) -> io::Result<()> {
     warn_about_omissions(view);
-    let mut rows = Vec::with_capacity(view.keys.len());
+    let (mut rows, no_key) = (Vec::with_capacity(view.keys.len() + 1), Key::default());
     rows.extend(view.keys.iter().filter(|it| !it.0.is_internal()).map(|it| (it.0, Some(it.1))));
     rows.sort_unstable_by_key(|(key, record)| (record.map(|it| it.revision), *key));
     // etcd lets a watch start at the compacted revision, so all of its events are needed.
     rows.extend(view.last_deleted_keys().map(|key| (key, None)));
+    // `etcdutl snapshot restore --bump-revision` counts from the last row, and ignores the compaction.
+    if view.revision() > 1 {
+        rows.push((&no_key, None));
+    }
     let leases = view.sessions_after(0).map(|it| (it.id, it.ttl_ms.div_ceil(1000).cast_signed()));
     let (revision, accounts) =
         (view.revision().cast_signed(), accounts::to_message(&view.policy.accounts));
@@ -116,35 +122,54 @@ impl<F: FnMut(&Key, &Record, &mut Vec<u8>) -> io::Result<()>> SnapshotKeys for V
     }
 }
 
-/// Creates a new cluster from a snapshot. Returns it, and a line that lists what was kept. Blocks
-/// on I/O.
-pub fn restore(
-    file: File,
-    data_dir: &Path,
-    member: Member,
-) -> LocalBoxFuture<'_, anyhow::Result<(NewCluster, String)>> {
-    Box::pin(async move {
-        let mut reader = SnapshotReader::open(file)?;
-        let SnapshotState { revision, leases, accounts } = reader.state.clone();
-        let (users, roles) = (accounts.users.len(), accounts.roles.len());
+/// A snapshot file to restore. Its methods block on I/O.
+pub struct Snapshot(SnapshotReader<File>);
+
+impl Snapshot {
+    /// See [`SnapshotReader::open`].
+    pub fn open(file: File, skip_hash_check: bool) -> io::Result<Self> {
+        SnapshotReader::open(file, skip_hash_check).map(Self)
+    }
+
+    /// Fails if [`Snapshot::restore`] would refuse the contents.
+    pub fn check(mut self) -> anyhow::Result<()> {
+        self.state()?.check(&mut |add| self.0.read_keys(|pair| add(stored_entry(pair))))?;
+        Ok(())
+    }
+
+    /// Creates a new cluster. Returns it, and a line that lists what was kept.
+    pub fn restore(
+        mut self,
+        data_dir: &Path,
+        member: Member,
+        revisions: RevisionPolicy,
+    ) -> LocalBoxFuture<'_, anyhow::Result<(NewCluster, String)>> {
+        Box::pin(async move {
+            let cluster = hearth_raft::restore_foreign(
+                self.state()?,
+                &mut |add| self.0.read_keys(|pair| add(stored_entry(pair))),
+                data_dir,
+                member,
+                revisions,
+            )
+            .await?;
+            let SnapshotState { leases, accounts, .. } = self.0.state;
+            let (keys, leases) = (cluster.counts.keys, leases.len());
+            let (users, roles) = (accounts.users.len(), accounts.roles.len());
+            let kept =
+                format!("Kept: keys {keys}, leases {leases}, users {users}, roles {roles}.\n");
+            Ok((cluster, kept))
+        })
+    }
+
+    fn state(&self) -> anyhow::Result<ForeignState> {
+        let SnapshotState { revision, leases, accounts } = &self.0.state;
         let ttl_ms = |ttl_s: i64| ttl_s.max(0).cast_unsigned().saturating_mul(1000);
-        let state = ForeignState {
+        Ok(ForeignState {
             revision: revision.cast_unsigned(),
             sessions: leases.iter().map(|(id, ttl_s)| (*id, ttl_ms(*ttl_s))).collect(),
-            accounts: accounts::from_message(&accounts)
+            accounts: accounts::from_message(accounts)
                 .map_err(|error| anyhow::anyhow!("{}", error.status().message()))?,
-        };
-        let cluster = hearth_raft::restore_foreign(
-            state,
-            &mut |add| reader.read_keys(|pair| add(stored_entry(pair))),
-            data_dir,
-            member,
-        )
-        .await?;
-        let (keys, leases) = (cluster.counts.keys, leases.len());
-        Ok((
-            cluster,
-            format!("Kept: keys {keys}, leases {leases}, users {users}, roles {roles}.\n"),
-        ))
-    })
+        })
+    }
 }

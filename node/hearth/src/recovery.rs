@@ -8,11 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
+#[cfg(feature = "etcd")]
+use hearth_etcd::snapshot::Snapshot;
 use hearth_node::addresses::{parse_address, parse_name};
 use hearth_node::audit;
 use hearth_raft::{
-    DOWNTIME_MAX, Member, NewCluster, RestoreCounts, StoreOptions, SurvivingNode, SurvivingState,
-    TokenPolicy,
+    DOWNTIME_MAX, Member, NewCluster, RestoreCounts, RevisionPolicy, StoreOptions, SurvivingNode,
+    SurvivingState, TokenPolicy,
 };
 use tokio::runtime::Handle;
 
@@ -54,6 +56,16 @@ pub struct RestoreOptions {
     /// Proceed even if the system clock makes the data 28 or more days old
     #[arg(long)]
     trust_clock: bool,
+    /// Continue the revisions of an etcd snapshot, so that watches resume. Safe only if no client has
+    /// seen a later revision
+    #[arg(long)]
+    keep_revision: bool,
+    /// Accept an etcd snapshot without a valid checksum, such as a copy of member/snap/db
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// For `hearth backup inspect`: only check that an etcd snapshot can be restored
+    #[arg(long, hide = true)]
+    check_snapshot: bool,
 }
 
 /// The arguments of `hearthd recover`.
@@ -108,11 +120,19 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
     let data_dir = &options.data_dir;
     // Open the backup before dropping privileges, because it may be readable only by root.
     let clock_remedy = (!options.trust_clock).then_some("pass --trust-clock");
-    let (source, description) = Source::open(&options.backup, clock_remedy).await?;
+    let (source, description) =
+        Source::open(&options.backup, clock_remedy, options.skip_hash_check).await?;
+    if matches!(source, Source::Backup(_)) && (options.keep_revision || options.skip_hash_check) {
+        bail!("--keep-revision and --skip-hash-check apply only to an etcd snapshot. Omit them");
+    }
+    if options.check_snapshot {
+        return source.check_snapshot().map(|()| String::new());
+    }
     switch_to_owner(data_dir)?;
     let member = Member::new(options.name, options.peer_advertise);
+    let revisions = if options.keep_revision { RevisionPolicy::Keep } else { RevisionPolicy::Bump };
     let (cluster, summary) =
-        source.restore(data_dir, member, token_policy(options.keep_tokens)).await?;
+        source.restore(data_dir, member, token_policy(options.keep_tokens), revisions).await?;
     print_warnings(&cluster, data_dir)?;
     Ok(format!("Restored {description}.\n{summary}\n{}", format_next_steps(&cluster, data_dir)))
 }
@@ -122,14 +142,16 @@ pub(crate) async fn restore_at_startup(
     backup: &BackupLocation,
     store: &StoreOptions,
 ) -> anyhow::Result<()> {
-    let opened = Source::open(backup, Some("use `hearthd restore --trust-clock`")).await;
+    let opened = Source::open(backup, Some("use `hearthd restore --trust-clock`"), false).await;
     let (source, description) = opened.context("bootstrap_backup")?;
     tracing::info!(source = description, "restoring a backup");
     let (data_dir, member) =
         (store.data_dir.clone(), Member::new(&store.name, &store.peer_advertise));
     // Restore on a separate thread, so that the node still responds to signals.
-    let restore =
-        move || Handle::current().block_on(source.restore(&data_dir, member, TokenPolicy::Drop));
+    let restore = move || {
+        let restore = source.restore(&data_dir, member, TokenPolicy::Drop, RevisionPolicy::Bump);
+        Handle::current().block_on(restore)
+    };
     let restored = tokio::task::spawn_blocking(restore).await?;
     audit::record_internal("restore", &description, restored.is_ok());
     let (cluster, summary) = restored.context("bootstrap_backup")?;
@@ -144,21 +166,26 @@ pub(crate) async fn restore_at_startup(
 enum Source {
     Backup(Box<hearth_raft::BackupReader>),
     #[cfg(feature = "etcd")]
-    EtcdSnapshot(std::fs::File),
+    EtcdSnapshot {
+        file: std::fs::File,
+        skip_hash_check: bool,
+    },
 }
 
+#[cfg_attr(not(feature = "etcd"), expect(unused_variables, reason = "options for etcd snapshots"))]
 impl Source {
     /// Returns the source and its description. With `clock_remedy`, calls [`check_clock`].
     async fn open(
         at: &BackupLocation,
         clock_remedy: Option<&str>,
+        skip_hash_check: bool,
     ) -> anyhow::Result<(Self, String)> {
         #[cfg(feature = "etcd")]
         if let BackupLocation::Path(path) = at
             && hearth_etcd_api::snapshot::is_snapshot(path)
         {
             return Ok((
-                Self::EtcdSnapshot(std::fs::File::open(path)?),
+                Self::EtcdSnapshot { file: std::fs::File::open(path)?, skip_hash_check },
                 format!("the etcd snapshot {at}"),
             ));
         }
@@ -171,17 +198,28 @@ impl Source {
         ))
     }
 
+    fn check_snapshot(self) -> anyhow::Result<()> {
+        match self {
+            #[cfg(feature = "etcd")]
+            Self::EtcdSnapshot { file, skip_hash_check } => {
+                Snapshot::open(file, skip_hash_check)?.check()
+            }
+            Self::Backup(_) => bail!("--check-snapshot applies only to an etcd snapshot"),
+        }
+    }
+
     /// Returns the new cluster and its summary.
     async fn restore(
         self,
         data_dir: &Path,
         member: Member,
         tokens: TokenPolicy,
+        revisions: RevisionPolicy,
     ) -> anyhow::Result<(NewCluster, String)> {
         let (cluster, counts) = match self {
             #[cfg(feature = "etcd")]
-            Self::EtcdSnapshot(file) => {
-                hearth_etcd::snapshot::restore(file, data_dir, member).await?
+            Self::EtcdSnapshot { file, skip_hash_check } => {
+                Snapshot::open(file, skip_hash_check)?.restore(data_dir, member, revisions).await?
             }
             Self::Backup(reader) => {
                 let cluster = hearth_raft::restore(*reader, data_dir, member, tokens).await?;

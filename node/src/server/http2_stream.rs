@@ -85,7 +85,8 @@ pub(super) async fn send_response<B: Body<Data: Default, Error: std::fmt::Displa
         let next_frame = poll_fn(|cx| match stream.poll_reset(cx)? {
             Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
             Poll::Pending => Pin::new(&mut body).poll_frame(cx).map(|frame| {
-                let log = |error: B::Error| tracing::debug!(%error, "the body of a response failed");
+                let log =
+                    |error: B::Error| tracing::debug!(%error, "the body of a response failed");
                 Ok(frame.map(|frame| frame.map_err(log).ok()))
             }),
         });

@@ -19,7 +19,7 @@ use hearth_state::types::member::Member;
 use hearth_storage::disk::data_dir::DataDir;
 
 use crate::recovery::error::RecoveryError;
-use crate::recovery::new_cluster::{NewCluster, RestoreCounts, StagedCluster};
+use crate::recovery::new_cluster::{NewCluster, RestoreCounts, RevisionPolicy, StagedCluster};
 use crate::recovery::restore::{check_empty, remove_empty_store};
 
 /// The contents of another store, other than its keys.
@@ -36,6 +36,29 @@ pub struct ForeignState {
 /// Passes every key to a function, each once, and returns the first error.
 type KeySource<'a> = dyn FnMut(&mut dyn FnMut(KeyValue) -> io::Result<()>) -> io::Result<()> + 'a;
 
+impl ForeignState {
+    /// Checks that Hearth can store this state and its keys. Returns the number of keys, and their
+    /// size with the values in bytes. Blocks on I/O.
+    ///
+    /// # Errors
+    /// Returns [`RecoveryError::Foreign`] with the first item that is invalid or exceeds a limit.
+    pub fn check(&self, read_keys: &mut KeySource<'_>) -> Result<(u64, u64), RecoveryError> {
+        internal_keys(self)?;
+        let (mut keys, mut data_bytes) = (0, 0);
+        let checked = read_keys(&mut |entry| {
+            keys += 1;
+            data_bytes += (entry.key.len() + entry.value.len()) as u64;
+            check_restored_entry(&entry).map_err(|error| {
+                let key = entry.key[..entry.key.len().min(100)].escape_ascii();
+                io::Error::other(format!(
+                    "Hearth cannot store \"{key}\" ({error}). Delete it first"
+                ))
+            })
+        });
+        checked.map(|()| (keys, data_bytes)).map_err(RecoveryError::Foreign)
+    }
+}
+
 /// Creates a new cluster in `data_dir`, with `member` as its only member. Calls `read_keys` twice,
 /// and blocks on I/O.
 ///
@@ -46,20 +69,10 @@ pub async fn restore_foreign(
     read_keys: &mut KeySource<'_>,
     data_dir: &Path,
     member: Member,
+    revisions: RevisionPolicy,
 ) -> Result<NewCluster, RecoveryError> {
     check_empty(data_dir)?;
-    let invalid = |reason: String| RecoveryError::Foreign(io::Error::other(reason));
-    let internal = internal_keys(&source).map_err(invalid)?;
-    let (mut keys, mut data_bytes) = (0, 0);
-    let checked = read_keys(&mut |entry| {
-        keys += 1;
-        data_bytes += (entry.key.len() + entry.value.len()) as u64;
-        check_restored_entry(&entry).map_err(|error| {
-            let key = entry.key[..entry.key.len().min(100)].escape_ascii();
-            io::Error::other(format!("Hearth cannot store \"{key}\" ({error}). Delete it first"))
-        })
-    });
-    checked.map_err(RecoveryError::Foreign)?;
+    let ((keys, data_bytes), internal) = (source.check(read_keys)?, internal_keys(&source)?);
 
     let dir = Arc::new(DataDir::open(data_dir, &member.name)?.0);
     check_empty(data_dir)?;
@@ -75,7 +88,7 @@ pub async fn restore_foreign(
         state.keys.insert(key, record);
         Ok(())
     };
-    // The created revision identifies a session. The new cluster starts far above these.
+    // The created revision identifies a session.
     let mut internal = (1..).zip(internal).map(|(revision, (key, value))| {
         let value = value.into();
         KeyValue { key, value, revision, created_revision: revision, version: 1, session: None }
@@ -83,21 +96,28 @@ pub async fn restore_foreign(
     let added = internal.try_for_each(&mut add).and_then(|()| read_keys(&mut add));
     added.map_err(RecoveryError::io_in(data_dir))?;
     remove_empty_store(&dir).await?;
-    staged.commit_with(member, state, |_| RestoreCounts { keys, ..RestoreCounts::default() }).await
+    let counts = RestoreCounts { keys, ..RestoreCounts::default() };
+    staged.commit_with(member, state, revisions, |_| counts).await
 }
 
 /// Checks `source`, and returns the keys and values that hold it.
-fn internal_keys(source: &ForeignState) -> Result<Vec<(Key, Vec<u8>)>, String> {
+fn internal_keys(source: &ForeignState) -> Result<Vec<(Key, Vec<u8>)>, RecoveryError> {
+    let invalid = |reason: String| RecoveryError::Foreign(io::Error::other(reason));
     if source.revision > IMPORT_REVISION_MAX {
-        return Err(format!("revision: {}; the limit is {IMPORT_REVISION_MAX}", source.revision));
+        return Err(invalid(format!(
+            "revision: {}; the limit is {IMPORT_REVISION_MAX}",
+            source.revision
+        )));
     }
     let mut keys = Vec::new();
     if source.accounts.revision > 0 {
-        keys.push((ACCOUNTS_KEY.into(), source.accounts.encode()?.into()));
+        keys.push((ACCOUNTS_KEY.into(), source.accounts.encode().map_err(invalid)?.into()));
     }
     for (&id, &ttl_ms) in &source.sessions {
         if !is_valid_session_id(id) {
-            return Err(format!("the ID of lease {id:x} is reserved in Hearth. Revoke it first"));
+            return Err(invalid(format!(
+                "the ID of lease {id:x} is reserved in Hearth. Revoke it first"
+            )));
         }
         keys.push(encode_session(id, ttl_ms.clamp(1000, SESSION_TTL_MS_MAX)));
     }

@@ -12,10 +12,10 @@
 //!
 //! **Revisions.** Clients may hold revisions and fencing tokens that are newer than the source
 //! data, and one backup may be restored twice. Only the system clock can order the resulting
-//! clusters, so the first revision of a new cluster is the number of microseconds since 2020. No
-//! revision repeats, provided that clusters average fewer than a million revisions per second and
-//! the clock does not go backwards between two restores. The log index starts at the same number,
-//! and the history starts empty.
+//! clusters, so the first revision of a new cluster counts 100,000 per second since 2026. No
+//! revision repeats, provided that clusters average fewer revisions per second and the clock does
+//! not go backwards between two restores. The log index starts at the number of microseconds since
+//! 2020, and the history starts empty. Only a switch from another store keeps the revision.
 //!
 //! **Crash safety.** New data is written to a staging directory and then replaces the old data
 //! atomically. See [`hearth_storage::disk::staging_dir`].

@@ -34,7 +34,11 @@ use crate::store::startup::storage::INSPECTION_CACHE_BYTES;
 
 /// 2020-01-01T00:00:00Z. Microseconds since then stay exact in JSON (below 2^53) until the year
 /// 2305.
-const REVISION_EPOCH_MS: u64 = 1_577_836_800_000;
+const INDEX_EPOCH_MS: u64 = 1_577_836_800_000;
+/// Lua's cjson prints numbers with 14 digits, so its users would round a revision from here on.
+const REVISION_LIMIT: u64 = 100_000_000_000_000;
+/// At this rate, the revisions since [`CLOCK_MIN_MS`] stay below [`REVISION_LIMIT`] until 2057.
+const REVISIONS_PER_MS: u64 = 100;
 /// 2026-01-01T00:00:00Z. A system clock that shows an earlier time is assumed to be unset.
 const CLOCK_MIN_MS: u64 = 1_767_225_600_000;
 /// Estimated disk space for the metadata of a key, age list or cached response.
@@ -46,6 +50,16 @@ pub enum TokenPolicy {
     /// Drop them all.
     Drop,
     /// Keep them. Tokens revoked after this state was saved become valid again.
+    Keep,
+}
+
+/// The first revision of a new cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RevisionPolicy {
+    /// One above all that the old cluster can have reached.
+    Bump,
+    /// The next after the source's, so that a watch can resume. Any later revisions of the old
+    /// cluster repeat.
     Keep,
 }
 
@@ -137,7 +151,8 @@ impl StagedCluster {
         state: State,
         tokens: TokenPolicy,
     ) -> Result<NewCluster, RecoveryError> {
-        self.commit_with(member, state, |state| drop_transient(state, tokens)).await
+        let prune = |state: &mut State| drop_transient(state, tokens);
+        self.commit_with(member, state, RevisionPolicy::Bump, prune).await
     }
 
     /// Like [`StagedCluster::commit`], but `prune` decides what is kept.
@@ -145,21 +160,29 @@ impl StagedCluster {
         self,
         member: Member,
         mut state: State,
+        revisions: RevisionPolicy,
         prune: impl FnOnce(&mut State) -> RestoreCounts,
     ) -> Result<NewCluster, RecoveryError> {
         let io_error = RecoveryError::io_in(&self.data_dir);
         let (now_ms, source_revision) = (now_ms()?, state.revision());
-        // Member IDs derive from log indexes, so those must not repeat either.
-        let (revision, is_clock_behind) =
-            first_revision(source_revision.max(state.applied_index()), now_ms);
+        let Start { revision, index, is_clock_behind } =
+            Start::after(source_revision, state.applied_index(), now_ms);
+        // The first revision has no changes, so a watch can start at it.
+        let (compacted_revision, revision, is_clock_behind) = match revisions {
+            RevisionPolicy::Bump => (revision.saturating_sub(1), revision, is_clock_behind),
+            // A session is identified by its created revision, which must not be given out again.
+            RevisionPolicy::Keep => {
+                let created = state.sessions_after(0).map(|session| session.created_revision);
+                (source_revision, created.fold(source_revision + 1, u64::max), false)
+            }
+        };
         state.clock_ms = state.clock_ms.max(now_ms);
         let counts = prune(&mut state);
         let log = self.importer.finish().map_err(io_error)?;
-        // The first revision has no changes, so a watch can start at it.
-        state.history = History::open(log, revision.saturating_sub(1), Vec::new());
+        state.history = History::open(log, compacted_revision, Vec::new());
         state.revision = revision;
         let name = member.name.clone();
-        let written = write_node_files(self.staging, member, state, revision).await;
+        let written = write_node_files(self.staging, member, state, index).await;
         let (cluster_id, previous_data) = written.map_err(io_error)?;
         Ok(NewCluster {
             cluster_id,
@@ -178,11 +201,27 @@ fn now_ms() -> Result<u64, RecoveryError> {
     Some(wall_clock_ms()).filter(|now_ms| *now_ms >= CLOCK_MIN_MS).ok_or(RecoveryError::ClockNotSet)
 }
 
-/// Returns the first revision of a new cluster, and whether the system time is earlier than the
-/// time that `source_revision` encodes.
-fn first_revision(source_revision: u64, now_ms: u64) -> (u64, bool) {
-    let now_us = now_ms.saturating_sub(REVISION_EPOCH_MS) * 1000;
-    if now_us > source_revision { (now_us, false) } else { (source_revision + now_us, true) }
+/// The first revision and log index of a new cluster. Member IDs derive from log indexes, so those
+/// must not repeat either.
+struct Start {
+    revision: u64,
+    index: u64,
+    /// Whether the system time is earlier than the time that the source's numbers encode.
+    is_clock_behind: bool,
+}
+
+impl Start {
+    fn after(source_revision: u64, source_index: u64, now_ms: u64) -> Self {
+        let above = |source, now| if now > source { (now, false) } else { (source + now, true) };
+        let now_us = now_ms.saturating_sub(INDEX_EPOCH_MS) * 1000;
+        let (index, is_index_ahead) = above(source_revision.max(source_index), now_us);
+        // Up to 0.3.0, a restore started the revisions at the log index. They must keep ascending.
+        let (revision, is_revision_ahead) = match source_revision {
+            REVISION_LIMIT.. => (index, false),
+            _ => above(source_revision, now_ms.saturating_sub(CLOCK_MIN_MS) * REVISIONS_PER_MS),
+        };
+        Self { revision, index, is_clock_behind: is_index_ahead || is_revision_ahead }
+    }
 }
 
 /// Removes everything that the old cluster may have expired or revoked since `state` was current.
@@ -267,14 +306,10 @@ async fn write_node_files(
     staging: StagingDir,
     member: Member,
     mut state: State,
-    revision: u64,
+    index: u64,
 ) -> io::Result<(u128, Option<PathBuf>)> {
-    let (node_id, member) =
-        (ADDED_MEMBER_ID_MIN + revision, Member { level: LEVEL_LATEST, ..member });
-    let last = LogIdV1 {
-        term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
-        index: revision,
-    };
+    let (node_id, member) = (ADDED_MEMBER_ID_MIN + index, Member { level: LEVEL_LATEST, ..member });
+    let last = LogIdV1 { term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term), index };
     let members = BTreeMap::from([(node_id, member.clone())]);
     let membership =
         Membership::new(vec![BTreeSet::from([node_id])], members).map_err(io::Error::other)?;
@@ -313,17 +348,29 @@ async fn write_log(dir: &Path, vote: VoteV1) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    const YEAR_MS: u64 = 365 * 86_400_000;
+
     #[test]
-    fn first_revision_exceeds_all_earlier_clusters() {
-        let now_ms = CLOCK_MIN_MS;
-        let (first, _) = first_revision(500, now_ms);
-        // The first restored cluster has written 900,000 revisions a second for ten seconds.
-        let reached = first + 9_000_000;
-        for source in [0, 500, first, reached] {
-            let (second, is_clock_behind) = first_revision(source, now_ms + 10_000);
-            assert!(second > reached && second < 1 << 53 && !is_clock_behind, "{source}: {second}");
+    fn start_exceeds_all_earlier_clusters() {
+        for now_ms in [1, 30].map(|years| CLOCK_MIN_MS + years * YEAR_MS) {
+            let first = Start::after(500, 600, now_ms);
+            // The first restored cluster has written 90,000 revisions a second for ten seconds.
+            let reached = (first.revision + 900_000, first.index + 900_000);
+            for (revision, index) in [(0, 0), (500, 600), (first.revision, first.index), reached] {
+                let second = Start::after(revision, index, now_ms + 10_000);
+                assert!((reached.0 + 1..REVISION_LIMIT).contains(&second.revision), "{revision}");
+                assert!(second.index > reached.1 && !second.is_clock_behind, "{revision}");
+            }
+            let early = Start::after(reached.0, reached.1, now_ms);
+            assert!(early.revision > reached.0 + 1_000_000_000_000 && early.is_clock_behind);
         }
-        let (after_clock_error, is_clock_behind) = first_revision(reached, now_ms);
-        assert!(after_clock_error > reached + 1_000_000_000_000 && is_clock_behind);
+    }
+
+    #[test]
+    fn cluster_that_0_3_0_restored_continues_in_microseconds() {
+        let now_ms = CLOCK_MIN_MS + YEAR_MS;
+        let restored = (now_ms - INDEX_EPOCH_MS) * 1000;
+        let next = Start::after(restored, restored, now_ms + 1);
+        assert_eq!((next.revision, next.is_clock_behind), (restored + 1000, false));
     }
 }

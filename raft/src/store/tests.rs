@@ -5,7 +5,7 @@ use std::time::Duration;
 use hearth_state::command::level::LEVEL_LATEST;
 use hearth_state::types::raft::{LogId, Membership, StoredMembership};
 use hearth_storage::checkpoint;
-use hearth_storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR};
+use hearth_storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR, read_identity};
 use prometheus::Registry;
 
 use crate::recovery::new_cluster::{StagedCluster, TokenPolicy};
@@ -25,11 +25,11 @@ async fn upgrade_raises_feature_level_durably() {
         State::default(),
         TokenPolicy::Drop,
     );
-    let revision = created.await.unwrap().revision;
-    let id = ADDED_MEMBER_ID_MIN + revision;
+    created.await.unwrap();
+    let id = read_identity(dir.path()).unwrap().unwrap().node_id;
     let member = Member { level: LEVEL_LATEST - 1, ..Member::new("n1", "h:1") };
     let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).unwrap();
-    let last_applied = Some(LogId::new_term_index(0, revision));
+    let last_applied = Some(LogId::new_term_index(0, id - ADDED_MEMBER_ID_MIN));
     let membership = Arc::new(StoredMembership::new(last_applied, membership));
     checkpoint::write_initial(
         &dir.path().join(STATE_DIR),

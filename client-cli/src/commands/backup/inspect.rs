@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use hearth_client::backup::{BackupVerifier, Header};
 use hearth_etcd_api::snapshot::{SnapshotReader, is_snapshot};
@@ -12,13 +13,14 @@ use hearth_s3::listing::resolve_path;
 use super::s3_object;
 use super::summary::print_header;
 use crate::support::failure::Failure;
+use crate::support::hearthd::{hearthd_path, unavailable};
 use crate::support::output::{Format, Output};
 
 /// Reads a backup in full and verifies its checksum. Does not need a running cluster.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Exits with code 1 if the file is corrupt, truncated, in a newer format, or not \
-        a backup.\n\
+        a backup. An etcd snapshot is checked by `hearthd`, and fails if a restore would refuse it.\n\
         With -o json: \
         {\"hearth\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\"keys\",\"names\",\
         \"answers\",\"data_bytes\",\"state_hash\"}."
@@ -28,13 +30,23 @@ pub struct Inspect {
     /// backup. A file may also be an etcd snapshot
     #[arg(value_name = "BACKUP")]
     pub file: PathBuf,
+    /// Accept an etcd snapshot without a valid checksum, such as a copy of member/snap/db
+    #[arg(long)]
+    pub skip_hash_check: bool,
 }
 
 impl Inspect {
     /// Verifies the backup and prints its summary.
     pub async fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         if is_snapshot(&self.file) {
-            return inspect_snapshot(&self.file, output);
+            self.check_restorable()?;
+            return summarize_snapshot(&self.file, output);
+        }
+        if self.skip_hash_check {
+            let file = self.file.display();
+            return Err(Failure::Usage(format!(
+                "{file} is not an etcd snapshot. Omit --skip-hash-check"
+            )));
         }
         let header = if let Some(object) = s3_object(&self.file)? {
             verify_object(&object).await
@@ -50,11 +62,22 @@ impl Inspect {
         };
         print_header(&header?, output)
     }
+
+    /// Only the server knows the limits of the store.
+    fn check_restorable(&self) -> Result<(), Failure> {
+        let mut command = Command::new(hearthd_path());
+        command.args(["restore", "--check-snapshot"]);
+        command.args(self.skip_hash_check.then_some("--skip-hash-check")).arg("--").arg(&self.file);
+        let status = command.status().map_err(|error| unavailable(&error))?;
+        // It has printed the reason.
+        if status.success() { Ok(()) } else { Err(Failure::Exit(1)) }
+    }
 }
 
-fn inspect_snapshot(path: &Path, output: &mut Output<'_>) -> Result<(), Failure> {
+fn summarize_snapshot(path: &Path, output: &mut Output<'_>) -> Result<(), Failure> {
     let (mut keys, mut data_bytes) = (0, 0);
-    let state = File::open(path).and_then(SnapshotReader::open).and_then(|mut reader| {
+    let state = File::open(path).and_then(|file| {
+        let mut reader = SnapshotReader::open(file, true)?;
         reader.read_keys(|pair| {
             keys += 1;
             data_bytes += pair.key.len() + pair.value.len();

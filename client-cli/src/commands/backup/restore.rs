@@ -27,12 +27,20 @@ pub struct Restore {
     /// Proceed even if the system clock makes the data 28 or more days old
     #[arg(long)]
     pub trust_clock: bool,
+    /// Continue the revisions of an etcd snapshot, so that watches resume. Safe only if no client has
+    /// seen a later revision
+    #[arg(long)]
+    pub keep_revision: bool,
+    /// Accept an etcd snapshot without a valid checksum, such as a copy of member/snap/db
+    #[arg(long)]
+    pub skip_hash_check: bool,
 }
 
 impl Restore {
     /// Replaces this process with `hearthd`. Returns only on failure.
     pub fn run(self) -> Failure {
-        let Self { file, data_dir, name, keep_tokens, trust_clock } = self;
+        let Self { file, data_dir, name, keep_tokens, trust_clock, keep_revision, skip_hash_check } =
+            self;
         let flags =
             ["restore".into(), "--data-dir".into(), data_dir.into(), "--name".into(), name.into()];
         // `--` keeps a file name that starts with a dash from being parsed as a flag.
@@ -41,6 +49,8 @@ impl Restore {
                 .into_iter()
                 .chain(keep_tokens.then(|| "--keep-tokens".into()))
                 .chain(trust_clock.then(|| "--trust-clock".into()))
+                .chain(keep_revision.then(|| "--keep-revision".into()))
+                .chain(skip_hash_check.then(|| "--skip-hash-check".into()))
                 .chain(["--".into(), file.into()]),
         )
     }

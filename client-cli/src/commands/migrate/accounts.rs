@@ -233,6 +233,6 @@ async fn read(source: &Connection) -> Result<Accounts, Failure> {
         file.write_all(&piece.blob).map_err(failed)?;
     }
     // Signals and lease renewals are handled on this thread.
-    let opened = tokio::task::spawn_blocking(|| SnapshotReader::open(file)).await;
+    let opened = tokio::task::spawn_blocking(|| SnapshotReader::open(file, false)).await;
     Ok(opened.map_err(io::Error::from).flatten().map_err(failed)?.state.accounts)
 }

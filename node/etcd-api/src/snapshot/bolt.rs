@@ -197,21 +197,22 @@ pub(super) struct Reader<R> {
 
 impl<R: Read + Seek> Reader<R> {
     pub(super) fn open(input: R, file_bytes: u64) -> io::Result<Self> {
-        let mut this = Self { input, file_bytes, page_bytes: 0, root: 0, budget_bytes: file_bytes };
-        let mut roots = Vec::new();
+        let page_bytes = PAGE_BYTES as u64;
+        let mut this = Self { input, file_bytes, page_bytes, root: 0, budget_bytes: file_bytes };
+        let mut newest = None;
         for page in 0..2 {
             let meta = this.read(page, (HEADER_BYTES + META_BYTES + 8) as u64)?;
             let (mut fields, mut checksum) = meta[HEADER_BYTES..].split_at(META_BYTES);
             let is_intact = checksum.get_u64_le() == fnv1a(fields) && fields.starts_with(&MAGIC);
             let [_, version, page_bytes, _] = [(); 4].map(|()| fields.get_u32_le());
-            if !is_intact || version != VERSION || page_bytes < 512 {
-                return Err(corrupt("a meta page is invalid"));
+            // As in bbolt, a torn meta page leaves the previous transaction.
+            if is_intact && version == VERSION && page_bytes >= 512 {
+                let [root, _, _, _, transaction] = [(); 5].map(|()| fields.get_u64_le());
+                (this.page_bytes, newest) =
+                    (page_bytes.into(), newest.max(Some((transaction, root))));
             }
-            let [root, _, _, _, transaction] = [(); 5].map(|()| fields.get_u64_le());
-            this.page_bytes = page_bytes.into();
-            roots.push((transaction, root));
         }
-        this.root = roots[0].max(roots[1]).1;
+        this.root = newest.ok_or_else(|| corrupt("both meta pages are invalid"))?.1;
         Ok(this)
     }
 

@@ -41,7 +41,7 @@ pub struct SnapshotState {
 /// The keys to write, ordered by `mod_revision`.
 pub trait SnapshotKeys {
     /// Returns a pair without its value, and the size of that value, or `None` after the last pair.
-    /// Version 0 marks a deletion.
+    /// Version 0 marks a deletion, and an empty key a revision without changes.
     fn describe(&self, index: usize) -> Option<(KeyValue, usize)>;
 
     /// Appends the value of a pair to `out`.
@@ -66,7 +66,7 @@ impl Rows for KeyRows<'_> {
         let (pair, bytes) = self.0.describe(index)?;
         // Positions only have to ascend within a revision.
         let mut name = row_name(pair.mod_revision, index as u64);
-        name.extend((pair.version == 0).then_some(b't'));
+        name.extend((pair.version == 0 && !pair.key.is_empty()).then_some(b't'));
         Some((name, pair.encoded_len() + 1 + prost::length_delimiter_len(bytes) + bytes))
     }
 
@@ -149,7 +149,7 @@ pub fn is_snapshot(path: &Path) -> bool {
     path.is_file() && File::open(path).and_then(read).is_ok() && magic == bolt::MAGIC
 }
 
-/// A snapshot file whose digest was verified.
+/// An open snapshot file.
 pub struct SnapshotReader<R> {
     /// Everything but the keys.
     pub state: SnapshotState,
@@ -157,12 +157,14 @@ pub struct SnapshotReader<R> {
 }
 
 impl<R: Read + Seek> SnapshotReader<R> {
-    /// Reads the whole file, and verifies it.
+    /// Reads the whole file, and verifies it. With `skip_hash_check`, it may have a wrong digest or,
+    /// like `member/snap/db` in etcd's data directory, none.
     ///
     /// # Errors
     /// Returns `InvalidData` if the file is truncated or corrupt, or an error from `input`.
-    pub fn open(mut input: R) -> io::Result<Self> {
-        let bytes = verify_digest(&mut input)?;
+    pub fn open(mut input: R, skip_hash_check: bool) -> io::Result<Self> {
+        let bytes =
+            if skip_hash_check { input.seek(SeekFrom::End(0)) } else { verify_digest(&mut input) }?;
         let mut database = bolt::Reader::open(input, bytes)?;
         let mut state = SnapshotState { revision: 1, ..SnapshotState::default() };
         for bucket in ["key", "meta", "lease", "auth", "authUsers", "authRoles"] {
@@ -190,8 +192,9 @@ impl<R: Read + Seek> SnapshotReader<R> {
         let scanned = self.database.scan("key", &mut |name, value| {
             let pair = KeyValue::decode(value).ok().filter(|it| it.mod_revision <= revision);
             let pair = pair.ok_or_else(|| invalid_row("key"))?;
-            let is_deletion = name.get(17) == Some(&b't');
-            if seen.insert(pair.key[..].into()) && !is_deletion { visit(pair) } else { Ok(()) }
+            // `etcdutl snapshot restore --bump-revision` adds a row without a key.
+            let has_value = name.get(17) != Some(&b't') && !pair.key.is_empty();
+            if seen.insert(pair.key[..].into()) && has_value { visit(pair) } else { Ok(()) }
         });
         scanned.map(drop)
     }
@@ -226,7 +229,10 @@ fn invalid_row(bucket: &str) -> io::Error {
 fn verify_digest(input: &mut (impl Read + Seek)) -> io::Result<u64> {
     let bytes = input.seek(SeekFrom::End(0))?.wrapping_sub(SHA256_OUTPUT_LEN as u64);
     if !bytes.is_multiple_of(512) {
-        return Err(corrupt("it lacks the checksum that `etcdctl snapshot save` appends"));
+        return Err(corrupt(
+            "it lacks the checksum that `etcdctl snapshot save` appends (a copy of member/snap/db \
+             needs --skip-hash-check)",
+        ));
     }
     input.rewind()?;
     let (mut digest, mut stored) = (Context::new(&SHA256), [0; SHA256_OUTPUT_LEN]);

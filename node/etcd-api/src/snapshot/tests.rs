@@ -34,13 +34,20 @@ fn sample(count: i64, value_bytes: usize) -> (Vec<u8>, Contents) {
     let accounts = Accounts { users, enabled: true, revision: 4, ..Accounts::default() };
     let leases = [(1, 60), (u64::MAX, 5)].into();
     let (state, mut file) = (SnapshotState { revision: count + 9, leases, accounts }, Vec::new());
-    let mut rows = [vec![pair(0, 2, 1)], live().collect(), vec![pair(0, count + 2, 0)]].concat();
+    let last =
+        vec![pair(0, count + 2, 0), KeyValue { mod_revision: count + 9, ..KeyValue::default() }];
+    let mut rows = [vec![pair(0, 2, 1)], live().collect(), last].concat();
     write(&state, &mut rows, &mut |piece| io::Write::write_all(&mut file, &piece.blob)).unwrap();
     (file, (state, live().rev().collect()))
 }
 
 fn read(file: &[u8]) -> io::Result<Contents> {
-    let (mut reader, mut keys) = (SnapshotReader::open(Cursor::new(file))?, Vec::new());
+    read_with(file, false)
+}
+
+fn read_with(file: &[u8], skip_hash_check: bool) -> io::Result<Contents> {
+    let (mut reader, mut keys) =
+        (SnapshotReader::open(Cursor::new(file), skip_hash_check)?, Vec::new());
     reader.read_keys(|pair| {
         keys.push(pair);
         Ok(())
@@ -53,6 +60,17 @@ fn contents_survive_trees_of_every_depth() {
     for (count, value_bytes) in [(1, 0), (5000, 0), (120, 70_000), (3, 600_000)] {
         let (file, contents) = sample(count, value_bytes);
         assert!(read(&file).unwrap() == contents, "{count} keys");
+    }
+}
+
+#[test]
+fn database_without_a_digest_needs_one_intact_meta_page() {
+    for (torn, is_readable) in [(&[][..], true), (&[0], true), (&[1], true), (&[0, 1], false)] {
+        let (mut file, contents) = sample(3, 10);
+        file.truncate(file.len() - SHA256_OUTPUT_LEN);
+        torn.iter().for_each(|page: &usize| file[page * 4096 + 40] ^= 1);
+        assert!(read(&file).unwrap_err().to_string().contains("--skip-hash-check"));
+        assert_eq!(read_with(&file, true).ok(), is_readable.then_some(contents), "{torn:?}");
     }
 }
 
