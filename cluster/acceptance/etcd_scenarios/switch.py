@@ -9,7 +9,6 @@ import json
 import os
 import pathlib
 import re
-import shutil
 import signal
 import types
 
@@ -22,7 +21,7 @@ HOSTS = 1, 2, 3
 ETCD_PORT, HEARTH_PORT = 2379, 2479
 PKI = "/etc/kubernetes/pki"
 SYSTEMCTL = """systemctl() {
-  case $1 in enable) touch /etc/$3.enabled;; disable) rm /etc/$3.enabled;; *) false;; esac
+  case $1 in enable) touch /etc/$3.enabled;; disable) rm -f /etc/$3.enabled;; *) false;; esac
 }"""
 PROVISION = """
 # on every host
@@ -80,8 +79,8 @@ API_SERVER_FLAGS = f"""--etcd-cafile={PKI}/etcd/ca.crt
 
 def round_trip(sandbox):
     blocks = re.findall(r"^```sh\n(.*?)^```", GUIDE.read_text(), re.M | re.S)
-    (variables, configure, check, start, migrate, stop_writers, repoint, jobs, offline,
-     go_back) = blocks
+    (variables, configure, check, start, migrate, stop_writers, repoint, jobs, renew, offline,
+     go_back, repoint_back) = blocks
     hosts = Hosts(sandbox, variables)
     hosts.follow(PROVISION)
     workload = Workload(hosts)
@@ -96,18 +95,24 @@ def round_trip(sandbox):
         migration.send_signal(signal.SIGINT)
         ensure_equal("exit code of the migration", 0, migration.wait(TIMEOUT_SECONDS))
         hosts.follow(repoint)
-    hosts.follow(jobs)
+    certificate = pathlib.Path(hosts.localize(1, f"{PKI}/apiserver-etcd-client.crt"))
+    expiring = certificate.read_text()
+    hosts.follow(renew + jobs)
+    ensure(certificate.read_text() != expiring, "the API server's certificate was not renewed")
     sandbox.passed("the switch keeps every key, object, lease, user and job")
 
     with workload.preserved(), data_preserved(hosts, stop_writers, HEARTH_PORT, ETCD_PORT):
-        hosts.follow(go_back)
+        hosts.follow(go_back + repoint_back)
     sandbox.passed("etcd serves Hearth's snapshot, with the writes since the switch")
 
-    for host in HOSTS:
-        shutil.rmtree(hosts.localize(host, "/var/lib/hearth"))
     with workload.preserved(), data_preserved(hosts, stop_writers, ETCD_PORT, HEARTH_PORT):
-        hosts.follow(configure + offline + repoint)
-    sandbox.passed("Hearth serves etcd's snapshot")
+        hosts.follow(offline)
+        hosts.etcdctl(ETCD_PORT, "put late write")
+        comparison = hosts.shell(1, offline[offline.index("keys()"):])
+        run(*comparison, status=1)
+        hosts.etcdctl(ETCD_PORT, "del late")
+        hosts.follow(repoint)
+    sandbox.passed("Hearth serves etcd's snapshot instead of its stale data; a late write is found")
 
 
 class Hosts:
