@@ -65,7 +65,7 @@ commands=0
 while read -r line <&3; do
   echo "\$ $line"
   case $line in
-    *' exec '* | *' rollout status '*) check_pod hearth-2 ;;
+    *' exec '* | *' wait '*) check_pod hearth-2 ;;
     kubectl*) eval "timeout 120 $line --warnings-as-errors" ;;
     *) eval "$line" >/dev/null ;;
   esac

@@ -76,6 +76,8 @@ spec:
   replicas: 3
   # The nodes wait for each other on the first start.
   podManagementPolicy: Parallel
+  # With that policy, a rolling update stops a pod while another is down (seen with Kubernetes 1.34).
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: hearth}
   template:
