@@ -159,6 +159,7 @@ async fn accepts_a_body_in_many_small_frames() {
     assert_eq!(response.await.unwrap().status(), 201);
 }
 
+/// hyper 1.12 takes such a reset for the end of the body (`body/incoming.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn reset_without_an_error_does_not_complete_a_body() {
     let node = TestNode::start_ready(&[]);
