@@ -13,11 +13,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use hearth_testing::etcd::EtcdCluster;
 use hearth_testing::http::Outcome;
 use hearth_testing::seed;
 use hearth_testing::workload::{Workload, WriteHistory, put_until_acknowledged};
 use rand::RngExt;
+use rustix::process::Signal;
+use tokio::time::interval;
 
 use crate::output;
 use crate::setup::{self, ServerArguments};
@@ -30,8 +33,8 @@ const WRITES_BETWEEN_KILLS: u64 = 200;
 const PAUSE_MS_MAX: u64 = 500;
 /// Time under load before a leader is paused, in which the followers learn its response times.
 const SETTLE_TIME: Duration = Duration::from_secs(4);
-/// Timeout for a probe write to etcd, where a write to a paused leader would block for seconds.
-const ETCD_PROBE_TIMEOUT: Duration = Duration::from_millis(50);
+/// Interval between probe writes to etcd, where a write to a failed leader blocks for seconds.
+const ETCD_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Measure how long writes are unavailable after the leader is killed.
 #[derive(clap::Args)]
@@ -46,7 +49,7 @@ pub struct Arguments {
     #[arg(long)]
     pause: bool,
     /// etcd executable to compare with, as a path or a name on PATH.
-    #[arg(long, value_name = "PATH", requires = "pause")]
+    #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
     #[command(flatten)]
     servers: ServerArguments,
@@ -66,7 +69,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let settle_time = if arguments.pause { SETTLE_TIME } else { Duration::ZERO };
         let delay = settle_time + Duration::from_millis(pause);
         if let Some(program) = &arguments.etcd {
-            etcd_times_ms.push(ms(measure_etcd(program, arguments.writers, delay).await?));
+            etcd_times_ms.push(ms(measure_etcd(program, &arguments, delay).await?));
         }
         let writes = Workload::start(&clients, arguments.writers, &format!("failover-{round}"));
         writes.wait_acknowledged(&[0, 1, 2], WRITES_BETWEEN_KILLS).await?;
@@ -119,21 +122,26 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Pauses the leader of a new etcd cluster after `delay` under load, and returns the time until a
+/// Stops the leader of a new etcd cluster after `delay` under load, and returns the time until a
 /// survivor acknowledges a write.
-async fn measure_etcd(program: &Path, writers: usize, delay: Duration) -> Result<Duration> {
+async fn measure_etcd(program: &Path, arguments: &Arguments, delay: Duration) -> Result<Duration> {
     let directory = tempfile::tempdir()?;
     let etcd = EtcdCluster::start(program, directory.path(), &[]).await?;
-    let _writers = etcd.start_writers(writers);
+    let _writers = etcd.start_writers(arguments.writers);
     tokio::time::sleep(delay).await;
     let (leader, process) = etcd.leader().await?;
     let survivor = &etcd.members[(leader + 1) % 3];
-    let paused_at = Instant::now();
-    process.pause()?;
-    while !matches!(tokio::time::timeout(ETCD_PROBE_TIMEOUT, survivor.put()).await, Ok(Ok(()))) {
-        ensure!(paused_at.elapsed() < WRITES_TIMEOUT, "etcd acknowledged no write");
+    let stopped_at = Instant::now();
+    process.signal(if arguments.pause { Signal::STOP } else { Signal::KILL })?;
+    // The probes overlap, because a write takes longer than their interval on a slow disk.
+    let (mut probes, mut ticks) = (FuturesUnordered::new(), interval(ETCD_PROBE_INTERVAL));
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => probes.push(survivor.put()),
+            Some(Ok(())) = probes.next() => return Ok(stopped_at.elapsed()),
+        }
+        ensure!(stopped_at.elapsed() < WRITES_TIMEOUT, "etcd acknowledged no write");
     }
-    Ok(paused_at.elapsed())
 }
 
 fn ms(time: Duration) -> f64 {
