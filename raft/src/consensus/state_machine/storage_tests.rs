@@ -53,9 +53,9 @@ pub(super) fn transfer(pinned: PinnedCheckpoint, to: &Checkpoints) -> io::Result
     to.load_received(incoming)
 }
 
-fn open_storage(dir: &Path) -> (LogStore, StateMachine) {
+pub(super) fn open_storage(dir: &Path) -> (LogStore, StateMachine) {
     let log_dir = dir.join("log");
-    std::fs::create_dir(&log_dir).unwrap();
+    std::fs::create_dir_all(&log_dir).unwrap();
     LogStore::create(&log_dir).unwrap();
     let log = LogStore::open(&log_dir, &LogOptions::default(), &Registry::new()).unwrap();
     let metrics = StateMetrics::register(&Registry::new()).unwrap();

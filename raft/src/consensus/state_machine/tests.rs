@@ -1,11 +1,10 @@
-use std::path::Path;
-
 use hearth_state::command::op::{Attachment, Op, TxnOp};
 use hearth_state::types::raft::{Entry, LogId, SnapshotMeta};
 use hearth_storage::quarantine::Divergence;
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
 
+use super::storage_tests::open_storage;
 use super::*;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::write_cost;
@@ -68,25 +67,6 @@ fn applied_index_and_views_stay_consistent() {
     });
 }
 
-fn open_state_machine(dir: &Path) -> StateMachine {
-    let metrics = StateMetrics::register(&prometheus::Registry::new()).unwrap();
-    Checkpoints::create(dir).unwrap();
-    let (checkpoints, view) = Checkpoints::open(
-        dir,
-        1 << 20,
-        metrics.checkpoint_duration_seconds.clone(),
-        metrics.checkpoint_written_unix_seconds.clone(),
-    )
-    .unwrap();
-    let watches = Watches::new(&view);
-    let handle = StateHandle::new(view);
-    let log_dir = dir.join("log");
-    std::fs::create_dir_all(&log_dir).unwrap();
-    LogStore::create(&log_dir).unwrap();
-    let log = LogStore::open(&log_dir, &Default::default(), &prometheus::Registry::new());
-    StateMachine::new(handle, log.unwrap(), Arc::new(checkpoints), watches, metrics)
-}
-
 /// Applies each operation as the entry at its log index, which is also the time in seconds.
 async fn apply_ops(machine: &mut StateMachine, ops: impl Iterator<Item = (u64, Op)> + Send) {
     let entries = ops.map(|(index, op)| {
@@ -110,7 +90,7 @@ async fn checkpoint(machine: &mut StateMachine) -> io::Result<SnapshotMeta> {
 async fn small_commands_with_large_changes_are_applied_in_steps() {
     const VALUE_BYTES: usize = 1 << 20;
     let dir = tempfile::TempDir::new().unwrap();
-    let mut machine = open_state_machine(dir.path());
+    let mut machine = open_storage(dir.path()).1;
     let rewrite = txn_of([TxnOp::Set {
         key: "k".into(),
         value: None,
@@ -139,7 +119,7 @@ async fn small_commands_with_large_changes_are_applied_in_steps() {
 #[tokio::test]
 async fn snapshot_is_last_checkpoint() {
     let dir = tempfile::TempDir::new().unwrap();
-    let mut first = open_state_machine(dir.path());
+    let mut first = open_storage(dir.path()).1;
     assert!(first.get_current_snapshot().await.unwrap().is_none());
     apply_entries(&mut first, 1..=2).await;
     let built = checkpoint(&mut first).await.unwrap();
@@ -147,7 +127,7 @@ async fn snapshot_is_last_checkpoint() {
     apply_entries(&mut first, 3..=3).await;
     drop(first);
 
-    let mut second = open_state_machine(dir.path());
+    let mut second = open_storage(dir.path()).1;
     apply_entries(&mut second, 3..=4).await;
     let checkpoint = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(checkpoint.meta, built);
@@ -167,7 +147,7 @@ async fn snapshot_is_last_checkpoint() {
 #[tokio::test]
 async fn partially_applied_state_is_not_persisted_or_sent() {
     let dir = tempfile::TempDir::new().unwrap();
-    let mut machine = open_state_machine(dir.path());
+    let mut machine = open_storage(dir.path()).1;
     apply_entries(&mut machine, 1..=2).await;
     checkpoint(&mut machine).await.unwrap();
     let handle = machine.handle.clone();
@@ -188,7 +168,7 @@ async fn partially_applied_state_is_not_persisted_or_sent() {
 #[tokio::test]
 async fn frees_overwritten_values() {
     let dir = tempfile::TempDir::new().unwrap();
-    let mut machine = open_state_machine(dir.path());
+    let mut machine = open_storage(dir.path()).1;
     apply_entries(&mut machine, 1..=2).await;
     let record = machine.handle.view().get("k1").unwrap().clone();
     checkpoint(&mut machine).await.unwrap();
@@ -202,7 +182,7 @@ async fn frees_overwritten_values() {
 #[tokio::test]
 async fn counts_expired_keys_once() {
     let dir = tempfile::TempDir::new().unwrap();
-    let mut machine = open_state_machine(dir.path());
+    let mut machine = open_storage(dir.path()).1;
     let ops = [put_with_ttl("k", 1), Op::Expire { keys_max: 10 }];
     let mut counted = Vec::new();
     for (index, op) in (1..=4).zip(ops.into_iter().cycle()) {

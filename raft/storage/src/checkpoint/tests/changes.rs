@@ -6,10 +6,8 @@ use proptest::collection::vec;
 use proptest::prelude::proptest;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tempfile::TempDir;
 
-use super::open_checkpoints;
-use crate::checkpoint::Checkpoints;
+use super::{assert_restart_loads, assert_same_state, create, restart};
 use crate::testing::fixtures::*;
 use crate::testing::model::{config, run_steps, step};
 use crate::testing::seed::seed;
@@ -27,8 +25,7 @@ fn use_small_sizes() {
 fn checkpoint_captures_all_changes() {
     use_small_sizes();
     let mut rng = StdRng::seed_from_u64(seed());
-    let dir = TempDir::new().unwrap();
-    let (mut checkpoints, _) = open_checkpoints(dir.path());
+    let (dir, mut checkpoints) = create();
     let mut state = State::default();
     let mut index = 0;
     for round in 0..40 {
@@ -67,8 +64,7 @@ fn checkpoint_captures_all_changes() {
         if round % 8 == 7 {
             checkpoints.compact_all(&state);
         }
-        drop(checkpoints);
-        let (reopened, loaded) = open_checkpoints(dir.path());
+        let (reopened, loaded) = restart(checkpoints, &dir);
         assert_eq!(dump_state(&loaded), dump_state(&state), "round {round}");
         checkpoints = reopened;
         if round % 4 == 0 {
@@ -81,36 +77,31 @@ fn checkpoint_captures_all_changes() {
 /// the full state is written.
 #[test]
 fn writes_full_state_without_valid_dirty_set() {
-    let dir = TempDir::new().unwrap();
-    let reopen = |checkpoints: Checkpoints| {
-        drop(checkpoints);
-        open_checkpoints(dir.path())
-    };
-    let (checkpoints, _) = open_checkpoints(dir.path());
+    let (dir, checkpoints) = create();
     let mut state = sample_state();
-    checkpoints.write_blocking(state.freeze()).unwrap();
+    checkpoints.save(&mut state);
 
     apply(&mut state, 8, put("large", b"small now"));
     // This checkpoint is requested but never written.
     drop(state.freeze());
     apply(&mut state, 9, put("b", b"2"));
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    let (checkpoints, loaded) = reopen(checkpoints);
-    assert_eq!(dump_state(&loaded), dump_state(&state));
+    checkpoints.save(&mut state);
+    let (checkpoints, loaded) = restart(checkpoints, &dir);
+    assert_same_state(&loaded, &state);
 
     apply(&mut state, 10, Op::delete("a"));
     state.dirty.abandoned = true;
     apply(&mut state, 11, put("c", b"3"));
-    checkpoints.write_blocking(state.freeze()).unwrap();
-    let (checkpoints, loaded) = reopen(checkpoints);
-    assert_eq!(dump_state(&loaded), dump_state(&state));
+    checkpoints.save(&mut state);
+    let (checkpoints, loaded) = restart(checkpoints, &dir);
+    assert_same_state(&loaded, &state);
 
     // The next checkpoint is incremental again.
     apply(&mut state, 12, put("d", b"4"));
     let frozen = state.freeze();
     assert!(frozen.tracks_all_changes_since(checkpoints.last_position().last_applied));
     checkpoints.write_blocking(frozen).unwrap();
-    assert_eq!(dump_state(&reopen(checkpoints).1), dump_state(&state));
+    assert_restart_loads(checkpoints, &dir, &state);
 }
 
 proptest! {
@@ -118,8 +109,8 @@ proptest! {
     #[test]
     fn checkpoints_preserve_state(steps in vec(step(), 20..60)) {
         use_small_sizes();
-        let dir = TempDir::new().unwrap();
-        let mut checkpoints = Some(open_checkpoints(dir.path()).0);
+        let (dir, checkpoints) = create();
+        let mut checkpoints = Some(checkpoints);
         let mut number = 0;
         run_steps(steps, |mut state| {
             let Some(current) = checkpoints.take() else {
@@ -143,8 +134,7 @@ proptest! {
                 checkpoints = Some(current);
                 return state;
             }
-            drop(current);
-            let (reopened, loaded) = open_checkpoints(dir.path());
+            let (reopened, loaded) = restart(current, &dir);
             checkpoints = Some(reopened);
             State::from_checkpointed(&loaded)
         });

@@ -620,10 +620,3 @@ fn listed_value_file_cannot_be_deleted() {
     checkpoints.save(&mut state);
     state.history.log.mark_obsolete();
 }
-
-/// Opens the checkpoints in `dir`, creating them if necessary.
-pub(crate) fn open_checkpoints(dir: &Path) -> (Checkpoints, View) {
-    let duration = Histogram::with_opts(prometheus::HistogramOpts::new("d", "d")).unwrap();
-    Checkpoints::create(dir).unwrap();
-    Checkpoints::open(dir, 1 << 20, duration, IntGauge::new("w", "w").unwrap()).unwrap()
-}
