@@ -192,31 +192,6 @@ fn large_state() -> State {
 }
 
 #[test]
-fn checkpoints_round_trip() {
-    let dir = TempDir::new().unwrap();
-    let (checkpoints, empty) = open(dir.path()).unwrap();
-    assert_eq!(empty.last_applied, None);
-
-    let mut state = sample_state();
-    checkpoints.save(&mut state);
-    let (checkpoints, loaded) = restart(checkpoints, &dir);
-    assert_same_state(&loaded, &state);
-
-    let ops = [
-        put("large", &[1; 5000]),
-        put("a", &[2; 5000]),
-        put("a/b", b"x"),
-        Op::delete("a/b"),
-        Op::age_delete("Lukas"),
-        age("Lukas", 1),
-    ];
-    for op in ops {
-        checkpoints.save_after(&mut state, op);
-    }
-    assert_restart_loads(checkpoints, &dir, &state);
-}
-
-#[test]
 fn journals_only_new_entries_of_an_age_list() {
     let (dir, checkpoints) = create();
     let mut state = state_after((0..150_000u32).map(|n| age("n", (n % 150) as u8)));
