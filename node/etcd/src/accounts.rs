@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base64::Engine;
+use base64::alphabet::BCRYPT;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use hearth_etcd_api::proto::{
@@ -127,18 +128,19 @@ async fn password_hash(call: &Call, password: String, encoded_hash: &str) -> Res
         let hash = BASE64.decode(encoded_hash).map_err(|error| {
             Error::new(Code::InvalidArgument, format!("hashedPassword: {error}"))
         })?;
-        return checked_hash("hashedPassword", &String::from_utf8_lossy(&hash));
+        return checked_hash(&String::from_utf8_lossy(&hash));
     }
     let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
     let hash = call.app.access.passwords.hash(password).await;
     hash.map_err(|error| Error::new(Code::Internal, format!("cannot hash the password: {error}")))
 }
 
-fn checked_hash(field: &str, hash: &str) -> Result<String, Error> {
+fn checked_hash(hash: &str) -> Result<String, Error> {
     if hash.is_empty() || is_valid_hash(hash) {
         return Ok(hash.to_owned());
     }
-    let message = format!("{field}: expected a bcrypt hash with a cost of at most {COST_MAX}");
+    let message =
+        format!("hashedPassword: expected a bcrypt hash with a cost of at most {COST_MAX}");
     Err(Error::new(Code::InvalidArgument, message))
 }
 
@@ -302,7 +304,7 @@ pub(super) fn from_message(message: &proto::Accounts) -> Result<Accounts, Error>
     for proto::User { name, password, roles, options } in &message.users {
         let mut user = User { roles: roles.iter().cloned().collect(), ..User::default() };
         if !options.as_ref().is_some_and(|it| it.no_password) {
-            user.password_hash = Some(checked_hash(&format!("password of {name:.200}"), password)?);
+            user.password_hash = Some(imported_hash(name, password)?);
         }
         accounts.users.insert(name.clone(), user);
     }
@@ -315,10 +317,42 @@ pub(super) fn from_message(message: &proto::Accounts) -> Result<Accounts, Error>
     Ok(accounts)
 }
 
+/// Returns a hash that matches the same passwords as `stored` does in etcd. The empty one matches
+/// none, but unlike the option `no_password`, it lets an administrator set a new password.
+fn imported_hash(name: &str, stored: &[u8]) -> Result<String, Error> {
+    if let Some(hash) = str::from_utf8(stored).ok().filter(|it| is_valid_hash(it)) {
+        return Ok(hash.to_owned());
+    }
+    match parse_like_etcd(stored) {
+        None => Ok(String::new()),
+        Some((cost, text)) if cost <= COST_MAX => Ok(format!("$2a${cost:02}${text}")),
+        Some((cost, _)) => {
+            let message = format!(
+                "the password of {name:.200} has bcrypt cost {cost}; the limit is {COST_MAX}. Set \
+                 it again in an etcd with a lower --bcrypt-cost"
+            );
+            Err(Error::new(Code::InvalidArgument, message))
+        }
+    }
+}
+
+/// Returns the cost, and the salt with the digest. Go's bcrypt ignores the version, the separators,
+/// the four spare bits of the salt, and anything after the digest, such as a newline.
+fn parse_like_etcd(hash: &[u8]) -> Option<(u32, String)> {
+    let [b'$', 0..=b'2', minor, ..] = hash else { return None };
+    let rest = hash.get(if *minor == b'$' { 3 } else { 4 }..)?;
+    let cost: u32 = str::from_utf8(rest.get(..2)?).ok()?.parse().ok()?;
+    let mut text = rest.get(3..56)?.to_vec();
+    let salt_end = BCRYPT.as_str().find(char::from(text[21]))?;
+    text[21] = BCRYPT.as_str().as_bytes()[salt_end & !0xf];
+    let text = String::from_utf8(text).ok()?;
+    ((4..=31).contains(&cost) && is_valid_hash(&format!("$2a$04${text}"))).then_some((cost, text))
+}
+
 pub(super) fn to_message(accounts: &Accounts) -> proto::Accounts {
     let users = accounts.users.iter().map(|(name, user)| proto::User {
         name: name.clone(),
-        password: user.password_hash.clone().unwrap_or_default(),
+        password: user.password_hash.clone().unwrap_or_default().into(),
         roles: user.roles.iter().cloned().collect(),
         options: Some(UserOptions { no_password: user.password_hash.is_none() }),
     });
@@ -347,4 +381,43 @@ fn permission_message(Permission { range, can_read, can_write }: &Permission) ->
     let is_single = *range == KeyRange::single(&range.start);
     let end = if is_single { &[] } else { range.end.as_deref().unwrap_or(UNBOUNDED_END) };
     proto::Permission { kind, key: range.start.to_vec().into(), range_end: end.to_vec().into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TEXT: &str = "XajjQvNhvvRt5GSeFk1xFeyqRrsxkhBkUiQeg0dt.wU1qD4aFDcga";
+
+    fn imported(password: impl Into<Bytes>) -> Result<Option<String>, String> {
+        let user =
+            proto::User { name: "u".into(), password: password.into(), ..Default::default() };
+        match from_message(&proto::Accounts { users: vec![user], ..Default::default() }) {
+            Ok(accounts) => Ok(accounts.users["u"].password_hash.clone()),
+            Err(error) => Err(error.status().message().to_owned()),
+        }
+    }
+
+    #[test]
+    fn imported_hash_matches_the_same_passwords_as_in_etcd() {
+        let standard = format!("$2a$10${TEXT}");
+        for (stored, expected) in [
+            (standard.clone(), standard.as_str()),
+            (format!("$2y$10${TEXT}\n"), standard.as_str()),
+            (format!("$2$10${TEXT}"), standard.as_str()),
+            (format!("$1z-10-{TEXT}"), standard.as_str()),
+            (standard.replace("xFey", "xFfy"), standard.as_str()),
+            (standard.replace("cga", "cgb"), ""),
+            (standard.replace("cga", "cg"), ""),
+            (format!("$3a$10${TEXT}"), ""),
+            (format!("$2a$32${TEXT}"), ""),
+            ("plain text".to_owned(), ""),
+            (String::new(), ""),
+        ] {
+            assert_eq!(imported(stored.clone()), Ok(Some(expected.to_owned())), "{stored:?}");
+        }
+        assert_eq!(imported(vec![0xff_u8; 60]), Ok(Some(String::new())));
+        let refusal = imported(format!("$2a$16${TEXT}")).unwrap_err();
+        assert!(refusal.contains("of u has bcrypt cost 16; the limit is 15"), "{refusal}");
+    }
 }

@@ -115,8 +115,11 @@ fn internal_keys(source: &ForeignState) -> Result<Vec<(Key, Vec<u8>)>, RecoveryE
     }
     for (&id, &ttl_ms) in &source.sessions {
         if !is_valid_session_id(id) {
+            // The ID is negative, and etcdctl accepts it only with its sign.
             return Err(invalid(format!(
-                "the ID of lease {id:x} is reserved in Hearth. Revoke it first"
+                "Hearth cannot store lease -{:x} (the 2^46 lowest IDs are reserved). Revoke it \
+                 first",
+                id.wrapping_neg()
             )));
         }
         keys.push(encode_session(id, ttl_ms.clamp(1000, SESSION_TTL_MS_MAX)));

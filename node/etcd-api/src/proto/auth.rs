@@ -145,8 +145,8 @@ messages! {
     User {
         /// Name of the user.
         name: string = 1,
-        /// A bcrypt hash.
-        password: string = 2,
+        /// Normally a bcrypt hash, but etcd stores any `hashedPassword` unchecked.
+        password: bytes = 2,
         /// Names of its roles, in order.
         roles: repeated string = 3,
         /// Whether the user has a password.

@@ -11,7 +11,7 @@ use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
 use crate::command::Command;
 use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts, USER_MARKER};
 use crate::command::context::{FENCES_MAX, WriteContext};
-use crate::command::key::Key;
+use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::command::level::{LEVEL_8, LEVEL_9, LEVEL_OLDEST};
 use crate::command::op::{
     AGE_YEARS_MAX, Attachment, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX,
@@ -319,7 +319,8 @@ fn check_range(limits: &Limits, start: &[u8], end: Option<&[u8]>) -> CheckResult
 
 fn check_imported_key(limits: &Limits, key: &Key) -> CheckResult {
     if key.is_internal() {
-        return Err(InvalidCommand::new("key", "must not be an internal key"));
+        let reason = format!("the prefix {INTERNAL_KEY_PREFIX:?} is reserved");
+        return Err(InvalidCommand::new("key", reason));
     }
     check_text("key", key, limits.key_bytes)
 }

@@ -102,7 +102,7 @@ fn validates_imported_keys() {
     for (op, expected) in [
         (one("k", 1), "puts[0].created_revision: 2; must be 1 to 1"),
         (one("k", u64::MAX), "puts[0].revision: "),
-        (one("\0hearth/k", 2), "puts[0].key: must not be an internal"),
+        (one("\0hearth/k", 2), r#"puts[0].key: the prefix "\0hearth/" is reserved"#),
         (import(0, vec![], &[""]), "deletes[0].key: must not be empty"),
         (import(0, vec![], &["k"; 1001]), "puts and deletes: 1001"),
         (import(u64::MAX, vec![], &[]), "revision_min: "),
