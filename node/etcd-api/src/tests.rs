@@ -91,9 +91,9 @@ const GOLDEN: [Golden; 9] = [
             "dbSizeInUse":"16384"}"#,
     ),
     golden::<ImportRequest>(
-        "080912050a016118021a01622003",
+        "080912050a016118021a016220032801",
         r#"{"revision_min":"9","puts":[{"key":"YQ==","mod_revision":"2"}],"deletes":["Yg=="],
-            "revision_max":"3"}"#,
+            "revision_max":"3","keep_watches":true}"#,
     ),
 ];
 
@@ -228,8 +228,7 @@ fn other_requests_are_limited_and_responses_are_not() {
     let import = |deletes| ImportRequest {
         puts: vec![KeyValue::default(); IMPORT_KEYS_MAX - 1],
         deletes: vec![Bytes::new(); deletes],
-        revision_min: 0,
-        revision_max: 0,
+        ..ImportRequest::default()
     };
     assert_eq!(decode_both(&import(1)), Ok(()));
     assert_eq!(decode_both(&import(2)), too_many("keys; the limit is 1000"));

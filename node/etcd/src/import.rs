@@ -30,12 +30,23 @@ pub(super) async fn check(call: &Call, users: proto::Accounts) -> Result<Migrati
 
 /// Applies an import atomically, unless the store's revision is above `revision_max`.
 pub(super) async fn import(call: &Call, request: ImportRequest) -> Result<ImportResponse, Error> {
-    let revision_max = request.revision_max;
+    let ImportRequest { revision_min, revision_max, keep_watches, .. } = request;
     let (op, cost) = translate(request)?;
     call.pace(cost).await?;
     let written = call.write(&op).await?;
     match written.reply {
-        Reply::Written { .. } => Ok(ImportResponse { header: call.header(written.revision) }),
+        Reply::Written { .. } => {
+            if keep_watches {
+                let op = Op::keep_watches(revision_min.cast_unsigned(), written.revision - 1)
+                    .map_err(|error| {
+                        Error::new(Code::Internal, format!("cannot keep the watches: {error}"))
+                    })?;
+                call.write(&op).await?;
+                // That write has no revision of its own for this node to wait for.
+                call.linearizable_view().await?;
+            }
+            Ok(ImportResponse { header: call.header(written.revision) })
+        }
         Reply::PreconditionFailed { .. } => Err(Error::new(
             Code::Aborted,
             format!(
@@ -55,7 +66,7 @@ pub(super) async fn import(call: &Call, request: ImportRequest) -> Result<Import
 
 /// The store validates the values, revisions and versions. A negative number exceeds its limits.
 fn translate(request: ImportRequest) -> Result<(Op, Cost), Error> {
-    let ImportRequest { revision_min, revision_max, puts, deletes } = request;
+    let ImportRequest { revision_min, revision_max, puts, deletes, .. } = request;
     let keys = || puts.iter().map(|put| &put.key).chain(&deletes);
     let count = keys().count();
     let value_bytes: usize = puts.iter().map(|put| put.value.len()).sum();

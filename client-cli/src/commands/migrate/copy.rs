@@ -240,9 +240,14 @@ impl Migration<'_, '_, '_> {
         Ok(())
     }
 
-    /// Raises the target's revision above `revision_min`, and returns the new revision.
-    pub(super) async fn raise_revision(&self, revision_min: i64) -> Result<i64, Failure> {
-        let mut request = ImportRequest { revision_min, ..ImportRequest::default() };
+    /// Raises the target's revision above `revision_min`, at which the source had the target's
+    /// keys. Returns the new revision.
+    pub(super) async fn raise_revision(
+        &self,
+        revision_min: i64,
+        keep_watches: bool,
+    ) -> Result<i64, Failure> {
+        let mut request = ImportRequest { revision_min, keep_watches, ..ImportRequest::default() };
         Ok(self.import("raise the revision of", &mut request).await?)
     }
 

@@ -60,6 +60,10 @@ pub struct Etcd {
     /// After the copy, keep importing etcd's changes until Ctrl-C or SIGTERM
     #[arg(long)]
     pub follow: bool,
+    /// Let a watch resume after etcd's last revision. Safe only if no client uses this cluster
+    /// before the command ends
+    #[arg(long)]
+    pub keep_watches: bool,
     /// Allow a cluster that already has keys or leases, and make it equal to etcd. Deletes the keys
     /// and closes the sessions that etcd does not have
     #[arg(long)]
@@ -200,7 +204,8 @@ impl Etcd {
         }
         let totals = migration.verify(revision).await?;
         let users = migration.policy.finish(progress).await?;
-        let (source_revision, target_revision) = finish(migration, revision).await?;
+        let (source_revision, target_revision) =
+            finish(migration, revision, self.keep_watches).await?;
         if leases.take_keys_lost() {
             return Err(Failure::Failed(
                 "a lease expired in the target during the verification, because it could not be \
@@ -326,12 +331,13 @@ impl Etcd {
 async fn finish(
     migration: &Migration<'_, '_, '_>,
     mut revision: i64,
+    keep_watches: bool,
 ) -> Result<(i64, i64), Failure> {
     let mut evidence = "its keys or leases keep changing".to_owned();
     migration.last_put.take();
     for _ in 0..FINAL_ROUNDS_MAX {
         migration.leases.renew_all().await?;
-        let target_revision = migration.raise_revision(revision).await?;
+        let target_revision = migration.raise_revision(revision, keep_watches).await?;
         if migration.leases.synchronize().await? && migration.source.revision().await? == revision {
             return Ok((revision, target_revision));
         }

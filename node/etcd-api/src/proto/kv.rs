@@ -196,6 +196,9 @@ messages! {
         deletes: repeated bytes = 3,
         /// If the store's revision is above this one, the import fails with `Aborted`.
         revision_max: int64 = 4,
+        /// Whether the keys then equal the source's at `revision_min`, so that a watch may resume
+        /// after that revision.
+        keep_watches: bool = 5,
     }
 
     /// The result of an [`ImportRequest`].

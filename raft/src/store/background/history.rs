@@ -137,7 +137,9 @@ pub(crate) async fn compact(
 /// Encodes a compaction to `revision`, with a summary of its deletions if all of them are known.
 fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
     let is_complete = state.history.log.lost_revision() <= state.compacted_revision();
-    let deletions = if state.feature_level() >= LEVEL_8 && is_complete && !state.is_discarded {
+    // A compaction that discards nothing must not replace the summary of a migration.
+    let has_summary = is_complete && revision > state.compacted_revision();
+    let deletions = if state.feature_level() >= LEVEL_8 && has_summary && !state.is_discarded {
         DeletionSummaryV1::encode_through(state, revision).unwrap_or_else(|error| {
             tracing::warn!(%error, "discarding the summary of compacted deletions");
             Bytes::new()

@@ -12,7 +12,7 @@ pub const LEVEL_OLDEST: u16 = 7;
 pub const LEVEL_8: u16 = 8;
 
 /// Adds authorization by roles in the state machine, stored login tokens, additions with a TTL or
-/// bounds, and the renewal of a TTL.
+/// bounds, the renewal of a TTL, and watches that resume after a migration.
 pub const LEVEL_9: u16 = 9;
 
 /// The newest level that this build supports.

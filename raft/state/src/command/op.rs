@@ -234,7 +234,7 @@ pub enum Op {
         /// The oldest revision that stays readable.
         revision: u64,
         /// An encoded summary of the deletions that are discarded, or empty. Only the leader's own
-        /// compactions have one.
+        /// compactions and [`Op::keep_watches`] have one.
         deletions: Bytes,
     },
     /// Ends a session that was not renewed. Only the leader submits this operation.

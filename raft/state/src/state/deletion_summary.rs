@@ -6,13 +6,14 @@
 //! happen. It omits only a key that was created and deleted within one revision.
 //!
 //! The leader computes the summary and replicates it with the compaction. Any other compaction
-//! invalidates it.
+//! invalidates it. A migration can end with a summary of its own, see [`Op::keep_watches`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
 use crate::command::key::KeyRange;
+use crate::command::op::Op;
 use crate::state::contents::{SUMMARY_KEY, State};
 
 /// Maximum number of ranges, and length of their bounds. Together they limit a summary to 70 KB.
@@ -90,10 +91,23 @@ impl DeletionSummaryV1 {
     }
 }
 
+impl Op {
+    /// Returns the operation that lets watches resume after another store's revision `after`. It
+    /// must follow an import that compacted revision `through` and left the keys that the other
+    /// store had at `after`. It has no effect after a later compaction, or before feature level 9.
+    ///
+    /// # Errors
+    /// Fails if the summary cannot be encoded.
+    pub fn keep_watches(after: u64, through: u64) -> Result<Self, CodecError> {
+        let summary = DeletionSummaryV1 { after, through, ranges: Vec::new() };
+        let deletions = codec::encode_v2("deletions", &summary)?.into();
+        Ok(Self::Compact { revision: through, deletions })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::op::Op;
     use crate::testing::fixtures::apply_next;
 
     #[test]

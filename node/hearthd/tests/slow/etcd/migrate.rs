@@ -1,9 +1,11 @@
 //! `hearth migrate etcd`, with another Hearth cluster's etcd API as the source.
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use hearth_etcd_api::proto::{
     EmptyRequest, ImportRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, NameRequest,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, NameRequest, WatchCommand,
+    WatchCreateRequest, WatchRequest,
 };
 use hearth_etcd_api::{Client, Code, path};
 use hearth_testing::etcd_requests::{delete_range, put_request, range};
@@ -221,6 +223,37 @@ async fn follows_writes_and_leases_until_the_cut_over() {
 }
 
 #[tokio::test]
+async fn watch_resumes_only_on_request_and_after_the_last_revision() {
+    for (flag, unseen, resumes) in
+        [("--yes", 0, false), ("--keep-watches", 1, false), ("--keep-watches", 0, true)]
+    {
+        let (source, target) = tokio::join!(Store::start(), Store::start());
+        source.put("a", "", 0).await;
+        let last = source.put("b", "", 0).await;
+        let arguments = format!("--from {} {flag}", source.address());
+        migrate(&target.cluster, &arguments).await.expect_json(0);
+        let written = target.put("a", "new", 0).await;
+
+        let create = WatchCommand::Create(WatchCreateRequest {
+            key: "a".into(),
+            range_end: "z".into(),
+            start_revision: last + 1 - unseen,
+            ..WatchCreateRequest::default()
+        });
+        let requests = stream::iter([WatchRequest { request: Some(create) }]);
+        let mut responses = target.client.watch(requests.chain(stream::pending())).await.unwrap();
+        assert!(responses.message().await.unwrap().unwrap().created);
+        let response = responses.message().await.unwrap().unwrap();
+        let first = response.events.first().and_then(|event| event.kv.as_ref());
+        assert_eq!(
+            (response.compact_revision == 0, first.map(|entry| entry.mod_revision)),
+            (resumes, resumes.then_some(written)),
+            "{flag} {unseen}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn users_arrive_before_the_keys_and_a_killed_migration_resumes() {
     let (mut source, mut target) = tokio::join!(Store::start(), Store::start());
     source.put("a", "", 0).await;
@@ -237,7 +270,7 @@ async fn users_arrive_before_the_keys_and_a_killed_migration_resumes() {
     let app = log_in(&target.become_root().await, "app", "pw").await.unwrap();
     assert_eq!(app.range(range("a", "")).await.unwrap().count, 1);
     // The migration created the lease as root, but its holder may be any user.
-    let renewal = futures_util::stream::iter([LeaseKeepAliveRequest { id: 7 }]);
+    let renewal = stream::iter([LeaseKeepAliveRequest { id: 7 }]);
     let renewed = app.lease_keep_alive(renewal).await.unwrap().message().await;
     assert_eq!(renewed.unwrap().unwrap().ttl, 600);
 
@@ -368,6 +401,7 @@ async fn invalid_imports_change_nothing() {
             ..KeyValue::default()
         }],
         deletes: vec!["d".into()],
+        keep_watches: false,
     };
     let store = Store::start().await;
     for (index, edit) in cases.into_iter().enumerate() {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use crate::command::context::WriteContext;
 use crate::command::key::Key;
+use crate::command::level::LEVEL_9;
 use crate::command::op::{
     CACHED_READ_BYTES_MAX, EXPIRY_TIME_MS_MAX, Expiry, Op, PREFIX_KEYS_MAX, Precondition, TxnOp,
 };
@@ -287,7 +288,11 @@ impl State {
                 current: self.revision,
             });
         }
-        if revision > self.compacted_revision() {
+        // An import has compacted the revision already, see `Op::keep_watches`.
+        let adds_summary = revision == self.compacted_revision()
+            && !deletions.is_empty()
+            && self.feature_level() >= LEVEL_9;
+        if revision > self.compacted_revision() || adds_summary {
             self.set_internal(SUMMARY_KEY.into(), Some(deletions).filter(|it| !it.is_empty()));
         }
         let revision = revision.max(self.compacted_revision());

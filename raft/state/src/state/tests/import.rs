@@ -1,10 +1,13 @@
 //! Imports of keys with their revisions.
 
+use std::collections::BTreeSet;
+
 use super::*;
 use crate::command::key::KeyRange;
+use crate::command::level::{LEVEL_8, LEVEL_9};
 use crate::command::query::{KeyValue, RangeQuery};
 use crate::command::reply::SessionError;
-use crate::mvcc::range::read_query;
+use crate::mvcc::range::{read_query, was_quiet};
 use crate::testing::disk::Disk;
 
 pub(super) fn entry(key: &str, value: &[u8], revision: u64, session: Option<u64>) -> KeyValue {
@@ -58,6 +61,31 @@ fn imported_keys_keep_their_revisions() {
     for (revision_min, expected) in [(0, 507), (1000, 1002)] {
         apply_next(&mut state, import(revision_min, Vec::new(), &[]));
         assert_eq!((state.oldest_complete_revision(), state.revision()), (expected, expected));
+    }
+}
+
+#[test]
+fn watches_are_kept_from_the_last_revision_of_the_source_until_the_next_import() {
+    let resumes = |state: &State, after| was_quiet(state, &KeyRange::all(), after).unwrap();
+    for (level, is_kept) in [(LEVEL_8, false), (LEVEL_9, true)] {
+        let mut state = state_after([put("gone", b"")]);
+        let members = BTreeMap::from([(1, Member { level, ..Member::new("n1", "n1:7080") })]);
+        let membership = Membership::new(vec![BTreeSet::from([1])], members).unwrap();
+        state.apply_membership(LogId::new_term_index(1, 2), membership);
+        apply_next(&mut state, import(60, vec![entry("a", b"", 50, None)], &["gone"]));
+        apply_next(&mut state, put("a", b"later"));
+        assert!(!resumes(&state, 60));
+
+        let keep = Op::keep_watches(60, 61).unwrap();
+        apply_next(&mut state, keep.clone());
+        apply_next(&mut state, Op::compact(61));
+        assert_eq!([59, 60].map(|after| resumes(&state, after)), [false, is_kept]);
+        assert_eq!((state.compacted_revision(), state.revision()), (61, 63));
+
+        // No remaining key shows this deletion.
+        apply_next(&mut state, import(0, Vec::new(), &["a"]));
+        apply_next(&mut state, keep);
+        assert!(!resumes(&state, 60));
     }
 }
 
