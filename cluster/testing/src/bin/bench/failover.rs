@@ -78,11 +78,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let leader = cluster.leader().await?;
         let survivors = [(leader + 1) % 3, (leader + 2) % 3];
         let killed_at = Instant::now();
-        if arguments.pause {
-            cluster.pause(leader)?;
-        } else {
-            cluster.kill(leader)?;
-        }
+        // Waiting for the exit would add the time that its volume takes to unmount.
+        cluster.signal(leader, if arguments.pause { Signal::STOP } else { Signal::KILL })?;
         let probe = async |node: usize| {
             let key = format!("probe-{round}-{node}");
             put_until_acknowledged(&clients[node], &key, "x", WRITES_TIMEOUT).await?;
@@ -94,6 +91,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         if arguments.pause {
             cluster.resume(leader)?;
         } else {
+            cluster.kill(leader)?;
             cluster.restart(leader).await?;
         }
         write_history.merge(writes.stop().await?);
