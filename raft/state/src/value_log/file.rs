@@ -32,8 +32,8 @@ const MAGIC: &[u8; 8] = b"HEARTHV\x01";
 /// The offset of the segment's first byte.
 pub(super) const DATA_OFFSET: u64 = MAGIC.len() as u64;
 /// Number of bytes between syncs. A single large sync at the end would delay syncs of the Raft log,
-/// which shares the disk.
-const SYNC_BYTES: u64 = 8 << 20;
+/// which shares the disk. A volume of 125 MB/s, or of 500 IOPS, writes this much in 17 ms.
+const SYNC_BYTES: u64 = 2 << 20;
 /// Size of one read when a whole file is verified.
 const SCRUB_CHUNK_BYTES: usize = 256 << 10;
 
