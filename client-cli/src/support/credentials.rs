@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{env, fmt};
 
@@ -116,8 +116,11 @@ pub(crate) fn read_secret(
     let file = path.display();
     let read_error = |error| Failure::Usage(format!("cannot read {kind} file {file}: {error}"));
     let metadata = opened.metadata().map_err(read_error)?;
+    // Kubernetes shares a secret with its pod through the group, and only the owner can change that.
+    let is_owner = metadata.uid() == rustix::process::geteuid().as_raw();
+    let other_users = if is_owner { 0o077 } else { 0o007 };
     // The mode of a pipe, such as one created by the shell's `<(…)`, is irrelevant.
-    if metadata.is_file() && metadata.permissions().mode() & 0o077 != 0 {
+    if metadata.is_file() && metadata.mode() & other_users != 0 {
         output.note(&format!(
             "{kind} file {file} is accessible to other users: run chmod 600 {file}"
         ));
