@@ -113,7 +113,6 @@ services:
     environment:
       <<: *node-environment
       HEARTH_NAME: n4
-      HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_PEER_ADVERTISE: n4:7080
       HEARTH_HTTP_ADVERTISE: n4:8080
     volumes: ['n4-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
@@ -124,7 +123,6 @@ services:
     environment:
       <<: *node-environment
       HEARTH_NAME: n5
-      HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_PEER_ADVERTISE: n5:7080
       HEARTH_HTTP_ADVERTISE: n5:8080
     volumes: ['n5-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']

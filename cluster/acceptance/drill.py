@@ -200,9 +200,7 @@ def run_drill(sandbox):
     drill.await_recovery()
 
     shell(f"docker compose rm --stop --force n3; docker volume rm {PROJECT}_n3-data")
-    shell("docker compose up --detach n3")
-    wait_until("the remedy", lambda: "HEARTH_REJOIN=true" in shell("docker compose logs n3"))
-    drill.expect("The volume of n3 is lost")
+    drill.expect("n3 is gone, with its volume")
     follow("Recover a lost volume")
     drill.await_recovery()
 

@@ -117,7 +117,7 @@ pub use membership::reconfiguration::MembershipOptions;
 pub use recovery::error::RecoveryError;
 pub use recovery::foreign::{ForeignState, restore_foreign};
 pub use recovery::new_cluster::{NewCluster, RestoreCounts, RevisionPolicy, TokenPolicy};
-pub use recovery::rejoin::rejoin;
+pub use recovery::rejoin::{rejoin, rejoin_if_removed};
 pub use recovery::restore::restore;
 pub use recovery::survivor::{SurvivingNode, SurvivingState};
 pub use store::Store;

@@ -44,7 +44,7 @@ use crate::backups::{self, BackupMetrics, BackupSchedule};
 use crate::config::descriptors;
 use crate::config::options::NodeOptions;
 use crate::singleton::Singleton;
-use crate::{config, recovery};
+use crate::{config, quorum_guard, recovery};
 
 /// Maximum time to wait for another process to release the data directory. A killed process
 /// releases it only after freeing its memory, which may be many GiB.
@@ -116,6 +116,7 @@ pub(crate) struct Serving {
     peer_listener: Option<TcpListener>,
     singletons: Vec<Singleton>,
     backups: Option<(BackupDirectory, BackupMetrics)>,
+    backup_task: Option<JoinHandle<()>>,
     /// Tells `tasks` to finish.
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
@@ -161,6 +162,7 @@ pub(crate) async fn serve(
         peer_listener,
         singletons,
         backups,
+        backup_task: None,
         stop,
         tasks,
         notify,
@@ -232,7 +234,7 @@ impl Serving {
                 .push(tokio::spawn(singleton.run(Arc::clone(&self.state), self.stop.subscribe())));
         }
         let backups = self.options.backups.take().zip(self.backups.take());
-        let backups = backups.map(|(schedule, (directory, metrics))| {
+        self.backup_task = backups.map(|(schedule, (directory, metrics))| {
             tokio::spawn(backups::run_schedule(schedule, directory, Arc::clone(&store), metrics))
         });
         let failure = tokio::select! {
@@ -242,7 +244,6 @@ impl Serving {
                 Some(reason)
             }
         };
-        backups.inspect(JoinHandle::abort);
         Ok(Stopping { node: self, store: Some(store), failure })
     }
 
@@ -269,6 +270,8 @@ impl Serving {
         }
         if options.rejoin {
             hearth_raft::rejoin(&store_options).await?;
+        } else if options.rejoin_if_removed {
+            hearth_raft::rejoin_if_removed(&store_options).await?;
         }
         Ok(Store::open(store_options, peer_listener, &self.state.registry).await?)
     }
@@ -280,10 +283,15 @@ impl Stopping {
     /// # Errors
     /// Fails if the disk is stalled. Dropping the store or its runtime would then block too.
     pub(crate) async fn finish(self) -> Result<(), CloseError> {
-        let Serving { state, options, stop, tasks, notify, .. } = self.node;
+        let Serving { state, options, stop, tasks, backup_task, notify, .. } = self.node;
         notify(&[NotifyState::Stopping]);
         state.stopping.store(true, Ordering::Relaxed);
         tracing::info!(stop_max = ?options.shutdown_duration_max(), "stopping");
+        if self.failure.is_none() {
+            // Before the delay, so that voters that stop together still see each other.
+            quorum_guard::wait(&state, options.shutdown_quorum_timeout).await;
+        }
+        backup_task.inspect(JoinHandle::abort);
         if self.failure.is_none() {
             // `/readyz` already fails, and each connection closes after its next response.
             tokio::time::sleep(options.shutdown_delay).await;
@@ -486,6 +494,7 @@ fn publish_store(
             let app = app.ok_or("the node is shutting down")?;
             match &*topic {
                 ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
+                quorum_guard::TOPIC => Ok(quorum_guard::local_state(&app).await.into()),
                 backups::TOPIC => {
                     let store = app.store.get().ok_or("the node is starting")?;
                     Ok(backups::unavailable_reason(store).into())

@@ -155,7 +155,7 @@ pub(crate) async fn restore_at_startup(
     let restored = tokio::task::spawn_blocking(restore).await?;
     audit::record_internal("restore", &description, restored.is_ok());
     let (cluster, summary) = restored.context("bootstrap_backup")?;
-    tracing::info!("{} Remove the bootstrap_backup setting now", summary.replace('\n', " "));
+    tracing::info!("{}", summary.replace('\n', " "));
     if cluster.is_clock_behind {
         tracing::warn!("{CLOCK_WARNING}");
     }

@@ -92,6 +92,8 @@ fn local_checks(app: &App) -> Vec<Check> {
         (true, lag) if lag > APPLY_LAG_MAX => {
             Err(format!("{lag} committed entries are not applied yet"))
         }
+        // A rollout would stop the next node while the old member still counts as a voter.
+        (true, _) if status.is_replacing => Err("the old member is not replaced yet".to_owned()),
         (true, _) => Ok(()),
     };
     let caught_up = status.apply_stall.map_or(caught_up, |duration| {

@@ -16,9 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use hearth_state::command::level::LEVEL_LATEST;
 use hearth_state::storage_error::is_corruption;
-use hearth_state::types::join_message::JoinRequest;
 use hearth_storage::checkpoint::verify::stored_membership;
 use hearth_storage::disk::data_dir::{
     DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR, read_identity,
@@ -33,7 +31,6 @@ use crate::store::background::{log_regression, superseded};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage;
-use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 
 /// Timeout for reserving a member ID. Allows time for a leader election, and for the leader to rule
 /// out that the old member is only paused.
@@ -121,7 +118,7 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
                 "no other member is known. Add --join with the peer address of a running member",
             ));
         }
-        let reserved = match client.request_reservation(RESERVE_TIMEOUT).await {
+        let reserved = match client.request_reservation(&client.addresses, RESERVE_TIMEOUT).await {
             Ok(Ok(reserved)) => reserved,
             Ok(Err(rejection)) => return Err(rejected(&rejection.to_string())),
             Err(reason) => {
@@ -149,6 +146,25 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
             "rejoin: reserved a new member ID and moved the old data aside"
         );
         Ok(aside)
+    })
+}
+
+/// Calls [`rejoin`] if the cluster reports that it has removed this node, or if such a call was
+/// interrupted.
+///
+/// # Errors
+/// See [`rejoin`].
+pub fn rejoin_if_removed(options: &StoreOptions) -> BoxFuture<'_, Result<(), RecoveryError>> {
+    Box::pin(async move {
+        let must_rejoin = match staging_dir::recover_interrupted_replacement(&options.data_dir) {
+            Err(DataDirError::IncompleteRestore { .. }) => true,
+            recovered => match recovered.and_then(|()| read_identity(&options.data_dir)) {
+                Ok(Some(identity)) => is_removed(options, &identity).await?,
+                // `open` repairs the identity, or reports the error.
+                Ok(None) | Err(_) => false,
+            },
+        };
+        if must_rejoin { rejoin(options).await.map(drop) } else { Ok(()) }
     })
 }
 
@@ -217,16 +233,7 @@ fn prepare_join(
         .filter(|member| member.name != options.name);
     let mut addresses = options.join.clone();
     addresses.extend(others.map(|member| member.peer.clone()));
-    let (peer, http) = (options.peer_advertise.clone(), options.http_advertise.clone());
-    let join = JoinRequest {
-        name: options.name.clone(),
-        peer: peer.clone(),
-        http: http.clone(),
-        role: options.members.role,
-        replaces,
-        reserved_id: None,
-        level: LEVEL_LATEST,
-    };
-    let registry = PeerRegistry::new(NodeAddresses { peer, http }, options.peer_security.clone());
-    JoinClient { dir, request: join, addresses, reservation: None, registry }
+    let mut client = options.join_client(dir, &options.new_peer_registry());
+    (client.addresses, client.request.replaces) = (addresses, replaces);
+    client
 }

@@ -455,6 +455,8 @@ impl Store {
             fsync_stall: self.stall_detector.stalled_for(),
             apply_stall: self.stall_detector.apply_stalled_for(),
             is_learner: metrics.state == ServerState::Learner && removed.is_none(),
+            is_replacing: (metrics.membership_config.get_node(&metrics.id))
+                .is_some_and(|member| member.replaces.is_some()),
             removal_reason: removed,
             lost_entries: self.log.lost_entries(),
             quarantine: self.state.quarantine().cause(),

@@ -12,7 +12,7 @@ use crate::support::hearthd::exec_hearthd;
 #[command(after_help = "\
 Run it on the machine of the initial member whose name sorts first, before or after starting the \
 node.
-Do not run it for a node that lost its disk: start that node with --rejoin.")]
+Do not run it for a node that lost its disk: that node joins the others by itself.")]
 pub struct Bootstrap {
     /// The node's data directory
     #[arg(long, env = "HEARTH_DATA_DIR", value_name = "DIR")]

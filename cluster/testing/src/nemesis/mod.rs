@@ -76,7 +76,6 @@ const FLAGS: [&str; 5] = [
     "--storage-scrub-interval=2s",
     "--raft-log-keep-bytes=256KiB",
 ];
-const REJOIN_FLAG: &str = "--rejoin";
 
 /// A cluster under continuous random fault injection.
 pub struct Nemesis {
@@ -386,7 +385,6 @@ impl Nemesis {
             FaultKind::Wipe => {
                 self.cluster.kill(node)?;
                 self.cluster.wipe_data_dir(node)?;
-                self.cluster.add_flag(node, REJOIN_FLAG);
                 self.cluster.spawn(node)?;
             }
             FaultKind::LeadershipTransfer => {
@@ -473,31 +471,22 @@ impl Nemesis {
         })
     }
 
-    /// Waits until a node has repaired `flipped` and is ready. If it was wiped and cannot rejoin
-    /// yet, restarts it, as an operator would.
+    /// Waits until a node has repaired `flipped` and is ready.
     async fn recover_node(&mut self, node: usize, flipped: Option<&FlippedBit>) -> Result<()> {
         // A rejoin needs the other nodes and a working disk, so end all other faults.
         while let Some(fault) = self.active_faults.pop() {
             Box::pin(self.end_and_record(fault)).await?;
         }
         self.sync_network_faults();
-        let needs_rejoin = self.cluster.node(node).arguments.iter().any(|flag| flag == REJOIN_FLAG);
         let started = Instant::now();
         while started.elapsed() < READY_TIMEOUT {
             let readiness = self.cluster.node(node).client.get("readyz").await;
             if let Some(exit_status) = self.cluster.exit_status(node) {
                 let output = log_tail(&self.cluster.node(node).log);
-                ensure!(
-                    needs_rejoin && output.contains("rejoin"),
-                    "the node ended with {exit_status} instead of recovering: {output}"
-                );
-                self.cluster.kill(node)?;
-                self.cluster.spawn(node)?;
-                continue;
+                bail!("the node ended with {exit_status} instead of recovering: {output}");
             }
             let is_repaired = flipped.is_none_or(|bit| !bit.awaits_repair());
             if is_repaired && readiness.is_ok_and(|reply| reply.status == 200) {
-                self.cluster.remove_flag(node, REJOIN_FLAG);
                 // Until the node is a voter again, quorum depends on the other nodes.
                 let names: Vec<&str> =
                     self.cluster.nodes().iter().map(|node| node.name.as_str()).collect();

@@ -221,8 +221,7 @@ fn check_timeouts(s: &Settings) -> Result<(), InvalidSetting> {
     Ok(())
 }
 
-/// Rejects an `initial_cluster` that omits this node or cannot form a cluster. A joining node
-/// ignores the list.
+/// Rejects an `initial_cluster` that cannot form a cluster. A node with `join` ignores the list.
 fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
     if s.replace.is_some() && s.join.is_empty() {
         return reject(
@@ -241,8 +240,13 @@ fn check_members(s: &Settings) -> Result<(), InvalidSetting> {
         return Ok(());
     };
     let invalid = |reason: String| reject("initial_cluster", reason);
-    if !members.iter().any(|member| member.name == s.name) {
-        return invalid(format!("does not include this node ({})", s.name));
+    // A mistyped name must not turn an initial member into an additional one.
+    if !members.iter().any(|member| member.name == s.name) && s.peer_advertise.is_none() {
+        return invalid(format!(
+            "does not include this node ({}). Correct the name, or set peer_advertise to join \
+             these members",
+            s.name
+        ));
     }
     // Detect a configuration copied from another node: peers would look for this node at that
     // node's address.

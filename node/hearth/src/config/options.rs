@@ -40,6 +40,7 @@ pub struct NodeOptions {
     pub(crate) http_advertise: Option<String>,
     /// Time for load balancers to notice that this node is shutting down.
     pub(crate) shutdown_delay: Duration,
+    pub(crate) shutdown_quorum_timeout: Duration,
     pub(crate) shutdown_timeout: Duration,
     pub(crate) log: LogConfig,
     pub(crate) slow_request_threshold: Duration,
@@ -66,6 +67,7 @@ pub struct NodeOptions {
     pub(crate) bootstrap_backup: Option<BackupLocation>,
     /// If set, damaged data is replaced by rejoining the cluster.
     pub(crate) rejoin: bool,
+    pub(crate) rejoin_if_removed: bool,
     pub(crate) is_compute_only: bool,
     pub(crate) application_settings: ApplicationSettings,
     /// Number of file descriptors that the application has reserved.
@@ -93,13 +95,14 @@ impl NodeOptions {
     }
 
     /// Returns the maximum duration of a graceful shutdown, measured from the signal. It covers the
-    /// delay for load balancers, leadership transfer, draining requests, closing the store, and
-    /// flushing traces and logs. A supervisor must wait longer than this before killing the
-    /// process.
+    /// delays for load balancers and the quorum, leadership transfer, draining requests, closing the
+    /// store, and flushing traces and logs. A supervisor must wait longer than this before killing
+    /// the process.
     pub fn shutdown_duration_max(&self) -> Duration {
         let traces = self.traces.as_ref().map_or(Duration::ZERO, |_| traces::SHUTDOWN_TIMEOUT);
         let parts = [
             self.shutdown_delay,
+            self.shutdown_quorum_timeout,
             TRANSFER_TIMEOUT,
             self.shutdown_timeout,
             self.shutdown_timeout,
@@ -129,6 +132,7 @@ impl NodeOptions {
             security: security_files(s, http_address),
             http_advertise,
             shutdown_delay: s.shutdown_delay,
+            shutdown_quorum_timeout: s.shutdown_quorum_timeout,
             shutdown_timeout: s.shutdown_timeout,
             log: log_config(s)?,
             slow_request_threshold: s.log_slow_request,
@@ -167,6 +171,7 @@ impl NodeOptions {
             backups: backup_schedule(s)?,
             bootstrap_backup: s.bootstrap_backup.clone(),
             rejoin: s.rejoin,
+            rejoin_if_removed: s.cluster_rejoin_if_removed,
             is_compute_only: s.compute_only,
             application_settings: Box::new(()),
             application_descriptors: 0,

@@ -113,9 +113,9 @@ keys! {
         /// or peer_listen]
         #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
         pub peer_advertise: Option<String>,
-        /// Initial members of a new cluster, including this node. Use the same list, in any order,
-        /// on every member. After bootstrap it is only used to locate members. Ignored with join
-        /// [default: only this node]
+        /// Members of the cluster. Use the same list, in any order, on every node. Empty nodes create
+        /// a cluster if all listed nodes are empty, and otherwise join the existing one, as does a
+        /// node that is not listed. Ignored with join [default: only this node]
         #[arg(value_name = "NAME=HOST:PORT,…")]
         pub initial_cluster: Option<InitialCluster>,
         /// Bootstrap policy for empty nodes: auto creates a cluster as soon as the initial members
@@ -124,8 +124,8 @@ keys! {
         #[arg(default_value = "auto", value_name = "auto|manual", value_parser = parse_bootstrap)]
         pub bootstrap: Bootstrap,
         /// Bootstrap the cluster from this backup: a file or s3:// URL, or a directory or prefix
-        /// whose newest scheduled backup is used. Overrides manual bootstrap, so remove this
-        /// setting once the cluster is running
+        /// whose newest scheduled backup is used. Overrides manual bootstrap. Ignored while any node
+        /// in initial_cluster has data
         #[arg(value_name = "PATH|URL")]
         pub bootstrap_backup: Option<BackupLocation>,
         /// Comma-separated peer addresses of an existing cluster for an empty node to join. At
@@ -133,12 +133,12 @@ keys! {
         #[arg(value_name = "HOST:PORT,…", value_parser = parse_peer_address, value_delimiter = ',')]
         pub join: Vec<String>,
         /// Name or ID of a member that this joining node atomically replaces once it has caught up.
-        /// Use it for a member that lost its disk or machine
+        /// Use it for a member that lost its machine
         #[arg(value_name = "MEMBER", value_parser = parse_name)]
         pub replace: Option<String>,
-        /// If the data is damaged or missing, move any remaining files aside and rejoin the cluster
-        /// under the same name, replacing the old member. Remove this setting after the node has
-        /// rejoined
+        /// If the data is damaged, or is missing and the peer address has changed, move any remaining
+        /// files aside and rejoin the cluster under the same name, replacing the old member. Remove
+        /// this setting after the node has rejoined
         pub rejoin: bool,
         /// Maximum time a request may wait for the store before it fails
         #[arg(default_value = "5s", value_name = "TIME", value_parser = parse_duration)]
@@ -147,6 +147,10 @@ keys! {
         /// balancers can notice
         #[arg(default_value = "0s", value_name = "TIME", value_parser = parse_duration)]
         pub shutdown_delay: Duration,
+        /// Maximum time to keep running after SIGTERM while the cluster would lose its quorum without
+        /// this node. There is no wait if another voter is stopping too
+        #[arg(default_value = "0s", value_name = "TIME", value_parser = parse_duration)]
+        pub shutdown_quorum_timeout: Duration,
         /// Maximum time to wait at shutdown for in-flight requests. The same limit then applies to
         /// closing the storage
         #[arg(default_value = "10s", value_name = "TIME", value_parser = parse_duration)]
@@ -350,6 +354,9 @@ keys! {
         /// raft.election_timeout_max [default: never]
         #[arg(value_name = "TIME", value_parser = parse_duration)]
         pub cluster_remove_dead_after: Option<Duration>,
+        /// At startup, if the cluster has removed this node, move its data aside and join as a new
+        /// member. Use it where a volume outlives its member, as in a StatefulSet
+        pub cluster_rejoin_if_removed: bool,
         /// Interval at which the leader compares the state hashes of all members, or 0s to disable.
         /// A member whose hash differs from the majority's takes itself out of service
         #[arg(default_value = "10m", value_name = "TIME", value_parser = parse_duration)]

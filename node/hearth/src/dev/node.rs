@@ -88,11 +88,6 @@ pub(super) struct Node {
     pub(super) http_address: SocketAddr,
     program: NodeProgram,
     args: Vec<String>,
-    data_dir: PathBuf,
-    /// Data directories of the other nodes.
-    other_dirs: Vec<PathBuf>,
-    /// True if another node already had data before this node's first start.
-    is_bootstrapped: bool,
     node_output: LineSender,
     supervisor_output: LineSender,
     /// The PID, or 0 while the node is not running.
@@ -108,16 +103,10 @@ impl Node {
         output: &MergedOutput,
     ) -> Self {
         let name = node_name(index);
-        let others = (0..options.nodes).filter(|other| *other != index);
-        let other_dirs: Vec<_> =
-            others.map(|other| options.data_dir.join(node_name(other))).collect();
         Self {
             http_address: options.http_address(index),
             program,
             args: node_args(options, index),
-            data_dir: options.data_dir.join(&name),
-            is_bootstrapped: other_dirs.iter().any(|dir| dir.exists()),
-            other_dirs,
             node_output: output.line_sender(&name, Some(index)),
             supervisor_output: output.line_sender("dev", None),
             pid: Arc::default(),
@@ -134,20 +123,8 @@ impl Node {
     ) -> Result<(), String> {
         let name = &self.name;
         let mut backoff = RestartBackoff::new(limits.clone());
-        let mut is_bootstrapped = self.is_bootstrapped;
         loop {
-            let mut command = self.command();
-            // Rejoin only if another node has data to recover from. Otherwise start from scratch.
-            if is_bootstrapped
-                && !self.data_dir.exists()
-                && self.other_dirs.iter().any(|dir| dir.exists())
-            {
-                self.supervisor_output
-                    .print(&format!("{name} has lost its data and is rejoining the cluster"));
-                command.arg("--rejoin");
-            }
-            is_bootstrapped = true;
-            let mut process = ChildProcess::start(&spawner, command, &self.node_output)
+            let mut process = ChildProcess::start(&spawner, self.command(), &self.node_output)
                 .await
                 .map_err(|error| format!("cannot start {name}: {error}"))?;
             self.pid.store(process.pid().unwrap_or(0), Ordering::Relaxed);

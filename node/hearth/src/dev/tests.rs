@@ -328,22 +328,6 @@ async fn restarts_killed_node() {
 }
 
 #[tokio::test]
-async fn node_without_data_rejoins_if_peers_have_data() {
-    for nodes in [1, 2] {
-        let script = format!("mkdir -p $3; echo \"started with $*.\"; {EXITS_ON_SIGTERM}");
-        let cluster = Fixture::start(nodes, &script).await;
-        for name in ["n1", "n2"].into_iter().take(nodes.into()) {
-            cluster.wait_for_output(&format!("hello from {name}")).await;
-        }
-        std::fs::remove_dir(cluster.dir.path().join("n1")).unwrap();
-        kill(cluster.pid(0), Signal::KILL);
-        assert!(eventually(|| cluster.printed.text().matches("hello from n1").count() == 2).await);
-        assert_eq!(cluster.printed.text().matches("--rejoin.").count(), usize::from(nodes) - 1);
-        cluster.stop("SIGTERM").await;
-    }
-}
-
-#[tokio::test]
 async fn invalid_configuration_stops_cluster_immediately() {
     let script =
         format!("if [ $1 = n2 ]; then echo unknown flag >&2; exit 2; fi; {EXITS_ON_SIGTERM}");

@@ -42,7 +42,6 @@ async fn start_cluster_grown_from_one_node() -> Cluster {
 
 async fn rejoin_first_node(cluster: &mut Cluster) {
     cluster.add_flag(0, format!("--join={}", cluster.node(1).peer));
-    cluster.add_flag(0, "--rejoin");
     cluster.restart(0).await.unwrap();
     assert_key_on_three_voters(cluster, "old").await;
 }
@@ -56,7 +55,7 @@ async fn first_node_does_not_bootstrap_while_members_connect_to_it() {
     cluster.add_flag(0, "--bootstrap=manual");
     cluster.spawn(0).unwrap();
     let log = wait_for_failure(&mut cluster, 0).await;
-    assert_contains(&log, ["has a member at this address", "--rejoin"]);
+    assert_contains(&log, ["has a member at this address", "--join"]);
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
     rejoin_first_node(&mut cluster).await;
 }
@@ -98,6 +97,7 @@ async fn assert_superseded(mut cluster: Cluster) {
     let log = wait_for_failure(&mut cluster, 0).await;
     assert_contains(log.lines().last().unwrap(), ["bootstrapped a cluster of its own"]);
     cluster.remove_flag(0, &backup_flag(&cluster));
+    cluster.add_flag(0, "--rejoin");
     rejoin_first_node(&mut cluster).await;
 }
 
@@ -162,7 +162,6 @@ async fn rejoin_works_while_replace_is_still_configured() {
     cluster.restart(n4).await.unwrap();
     wait_for_voters(&cluster, &["n1", "n2", "n4"]).await;
     lose_disk(&mut cluster, n4);
-    cluster.add_flag(n4, "--rejoin");
     cluster.restart(n4).await.unwrap();
     wait_for_voters(&cluster, &["n1", "n2", "n4"]).await;
 
@@ -229,8 +228,8 @@ async fn bootstraps_from_newest_backup_only_once() {
     cluster.restart_all().await.unwrap();
     assert_key_on_three_voters(&mut cluster, "new").await;
     lose_disk(&mut cluster, 0);
-    cluster.spawn(0).unwrap();
-    assert!(wait_for_failure(&mut cluster, 0).await.contains("lost its disk"));
+    cluster.restart(0).await.unwrap();
+    assert_key_on_three_voters(&mut cluster, "new").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

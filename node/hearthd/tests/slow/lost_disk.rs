@@ -9,10 +9,11 @@ use hearth_testing::membership::{remove_member, wait_removed};
 use hearth_testing::workload::Workload;
 use hearth_testing::{Cluster, Options, seed};
 use rand::RngExt;
+use rustix::process::Signal;
 
 use crate::fixture::{
     self, assert_contains, leader_and_followers, other_nodes, put_eventually, read_log,
-    start_cluster, wait_for, wait_for_failure, wait_for_three_voters,
+    start_cluster, wait_for_failure, wait_for_text, wait_for_three_voters,
 };
 
 /// Number of rounds that lose a disk during bootstrap.
@@ -28,23 +29,6 @@ fn lose_disk(cluster: &mut Cluster, i: usize) {
     cluster.spawn(i).unwrap();
 }
 
-/// Returns the last log line of node `i` if it refuses to start, or `None` once it is ready.
-async fn startup_error(cluster: &mut Cluster, i: usize) -> Option<String> {
-    wait_for("the node is ready or refuses to start", async || {
-        if let Some(status) = cluster.exit_status(i) {
-            let log = read_log(cluster.node(i));
-            assert_eq!(status.code(), Some(1), "{log}");
-            cluster.kill(i).unwrap();
-            return Ok(log.lines().last().map(str::to_owned));
-        }
-        match cluster.node(i).client.get("readyz").await {
-            Ok(reply) if reply.status == 200 => Ok(None),
-            other => Err(format!("{other:?}")),
-        }
-    })
-    .await
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survives_disk_loss_during_bootstrap() {
     let mut random = seed::rng(1);
@@ -53,18 +37,11 @@ async fn survives_disk_loss_during_bootstrap() {
         for i in 0..3 {
             cluster.spawn(i).unwrap();
         }
-        let (victim, after_ms) = (random.random_range(0..3), random.random_range(0..BOOTSTRAP_MS));
+        // The loss of the bootstrap node before the first term can need an operator.
+        let (victim, after_ms) = (random.random_range(1..3), random.random_range(0..BOOTSTRAP_MS));
         tokio::time::sleep(Duration::from_millis(after_ms)).await;
         lose_disk(&mut cluster, victim);
-        let error = startup_error(&mut cluster, victim).await;
-        println!("round {round}: n{} after {after_ms} ms: {error:?}", victim + 1);
-        if let Some(error) = &error {
-            assert_contains(&error, ["lost its disk"]);
-            // Nodes that have not joined yet cannot join without the bootstrap node.
-            if victim == 0 {
-                continue;
-            }
-        }
+        println!("round {round}: n{} after {after_ms} ms", victim + 1);
         cluster.wait_ready().await.unwrap();
         put_eventually(&cluster.node(0).client, "k", "v").await;
         for node in cluster.running_nodes() {
@@ -87,12 +64,13 @@ async fn survives_disk_loss_under_load_while_another_node_restarts() {
         cluster.kill(restarted).unwrap();
         lose_disk(&mut cluster, victim);
         cluster.spawn(restarted).unwrap();
-        let error = startup_error(&mut cluster, victim).await;
-        println!("round {round}: n{}, while n{} restarts: {error:?}", victim + 1, restarted + 1);
-        assert!(error.unwrap().contains("lost its disk"));
-        writes.wait_acknowledged(&[restarted, survivor], 20).await.unwrap();
+        println!("round {round}: n{}, while n{} restarts", victim + 1, restarted + 1);
+        cluster.wait_ready().await.unwrap();
+        // Only a voter can stand in for the survivor.
+        cluster.kill(survivor).unwrap();
+        writes.wait_acknowledged(&[restarted, victim], 20).await.unwrap();
         let write_history = writes.stop().await.unwrap();
-        for node in [restarted, survivor] {
+        for node in [restarted, victim] {
             write_history.verify(&clients[node]).await.unwrap();
         }
     }
@@ -121,8 +99,8 @@ async fn rolled_back_data_directory_prevents_start() {
     wait_for_failure(&mut cluster, victim).await;
     // The next start fails immediately.
     cluster.spawn(victim).unwrap();
-    let error = startup_error(&mut cluster, victim).await.unwrap();
-    assert_contains(&error, ["is missing entries", "--rejoin"]);
+    let error = wait_for_failure(&mut cluster, victim).await;
+    assert_contains(error.lines().last().unwrap(), ["is missing entries", "--rejoin"]);
 
     let log = read_log(cluster.node(leader));
     assert_eq!(log.matches("a member is missing log entries").count(), 1, "{log}");
@@ -141,7 +119,21 @@ async fn removed_node_rejoins_as_new_member() {
     remove_member(&cluster.running_nodes(), &name, Some("even-voters")).await.unwrap();
     wait_removed(cluster.node(removed)).await.unwrap();
     cluster.kill(removed).unwrap();
-    cluster.add_flag(removed, "--rejoin");
+    cluster.add_flag(removed, "--cluster-rejoin-if-removed");
     cluster.restart(removed).await.unwrap();
     wait_for_three_voters(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopping_node_keeps_the_quorum_until_a_lost_disk_is_replaced() {
+    let mut cluster =
+        start_cluster(Options::default().flags(["--shutdown-quorum-timeout=1h"])).await;
+    cluster.wait_converged().await.unwrap();
+    fixture::lose_disk(&mut cluster, 0);
+    cluster.signal(2, Signal::TERM).unwrap();
+    wait_for_text(&cluster.node(2).log, "the quorum depends on this node").await;
+    put_eventually(&cluster.node(1).client, "k", "v").await;
+    cluster.spawn(0).unwrap();
+    wait_for_text(&cluster.node(2).log, "node: stopped").await;
+    put_eventually(&cluster.node(0).client, "k", "w").await;
 }

@@ -16,8 +16,7 @@ use hearth_testing::{Cluster, Options, wait};
 use rustix::process::Signal;
 
 use crate::fixture::{
-    assert_contains, fatal_error, leader_and_followers, put_eventually, read_log, retry,
-    start_cluster, wait_for_text, wait_until,
+    leader_and_followers, put_eventually, read_log, retry, start_cluster, wait_for_text, wait_until,
 };
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -241,10 +240,10 @@ async fn cluster_ids(cluster: &Cluster) -> Result<Vec<String>> {
     Ok(ids)
 }
 
-/// A node that lost its disk has forgotten its votes and its log. The bootstrap node refuses to
-/// bootstrap it again, even after a restart, and does not bootstrap itself again either.
+/// A node that lost its disk has forgotten its votes and its log, so it waits for a quorum of the
+/// others. The bootstrap node does not admit it again, and does not bootstrap itself again either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
+async fn node_with_lost_disk_replaces_itself_without_data_loss() {
     let mut cluster = start_cluster(Options::default()).await;
     cluster.wait_converged().await.unwrap();
     // Write the key to n1 and n3 only.
@@ -255,19 +254,17 @@ async fn node_with_lost_disk_refuses_to_start_without_data_loss() {
 
     // n2 and an empty n3 would form a majority that does not have the key.
     cluster.wipe_data_dir(2).unwrap();
-    for i in 0..3 {
-        cluster.spawn(i).unwrap();
-    }
-    let error = fatal_error(&mut cluster, 2).await;
-    assert_contains(&error, ["n1", "lost its disk", "--rejoin"]);
-    cluster.wait_ready().await.unwrap();
-    cluster.node(1).client.assert_value("kept", "value").await;
+    (1..3).for_each(|i| cluster.spawn(i).unwrap());
+    wait_for_text(&cluster.node(2).log, "has not admitted this node").await;
+    cluster.restart_all().await.unwrap();
+    cluster.node(2).client.assert_value("kept", "value").await;
 
-    cluster.kill(0).unwrap();
-    cluster.wipe_data_dir(0).unwrap();
-    cluster.spawn(0).unwrap();
-    let error = fatal_error(&mut cluster, 0).await;
-    assert_contains(&error, ["n2", "lost its disk"]);
+    for i in [0, 1] {
+        cluster.kill(i).unwrap();
+        cluster.wipe_data_dir(i).unwrap();
+        cluster.restart(i).await.unwrap();
+        cluster.node(i).client.assert_value("kept", "value").await;
+    }
 }
 
 /// Unless all three nodes are up, the bootstrap node cannot distinguish a first start from a lost
@@ -281,11 +278,10 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster_with_empty_node() {
         cluster.spawn(i).unwrap();
     }
     // The two empty nodes are a majority, but must wait for n2, which knows the existing cluster.
-    let waiting = "first start: waiting for a majority, all 3 nodes must be up; missing=n2 at ";
+    let waiting = "first start: all 3 nodes must be up; missing=n2 at ";
     wait_for_text(&cluster.node(0).log, waiting).await;
     assert!(!cluster.node(0).data_dir.join("identity.json").exists());
     cluster.spawn(1).unwrap();
-    let message = fatal_error(&mut cluster, 0).await;
-    // Either n1 queries n2 first or n2 calls n1 first. Both errors give the same remedy.
-    assert_contains(&message, ["n2", "--rejoin"]);
+    wait_for_text(&cluster.node(0).log, "hearth cluster recover").await;
+    assert!(!cluster.node(0).data_dir.join("identity.json").exists());
 }

@@ -4,10 +4,10 @@
 //! sorting the names. The node whose name sorts first is the *bootstrap node*.
 //!
 //! **Protocol.**
-//! 1. *Gather.* The bootstrap node, whose disk is empty, polls the other n - 1 members for their
-//!    status. It proceeds once a majority, including itself, is empty and has the same member list,
-//!    and ⌈n/2⌉ of the others report that they belong to no cluster. It then generates a random
-//!    cluster ID and persists its identity, with the list of members that have not joined.
+//! 1. *Gather.* The bootstrap node, whose disk is empty, polls the other members for their status.
+//!    It proceeds once all of them report that they belong to no cluster, and a majority, including
+//!    itself, has the same member list. It then generates a random cluster ID and persists its
+//!    identity, with the list of members that have not joined.
 //! 2. *Invite.* An empty node polls the bootstrap node, which responds with the cluster ID. The
 //!    node persists this invitation and includes it in its next request. It does not participate in
 //!    Raft yet.
@@ -21,19 +21,21 @@
 //! the bootstrap node admits it only if it presents its invitation. The node stores the invitation
 //! on disk and overwrites it with its identity before it starts Raft, so a node that still holds an
 //! invitation has never voted or acknowledged anything. A node that has joined but has no
-//! invitation has lost its disk, and is rejected. A crash on either side at any point only repeats
-//! a step.
+//! invitation has lost its disk, and is not admitted. A crash on either side at any point only
+//! repeats a step.
 //!
-//! **No second cluster forms if the bootstrap node loses its disk.** Acknowledged writes are stored
-//! on a majority, so at least ⌊n/2⌋ of the other nodes participate in the cluster. The bootstrap
-//! node proceeds only if ⌈n/2⌉ of the others deny that a cluster exists. These add up to n, but
-//! there are only n - 1 others, so one node would have to be in both sets. Such a node cannot join
-//! the old cluster later either: after denying that a cluster exists, a node ignores any admission
-//! that it requested earlier ([`BootstrapFence`]). This is why bootstrap requires all nodes of a
-//! 3-node cluster, and 4 nodes of a 5-node cluster. With fewer, the bootstrap node could not
-//! distinguish a first start from a lost disk.
+//! **A node that finds a cluster and is not admitted joins it** with a new member ID, through
+//! [`crate::membership::join`]. This covers a lost disk, a list that has grown, and a restored
+//! cluster. Until a leader has reserved the ID, the node keeps polling the bootstrap node, which may
+//! still need it for the first term.
 //!
-//! **Clusters whose membership has changed.** The argument above covers only the initial members.
+//! **No second cluster forms if the bootstrap node loses its disk**, because any listed member that
+//! has data prevents it. A majority of denials would not suffice: after the list has grown from
+//! three to seven, the four new nodes are one. A node cannot join the old cluster after it has denied
+//! that one exists, because it then ignores any admission that it requested earlier
+//! ([`BootstrapFence`]).
+//!
+//! **Clusters whose membership has changed.** The argument above covers only the listed members.
 //! The bootstrap node therefore also aborts if a member of any cluster connects to it. If those
 //! members are unreachable, only a manual [`BootstrapPolicy`] prevents a second cluster; see also
 //! `store/background/superseded.rs`.
@@ -42,19 +44,15 @@
 //! node that lost its disk would return as an empty member of the same cluster.
 //!
 //! **Known limitations.**
-//! - If the bootstrap node and other members lose their disks at the same time, beyond what the
-//!   cluster tolerates anyway, the nodes may form a new cluster unless the policy is manual.
-//! - A node that loses its disk between invitation and admission may be rejected even though it
-//!   never participated.
-//! - While the bootstrap node is down, no node can join for the first time, and a node that lost
-//!   its disk waits instead of being rejected.
+//! - If all listed members lose their disks, they form a new cluster unless the policy is manual.
+//! - If the bootstrap node loses its disk before the first term, the nodes that it has admitted wait
+//!   until their disks are emptied too.
 
 pub(crate) mod admission;
 pub(crate) mod policy;
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -62,19 +60,19 @@ use hearth_state::codec;
 use hearth_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use hearth_state::types::member::Member;
 use hearth_state::types::member_change::quorum;
-use hearth_storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity};
+use hearth_storage::disk::data_dir::{BOOTSTRAP_FILE, Identity};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::membership::bootstrap::policy::{
     BootstrapError, BootstrapPolicy, WAIT_LOG_INTERVAL, feature_level_for_version, format_members,
-    members_to_wire, required_denials,
+    members_to_wire,
 };
+use crate::membership::join::JoinClient;
 use crate::transport::frame;
 use crate::transport::handshake::message::{
     Channel, HANDSHAKE_TIMEOUT, HandshakeV1, LocalIdentity,
 };
-use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::handshake::server::{
     BoundedConnections, InboundConnection, accept_handshake,
 };
@@ -90,13 +88,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Poll interval after the bootstrap node received a request but failed to respond, for example
 /// because its disk is full.
 const POLL_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(1);
+/// Time for which a node asks an existing cluster for a member ID before it polls again, and the
+/// interval at which a node that waits for the bootstrap node looks for such a cluster.
+const RESERVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of connections that an empty node serves concurrently.
 const CONNECTIONS_MAX: usize = 64;
 
 /// A node that has no identity yet and is waiting for its cluster to bootstrap.
 pub(crate) struct EmptyNode {
-    pub(crate) dir: Arc<DataDir>,
-    pub(crate) name: String,
+    /// Has the node's name and directory, and joins a cluster that turns out to exist.
+    pub(crate) client: JoinClient,
     /// The configured members, as returned by
     /// [`assign_ids`](crate::membership::bootstrap::policy::assign_ids).
     pub(crate) members: Vec<(u64, Member)>,
@@ -104,7 +105,6 @@ pub(crate) struct EmptyNode {
     pub(crate) invited_to: Option<u128>,
     /// Record of the status that this node has reported to its peers.
     pub(crate) fence: Mutex<BootstrapFence>,
-    pub(crate) registry: Arc<PeerRegistry>,
     pub(crate) policy: BootstrapPolicy,
 }
 
@@ -118,15 +118,26 @@ pub(crate) struct BootstrapFence {
     admitted_to: Option<u128>,
 }
 
-/// Waits until `node` belongs to a cluster and persists its identity. Until then, serves only
-/// bootstrap status requests on `listener`.
+/// The end of the bootstrap node's wait for the other members.
+pub(crate) enum Discovery {
+    /// No cluster exists. All nodes support this feature level.
+    NoCluster { level: u16 },
+    /// A cluster exists, and has reserved a member ID for this node.
+    Reserved(Identity),
+}
+
+/// A listed member, with its bootstrap status and its protocol version.
+type PeerStatus<'a> = (&'a Member, Result<(BootstrapResponseV1, u16), CallError>);
+
+/// Waits until `node` belongs to a cluster, or has a reservation in one, and persists its identity.
+/// Until then, serves only bootstrap status requests on `listener`.
 pub(crate) async fn form_or_join(
-    node: EmptyNode,
+    node: &EmptyNode,
     listener: &TcpListener,
 ) -> Result<Identity, BootstrapError> {
     let joined = async {
         match node.members.first() {
-            Some((_, bootstrap_node)) if bootstrap_node.name != node.name => {
+            Some((_, bootstrap_node)) if bootstrap_node.name != node.name() => {
                 node.join(bootstrap_node).await
             }
             _ => node.form_cluster().await,
@@ -138,13 +149,13 @@ pub(crate) async fn form_or_join(
     }
 }
 
-/// Waits until `node`, the bootstrap node, is allowed to bootstrap. Writes nothing.
-pub(crate) async fn wait_until_bootstrap_allowed(
+/// Waits until `node`, the bootstrap node, is allowed to bootstrap, or has found a cluster.
+pub(crate) async fn discover(
     node: EmptyNode,
     listener: &TcpListener,
-) -> Result<(), BootstrapError> {
+) -> Result<Discovery, BootstrapError> {
     tokio::select! {
-        gathered = node.wait_for_agreement() => gathered.map(drop),
+        discovery = node.wait_for_agreement() => discovery,
         never = node.serve_status(listener) => match never {},
     }
 }
@@ -170,8 +181,12 @@ impl BootstrapFence {
 }
 
 impl EmptyNode {
+    fn name(&self) -> &str {
+        &self.client.request.name
+    }
+
     fn node_id(&self) -> u64 {
-        self.members.iter().find(|(_, member)| member.name == self.name).map_or(0, |(id, _)| *id)
+        self.members.iter().find(|(_, member)| member.name == self.name()).map_or(0, |(id, _)| *id)
     }
 
     /// Durably writes this node's identity as a member of `cluster_id`.
@@ -181,7 +196,7 @@ impl EmptyNode {
         pending_members: Vec<u64>,
         level: u16,
     ) -> Result<Identity, BootstrapError> {
-        let (name, initial_members) = (self.name.clone(), self.members.clone());
+        let (name, initial_members) = (self.name().to_owned(), self.members.clone());
         let identity = Identity {
             cluster_id,
             node_id: self.node_id(),
@@ -190,13 +205,16 @@ impl EmptyNode {
             pending_members,
             feature_level: level,
         };
-        self.dir.write_identity_async(&identity).await?;
+        self.client.dir.write_identity_async(&identity).await?;
         Ok(identity)
     }
 
     /// Forms the cluster. Runs on the bootstrap node.
     async fn form_cluster(&self) -> Result<Identity, BootstrapError> {
-        let level = self.wait_for_agreement().await?;
+        let level = match self.wait_for_agreement().await? {
+            Discovery::NoCluster { level } => level,
+            Discovery::Reserved(reservation) => return Ok(reservation),
+        };
         // The ID 0 is reserved to mean no cluster.
         let cluster_id = rand::random::<u128>().max(1);
         let node_id = self.node_id();
@@ -206,75 +224,47 @@ impl EmptyNode {
         Ok(identity)
     }
 
-    /// Polls the other members until enough are up and it is certain that no cluster exists.
-    /// Returns the highest feature level that all responding nodes support.
-    async fn wait_for_agreement(&self) -> Result<u16, BootstrapError> {
-        let (majority, denials_min) =
-            (quorum(self.members.len()), required_denials(self.members.len()));
+    /// Polls the other members until it is certain whether a cluster exists.
+    async fn wait_for_agreement(&self) -> Result<Discovery, BootstrapError> {
         let (started, mut last_warning) = (Instant::now(), Instant::now());
         let is_permitted =
-            || !self.policy.is_manual || self.dir.path().join(BOOTSTRAP_FILE).exists();
+            || !self.policy.is_manual || self.client.dir.path().join(BOOTSTRAP_FILE).exists();
         if !is_permitted() {
             tracing::info!("{}", self.manual_bootstrap_hint());
         }
         loop {
-            let (mut empty_nodes, mut denials) = (1, 0);
-            let (mut missing, mut level) = (Vec::new(), LEVEL_LATEST);
-            for (member, response) in self.query_peers().await {
-                match response {
-                    Ok((BootstrapResponseV1::Empty, version)) => {
-                        (empty_nodes, denials) = (empty_nodes + 1, denials + 1);
-                        level = level.min(feature_level_for_version(version));
-                    }
-                    Ok((BootstrapResponseV1::ListMismatch(list), _)) => {
-                        denials += 1;
-                        missing.push(format!("{member} has initial_cluster {list}"));
-                    }
-                    Ok((BootstrapResponseV1::Restored, _)) => {
-                        return Err(BootstrapError::PeerRestored(member.peer.clone()));
-                    }
-                    Ok(_) => return Err(already_formed_error(&self.name, member)),
-                    Err(error) => missing.push(describe_unreachable(member, &error)),
+            let peers = self.query_peers().await;
+            let statuses = || peers.iter().filter_map(|(_, status)| status.as_ref().ok());
+            let denials = statuses().filter(|(it, _)| !it.indicates_existing_cluster()).count();
+            let empty_nodes = statuses().filter(|(it, _)| *it == BootstrapResponseV1::Empty);
+            let levels = empty_nodes.map(|(_, version)| feature_level_for_version(*version));
+            if denials == peers.len() && levels.clone().count() + 1 >= quorum(self.members.len()) {
+                if let Some((caller, _)) = self.client.registry.foreign_caller.borrow().clone() {
+                    return Err(BootstrapError::ContactedByExistingCluster(caller));
+                }
+                if started.elapsed() >= self.policy.discovery_period && is_permitted() {
+                    return Ok(Discovery::NoCluster { level: levels.fold(LEVEL_LATEST, u16::min) });
                 }
             }
-            if let Some((caller, _)) = self.registry.foreign_caller.borrow().clone() {
-                return Err(BootstrapError::ContactedByExistingCluster(caller));
-            }
-            let is_agreed = empty_nodes >= majority && denials >= denials_min;
-            if is_agreed && started.elapsed() >= self.policy.discovery_period && is_permitted() {
-                return Ok(level);
-            }
-            if last_warning.elapsed() >= WAIT_LOG_INTERVAL {
-                last_warning = Instant::now();
-                tracing::warn!(
-                    "{}",
-                    if is_agreed {
-                        self.manual_bootstrap_hint()
-                    } else {
-                        self.describe_bootstrap_wait(&missing)
-                    }
-                );
+            match self.reserve_id(&peers).await? {
+                Ok(reservation) => return Ok(Discovery::Reserved(reservation)),
+                Err(reason) => warn_periodically(&mut last_warning, &reason),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Polls the bootstrap node until it admits this node. Runs on every other node.
+    /// Polls the bootstrap node until it admits this node, or a leader has reserved an ID for it.
+    /// Runs on every other node.
     async fn join(&self, bootstrap_node: &Member) -> Result<Identity, BootstrapError> {
-        tracing::info!(
-            %bootstrap_node,
-            "data_dir is empty; waiting for the bootstrap node to form the cluster"
-        );
+        tracing::info!(%bootstrap_node, "data_dir is empty; waiting for the cluster");
         let mut invited_to = self.invited_to;
-        let mut last_warning = Instant::now();
+        let (mut last_warning, mut last_search) = (Instant::now(), Instant::now());
         loop {
             let denials = self.fence.lock().denials;
             let mut poll_delay = POLL_INTERVAL;
-            let blocker = match self
-                .query_status(bootstrap_node, invited_to)
-                .await
-                .map(|(status, _)| status)
-            {
+            let mut should_search = last_search.elapsed() >= RESERVE_INTERVAL;
+            match self.query_status(bootstrap_node, invited_to).await.map(|(status, _)| status) {
                 Ok(BootstrapResponseV1::Invited { cluster_id }) if cluster_id != 0 => {
                     // An identity that lists its own node as not yet joined is an invitation.
                     self.persist_identity(cluster_id, vec![self.node_id()], LEVEL_OLDEST).await?;
@@ -292,107 +282,100 @@ impl EmptyNode {
                     tracing::info!(cluster_id = format!("{cluster_id:032x}"), "joined the cluster");
                     return Ok(identity);
                 }
-                Ok(BootstrapResponseV1::Lost { .. }) => {
-                    return Err(already_formed_error(&self.name, bootstrap_node));
+                Ok(status) => should_search |= status.indicates_existing_cluster(),
+                Err(CallError::NoResponse(_)) => poll_delay = POLL_INTERVAL_AFTER_FAILURE,
+                Err(_) => {}
+            }
+            if should_search {
+                match self.reserve_id(&self.query_peers().await).await? {
+                    Ok(reservation) => return Ok(reservation),
+                    Err(reason) => warn_periodically(&mut last_warning, &reason),
                 }
-                Ok(BootstrapResponseV1::Restored) => {
-                    return Err(BootstrapError::PeerRestored(bootstrap_node.peer.clone()));
-                }
-                Ok(BootstrapResponseV1::Empty) => None,
-                Ok(BootstrapResponseV1::ListMismatch(list)) => {
-                    Some(format!("{bootstrap_node} has initial_cluster {list}"))
-                }
-                Ok(BootstrapResponseV1::FormedWith { members, .. }) => {
-                    // The bootstrap node may itself have joined a restored member.
-                    let mut responses = self.query_peers().await.into_iter();
-                    if let Some((restored, _)) = responses.find(|(_, response)| {
-                        matches!(response, Ok((BootstrapResponseV1::Restored, _)))
-                    }) {
-                        return Err(BootstrapError::PeerRestored(restored.peer.clone()));
-                    }
-                    poll_delay = POLL_INTERVAL_AFTER_FAILURE;
-                    Some(format!(
-                        "the cluster of {bootstrap_node} was bootstrapped with {members}, which \
-                         differs from initial_cluster. Correct the list, or start this node with \
-                         --join {}",
-                        bootstrap_node.peer
-                    ))
-                }
-                Ok(status) => {
-                    Some(format!("unexpected response from {bootstrap_node}: {status:?}"))
-                }
-                Err(error) => {
-                    if let CallError::NoResponse(_) = error {
-                        poll_delay = POLL_INTERVAL_AFTER_FAILURE;
-                    }
-                    Some(describe_unreachable(bootstrap_node, &error))
-                }
-            };
-            if last_warning.elapsed() >= WAIT_LOG_INTERVAL {
-                last_warning = Instant::now();
-                tracing::warn!("{}", self.describe_join_wait(bootstrap_node, blocker).await);
+                last_search = Instant::now();
             }
             tokio::time::sleep(poll_delay).await;
         }
     }
 
-    /// Describes why this node, which is not the bootstrap node, cannot join yet. `blocker` is the
-    /// problem found when polling the bootstrap node, or `None` if that node is itself still
-    /// waiting.
-    async fn describe_join_wait(&self, bootstrap_node: &Member, blocker: Option<String>) -> String {
-        let (mut missing, mut formed) = (Vec::from_iter(blocker), Vec::new());
-        for (member, response) in self.query_peers().await {
-            match response {
-                Ok((response, _)) if response.indicates_existing_cluster() => {
-                    formed.push(member.to_string())
+    /// Asks the cluster that any of `peers` belongs to for a member ID, and persists it. Otherwise,
+    /// returns what this node is waiting for.
+    async fn reserve_id(
+        &self,
+        peers: &[PeerStatus<'_>],
+    ) -> Result<Result<Identity, String>, BootstrapError> {
+        let (mut addresses, mut missing) = (Vec::new(), Vec::new());
+        for (member, status) in peers {
+            match status.as_ref().map(|(status, _)| status) {
+                Ok(BootstrapResponseV1::Empty) => {}
+                // The next poll accepts the invitation.
+                Ok(BootstrapResponseV1::Invited { .. }) => return Ok(Err("invited".to_owned())),
+                Ok(BootstrapResponseV1::ListMismatch(list)) => {
+                    missing.push(format!("{member} has initial_cluster {list}"));
                 }
-                Err(error) if member != bootstrap_node => {
-                    missing.push(describe_unreachable(member, &error))
+                // The address may be mistyped, and belong to a node of another cluster.
+                Ok(BootstrapResponseV1::FormedWith { members, .. })
+                    if !members
+                        .split(',')
+                        .any(|it| it == format!("{}={}", member.name, member.peer)) =>
+                {
+                    missing.push(format!(
+                        "the node at {0} belongs to a cluster of {members}. Correct \
+                         initial_cluster, or start this node with --join {0}",
+                        member.peer
+                    ));
                 }
-                _ => {}
+                Ok(_) => addresses.push(member.peer.clone()),
+                Err(error) => missing.push(describe_unreachable(member, error)),
             }
         }
-        if missing.is_empty() && formed.is_empty() && self.policy.is_manual {
-            return self.manual_bootstrap_hint();
+        if addresses.is_empty() {
+            return Ok(Err(self.describe_bootstrap_wait(&missing)));
         }
-        if missing.is_empty() {
-            missing.push(format!("a node that {bootstrap_node} cannot reach"));
+        match self.client.request_reservation(&addresses, RESERVE_INTERVAL).await {
+            Ok(Ok(reservation)) => {
+                self.client.dir.write_identity_async(&reservation).await?;
+                let id = reservation.node_id;
+                tracing::warn!(
+                    id,
+                    "data_dir is empty, but the cluster exists; joining as a new member"
+                );
+                Ok(Ok(reservation))
+            }
+            Ok(Err(rejection)) => Err(BootstrapError::JoinRejected(rejection.to_string())),
+            Err(reason) => Ok(Err(format!(
+                "data_dir is empty, and the cluster at {} has not admitted this node ({reason}). \
+                 Start the other members, or mount this node's disk. If most of their disks are \
+                 lost, run `hearth cluster recover` on a remaining one",
+                addresses.join(", ")
+            ))),
         }
-        if formed.is_empty() {
-            return self.describe_bootstrap_wait(&missing);
-        }
-        // This node either never joined or lost its disk. Only the bootstrap node knows which.
-        let (formed, missing) = (formed.join(", "), missing.join("; "));
-        format!(
-            "data_dir is empty, but a cluster already exists on {formed}. Waiting for \
-             {bootstrap_node} to admit this node; blocked by: {missing}"
-        )
     }
 
     fn manual_bootstrap_hint(&self) -> String {
         let bootstrap_node = self.members.first().map_or("", |(_, member)| &member.name);
         format!(
             "data_dir is empty and bootstrap is manual. If the cluster is new, run `hearth \
-             cluster bootstrap` on {bootstrap_node}. If another node was restored, start this one \
-             with --join. If only this node lost its disk, start it once with --rejoin"
+             cluster bootstrap` on {bootstrap_node}. If it exists, and has no running member that \
+             is in initial_cluster, start this node with --join"
         )
     }
 
-    /// Describes how many nodes bootstrap requires and which ones are missing.
+    /// Describes why no cluster has been formed yet, given the nodes that are missing.
     fn describe_bootstrap_wait(&self, missing: &[String]) -> String {
-        let member_count = self.members.len();
-        let needed = match required_denials(member_count) + 1 {
-            needed if needed == member_count => format!("all {member_count} nodes"),
-            needed => format!("{needed} of {member_count} nodes"),
+        if missing.is_empty() && self.policy.is_manual {
+            return self.manual_bootstrap_hint();
+        }
+        let missing = match missing.join("; ") {
+            missing if missing.is_empty() => {
+                "a node that the bootstrap node cannot reach".to_owned()
+            }
+            missing => missing,
         };
-        format!(
-            "first start: waiting for a majority, {needed} must be up; missing={}",
-            missing.join("; ")
-        )
+        format!("first start: all {} nodes must be up; missing={missing}", self.members.len())
     }
 
-    async fn query_peers(&self) -> Vec<(&Member, Result<(BootstrapResponseV1, u16), CallError>)> {
-        let others = self.members.iter().filter(|(_, member)| member.name != self.name);
+    async fn query_peers(&self) -> Vec<PeerStatus<'_>> {
+        let others = self.members.iter().filter(|(_, member)| member.name != self.name());
         join_all(
             others
                 .map(|(_, member)| async move { (member, self.query_status(member, None).await) }),
@@ -408,13 +391,13 @@ impl EmptyNode {
     ) -> Result<(BootstrapResponseV1, u16), CallError> {
         let target_id =
             self.members.iter().find(|(_, known)| known == member).map_or(0, |(id, _)| *id);
-        let handshake = HandshakeV1::new(Channel::Bootstrap, 0, 0, &self.name, target_id);
+        let handshake = HandshakeV1::new(Channel::Bootstrap, 0, 0, self.name(), target_id);
         let request =
             BootstrapRequestV1 { cluster_id: invited_to, members: members_to_wire(&self.members) };
         match single_call::call(
             &member.peer,
             &handshake,
-            &self.registry,
+            &self.client.registry,
             &RequestV1::Bootstrap(request),
         )
         .await?
@@ -448,9 +431,9 @@ impl EmptyNode {
     }
 
     async fn handle_connection(&self, stream: TcpStream) -> io::Result<()> {
-        let local = LocalIdentity { cluster_id: 0, node_id: 0, name: &self.name };
+        let local = LocalIdentity { cluster_id: 0, node_id: 0, name: self.name() };
         let Some(InboundConnection { mut reader, mut writer, .. }) =
-            accept_handshake(stream, &local, &self.registry).await?
+            accept_handshake(stream, &local, &self.client.registry).await?
         else {
             return Ok(());
         };
@@ -486,11 +469,10 @@ fn describe_unreachable(member: &Member, error: &CallError) -> String {
     }
 }
 
-fn already_formed_error(local_name: &str, member: &Member) -> BootstrapError {
-    BootstrapError::AlreadyFormed {
-        local_name: local_name.to_owned(),
-        name: member.name.clone(),
-        peer: member.peer.clone(),
+fn warn_periodically(last_warning: &mut Instant, message: &str) {
+    if last_warning.elapsed() >= WAIT_LOG_INTERVAL {
+        *last_warning = Instant::now();
+        tracing::warn!("{message}");
     }
 }
 

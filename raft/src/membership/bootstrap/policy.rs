@@ -34,35 +34,17 @@ pub enum BootstrapError {
     /// Neither `join` nor `initial_cluster` is configured.
     #[error(
         "data_dir is empty, and neither join nor initial_cluster is set. If this node is already \
-         a member, its disk is lost or not mounted: mount the disk, or start it once with \
-         --rejoin and --join. To bootstrap a new cluster, set initial_cluster"
+         a member, its disk is lost or not mounted: mount the disk, or start it with \
+         --join. To bootstrap a new cluster, set initial_cluster"
     )]
     NotConfigured,
-    /// The cluster already exists, but this node's data is missing.
-    #[error(
-        "data_dir is empty, but {name} at {peer} already belongs to a cluster: this node lost its \
-         disk, has a new one, or was removed. Mount its disk, or start it once with --rejoin to \
-         replace member {local_name} (in a container, set HEARTH_REJOIN=true)"
-    )]
-    AlreadyFormed {
-        /// This node's name.
-        local_name: String,
-        /// Name of the node that reported the existing cluster.
-        name: String,
-        /// Peer address of that node.
-        peer: String,
-    },
     /// The named node belongs to an existing cluster that expects a member at this node's address.
     #[error(
         "data_dir is empty, but {0} belongs to a cluster that has a member at this address: this \
-         node lost its disk. Mount its disk, or start it once with --rejoin --join HOST:PORT, the \
+         node lost its disk. Mount its disk, or start it with --join HOST:PORT, the \
          peer address of a running member. If that cluster was discarded, stop its nodes"
     )]
     ContactedByExistingCluster(String),
-    /// The initial member at this peer address was restored or recovered, so the caller should join
-    /// it.
-    #[error("the member at {0} was restored. Start this node with --join {0}")]
-    PeerRestored(String),
     /// An existing cluster rejected this node's join request.
     #[error("cannot join the cluster: {0}")]
     JoinRejected(String),
@@ -102,12 +84,6 @@ pub(crate) fn feature_level_for_version(version: u16) -> u16 {
         12.. => LEVEL_9,
         _ => 0,
     }
-}
-
-/// Returns how many other members must deny belonging to a cluster to prove that none exists. Any
-/// existing cluster would include at least one of them.
-pub(crate) fn required_denials(members: usize) -> usize {
-    members.div_ceil(2).min(members.saturating_sub(1))
 }
 
 pub(crate) fn members_to_wire(members: &[(u64, Member)]) -> Vec<(u64, MemberAddressV1)> {

@@ -1,8 +1,13 @@
 //! Tests which nodes may form or join a cluster. Uses real data directories, but no Raft.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use hearth_state::types::join_message::{JoinRequest, JoinResponse};
+use hearth_state::types::member::Role;
+use hearth_state::types::member_change_error::ChangeError;
 use hearth_state::types::raft::{LogId, Membership, StoredMembership};
+use hearth_storage::disk::data_dir::DataDir;
 use tempfile::TempDir;
 
 use super::*;
@@ -10,6 +15,7 @@ use crate::membership::bootstrap::admission;
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::bootstrap::policy::assign_ids;
 use crate::transport::handshake::message;
+use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::socket::stream::PeerWriter;
 
 /// The latest peer protocol version.
@@ -27,46 +33,24 @@ fn ids_do_not_depend_on_list_order() {
     assert_eq!(assign_ids("b", &[c.clone(), a.clone(), b.clone()]).unwrap(), expected);
     assert_eq!(assign_ids("a", &[b.clone(), c.clone(), a.clone()]).unwrap(), expected);
     let error = assign_ids("a", &[]).unwrap_err().to_string();
-    assert!(error.contains("not mounted") && error.contains("--rejoin"), "{error}");
+    assert!(error.contains("not mounted") && error.contains("--join"), "{error}");
     let error = assign_ids("d", &[a.clone(), b]).unwrap_err().to_string();
     assert_eq!(error, "initial_cluster: this node (d) is not in the list (a,b)");
     let error = assign_ids("a", &[a.clone(), a]).unwrap_err().to_string();
     assert_eq!(error, "initial_cluster: a member name is listed twice");
 }
 
-/// The nodes that must deny the cluster's existence overlap every majority that could have
-/// acknowledged a write.
-#[test]
-fn required_denials_overlap_every_majority() {
-    let needed: Vec<usize> = (1..=7).map(required_denials).collect();
-    assert_eq!(needed, [0, 1, 2, 2, 3, 3, 4]);
-    for members in 2..100 {
-        let others = members - 1;
-        let others_in_a_majority = quorum(members) - 1;
-        assert!(required_denials(members) + others_in_a_majority > others, "{members} members");
-        assert!(required_denials(members) <= others, "{members} members");
-    }
-}
-
 #[tokio::test]
 async fn waiting_node_reports_missing_members() {
-    let ([n1, n2, n3], mut list) = three_nodes().await;
+    let ([n1, n2, _], mut list) = three_nodes().await;
     list[2] = Member::new("n3", "127.0.0.1:1");
-    let bootstrap_node = n1.empty_node(&list);
-    let other = n2.empty_node(&list);
+    let (bootstrap_node, other) = (n1.empty_node(&list), n2.empty_node(&list));
     let message = tokio::select! {
         never = bootstrap_node.serve_status(&n1.listener) => match never {},
-        message = other.describe_join_wait(&list[0], None) => message,
+        peers = other.query_peers() => other.reserve_id(&peers).await.unwrap().unwrap_err(),
     };
-    let expected = "first start: waiting for a majority, all 3 nodes must be up; missing=n3 at \
-        127.0.0.1:1: Connection refused";
+    let expected = "first start: all 3 nodes must be up; missing=n3 at 127.0.0.1:1: Connection ref";
     assert!(message.starts_with(expected) && !message.contains("n1"), "{message}");
-
-    list.extend([n3.member(), Member::new("n5", "127.0.0.1:5")]);
-    list[3].name = "n4".to_owned();
-    let five_member_node = n3.empty_node(&list);
-    let message = five_member_node.describe_bootstrap_wait(&["n4".to_owned()]);
-    assert_eq!(message, "first start: waiting for a majority, 4 of 5 nodes must be up; missing=n4");
 }
 
 /// A node's disk and address, which persist across simulated restarts.
@@ -94,26 +78,40 @@ impl TestNode {
 
     /// Starts the node, which has not joined yet, and runs until it belongs to a cluster.
     async fn bootstrap(&self, list: &[Member]) -> Result<Identity, BootstrapError> {
-        form_or_join(self.empty_node(list), &self.listener).await
+        form_or_join(&self.empty_node(list), &self.listener).await
     }
 
     fn empty_node(&self, list: &[Member]) -> EmptyNode {
         let (dir, identity) = self.open();
         let invited_to = identity.map(|invited| invited.cluster_id);
         let members = assign_ids(self.name, list).unwrap();
-        EmptyNode {
-            policy: BootstrapPolicy::default(),
-            dir,
+        let request = JoinRequest {
             name: self.name.to_owned(),
-            members,
-            invited_to,
-            fence: Mutex::default(),
-            registry: Arc::default(),
-        }
+            peer: self.member().peer,
+            http: String::new(),
+            role: Role::Voter,
+            replaces: None,
+            reserved_id: None,
+            level: LEVEL_LATEST,
+        };
+        let (addresses, registry) = (Vec::new(), Arc::default());
+        let client = JoinClient { dir, request, addresses, reservation: None, registry };
+        let (fence, policy) = (Mutex::default(), BootstrapPolicy::default());
+        EmptyNode { client, members, invited_to, fence, policy }
+    }
+
+    /// Starts the node, and asserts that it asks `member` for a new ID.
+    async fn assert_requests_new_id(&self, list: &[Member], member: &Self) {
+        let result = tokio::select! {
+            result = self.bootstrap(list) => result,
+            () = member.serve(usize::MAX) => unreachable!(),
+        };
+        assert!(matches!(&result, Err(BootstrapError::JoinRejected(_))), "{result:?}");
+        assert_eq!(self.open().1, None);
     }
 
     /// Accepts the next bootstrap request. Returns the caller's name, the request and the response
-    /// writer.
+    /// writer. Rejects requests to join.
     async fn accept_request(&self) -> (String, BootstrapRequestV1, PeerWriter) {
         let local = LocalIdentity { cluster_id: 1, node_id: 1, name: self.name };
         let registry = PeerRegistry::default();
@@ -125,7 +123,10 @@ impl TestNode {
             {
                 let RequestV1::Bootstrap(request) = codec::decode("request", &frame.body).unwrap()
                 else {
-                    panic!()
+                    let rejection = JoinResponse::Rejected(ChangeError::Impossible(String::new()));
+                    let frame = frame::encode("response", 0, &ResponseV1::Join(rejection));
+                    caller.writer.write_all(&frame.unwrap()).await.unwrap();
+                    continue;
                 };
                 return (caller.handshake.from_name, request, caller.writer);
             }
@@ -194,14 +195,16 @@ async fn bootstrapped_cluster() -> ([TestNode; 3], Vec<Member>, u128) {
 }
 
 #[tokio::test]
-async fn rejects_wiped_member_even_after_bootstrap_node_restart() {
+async fn wiped_member_needs_new_id_even_after_bootstrap_node_restart() {
     let ([n1, n2, mut n3], list, cluster_id) = bootstrapped_cluster().await;
     let ((), joined) = tokio::join!(n1.serve(2), n3.bootstrap(&list));
     assert_eq!(joined.unwrap().cluster_id, cluster_id);
     n3.wipe();
-    let ((), rejection) = tokio::join!(n1.serve(1), n3.bootstrap(&list));
-    let rejection = rejection.unwrap_err().to_string();
-    assert!(rejection.contains("lost its disk") && rejection.contains("--rejoin"), "{rejection}");
+    // n2 never joined, and is not running.
+    tokio::select! {
+        () = n3.assert_requests_new_id(&list, &n1) => {}
+        () = n2.drop_connections() => unreachable!(),
+    }
     // A node that never joined can still do so.
     let ((), joined) = tokio::join!(n1.serve(2), n2.bootstrap(&list));
     assert_eq!((joined.unwrap().node_id, n1.open().1.unwrap().pending_members), (2, vec![]));
@@ -290,7 +293,7 @@ async fn node_removed_before_joining_is_rejected() {
 
 #[tokio::test]
 async fn wiped_bootstrap_node_does_not_form_second_cluster() {
-    let ([mut n1, n2, n3], list, cluster_id) = bootstrapped_cluster().await;
+    let ([mut n1, n2, n3], list, _) = bootstrapped_cluster().await;
     let ((), joined) = tokio::join!(n1.serve(2), n2.bootstrap(&list));
     joined.unwrap();
     n1.wipe();
@@ -304,21 +307,25 @@ async fn wiped_bootstrap_node_does_not_form_second_cluster() {
         }
     };
     assert!(tokio::time::timeout(POLL_INTERVAL * 10, no_cluster_forms).await.is_err());
-    let rejection = tokio::select! {
-        rejection = n1.bootstrap(&list) => rejection.unwrap_err().to_string(),
-        joined = n3.bootstrap(&list) => panic!("{joined:?}"),
-        () = n2.serve(usize::MAX) => unreachable!(),
+    tokio::select! {
+        () = n1.assert_requests_new_id(&list, &n2) => {}
+        () = n3.drop_connections() => unreachable!(),
+    }
+}
+
+/// The new nodes are a majority of the list, but not of the cluster.
+#[tokio::test]
+async fn grown_list_does_not_form_second_cluster() {
+    let nodes = join_all(["n1", "n2", "n3", "n4", "n5", "n6", "n7"].map(TestNode::new)).await;
+    let list: Vec<_> = nodes.iter().map(TestNode::member).collect();
+    let no_cluster_forms = async {
+        tokio::select! {
+            formed = nodes[0].bootstrap(&list) => panic!("{formed:?}"),
+            _ = join_all(nodes[1..3].iter().map(TestNode::drop_connections)) => unreachable!(),
+            _ = join_all(nodes[3..].iter().map(|node| node.bootstrap(&list))) => unreachable!(),
+        }
     };
-    assert!(
-        rejection.contains("n2") && rejection.contains("already belongs to a cluster"),
-        "{rejection}"
-    );
-    assert!(
-        !rejection.contains(&format!("{cluster_id:032x}")),
-        "the cluster ID must not be disclosed to an empty node: {rejection}"
-    );
-    assert!(rejection.contains("this node lost its disk"), "{rejection}");
-    assert_eq!(n1.open().1, None);
+    assert!(tokio::time::timeout(POLL_INTERVAL * 10, no_cluster_forms).await.is_err());
 }
 
 #[tokio::test]
@@ -332,12 +339,14 @@ async fn node_with_different_list_counts_as_denial_but_not_toward_majority() {
         early = n3.bootstrap(&other_list) => panic!("{early:?}"),
     };
     assert_ne!(formed.cluster_id, 0);
-    // n3 receives the cluster's member list instead of an invitation.
-    tokio::select! {
-        joined = n3.bootstrap(&other_list) => panic!("{joined:?}"),
-        () = n1.serve(3) => {}
-    }
-    assert_eq!(n3.open().1, None);
+    n3.assert_requests_new_id(&other_list, n1).await;
+    // The node at the listed address has another name, so this may be another cluster.
+    let mistyped = n3.empty_node(&[Member::new("n0", n1.member().peer), n3.member()]);
+    let message = tokio::select! {
+        peers = mistyped.query_peers() => mistyped.reserve_id(&peers).await.unwrap().unwrap_err(),
+        () = n1.serve(usize::MAX) => unreachable!(),
+    };
+    assert!(message.contains("Correct initial_cluster"), "{message}");
 }
 
 /// The bootstrap node admits n2 and loses its disk before n2 receives the response. n2 then counts

@@ -12,6 +12,10 @@
 //! the node persists the reservation before participating. A crash at any point only repeats a
 //! step.
 //!
+//! A node with the name and the peer address of a member is that member without its disk, and
+//! replaces it. Only a leader with a quorum can reserve an ID, so the others have every acknowledged
+//! write.
+//!
 //! Any node that is accepted on the peer port can join. See [`crate::transport::socket::tls`].
 
 use std::collections::BTreeSet;
@@ -112,6 +116,7 @@ impl MembershipManager {
             if let Some(id) = take_undelivered(&mut undelivered(), &view, &request.name) {
                 return Ok((id, false));
             }
+            let request = &replacing_former_self(&view, request);
             // Validate first, so that a rejected request does not consume a log entry.
             plan_reservation(&view, request, 0)?;
             self.check_replaced_member_stopped(&view, request, deadline).await?;
@@ -187,6 +192,16 @@ fn take_undelivered(
     let id = undelivered.iter().copied().find(is_reusable);
     undelivered.retain(|other| Some(*other) != id && view.members.all.contains_key(other));
     id
+}
+
+/// Returns `request`, changed to replace the member that has the node's name and address, if any.
+fn replacing_former_self(view: &MembershipView, request: &JoinRequest) -> JoinRequest {
+    let has_former_self = view.members.all.values().any(|member| {
+        let is_established = !member.reserved && member.replaces.is_none();
+        is_established && member.name == request.name && member.peer == request.peer
+    });
+    let replaces = has_former_self.then(|| request.name.clone());
+    JoinRequest { replaces: replaces.or(request.replaces.clone()), ..request.clone() }
 }
 
 /// Returns the ID and role of the unnamed member at the address of `request`.
@@ -377,20 +392,25 @@ impl JoinClient {
         }
     }
 
-    /// Requests a member ID without writing it to disk, and returns the leader's decision.
+    /// Requests a member ID through `addresses` without writing it to disk, and returns the leader's
+    /// decision.
     ///
     /// # Errors
     /// Returns the last failure if no leader decided within `timeout`.
     pub(crate) async fn request_reservation(
         &self,
+        addresses: &[String],
         timeout: Duration,
     ) -> Result<Result<Identity, ChangeError>, String> {
         let deadline = Instant::now() + timeout;
         let (mut leader, mut reason) = (None, String::new());
-        for address in self.addresses.iter().cycle() {
-            if Instant::now() >= deadline {
+        let mut is_redirected = false;
+        for address in addresses.iter().cycle() {
+            // Follow the first redirect in any case, or a slow link would never reach the leader.
+            if Instant::now() >= deadline && (leader.is_none() || is_redirected) {
                 break;
             }
+            is_redirected = leader.is_some();
             let address = leader.take().unwrap_or_else(|| address.clone());
             reason = match self.send_request(&address, self.request.clone()).await {
                 Ok(JoinResponse::Reserved(reservation) | JoinResponse::Claimed(reservation)) => {

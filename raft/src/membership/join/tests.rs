@@ -108,6 +108,37 @@ fn learner_role_from_reservation_or_request_wins() {
 }
 
 #[test]
+fn node_with_name_and_address_of_member_replaces_it() {
+    let view = three_voters();
+    let own_address = view.members.all[&3].peer.as_str();
+    for (name, peer, requested, expected) in [
+        ("n3", own_address, None, Some("n3")),
+        ("n3", own_address, Some("n0"), Some("n3")),
+        ("n3", "elsewhere:1", None, None),
+        ("n4", own_address, None, None),
+        ("n4", "n4:1", Some("n2"), Some("n2")),
+    ] {
+        let (peer, replaces) = (peer.to_owned(), requested.map(str::to_owned));
+        let request = JoinRequest { peer, replaces, ..join_request(name, None) };
+        let replaces = replacing_former_self(&view, &request).replaces;
+        assert_eq!(replaces.as_deref(), expected, "{request:?}");
+    }
+}
+
+#[test]
+fn replacement_that_loses_its_disk_too_is_superseded() {
+    let peer = three_voters().members.all[&3].peer.clone();
+    let mut view = three_voters();
+    for id in [200, 201] {
+        let request = JoinRequest { peer: peer.clone(), ..join_request("n3", None) };
+        let request = replacing_former_self(&view, &request);
+        view = view_of(plan_reservation(&view, &request, id).unwrap());
+        view = view_of(plan_claim(&view, &request, id).unwrap().unwrap());
+        assert_eq!(view.members.all.keys().copied().collect::<Vec<_>>(), [1, 2, 3, id]);
+    }
+}
+
+#[test]
 fn joins_as_new_member_if_replaced_member_was_removed() {
     let replacing = |old: &str, name: &str| {
         let request = JoinRequest { replaces: Some(old.to_owned()), ..join_request(name, None) };

@@ -323,7 +323,9 @@ impl MembershipView {
         }
         if !peer.is_empty() {
             check_address("peer", peer)?;
-            self.check_address_unused(peer, &[replaces])?;
+            let dropped = self.members.all.keys().filter(|id| !next.all.contains_key(id));
+            let except: Vec<_> = dropped.map(|id| Some(*id)).chain([replaces]).collect();
+            self.check_address_unused(peer, &except)?;
         }
         let member = Member {
             role,
@@ -417,7 +419,9 @@ impl MembershipView {
         }
         let down: Vec<String> =
             voters.difference(&self.reachable).map(|id| self.member_name(*id)).collect();
-        let (risk, explanation) = if !down.is_empty() && voters.len() < self.members.voters.len() {
+        let drops_healthy_voter = voters.len() < self.members.voters.len()
+            && self.members.voters.difference(voters).any(|id| self.reachable.contains(id));
+        let (risk, explanation) = if !down.is_empty() && drops_healthy_voter {
             let down = down.join(", ");
             let explanation = format!(
                 "this change drops a healthy voter while others are unreachable ({down}), so the \

@@ -117,6 +117,7 @@ fn only_the_matching_risk_permits_a_change() {
         (make_view(3, 3, &[]), remove("n3"), Risk::EvenVoters, "{1, 2} of 2"),
         (make_view(3, 3, &[]), remove("n3"), Risk::Quorum, "risk even-voters"),
         (make_view(5, 5, &[5]), remove("n4"), Risk::Quorum, "{1, 2, 3, 5} of 4"),
+        (make_view(5, 5, &[4, 5]), remove("n4"), Risk::EvenVoters, "{1, 2, 3, 5} of 4"),
         (make_view(2, 1, &[]), promote("n2"), Risk::EvenVoters, "{1, 2} of 2"),
     ];
     for (view, change, risk, expected) in cases {

@@ -42,7 +42,7 @@ use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::consensus::state_machine::{Raft, StateHandle, StateMachine, latest_membership};
 use crate::membership::bootstrap::admission::rewrite_first_entry;
 use crate::membership::bootstrap::policy::{BootstrapError, BootstrapPolicy, assign_ids};
-use crate::membership::bootstrap::{self, EmptyNode};
+use crate::membership::bootstrap::{self, Discovery, EmptyNode};
 use crate::membership::join::JoinClient;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::api::read::SCANS_MAX;
@@ -89,11 +89,11 @@ impl Store {
     /// Waits until this node could bootstrap a cluster, so that the caller can restore a backup
     /// instead.
     ///
-    /// Returns `false` if the node already belongs to a cluster, is configured to join one, or is
-    /// not the bootstrap node. A manual bootstrap policy is ignored.
+    /// Returns `false` if the node already belongs to a cluster, is configured to join one, has
+    /// found one, or is not the bootstrap node. A manual bootstrap policy is ignored.
     ///
     /// # Errors
-    /// See [`Store::open`]. In particular, fails if this node was a member of an existing cluster.
+    /// See [`Store::open`].
     pub fn wait_until_ready_to_bootstrap<'a>(
         options: &'a StoreOptions,
         listener: &'a TcpListener,
@@ -105,34 +105,14 @@ impl Store {
                 result => result?,
             }
             let (dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
-            if identity.is_some() || !options.join.is_empty() {
+            let first_name = options.initial_cluster.iter().map(|member| &member.name).min();
+            if identity.is_some() || !options.join.is_empty() || first_name != Some(&options.name) {
                 return Ok(false);
             }
-            let advertised = NodeAddresses {
-                peer: options.peer_advertise.clone(),
-                http: options.http_advertise.clone(),
-            };
-            let node = empty_node(
-                options,
-                Arc::new(dir),
-                None,
-                &PeerRegistry::new(advertised, options.peer_security.clone()),
-            )?;
-            if node
-                .members
-                .first()
-                .is_none_or(|(_, bootstrap_node)| bootstrap_node.name != options.name)
-            {
-                return Ok(false);
-            }
+            let client = options.join_client(Arc::new(dir), &options.new_peer_registry());
             let policy = BootstrapPolicy { is_manual: false, ..options.bootstrap };
-            match bootstrap::wait_until_bootstrap_allowed(EmptyNode { policy, ..node }, listener)
-                .await
-            {
-                Ok(()) => Ok(true),
-                Err(BootstrapError::PeerRestored(_)) => Ok(false),
-                Err(error) => Err(error.into()),
-            }
+            let node = EmptyNode { policy, ..empty_node(options, client, None)? };
+            Ok(matches!(bootstrap::discover(node, listener).await?, Discovery::NoCluster { .. }))
         })
     }
 
@@ -360,11 +340,7 @@ async fn establish_identity(
         Some(pending_identity) if !pending_identity.has_joined() => (None, Some(pending_identity)),
         identity => (identity, None),
     };
-    let advertised = NodeAddresses {
-        peer: options.peer_advertise.clone(),
-        http: options.http_advertise.clone(),
-    };
-    let peer_registry = PeerRegistry::new(advertised, options.peer_security.clone());
+    let peer_registry = options.new_peer_registry();
     if let Some(identity) = &identity {
         log_regression::check_marker(data_dir.path())?;
         superseded::check_marker(data_dir.path())?;
@@ -386,7 +362,7 @@ async fn establish_identity(
         None => {
             // Validate the configuration first, so that nothing is created for a node whose
             // start is refused.
-            if options.join.is_empty()
+            if options.join_addresses().is_empty()
                 && pending_identity.is_none()
                 && !data_dir.path().join(LOG_DIR).exists()
             {
@@ -540,51 +516,57 @@ async fn join_or_bootstrap(
             (None, pending_identity.map(|pending_identity| pending_identity.cluster_id))
         }
     };
-    let mut addresses = options.join.clone();
-    if addresses.is_empty() && reservation.is_none() {
-        match bootstrap::form_or_join(
-            empty_node(options, Arc::clone(&dir), invited_to, peer_registry)?,
-            listener,
-        )
-        .await
-        {
-            Err(BootstrapError::PeerRestored(address)) => addresses.push(address),
-            result => return Ok(result?),
+    let mut client = JoinClient { reservation, ..options.join_client(dir, peer_registry) };
+    if client.addresses.is_empty() && client.reservation.is_none() {
+        let node = empty_node(options, client, invited_to)?;
+        let identity = bootstrap::form_or_join(&node, listener).await?;
+        if identity.has_joined() {
+            return Ok(identity);
         }
+        client = JoinClient { reservation: Some(identity), ..node.client };
     }
-    let join = JoinRequest {
-        name: options.name.clone(),
-        peer: options.peer_advertise.clone(),
-        http: options.http_advertise.clone(),
-        role: options.members.role,
-        replaces: options.replace.clone(),
-        reserved_id: None,
-        level: LEVEL_LATEST,
-    };
-    Ok(JoinClient {
-        dir,
-        request: join,
-        addresses,
-        reservation,
-        registry: Arc::clone(peer_registry),
-    }
-    .run(listener)
-    .await?)
+    Ok(client.run(listener).await?)
 }
 
 fn empty_node(
     options: &StoreOptions,
-    dir: Arc<DataDir>,
+    client: JoinClient,
     invited_to: Option<u128>,
-    peer_registry: &Arc<PeerRegistry>,
 ) -> Result<EmptyNode, BootstrapError> {
-    Ok(EmptyNode {
-        dir,
-        name: options.name.clone(),
-        members: assign_ids(&options.name, &options.initial_cluster)?,
-        invited_to,
-        fence: Mutex::default(),
-        registry: Arc::clone(peer_registry),
-        policy: options.bootstrap,
-    })
+    let members = assign_ids(&options.name, &options.initial_cluster)?;
+    let (fence, policy) = (Mutex::default(), options.bootstrap);
+    Ok(EmptyNode { client, members, invited_to, fence, policy })
+}
+
+impl StoreOptions {
+    /// Returns the peer addresses through which an empty node joins, or none if it bootstraps.
+    fn join_addresses(&self) -> Vec<String> {
+        if !self.join.is_empty() || self.initial_cluster.iter().any(|it| it.name == self.name) {
+            return self.join.clone();
+        }
+        self.initial_cluster.iter().map(|member| member.peer.clone()).collect()
+    }
+
+    pub(crate) fn new_peer_registry(&self) -> Arc<PeerRegistry> {
+        let (peer, http) = (self.peer_advertise.clone(), self.http_advertise.clone());
+        PeerRegistry::new(NodeAddresses { peer, http }, self.peer_security.clone())
+    }
+
+    pub(crate) fn join_client(
+        &self,
+        dir: Arc<DataDir>,
+        registry: &Arc<PeerRegistry>,
+    ) -> JoinClient {
+        let request = JoinRequest {
+            name: self.name.clone(),
+            peer: self.peer_advertise.clone(),
+            http: self.http_advertise.clone(),
+            role: self.members.role,
+            replaces: self.replace.clone(),
+            reserved_id: None,
+            level: LEVEL_LATEST,
+        };
+        let (addresses, registry) = (self.join_addresses(), Arc::clone(registry));
+        JoinClient { dir, request, addresses, reservation: None, registry }
+    }
 }

@@ -131,7 +131,10 @@ pub(crate) async fn accept_handshake(
                 )));
             }
             writer.write_all(&response_bytes).await?;
-            log_rejection(&registry.log_throttle, &address, &handshake, &rejection);
+            // A starting node names no member when it only asks which cluster is at an address.
+            if handshake.to != 0 || !matches!(rejection, HandshakeRejection::NodeMismatch { .. }) {
+                log_rejection(&registry.log_throttle, &address, &handshake, &rejection);
+            }
             return Ok(None);
         }
         if handshake.channel != Channel::Bootstrap {
