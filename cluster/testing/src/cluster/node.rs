@@ -79,7 +79,8 @@ impl Node {
     /// # Errors
     /// The node is unreachable.
     pub async fn etcd_client(&self) -> Result<hearth_etcd_api::Client> {
-        Ok(hearth_etcd_api::Client::connect(&self.etcd.to_string(), None).await?)
+        let client = hearth_etcd_api::Client::connect(&self.etcd.to_string(), None).await?;
+        Ok(self.client.token().into_iter().try_fold(client, hearth_etcd_api::Client::with_token)?)
     }
 
     /// Returns the address at which peers reach this node.

@@ -1,6 +1,8 @@
 //! Clients that send requests to any ready node over keep-alive connections, as a load balancer
 //! would. Requests are never retried, so every failure is visible. If the cluster serves the etcd
-//! API, each client reads through one API what it wrote through the other.
+//! API, each client reads through one API what it wrote through the other. If it requires
+//! authentication, it must have the user [`ROOT`]. Like etcd's clients, they log in again when their
+//! login token is refused.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,6 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use hearth_etcd_api::proto::{AuthenticateRequest, PutResponse, RangeResponse};
+use hearth_etcd_api::{Code, Message, path};
 use hearth_workload::load::http1;
 use hearth_workload::load::http1::Connection;
 use tokio::task::JoinSet;
@@ -17,6 +21,8 @@ use crate::cluster::{Cluster, READY_TIMEOUT};
 use crate::etcd_requests::{put_request, range};
 use crate::load::clients::{Clients, Step};
 
+/// The name and the password of the user of the etcd API.
+pub const ROOT: &str = "root";
 /// Interval between readiness probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which a node counts as ready after a probe is sent. It is shorter than the node's
@@ -51,6 +57,8 @@ struct SharedState {
     /// The sequence that each client repeats.
     operations: Vec<Operation>,
     closed_connections: AtomicU64,
+    /// The token for the HTTP API, if the cluster requires authentication.
+    token: Option<String>,
 }
 
 /// The load balancer's view of a node.
@@ -91,6 +99,7 @@ impl BalancedLoad {
             nodes: nodes.collect(),
             operations,
             closed_connections: AtomicU64::default(),
+            token: cluster.node(0).client.token().map(str::to_owned),
         });
         let probes =
             (0..shared.nodes.len()).map(|i| probe_readiness(Arc::clone(&shared), i)).collect();
@@ -98,6 +107,7 @@ impl BalancedLoad {
             id,
             sent: 0,
             puts: 0,
+            login_token: None,
             connections: shared.nodes.iter().map(|_| Connections::default()).collect(),
             shared: Arc::clone(&shared),
         });
@@ -160,6 +170,8 @@ struct BalancedClient {
     id: usize,
     sent: usize,
     puts: usize,
+    /// Used on every node.
+    login_token: Option<String>,
     /// Indexed by node.
     connections: Vec<Connections>,
     shared: Arc<SharedState>,
@@ -224,14 +236,11 @@ impl BalancedClient {
                 ensure!(found == value, "expected {value}, found {found}");
             }
             Operation::EtcdPut => {
-                let client = self.etcd_client(i).await?;
-                tokio::time::timeout(RESPONSES_TIMEOUT, client.put(put_request(key, value, 0)))
-                    .await??;
+                let request = put_request(key, value, 0);
+                self.call_etcd(i, path::PUT, request).await.map(|PutResponse { .. }| ())?;
             }
             Operation::EtcdGet => {
-                let client = self.etcd_client(i).await?;
-                let found =
-                    tokio::time::timeout(RESPONSES_TIMEOUT, client.range(range(key, ""))).await??;
+                let found: RangeResponse = self.call_etcd(i, path::RANGE, range(key, "")).await?;
                 let is_equal = found.kvs.first().is_some_and(|kv| kv.value == value);
                 ensure!(is_equal, "expected {value}, found {found:?}");
             }
@@ -240,6 +249,30 @@ impl BalancedClient {
             }
         }
         Ok(())
+    }
+
+    async fn call_etcd<Response: Message>(
+        &mut self,
+        i: usize,
+        path: &'static str,
+        request: impl Message + Clone,
+    ) -> Result<Response> {
+        let mut client = self.etcd_client(i).await?;
+        let call = async {
+            if let Some(token) = &self.login_token {
+                match client.clone().with_token(token)?.unary(path, request.clone()).await {
+                    Err(status) if status.code() == Code::Unauthenticated => {}
+                    result => return result,
+                }
+            }
+            if self.shared.token.is_some() {
+                let login = AuthenticateRequest { name: ROOT.into(), password: ROOT.into() };
+                let token = client.authenticate(login).await?.token;
+                client = client.with_token(self.login_token.insert(token))?;
+            }
+            client.unary(path, request).await
+        };
+        Ok(tokio::time::timeout(RESPONSES_TIMEOUT, call).await??)
     }
 
     async fn etcd_client(&mut self, i: usize) -> Result<hearth_etcd_api::Client> {
@@ -258,7 +291,13 @@ impl BalancedClient {
             Some(connection) => (connection, "reused connection"),
             None => (Connection::open(self.shared.nodes[i].http).await?, "new connection"),
         };
-        let response = connection.send(request).await.context(kind)?;
+        let mut request = request.to_vec();
+        if let (Some(token), Some(end)) =
+            (&self.shared.token, request.iter().position(|b| *b == b'\n'))
+        {
+            request.splice(end..end, format!("\nAuthorization: Bearer {token}\r").into_bytes());
+        }
+        let response = connection.send(&request).await.context(kind)?;
         let body = String::from_utf8_lossy(connection.body()).into_owned();
         ensure!((200..300).contains(&response.status), "status {}: {body}", response.status);
         if response.closes_connection {

@@ -1,5 +1,5 @@
 //! `chaos upgrade`: a rolling upgrade from the previous release, a rollback and the irreversible
-//! feature level upgrade, all under load.
+//! feature level upgrade, all under load and with users enabled.
 //!
 //! ```text
 //! .ci/checks/upgrade
@@ -15,9 +15,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_etcd_api::proto::{RangeRequest, TxnRequestOp};
+use hearth_etcd_api::path;
+use hearth_etcd_api::proto::{
+    EmptyRequest, EmptyResponse, GrantRoleRequest, RangeRequest, TxnRequestOp, UserAddRequest,
+};
 use hearth_testing::etcd_requests::{put_request, range, txn};
-use hearth_testing::load::balanced::BalancedLoad;
+use hearth_testing::load::balanced::{BalancedLoad, ROOT};
 use hearth_testing::{Cluster, Options};
 
 /// Time for which a stopping node still accepts requests. It spans several readiness checks by the
@@ -46,8 +49,11 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let previous_release = arguments.before.canonicalize().context("--before")?;
     let flags = ["--shutdown-delay", SHUTDOWN_DELAY];
-    let mut cluster =
-        Cluster::prepare(Options { etcd_api: true, ..Options::default().flags(flags) })?;
+    let mut cluster = Cluster::prepare(Options {
+        etcd_api: true,
+        authentication: true,
+        ..Options::default().flags(flags)
+    })?;
     let result = check(&mut cluster, &previous_release, arguments.clients).await;
     result.with_context(|| format!("data and logs: {}", cluster.preserve_data_dir().display()))
 }
@@ -57,6 +63,7 @@ async fn check(cluster: &mut Cluster, previous_release: &Path, clients: usize) -
         cluster.set_program(i, Some(previous_release));
     }
     cluster.restart_all().await?;
+    enable_users(cluster).await?;
     let (level_before, _) = feature_levels(cluster).await?;
     let mut expected = write_keys(cluster, INITIAL_KEYS, "initial").await?;
 
@@ -91,6 +98,16 @@ async fn check(cluster: &mut Cluster, previous_release: &Path, clients: usize) -
         "level {level_before} to {level}: {requests} requests, none failed; {} keys verified",
         expected.len()
     );
+    Ok(())
+}
+
+async fn enable_users(cluster: &Cluster) -> Result<()> {
+    let client = cluster.node(0).etcd_client().await?;
+    let user = UserAddRequest { name: ROOT.into(), password: ROOT.into(), ..Default::default() };
+    let grant = GrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
+    let _: EmptyResponse = client.unary(path::USER_ADD, user).await?;
+    let _: EmptyResponse = client.unary(path::USER_GRANT_ROLE, grant).await?;
+    let _: EmptyResponse = client.unary(path::AUTH_ENABLE, EmptyRequest {}).await?;
     Ok(())
 }
 
