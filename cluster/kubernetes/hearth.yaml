@@ -1,11 +1,48 @@
-# Three nodes with TLS and tokens, on Kubernetes 1.27 and later. It needs the secret
-# hearth-credentials. See docs/how-to/deploy-on-kubernetes.md for installation and recovery.
-#
-# The three replicas are the bootstrap nodes in HEARTH_INITIAL_CLUSTER. To scale up an existing
-# cluster, add the new pods' names to the certificate, set HEARTH_JOIN to
-# hearth-0.hearth-nodes:7080,hearth-1.hearth-nodes:7080 and increase `replicas`. Before you scale
-# down, remove the last member with `hearth cluster remove`, because a deleted pod still counts as a
-# voter. Also delete its PersistentVolumeClaim, such as data-hearth-3.
+# Generated from the Helm chart by cluster/kubernetes/generate. It needs the secret hearth-credentials.
+# See docs/how-to/deploy-on-kubernetes.md.
+---
+# Only members can reach the peer port.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: hearth
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: hearth}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: http}, {port: etcd}]
+    - from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: hearth}
+      ports: [{port: peer}]
+---
+# Drains evict one node at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: hearth
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: hearth}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: hearth-lock
+data:
+  # The bundled local program returns immediately if this file exists.
+  very-important.lock: ''
+---
+# Outside the pod template, so that scaling restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: hearth-members
+data:
+  list: hearth-0=hearth-0.hearth-nodes:7080,hearth-1=hearth-1.hearth-nodes:7080,hearth-2=hearth-2.hearth-nodes:7080
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -22,7 +59,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: hearth-nodes
-  labels: {app.kubernetes.io/name: hearth}
+  labels: {app.kubernetes.io/name: hearth, hearth/scrape: hearth}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -32,40 +69,6 @@ spec:
     - {name: etcd, port: 2379, targetPort: etcd}
     - {name: peer, port: 7080, targetPort: peer}
 ---
-# Drains and upgrades evict one node at a time, because a quorum needs two of three.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: hearth
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: hearth}
----
-# Only Hearth pods can reach the peer port.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: hearth
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: hearth}
-  policyTypes: [Ingress]
-  ingress:
-    - ports: [{port: http}, {port: etcd}]
-    - from:
-        - podSelector:
-            matchLabels: {app.kubernetes.io/name: hearth}
-      ports: [{port: peer}]
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: hearth-lock
-data:
-  # The bundled local program returns immediately if this file exists.
-  very-important.lock: ''
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -74,20 +77,25 @@ metadata:
 spec:
   serviceName: hearth-nodes
   replicas: 3
-  # The nodes wait for each other on the first start.
+  # The nodes wait for each other on the first start. A rolling update then stops a pod even while
+  # another is down, so the node itself waits for the quorum (HEARTH_SHUTDOWN_QUORUM_TIMEOUT).
   podManagementPolicy: Parallel
-  # With that policy, a rolling update stops a pod while another is down (seen with Kubernetes 1.34).
-  updateStrategy: {type: OnDelete}
+  # Without a partition, a deleted pod could return with the previous template.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   selector:
     matchLabels: {app.kubernetes.io/name: hearth}
   template:
     metadata:
       labels: {app.kubernetes.io/name: hearth}
     spec:
+      # Must exceed the maximum shutdown time.
+      terminationGracePeriodSeconds: 3640
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app.kubernetes.io/name: hearth}}}
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Must exceed the maximum shutdown time: HEARTH_SHUTDOWN_DELAY + 2 * HEARTH_SHUTDOWN_TIMEOUT + 5 s.
-      terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -95,46 +103,61 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # One pod per host, so that a host failure affects only one member.
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {app.kubernetes.io/name: hearth}
+      volumes:
+        - name: credentials
+          # 288 is mode 0440. The first hook runs before the secret and the ConfigMap exist.
+          secret: {secretName: hearth-credentials, defaultMode: 288, optional: true}
+        - name: tmp
+          emptyDir: {sizeLimit: 16Mi}
+        - name: lock
+          configMap: {name: hearth-lock, optional: true}
       containers:
         - name: hearthd
           image: hearth:local
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            - {name: lock, mountPath: /tmp/very_important_value.lock, subPath: very-important.lock, readOnly: true}
+            - {name: credentials, mountPath: /etc/hearth-credentials, readOnly: true}
+            - {name: data, mountPath: /data}
           ports:
             - {name: http, containerPort: 8080}
             - {name: etcd, containerPort: 2379}
             - {name: peer, containerPort: 7080}
           envFrom:
             - secretRef: {name: hearth-backup, optional: true}
-            - configMapRef: {name: hearth-recovery, optional: true}
           env:
-            - name: HEARTH_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: HEARTH_INITIAL_CLUSTER
-              value: hearth-0=hearth-0.hearth-nodes:7080,hearth-1=hearth-1.hearth-nodes:7080,hearth-2=hearth-2.hearth-nodes:7080
-            - {name: HEARTH_PEER_ADVERTISE, value: '$(HEARTH_NAME).hearth-nodes:7080'}
-            - {name: HEARTH_HTTP_ADVERTISE, value: '$(HEARTH_NAME).hearth-nodes:8080'}
-            - {name: HEARTH_ETCD_ADVERTISE, value: '$(HEARTH_NAME).hearth-nodes:2379'}
+            - {name: HEARTH_ENDPOINTS, value: "https://localhost:8080"}
+            - {name: HEARTH_CA, value: /etc/hearth-credentials/ca.crt}
+            - {name: HEARTH_TOKEN_FILE, value: /etc/hearth-credentials/admin.token}
             - {name: HEARTH_HTTP_LISTEN, value: '0.0.0.0:8080'}
-            - {name: HEARTH_ETCD_LISTEN, value: '0.0.0.0:2379'}
-            - {name: HEARTH_PEER_LISTEN, value: '0.0.0.0:7080'}
-            - {name: HEARTH_BOOTSTRAP, value: manual}
             - {name: HEARTH_SECURITY_TLS_CERT, value: /etc/hearth-credentials/server.crt}
             - {name: HEARTH_SECURITY_TLS_KEY, value: /etc/hearth-credentials/server.key}
             - {name: HEARTH_SECURITY_CLIENT_CA, value: /etc/hearth-credentials/ca.crt}
             - {name: HEARTH_SECURITY_TOKENS, value: /etc/hearth-credentials/tokens.toml}
+            - {name: HEARTH_BOOTSTRAP, value: "manual"}
+            - {name: HEARTH_LOG_FORMAT, value: "json"}
+            - {name: HEARTH_SHUTDOWN_DELAY, value: "5s"}
+            - {name: HEARTH_STORAGE_DATA_BYTES_MAX, value: "1GiB"}
+            - name: HEARTH_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: HEARTH_INITIAL_CLUSTER
+              valueFrom: {configMapKeyRef: {name: hearth-members, key: list}}
+            - name: POD_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - {name: HEARTH_PEER_ADVERTISE, value: '$(HEARTH_NAME).hearth-nodes:7080'}
+            - {name: HEARTH_HTTP_ADVERTISE, value: '$(HEARTH_NAME).hearth-nodes.$(POD_NAMESPACE).svc:8080'}
+            - {name: HEARTH_ETCD_ADVERTISE, value: '$(HEARTH_NAME).hearth-nodes.$(POD_NAMESPACE).svc:2379'}
+            - {name: HEARTH_ETCD_LISTEN, value: '0.0.0.0:2379'}
+            - {name: HEARTH_PEER_LISTEN, value: '0.0.0.0:7080'}
             - {name: HEARTH_SECURITY_PEER_SECRET, value: /etc/hearth-credentials/peer.secret}
-            # Gives the Service time to stop routing requests to this pod.
-            - {name: HEARTH_SHUTDOWN_DELAY, value: 5s}
-            - {name: HEARTH_LOG_FORMAT, value: json}
-            - {name: HEARTH_STORAGE_DATA_BYTES_MAX, value: 1GiB}
-            - name: HEARTH_COMPUTE_LOCAL_PROGRAM_ENV
-              value: VERY_IMPORTANT_LOCK=/etc/hearth/very-important.lock
+            # Scaling down keeps the volumes, which a later pod of the same name gets.
+            - {name: HEARTH_CLUSTER_REJOIN_IF_REMOVED, value: 'true'}
+            - {name: HEARTH_SHUTDOWN_QUORUM_TIMEOUT, value: 3600s}
           # Passes while a node loads its state or has no leader, because a restart would not help.
           livenessProbe:
             httpGet: {path: /livez, port: http, scheme: HTTPS}
@@ -146,29 +169,11 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          resources:
-            requests: {cpu: 500m, memory: 1Gi}
-            # The memory quota is about a third of this limit, and at most the data quota.
-            limits: {memory: 4Gi}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: tmp, mountPath: /tmp}
-            - {name: lock, mountPath: /etc/hearth, readOnly: true}
-            - {name: credentials, mountPath: /etc/hearth-credentials, readOnly: true}
-      volumes:
-        - name: credentials
-          # 288 is mode 0440.
-          secret: {secretName: hearth-credentials, defaultMode: 288}
-        - name: tmp
-          emptyDir: {sizeLimit: 16Mi}
-        - name: lock
-          configMap: {name: hearth-lock}
+          resources: {"limits":{"memory":"4Gi"},"requests":{"cpu":"250m","memory":"1Gi"}}
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]

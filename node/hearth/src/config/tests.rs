@@ -527,7 +527,7 @@ fn short_help_fits_one_screen_and_agrees_with_grouped_help() {
 /// Returns the word that follows `key` in `text`.
 fn value_of<'a>(text: &'a str, key: &str) -> &'a str {
     let (_, rest) = text.split_once(key).unwrap_or_else(|| panic!("no {key:?}"));
-    rest.split(|c: char| c.is_whitespace() || c == '}').next().unwrap()
+    rest.split(|c: char| c.is_whitespace() || c == '}').next().unwrap().trim_matches('"')
 }
 
 #[test]
@@ -577,18 +577,24 @@ fn supervisor_grace_period_exceeds_shutdown_time() {
         assert!(!is_set, "the file sets SHUTDOWN_TIMEOUT: update this test to read it");
     }
     let seconds = |text: &str| Duration::from_secs(text.trim_end_matches('s').parse().unwrap());
+    let quorum_timeout = value_of(kubernetes, "HEARTH_SHUTDOWN_QUORUM_TIMEOUT, value: ");
     for (grace_period, args) in [
         (
             value_of(compose, "stop_grace_period: "),
-            ["--shutdown-delay", value_of(compose, "HEARTH_SHUTDOWN_DELAY:-")],
+            &["--shutdown-delay", value_of(compose, "HEARTH_SHUTDOWN_DELAY:-")][..],
         ),
         (
             value_of(kubernetes, "terminationGracePeriodSeconds: "),
-            ["--shutdown-delay", value_of(kubernetes, "HEARTH_SHUTDOWN_DELAY, value: ")],
+            &[
+                "--shutdown-delay",
+                value_of(kubernetes, "HEARTH_SHUTDOWN_DELAY, value: "),
+                "--shutdown-quorum-timeout",
+                quorum_timeout,
+            ],
         ),
-        (value_of(unit, "TimeoutStopSec="), ["--config", toml]),
+        (value_of(unit, "TimeoutStopSec="), &["--config", toml]),
     ] {
-        let shutdown_time = shutdown_max(&args);
+        let shutdown_time = shutdown_max(args);
         assert!(
             seconds(grace_period) > shutdown_time,
             "the supervisor waits {grace_period}, but shutdown may take {shutdown_time:?}"

@@ -1,0 +1,6 @@
+apiVersion: v2
+name: hearth
+description: A clustered HTTP service with a replicated key-value store
+version: 0.4.0
+appVersion: 0.4.0
+kubeVersion: '>=1.27.0-0'

@@ -1,0 +1,39 @@
+{{- if .Values.compute.replicas }}
+{{- $name := print .Release.Name "-compute" }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {app.kubernetes.io/name: {{ $name }}, hearth/scrape: {{ .Release.Name }}}
+spec:
+  selector: {app.kubernetes.io/name: {{ $name }}}
+  ports:
+    - {name: http, port: 8080, targetPort: http}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels: {app.kubernetes.io/name: {{ $name }}}
+spec:
+  replicas: {{ int .Values.compute.replicas }}
+  selector:
+    matchLabels: {app.kubernetes.io/name: {{ $name }}}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: {{ $name }}}
+    spec:
+      terminationGracePeriodSeconds: 40
+      {{- include "hearth.pod" . | nindent 6 }}
+      containers:
+        - name: hearthd
+          {{- include "hearth.container" . | nindent 10 }}
+          ports:
+            - {name: http, containerPort: 8080}
+          {{- include "hearth.nodeEnv" . | trim | nindent 10 }}
+            - name: HEARTH_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: HEARTH_COMPUTE_ONLY, value: 'true'}
+          {{- include "hearth.probes" . | nindent 10 }}
+          resources: {{ toJson .Values.compute.resources }}
+{{- end }}
