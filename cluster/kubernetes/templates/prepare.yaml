@@ -27,10 +27,12 @@ spec:
       command: [sh, -c]
       args:
         - |
+          # Before the credentials exist, check the settings as those of a node on loopback.
           if [ ! -e "$HEARTH_SECURITY_TOKENS" ]; then
             unset HEARTH_SECURITY_TLS_CERT HEARTH_SECURITY_TLS_KEY HEARTH_SECURITY_CLIENT_CA \
-              HEARTH_SECURITY_TOKENS HEARTH_SECURITY_PEER_SECRET
-            export HEARTH_INSECURE=true HEARTH_NO_AUTH=true
+              HEARTH_SECURITY_TOKENS HEARTH_SECURITY_PEER_SECRET HEARTH_INITIAL_CLUSTER \
+              HEARTH_HTTP_LISTEN HEARTH_ETCD_LISTEN HEARTH_PEER_LISTEN \
+              HEARTH_HTTP_ADVERTISE HEARTH_ETCD_ADVERTISE HEARTH_PEER_ADVERTISE
           fi
           report=$(hearthd --check-config 2>&1) || { echo "$report"; exit 1; }
           for name in {{ keys .Values.env | sortAlpha | join " " }}; do
