@@ -525,6 +525,11 @@ async fn join_or_bootstrap(
         }
         client = JoinClient { reservation: Some(identity), ..node.client };
     }
+    // The reservation may list an outdated address, as that of a member that was just restored.
+    if client.addresses.is_empty() {
+        let others = options.initial_cluster.iter().filter(|member| member.name != options.name);
+        client.addresses.extend(others.map(|member| member.peer.clone()));
+    }
     Ok(client.run(listener).await?)
 }
 
