@@ -11,10 +11,20 @@ use super::options::{NetworkMode, Options};
 use crate::http::Client;
 use crate::network::{Network, Relay};
 use crate::power_loss::Disk;
+use crate::process::Process;
 use crate::volume::Volume;
 use crate::{address, binary, credentials, seed};
 
 impl Cluster {
+    /// Starts an empty node at `peer`, without which no cluster forms. Its member list differs, so it
+    /// never joins.
+    pub(super) fn start_stand_in(&self, peer: SocketAddr) -> Result<Process> {
+        let dir = self.directory().join(format!("stand-in-{}", peer.port()));
+        let list = format!("absent={},stand-in={peer}", address::free_address()?);
+        let arguments = node_arguments("stand-in", &dir, address::free_address()?, peer, &list);
+        Process::start_program(binary::hearthd()?, &arguments, &[], &dir.with_extension("log"))
+    }
+
     /// Prepares the nodes without starting them. Each node gets the initial members in a different
     /// order, which must not matter.
     ///

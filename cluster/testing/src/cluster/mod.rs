@@ -56,7 +56,10 @@ impl Cluster {
     /// Fails if the server cannot be built or started, or if a node is not ready within
     /// [`READY_TIMEOUT`]. The error includes the end of each node's log.
     pub async fn start(options: Options) -> Result<Self> {
+        let absent_peers = options.absent_peers.clone();
         let mut cluster = Self::prepare(options)?;
+        let _stand_ins: Vec<_> =
+            absent_peers.iter().map(|peer| cluster.start_stand_in(*peer)).collect::<Result<_>>()?;
         cluster.restart_all().await?;
         cluster.wait_addresses_committed().await?;
         Ok(cluster)

@@ -79,8 +79,7 @@ impl Node {
     /// # Errors
     /// The node is unreachable.
     pub async fn etcd_client(&self) -> Result<hearth_etcd_api::Client> {
-        let client = hearth_etcd_api::Client::connect(&self.etcd.to_string(), None).await?;
-        Ok(self.client.token().into_iter().try_fold(client, hearth_etcd_api::Client::with_token)?)
+        Ok(hearth_etcd_api::Client::connect(&self.etcd.to_string(), None).await?)
     }
 
     /// Returns the address at which peers reach this node.

@@ -21,8 +21,8 @@ pub struct Options {
     /// If set, each node's data is on an in-memory disk that simulates power loss with these rules.
     /// See [`lose_power`](super::Cluster::lose_power).
     pub power_loss: Option<DirectorySemantics>,
-    /// Peer addresses of additional initial members that are never started. Their names continue
-    /// the numbering.
+    /// Peer addresses of additional initial members that never join. Their names continue the
+    /// numbering.
     pub absent_peers: Vec<SocketAddr>,
     /// Kind of network between the nodes.
     pub network: NetworkMode,

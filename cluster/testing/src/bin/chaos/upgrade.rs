@@ -101,8 +101,13 @@ async fn check(cluster: &mut Cluster, previous_release: &Path, clients: usize) -
     Ok(())
 }
 
+async fn admin_client(cluster: &Cluster, i: usize) -> Result<hearth_etcd_api::Client> {
+    let token = cluster.node(i).client.token().context("the cluster has no admin token")?;
+    Ok(cluster.node(i).etcd_client().await?.with_token(token)?)
+}
+
 async fn enable_users(cluster: &Cluster) -> Result<()> {
-    let client = cluster.node(0).etcd_client().await?;
+    let client = admin_client(cluster, 0).await?;
     let user = UserAddRequest { name: ROOT.into(), password: ROOT.into(), ..Default::default() };
     let grant = GrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
     let _: EmptyResponse = client.unary(path::USER_ADD, user).await?;
@@ -161,7 +166,7 @@ async fn write_keys(
     count: usize,
     label: &str,
 ) -> Result<BTreeMap<String, String>> {
-    let client = cluster.node(0).etcd_client().await?;
+    let client = admin_client(cluster, 0).await?;
     let entries = Vec::from_iter((0..count).map(|number| {
         let width = VALUE_BYTES[number % VALUE_BYTES.len()] - label.len();
         (format!("loaded/{number}"), format!("{label}{number:->width$}"))
@@ -182,7 +187,7 @@ async fn verify_data(
     i: usize,
     expected: &BTreeMap<String, String>,
 ) -> Result<()> {
-    let client = cluster.node(i).etcd_client().await?;
+    let client = admin_client(cluster, i).await?;
     let (mut remaining, mut last_key) = (expected.iter(), "");
     loop {
         let rest = range(format!("{last_key}\0"), "\0");
