@@ -5,6 +5,7 @@ import contextlib
 import http.server
 import itertools
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -55,6 +56,39 @@ class Case(unittest.TestCase):
         with self.assertRaises(kind) as caught:
             yield caught
         self.assertEqual((type(caught.exception), caught.exception.code), (kind, code))
+
+
+class Fork(Case):
+    def in_children(self, *functions):
+        fork = multiprocessing.get_context("fork")
+        children = [fork.Process(target=function, daemon=True) for function in functions]
+        for child in children:
+            child.start()
+        for child in children:
+            child.join(TIMEOUT_SECONDS)
+            self.assertEqual(child.exitcode, 0)
+
+    def test_children_read_their_own_responses(self):
+        def reader(key):
+            client.put(key, key)
+            return lambda: self.assertEqual(
+                {client.get(key).value for _ in range(50)}, {key.encode()})
+
+        self.in_children(*(reader(f"fork/{number}") for number in range(4)))
+
+    def test_child_takes_no_events_from_its_parent(self):
+        events = client.watch("forked/")
+        client.put("forked/a", "")
+        next(events)
+        client.put("forked/b", "")
+        self.in_children(lambda: self.assertEqual(next(events).key, "forked/b"))
+        client.put("forked/c", "")
+        self.assertEqual(next(events).key, "forked/b")
+
+    def test_lock_stays_with_the_parent(self):
+        with client.lock("fork", ttl=LONG) as lock:
+            self.in_children(lambda: self.assertTrue(lock.lost), lock.close, client.close)
+            client.put("fork/fenced", "", fence=lock)
 
 
 class Data(Case):

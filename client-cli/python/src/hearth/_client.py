@@ -199,6 +199,7 @@ class Client(contextlib.AbstractContextManager["Client"]):
 
 def _events(transport: Transport, params: Json, after: str) -> Generator[Event, None, None]:
     while not transport.closed:
+        pid = os.getpid()
         with transport.borrow() as http, contextlib.closing(transport.send(
             "GET", "/v1/watch", {"Last-Event-ID": after}, params=params, stream=http,
         )) as response:
@@ -216,6 +217,8 @@ def _events(transport: Transport, params: Json, after: str) -> Generator[Event, 
                     data = json.loads(message["data"])
                     entry = parse_entry(data) if kind == "put" else None
                     yield Event(after, kind, parse_key(data), data["revision"], entry)
+                    if pid != os.getpid():
+                        break  # The parent goes on reading this connection.
         time.sleep(random.uniform(0.05, 0.2))
 
 

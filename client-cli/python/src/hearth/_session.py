@@ -1,4 +1,5 @@
 import math
+import os
 import threading
 from typing import Self
 
@@ -15,7 +16,7 @@ class Session:
 
     def __init__(self, transport: Transport, ttl: float, name: str | None) -> None:
         self._transport, self._ttl = transport, ttl
-        self._changed = threading.Condition()
+        self._pid, self._condition = os.getpid(), threading.Condition()
         self._loss: Lost | None = None
         self._closed = False
         # The session certainly lives until this time.
@@ -34,6 +35,13 @@ class Session:
         self.close()
         if kind is None and self._loss:
             raise self._loss
+
+    @property
+    def _changed(self) -> threading.Condition:
+        # A session stays with the process that renews it, so a child finds it closed.
+        if self._pid != os.getpid():
+            self._condition, self._closed, self._pid = threading.Condition(), True, os.getpid()
+        return self._condition
 
     @property
     def lost(self) -> bool:
@@ -57,7 +65,7 @@ class Session:
     def check(self) -> None:
         """Raises `Lost`, with the reason, if `lost` is true."""
         if self.lost:
-            raise self._loss or Lost(f"session {self.id} is closed")
+            raise self._loss or Lost(f"session {self.id} is closed in this process")
 
     def close(self) -> None:
         """Deletes the session's keys and releases its lock. After a failure, they expire."""

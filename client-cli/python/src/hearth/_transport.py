@@ -1,10 +1,10 @@
 import contextlib
 import logging
 import math
+import os
 import random
 import re
 import ssl
-import threading
 import time
 import uuid
 from collections.abc import Iterator
@@ -31,14 +31,14 @@ class Transport:
         self.timeout, self.attempt_timeout, self.closed = timeout, attempt_timeout, False
         self._urls, self._headers, self._tls = urls, headers, tls
         self._preferred = 0
-        self._idle: list[httpx.Client] = []
-        self._mutex = threading.Lock()
+        # The idle clients and their process. A mutex could stay locked in the child of a fork.
+        self._pool: tuple[int, list[httpx.Client]] = os.getpid(), []
 
     def close(self) -> None:
-        with self._mutex:
-            self.closed = True
-            while self._idle:
-                self._idle.pop().close()
+        self.closed = True
+        with contextlib.suppress(IndexError):
+            while True:
+                self._pool[1].pop().close()
 
     @contextlib.contextmanager
     def borrow(self) -> Iterator[httpx.Client]:
@@ -47,16 +47,20 @@ class Transport:
         A shared pool can close an idle connection just as another thread starts to use it, and
         its connection limit would let watches and lock waits delay keepalives.
         """
-        with self._mutex:
-            if self.closed:
-                raise RuntimeError("the client is closed")
-            idle = self._idle.pop() if self._idle else None
-        http = idle or httpx.Client(headers=self._headers, verify=self._tls)
+        if self.closed:
+            raise RuntimeError("the client is closed")
+        # Processes that share a connection read each other's responses.
+        if self._pool[0] != os.getpid():
+            self._pool = os.getpid(), []
+        idle = self._pool[1]
+        try:
+            http = idle.pop()
+        except IndexError:
+            http = httpx.Client(headers=self._headers, verify=self._tls)
         try:
             yield http
         finally:
-            with self._mutex:
-                self._idle.append(http)
+            idle.append(http)
             if self.closed:
                 self.close()
 
