@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hearth_state::command::level::{LEVEL_8, LEVEL_9, LEVEL_OLDEST};
+use hearth_state::command::level::{LEVEL_8, LEVEL_9, LEVEL_10, LEVEL_OLDEST};
 use hearth_state::types::member::Member;
 use hearth_state::types::membership_codec::MemberAddressV1;
 use hearth_storage::disk::data_dir::DataDirError;
@@ -81,7 +81,8 @@ pub(crate) fn feature_level_for_version(version: u16) -> u16 {
     match version {
         message::PROTOCOL_VERSION_MIN => LEVEL_OLDEST,
         11 => LEVEL_8,
-        12.. => LEVEL_9,
+        12 => LEVEL_9,
+        13.. => LEVEL_10,
         _ => 0,
     }
 }

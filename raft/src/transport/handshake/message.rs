@@ -25,7 +25,7 @@ use crate::transport::frame::FRAME_BYTES_MAX;
 /// must not be reused.
 pub(crate) const PROTOCOL_VERSION_MIN: u16 = 10;
 /// Peer protocol versions that this build supports.
-pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=12;
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=13;
 
 /// Time after which a connection is closed if the handshake or its response has not arrived.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -341,15 +341,15 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version { supported_min: 10, supported_max: 12 });
+        let unsupported = Rejected(Version { supported_min: 10, supported_max: 13 });
         let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
-            (append(7, "n1", 2), Accepted { version: 12 }),
+            (append(7, "n1", 2), Accepted { version: 13 }),
             (versions(10, 10), Accepted { version: 10 }),
-            (versions(10, 13), Accepted { version: 12 }),
+            (versions(10, 14), Accepted { version: 13 }),
             (versions(2, 11), Accepted { version: 11 }),
-            (versions(13, 13), unsupported.clone()),
+            (versions(14, 14), unsupported.clone()),
             (versions(2, 9), unsupported),
             (append(8, "n1", 2), Rejected(ClusterMismatch)),
             (append(7, "n1", 3), Rejected(NodeMismatch { name: name(), id: 2 })),
@@ -362,7 +362,7 @@ mod tests {
 
         // An empty node accepts only the bootstrap channel.
         let bootstrap = HandshakeV1::new(Channel::Bootstrap, 0, 1, "n1", 0);
-        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 12 });
+        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 13 });
         assert_eq!(append(7, "n1", 2).validate(&local(0, 0)), Rejected(EmptyNode { name: name() }));
     }
 
@@ -383,7 +383,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let handshake = HandshakeV1::new(Channel::Forward, 1 << 8, 1, "a", 2);
-        let mut expected = b"\x01HEARTHPR\x0a\0\x0c\0\x02\0\0\0\0\x01".to_vec();
+        let mut expected = b"\x01HEARTHPR\x0a\0\x0d\0\x02\0\0\0\0\x01".to_vec();
         expected.extend([0; 14]);
         expected.extend(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\x02\0\0\0\0\0\0\0");
         assert_eq!(codec::encode("handshake", &handshake).unwrap(), expected);

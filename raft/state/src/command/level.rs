@@ -15,5 +15,8 @@ pub const LEVEL_8: u16 = 8;
 /// bounds, the renewal of a TTL, and watches that resume after a migration.
 pub const LEVEL_9: u16 = 9;
 
+/// Adds manifests that name their cluster.
+pub const LEVEL_10: u16 = 10;
+
 /// The newest level that this build supports.
-pub const LEVEL_LATEST: u16 = LEVEL_9;
+pub const LEVEL_LATEST: u16 = LEVEL_10;
