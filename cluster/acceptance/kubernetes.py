@@ -177,6 +177,8 @@ class Release:
                            if it.endswith(".backup")}
         before = backups()
         wait_until("two backups", lambda: len(backups() - before) >= 2)
+        # Those from before a recovery belong to another cluster.
+        shell("kubectl exec hearth-0 -- rm -f " + " ".join(f"/backups/{it}" for it in before))
         shell("kubectl exec hearth-0 -- hearth backup inspect /backups")
         self.interrupt("Restore from the newest backup", kept)
 

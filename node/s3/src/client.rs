@@ -172,15 +172,9 @@ impl Location {
         if let Some(download) = self.start_download().await? {
             return Ok(download);
         }
-        let download = match newest_backup(self.list().await?) {
-            Some(name) => self.join(&name).start_download().await?,
-            None => None,
-        };
-        download.ok_or_else(|| Error {
-            action: "read",
-            url: self.url.clone(),
-            reason: NO_BACKUP_MESSAGE.to_owned(),
-        })
+        let error = |reason| Error { action: "read", url: self.url.clone(), reason };
+        let name = newest_backup(self.list().await?).map_err(error)?;
+        self.join(&name).start_download().await?.ok_or_else(|| error(NO_BACKUP_MESSAGE.to_owned()))
     }
 
     /// Starts an upload. The object appears, or is replaced, only when [`Upload::finish`] succeeds.

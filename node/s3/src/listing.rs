@@ -1,6 +1,8 @@
 //! Finds scheduled backups, named `hearth-CLUSTER-TIME-NODE.backup`, in a bucket or a local
 //! directory.
 
+use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -12,6 +14,8 @@ pub const SUFFIX: &str = ".backup";
 /// The error message for a directory or prefix that contains no backup.
 pub(crate) const NO_BACKUP_MESSAGE: &str =
     "it is not a backup and contains no file named hearth-*.backup. Check the path or URL";
+/// Maximum number of backups that an error message lists.
+const CANDIDATES_MAX: usize = 10;
 
 /// A file or object in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,29 +29,45 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns the cluster and the time in the name of a scheduled backup.
+    fn parse_name(&self) -> Option<(&str, SystemTime)> {
+        let mut parts = self.name.split('-').skip(1);
+        let (cluster, t) = (parts.next()?, parts.next().filter(|t| t.len() == 16 && t.is_ascii())?);
+        let time = format!("{}-{}-{}:{}:{}", &t[..4], &t[4..6], &t[6..11], &t[11..13], &t[13..]);
+        Some((cluster, humantime::parse_rfc3339(&time).ok()?))
+    }
+
     /// Returns the earlier of the time in the name and the modification time. Copying a backup
     /// resets the latter, and a node with a wrong clock puts the former in the future.
     fn created_at(&self) -> SystemTime {
-        let time_in_name = self
-            .name
-            .split('-')
-            .nth(2)
-            .filter(|time| time.len() == 16 && time.is_ascii())
-            .and_then(|t| {
-                let time =
-                    format!("{}-{}-{}:{}:{}", &t[..4], &t[4..6], &t[6..11], &t[11..13], &t[13..]);
-                humantime::parse_rfc3339(&time).ok()
-            });
-        time_in_name.map_or(self.modified, |time_in_name| time_in_name.min(self.modified))
+        self.parse_name().map_or(self.modified, |(_, time)| time.min(self.modified))
     }
 }
 
-/// Returns the name of the newest scheduled backup among `entries`.
-pub(crate) fn newest_backup(entries: Vec<Entry>) -> Option<String> {
-    let backups = entries
-        .into_iter()
-        .filter(|entry| entry.name.starts_with(PREFIX) && entry.name.ends_with(SUFFIX));
-    backups.map(|entry| (entry.created_at(), entry.name)).max().map(|(_, name)| name)
+/// Returns the name of the newest backup among `entries`.
+///
+/// # Errors
+/// Fails if there is none, or unless their names show that all are from one cluster. The newest
+/// might otherwise be from an empty cluster that formed after the disks were lost.
+pub(crate) fn newest_backup(mut entries: Vec<Entry>) -> Result<String, String> {
+    entries.retain(|entry| entry.name.starts_with(PREFIX) && entry.name.ends_with(SUFFIX));
+    entries.sort_by_cached_key(|entry| Reverse((entry.created_at(), entry.name.clone())));
+    let mut clusters = HashSet::new();
+    entries.retain(|entry| entry.parse_name().is_none_or(|(id, _)| clusters.insert(id.to_owned())));
+    match &entries[..] {
+        [] => Err(NO_BACKUP_MESSAGE.to_owned()),
+        [newest] => Ok(newest.name.clone()),
+        several => {
+            let listed = several.iter().take(CANDIDATES_MAX);
+            let listed = listed.map(|entry| format!("{} ({} bytes)", entry.name, entry.bytes));
+            Err(format!(
+                "it holds the backups of up to {} clusters, whose newest are {}. Compare them with \
+                 `hearth backup inspect`, and give the full path or URL of one",
+                several.len(),
+                Vec::from_iter(listed).join(", ")
+            ))
+        }
+    }
 }
 
 /// Lists a local directory.
@@ -72,19 +92,33 @@ pub fn list_directory(path: &Path) -> io::Result<Vec<Entry>> {
 /// Returns `path` itself or, if it is a directory, the newest scheduled backup in it.
 ///
 /// # Errors
-/// The directory cannot be read or has no backup.
+/// The directory cannot be read, has no backup, or has those of several clusters.
 pub fn resolve_path(path: &Path) -> io::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.to_owned());
     }
-    newest_backup(list_directory(path)?)
-        .map(|name| path.join(name))
-        .ok_or_else(|| io::Error::other(NO_BACKUP_MESSAGE))
+    newest_backup(list_directory(path)?).map(|name| path.join(name)).map_err(io::Error::other)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn never_chooses_between_clusters() {
+        let (old, new) =
+            ("hearth-aa-20260101T000000Z-n1.backup", "hearth-aa-20260102T000000Z-n2.backup");
+        for other in ["hearth-bb-20260103T000000Z-n1.backup", "hearth-manual.backup"] {
+            let entry =
+                |name: &str| Entry { name: name.into(), modified: SystemTime::now(), bytes: 7 };
+            let error = newest_backup([old, other, new].map(entry).into()).unwrap_err();
+            assert!(
+                error.contains(&format!("are {other} (7 bytes), {new} (7 bytes). ")),
+                "{error}"
+            );
+            assert_eq!(newest_backup(vec![entry(other)]).unwrap(), other);
+        }
+    }
 
     #[test]
     fn newest_backup_is_unaffected_by_copying_or_clock_skew() {
@@ -95,8 +129,8 @@ mod tests {
         };
         let entries = vec![
             entry("hearth-aa-20260601T000000Z-n-1.backup", "2026-06-01T00:00:09Z"),
-            entry("hearth-bb-20260101T000000Z-n1.backup", "2026-12-01T00:00:00Z"),
-            entry("hearth-bb-20990101T000000Z-n1.backup", "2026-02-01T00:00:00Z"),
+            entry("hearth-aa-20260101T000000Z-n1.backup", "2026-12-01T00:00:00Z"),
+            entry("hearth-aa-20990101T000000Z-n1.backup", "2026-02-01T00:00:00Z"),
             entry("hearth-aa-20261101T000000Z-n1.backup.part", "2026-11-01T00:00:00Z"),
         ];
         assert_eq!(newest_backup(entries).unwrap(), "hearth-aa-20260601T000000Z-n-1.backup");

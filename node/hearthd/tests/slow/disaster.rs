@@ -193,9 +193,9 @@ async fn lost_cluster_with_backup() -> (Cluster, PathBuf) {
     let mut cluster = start_cluster(Options::default()).await;
     let backups = cluster.directory().join("backups");
     fs::create_dir(&backups).unwrap();
-    hearth(&cluster, "backup save backups/hearth-1.backup").expect_code(0);
+    hearth(&cluster, "backup save backups/hearth-a-20260101T000000Z-n1.backup").expect_code(0);
     put(&cluster, "old").await;
-    hearth(&cluster, "backup save backups/hearth-2.backup").expect_code(0);
+    hearth(&cluster, "backup save backups/hearth-a-20260102T000000Z-n1.backup").expect_code(0);
     (0..3).for_each(|i| lose_disk(&mut cluster, i));
     (cluster, backups)
 }
@@ -211,7 +211,7 @@ async fn empty_nodes_join_a_restored_member_with_their_old_configuration() {
     let mut restore = hearth_command(&cluster, "backup restore - --name n2 --data-dir");
     restore
         .arg(&cluster.node(1).data_dir)
-        .stdin(File::open(backups.join("hearth-2.backup")).unwrap());
+        .stdin(File::open(backups.join("hearth-a-20260102T000000Z-n1.backup")).unwrap());
     Printed::new(restore.output()).expect_code(0);
     cluster.restart_all().await.unwrap();
     assert_key_on_three_voters(&mut cluster, "old").await;
