@@ -67,6 +67,7 @@ use crate::clock::cluster_clock::Clock;
 use crate::consensus::election_gate::ElectionBlocker;
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::policy::assign_ids;
+use crate::membership::join::has_taken_over;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::errors::{CloseError, OpenError, ReadError, WriteError};
 use crate::store::leader_router::{LeaderRouter, Leadership};
@@ -455,8 +456,8 @@ impl Store {
             fsync_stall: self.stall_detector.stalled_for(),
             apply_stall: self.stall_detector.apply_stalled_for(),
             is_learner: metrics.state == ServerState::Learner && removed.is_none(),
-            is_replacing: (metrics.membership_config.get_node(&metrics.id))
-                .is_some_and(|member| member.replaces.is_some()),
+            is_replacing: self.identity.joined_after_bootstrap()
+                && !has_taken_over(metrics.committed_membership_config.membership(), metrics.id),
             removal_reason: removed,
             lost_entries: self.log.lost_entries(),
             quarantine: self.state.quarantine().cause(),

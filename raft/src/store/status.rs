@@ -143,7 +143,8 @@ pub struct NodeStatus {
     pub apply_stall: Option<Duration>,
     /// Whether this node is a learner.
     pub is_learner: bool,
-    /// Whether this node has yet to take the place of the member that it replaces.
+    /// Whether this node waits for the commit of its admission, or of the removal of the member
+    /// that it replaces.
     pub is_replacing: bool,
     /// The reason that this node was removed from the cluster, or `None` while it is a member.
     pub removal_reason: Option<String>,

@@ -29,6 +29,7 @@ use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1
 use hearth_state::types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
 use hearth_state::types::member_change::cluster_feature_level;
 use hearth_state::types::member_change_error::ChangeError;
+use hearth_state::types::raft::Membership;
 use hearth_storage::disk::data_dir::{DataDir, Identity};
 use tokio::time::Instant;
 
@@ -177,6 +178,14 @@ impl MembershipManager {
         }
         Ok(())
     }
+}
+
+/// Returns whether the new member `id` is in `membership`, and no quorum depends on a member that
+/// it replaces. A joint configuration still needs a majority of the old voters.
+pub(crate) fn has_taken_over(membership: &Membership, id: u64) -> bool {
+    let is_swapping = matches!(&membership.get_joint_config()[..],
+        [old, new] if new.contains(&id) && !old.contains(&id) && !old.is_subset(new));
+    !is_swapping && membership.get_node(&id).is_some_and(|member| member.replaces.is_none())
 }
 
 /// Removes from `undelivered` and returns an ID that is reserved for `name` but was never delivered

@@ -164,3 +164,23 @@ fn undelivered_reservation_goes_to_next_request() {
         "the ID was already handed out"
     );
 }
+
+#[test]
+fn replacement_is_done_once_no_quorum_needs_the_old_voter() {
+    let cases: [(&[&[u64]], _, _); 5] = [
+        (&[&[1, 2, 3]], Some(3), false),
+        (&[&[1, 2, 3], &[1, 2, 4]], None, false),
+        (&[&[1, 2, 4]], None, true),
+        // A promotion, and another node's replacement.
+        (&[&[1, 2, 3], &[1, 2, 3, 4, 5]], None, true),
+        (&[&[1, 2, 4], &[1, 4, 5]], None, true),
+    ];
+    for (voters, replaces, expected) in cases {
+        let mut members = make_view(5, 3, &[]).members.all;
+        members.get_mut(&4).unwrap().replaces = replaces;
+        let configs = voters.iter().map(|ids| ids.iter().copied().collect()).collect();
+        let membership = Membership::new(configs, members).unwrap();
+        assert_eq!(has_taken_over(&membership, 4), expected, "{voters:?}");
+        assert!(!has_taken_over(&membership, 6));
+    }
+}
