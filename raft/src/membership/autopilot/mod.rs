@@ -1,7 +1,7 @@
 //! Membership changes that the leader makes automatically.
 //!
-//! - A voter that is being replaced is removed once its replacement has caught up. The replacement
-//!   becomes a voter.
+//! - A member that is being replaced is removed once its replacement has caught up. The replacement
+//!   takes over its role.
 //! - Learners with the voter role are promoted once they have caught up, provided that this results
 //!   in an odd number of voters. An even number does not improve fault tolerance. The rest remain
 //!   standby learners.
@@ -70,6 +70,14 @@ impl Autopilot<'_> {
             // not ask to reduce the number of voters.
             member.role = Role::Voter;
             next.voters.insert(id);
+        } else if replaced.as_ref().is_some_and(|old| old.role == Role::Learner) {
+            member.role = Role::Learner;
+        }
+        // The old member may have lost its disk while an operator was replacing it.
+        if replaced.as_ref().is_some_and(|old| old.name == name) {
+            next.redirect_replacements(old, Some(id));
+        } else {
+            next.all.retain(|_, other| other.replaces != Some(old));
         }
         let old = replaced.map_or_else(|| format!("node {old}"), |old| old.to_string());
         Some((format!("{name} (id {id}) replaces {old}"), next))

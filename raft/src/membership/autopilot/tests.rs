@@ -62,10 +62,10 @@ fn replacement_of_voter_becomes_voter_regardless_of_role() {
         assert_eq!(next.voters, (1..voters).chain([4]).collect());
         assert_eq!(next.all[&4].role, Role::Voter);
     }
-    // A learner that replaces a learner remains a learner.
+    // A demoted member, whose configuration still asks for a vote, remains a learner.
     let mut view = make_view(5, 3, &[4]);
-    let successor = view.members.all.get_mut(&5).unwrap();
-    (successor.role, successor.replaces) = (Role::Learner, Some(4));
+    view.members.all.get_mut(&4).unwrap().role = Role::Learner;
+    view.members.all.get_mut(&5).unwrap().replaces = Some(4);
     let (_, next) = next_change(&view, &[]).unwrap();
     assert_eq!((next.voters, next.all[&5].role), (view.members.voters.clone(), Role::Learner));
 }
@@ -126,5 +126,24 @@ fn stores_advertised_address_unless_it_conflicts() {
         let (addresses, conflicts) = advertise_addresses(&advertised);
         assert_eq!(addresses, expected_addresses, "{advertised:?}");
         assert_eq!(conflicts, expected_conflicts, "{advertised:?}");
+    }
+}
+
+#[test]
+fn lost_disk_does_not_cancel_the_successor_that_an_operator_chose() {
+    for first in [4, 200] {
+        let mut view = make_view(4, 3, &[3]);
+        view.members.all.get_mut(&4).unwrap().replaces = Some(3);
+        view.members =
+            view.with_reserved_member("n3", "h3:1", Role::Voter, Some("n3"), 200).unwrap();
+        view.members.all.get_mut(&200).unwrap().reserved = false;
+        view.reachable.insert(200);
+        view.lag_entries.clear();
+        for caught_up in [first, 4, 200] {
+            view.lag_entries.insert(caught_up, 0);
+            view.members = next_change(&view, &[]).map_or(view.members, |(_, next)| next);
+        }
+        assert_eq!(view.members.voters, BTreeSet::from([1, 2, 4]));
+        assert!(view.members.all.keys().eq(&view.members.voters), "{:?}", view.members);
     }
 }

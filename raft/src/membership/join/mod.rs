@@ -203,14 +203,17 @@ fn take_undelivered(
     id
 }
 
-/// Returns `request`, changed to replace the member that has the node's name and address, if any.
+/// Returns `request`, changed to take the place and the role of the member that has the node's name
+/// and address, if any. If that member has yet to replace another, the node does so instead.
 fn replacing_former_self(view: &MembershipView, request: &JoinRequest) -> JoinRequest {
-    let has_former_self = view.members.all.values().any(|member| {
-        let is_established = !member.reserved && member.replaces.is_none();
-        is_established && member.name == request.name && member.peer == request.peer
+    let former_self = view.members.all.values().find(|member| {
+        !member.reserved && member.name == request.name && member.peer == request.peer
     });
-    let replaces = has_former_self.then(|| request.name.clone());
-    JoinRequest { replaces: replaces.or(request.replaces.clone()), ..request.clone() }
+    let Some(Member { name, role, replaces, .. }) = former_self else {
+        return request.clone();
+    };
+    let replaces = Some(replaces.map_or_else(|| name.clone(), |id| view.member_name(id)));
+    JoinRequest { replaces, role: *role, ..request.clone() }
 }
 
 /// Returns the ID and role of the unnamed member at the address of `request`.

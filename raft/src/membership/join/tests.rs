@@ -184,3 +184,12 @@ fn replacement_is_done_once_no_quorum_needs_the_old_voter() {
         assert!(!has_taken_over(&membership, 6));
     }
 }
+
+#[test]
+fn successor_that_loses_its_disk_still_replaces_the_same_member() {
+    let mut view = make_view(4, 3, &[3]);
+    view.members.all.get_mut(&4).unwrap().replaces = Some(3);
+    let request = JoinRequest { peer: "h4:1".to_owned(), ..join_request("n4", None) };
+    let next = plan_reservation(&view, &replacing_former_self(&view, &request), 200).unwrap();
+    assert_eq!((next.all.len(), next.all[&200].replaces), (4, Some(3)));
+}

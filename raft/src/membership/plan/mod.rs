@@ -286,8 +286,13 @@ impl MembershipView {
     ) -> Result<Members, ChangeError> {
         let mut next = self.members.clone();
         let replaces = replaces.map(|old| self.find_member(old)).transpose()?;
-        // Drop any earlier replacement for the same member that is still pending.
-        next.all.retain(|_, member| replaces.is_none() || member.replaces != replaces);
+        let keeps_name =
+            replaces.and_then(|old| next.all.get(&old)).is_some_and(|old| old.name == name);
+        // Drop any earlier replacement for the same member that is still pending. A node that only
+        // renews its own ID does not cancel the successor that an operator chose.
+        next.all.retain(|_, member| {
+            replaces.is_none() || member.replaces != replaces || keeps_name && member.name != name
+        });
         check_name(name)?;
         if next.all.len() >= MEMBERS_MAX {
             let reason = format!("the cluster already has the maximum of {MEMBERS_MAX} members");
@@ -311,8 +316,6 @@ impl MembershipView {
         }
         // Members are addressed by name or by ID, so a name equal to another member's ID would be
         // ambiguous. A node that rejoins under its previous name adds no new ambiguity.
-        let keeps_name =
-            replaces.and_then(|old| next.all.get(&old)).is_some_and(|old| old.name == name);
         let by_id = name.parse().ok().and_then(|id: u64| next.all.get(&id));
         if let Some(owner) = by_id.filter(|_| !keeps_name) {
             let reason = format!(
