@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hearth_state::storage_error::is_corruption;
+use hearth_state::types::member::Member;
 use hearth_storage::checkpoint::verify::stored_membership;
 use hearth_storage::disk::data_dir::{
     DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR, read_identity,
@@ -25,15 +26,15 @@ use hearth_storage::disk::staging_dir::StagingDir;
 use hearth_storage::disk::{marker, staging_dir};
 use hearth_storage::quarantine;
 
-use crate::membership::join::JoinClient;
+use crate::membership::join::client::JoinClient;
 use crate::recovery::error::RecoveryError;
 use crate::store::background::{log_regression, superseded};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage;
 
-/// Timeout for reserving a member ID. Allows time for a leader election, and for the leader to rule
-/// out that the old member is only paused.
+/// Timeout for finding a leader with a quorum. With one of release 0.4.0, it includes the time to
+/// rule out that the old member is only paused.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for asking the cluster whether this node was removed. Without a response, the node
 /// assumes that it is still a member.
@@ -113,24 +114,19 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
         let path = || data_dir.display().to_string();
         let rejected =
             |reason: &str| RecoveryError::Rejected { path: path(), reason: reason.to_owned() };
-        if client.addresses.is_empty() {
+        if client.seeds.is_empty() {
             return Err(rejected(
                 "no other member is known. Add --join with the peer address of a running member",
             ));
         }
-        let reserved = match client.request_reservation(&client.addresses, RESERVE_TIMEOUT).await {
+        let decision = client.request(&client.request, old_identity.as_ref(), RESERVE_TIMEOUT);
+        let reserved = match decision.await {
             Ok(Ok(reserved)) => reserved,
             Ok(Err(rejection)) => return Err(rejected(&rejection.to_string())),
             Err(reason) => {
                 return Err(RecoveryError::ClusterUnavailable { path: path(), damage, reason });
             }
         };
-        if old_identity.is_some_and(|old_identity| old_identity.cluster_id != reserved.cluster_id) {
-            return Err(rejected(
-                "another cluster responded. Correct join and initial_cluster, or, if the cluster was \
-             restored or recovered, delete the contents of data_dir and restart",
-            ));
-        }
         let replace_data = || -> io::Result<_> {
             let staging = StagingDir::create(dir)?;
             marker::write_atomically(
@@ -231,9 +227,12 @@ fn prepare_join(
         .chain(known)
         .chain(stored.nodes().map(|(_, member)| member))
         .filter(|member| member.name != options.name);
-    let mut addresses = options.join.clone();
-    addresses.extend(others.map(|member| member.peer.clone()));
     let mut client = options.join_client(dir, &options.new_peer_registry());
-    (client.addresses, client.request.replaces) = (addresses, replaces);
+    for Member { name, peer, .. } in others {
+        if client.seeds.iter().all(|seed| seed.peer != *peer) {
+            client.seeds.push(Member::new(name, peer));
+        }
+    }
+    client.request.replaces = replaces;
     client
 }

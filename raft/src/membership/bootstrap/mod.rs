@@ -65,10 +65,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::membership::bootstrap::policy::{
-    BootstrapError, BootstrapPolicy, WAIT_LOG_INTERVAL, feature_level_for_version, format_members,
-    members_to_wire,
+    BootstrapError, BootstrapPolicy, feature_level_for_version, format_members, members_to_wire,
+    warn_periodically,
 };
-use crate::membership::join::JoinClient;
+use crate::membership::join::client::JoinClient;
 use crate::transport::frame;
 use crate::transport::handshake::message::{
     Channel, HANDSHAKE_TIMEOUT, HandshakeV1, LocalIdentity,
@@ -312,18 +312,6 @@ impl EmptyNode {
                 Ok(BootstrapResponseV1::ListMismatch(list)) => {
                     missing.push(format!("{member} has initial_cluster {list}"));
                 }
-                // The address may be mistyped, and belong to a node of another cluster.
-                Ok(BootstrapResponseV1::FormedWith { members, .. })
-                    if !members
-                        .split(',')
-                        .any(|it| it == format!("{}={}", member.name, member.peer)) =>
-                {
-                    missing.push(format!(
-                        "the node at {0} belongs to a cluster of {members}. Correct \
-                         initial_cluster, or start this node with --join {0}",
-                        member.peer
-                    ));
-                }
                 Ok(_) => addresses.push(member.peer.clone()),
                 Err(error) => missing.push(describe_unreachable(member, error)),
             }
@@ -331,7 +319,7 @@ impl EmptyNode {
         if addresses.is_empty() {
             return Ok(Err(self.describe_bootstrap_wait(&missing)));
         }
-        match self.client.request_reservation(&addresses, RESERVE_INTERVAL).await {
+        match self.client.request(&self.client.request, None, RESERVE_INTERVAL).await {
             Ok(Ok(reservation)) => {
                 self.client.dir.write_identity_async(&reservation).await?;
                 let id = reservation.node_id;
@@ -466,13 +454,6 @@ fn describe_unreachable(member: &Member, error: &CallError) -> String {
             format!("{} at {reason}", member.name)
         }
         CallError::NoResponse(reason) => format!("{} at {}: {reason}", member.name, member.peer),
-    }
-}
-
-fn warn_periodically(last_warning: &mut Instant, message: &str) {
-    if last_warning.elapsed() >= WAIT_LOG_INTERVAL {
-        *last_warning = Instant::now();
-        tracing::warn!("{message}");
     }
 }
 

@@ -7,6 +7,7 @@ use hearth_state::command::level::{LEVEL_8, LEVEL_9, LEVEL_10, LEVEL_OLDEST};
 use hearth_state::types::member::Member;
 use hearth_state::types::membership_codec::MemberAddressV1;
 use hearth_storage::disk::data_dir::DataDirError;
+use tokio::time::Instant;
 
 use crate::transport::handshake::message;
 
@@ -97,4 +98,11 @@ pub(crate) fn format_members(members: &[(u64, Member)]) -> String {
         .map(|(_, member)| format!("{}={}", member.name, member.peer))
         .collect::<Vec<_>>()
         .join(",")
+}
+
+pub(crate) fn warn_periodically(last_warning: &mut Instant, message: &str) {
+    if last_warning.elapsed() >= WAIT_LOG_INTERVAL {
+        *last_warning = Instant::now();
+        tracing::warn!("{message}");
+    }
 }

@@ -94,8 +94,9 @@ impl TestNode {
             reserved_id: None,
             level: LEVEL_LATEST,
         };
-        let (addresses, registry) = (Vec::new(), Arc::default());
-        let client = JoinClient { dir, request, addresses, reservation: None, registry };
+        let seeds = list.iter().filter(|member| member.name != self.name).cloned().collect();
+        let registry = Arc::default();
+        let client = JoinClient { dir, request, seeds, reservation: None, registry };
         let (fence, policy) = (Mutex::default(), BootstrapPolicy::default());
         EmptyNode { client, members, invited_to, fence, policy }
     }
@@ -341,9 +342,12 @@ async fn node_with_different_list_counts_as_denial_but_not_toward_majority() {
     assert_ne!(formed.cluster_id, 0);
     n3.assert_requests_new_id(&other_list, n1).await;
     // The node at the listed address has another name, so this may be another cluster.
-    let mistyped = n3.empty_node(&[Member::new("n0", n1.member().peer), n3.member()]);
+    let n4 = TestNode::new("n4").await;
+    let mistyped = n4.empty_node(&[Member::new("n0", n1.member().peer), n4.member()]);
     let message = tokio::select! {
-        peers = mistyped.query_peers() => mistyped.reserve_id(&peers).await.unwrap().unwrap_err(),
+        wait = async { mistyped.reserve_id(&mistyped.query_peers().await).await } => {
+            wait.unwrap().unwrap_err()
+        }
         () = n1.serve(usize::MAX) => unreachable!(),
     };
     assert!(message.contains("Correct initial_cluster"), "{message}");

@@ -18,35 +18,27 @@
 //!
 //! Any node that is accepted on the peer port can join. See [`crate::transport::socket::tls`].
 
+pub(crate) mod client;
+mod discovery;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use hearth_state::command::level::LEVEL_OLDEST;
 use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
 use hearth_state::types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
 use hearth_state::types::member_change::cluster_feature_level;
 use hearth_state::types::member_change_error::ChangeError;
 use hearth_state::types::raft::Membership;
-use hearth_storage::disk::data_dir::{DataDir, Identity};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use crate::membership::bootstrap::policy::{BootstrapError, WAIT_LOG_INTERVAL};
 use crate::membership::plan::{Members, MembershipView};
 use crate::membership::reconfiguration::MembershipManager;
-use crate::transport::handshake::client::is_same_cluster;
-use crate::transport::handshake::message::{Channel, HandshakeV1, LocalIdentity};
-use crate::transport::handshake::registry::PeerRegistry;
-use crate::transport::handshake::server::serve_handshakes;
-use crate::transport::rpc::link::CallError;
-use crate::transport::rpc::message::{RequestV1, ResponseV1};
-use crate::transport::rpc::single_call;
-use crate::transport::socket::tcp::TcpListener;
 
-/// Delay before contacting the next member.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Time after which the leader abandons the two log entries of a reservation. No client waits
+/// nearly as long for a write.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Time for which a member must be unreachable before a node at another address may replace it
 /// under the same name. It exceeds a typical pause of a process or virtual machine.
@@ -55,7 +47,7 @@ const MEMBER_PAUSE_MAX: Duration = Duration::from_secs(15);
 impl MembershipManager {
     /// Handles a join request, responding by `deadline`.
     pub(crate) async fn handle_join(
-        &self,
+        self: &Arc<Self>,
         cluster_id: u128,
         request: JoinRequest,
         deadline: Instant,
@@ -81,7 +73,11 @@ impl MembershipManager {
                 }
             }
             Err(rejection @ (ChangeError::InProgress(_) | ChangeError::OutcomeUnknown(_))) => {
-                JoinResponse::RetryLater(rejection.to_string())
+                if self.view().is_ok_and(|view| view.has_quorum()) {
+                    JoinResponse::InProgress(rejection.to_string())
+                } else {
+                    JoinResponse::RetryLater("the leader has no quorum".to_owned())
+                }
             }
             Err(rejection) => JoinResponse::Rejected(rejection),
         }
@@ -89,7 +85,7 @@ impl MembershipManager {
 
     /// Returns the reserved member ID and whether it has now been claimed.
     async fn try_join(
-        &self,
+        self: &Arc<Self>,
         request: &JoinRequest,
         deadline: Instant,
     ) -> Result<(u64, bool), ChangeError> {
@@ -117,33 +113,41 @@ impl MembershipManager {
             if let Some(id) = take_undelivered(&mut undelivered(), &view, &request.name) {
                 return Ok((id, false));
             }
-            let request = &replacing_former_self(&view, request);
+            let request = replacing_former_self(&view, request);
             // Validate first, so that a rejected request does not consume a log entry.
-            plan_reservation(&view, request, 0)?;
-            self.check_replaced_member_stopped(&view, request, deadline).await?;
-            let id = match find_unnamed(&view, request) {
-                // No node has received this ID yet, because that renames the member.
-                Some((id, _)) => id,
-                None => self.allocate_member_id(deadline).await?,
+            plan_reservation(&view, &request, 0)?;
+            self.check_replaced_member_stopped(&view, &request, deadline).await?;
+            // On a slow disk, this outlasts the request, and a later one collects the ID.
+            let task = tokio::spawn(Arc::clone(self).reserve(change_guard, view, request));
+            return match tokio::time::timeout_at(deadline, task).await {
+                Ok(Ok(Ok(id))) if undelivered().remove(&id) => Ok((id, false)),
+                Ok(Ok(Err(error))) => Err(error),
+                _ => Err(ChangeError::InProgress(description)),
             };
-            let result = self
-                .replicate_membership(
-                    change_guard,
-                    &view,
-                    plan_reservation(&view, request, id)?,
-                    deadline,
-                )
-                .await;
-            if let Err(ChangeError::OutcomeUnknown(_)) = result {
-                undelivered().insert(id);
-            }
-            return result.map(|_| (id, false));
         };
         if let Some(next) = plan_claim(&view, request, id)? {
             self.replicate_membership(change_guard, &view, next, deadline).await?;
             tracing::info!(id, "membership changed: {description}");
         }
         Ok((id, true))
+    }
+
+    /// Replicates a reservation for `request`, and records its ID as undelivered.
+    async fn reserve(
+        self: Arc<Self>,
+        change_guard: OwnedMutexGuard<()>,
+        view: MembershipView,
+        request: JoinRequest,
+    ) -> Result<u64, ChangeError> {
+        let deadline = Instant::now() + RESERVATION_TIMEOUT;
+        let id = match find_unnamed(&view, &request) {
+            // No node has received this ID yet, because that renames the member.
+            Some((id, _)) => id,
+            None => self.allocate_member_id(deadline).await?,
+        };
+        let next = plan_reservation(&view, &request, id)?;
+        self.undelivered_ids.lock().insert(id);
+        self.replicate_membership(change_guard, &view, next, deadline).await.map(|_| id)
     }
 
     /// Rejects a node that would replace a running member with the same name, which indicates a
@@ -293,256 +297,6 @@ fn plan_claim(
     let mut next = view.members.clone();
     next.all.insert(id, Member { peer, http, role, reserved: false, ..reserved.clone() });
     Ok(Some(next))
-}
-
-/// Formats a join rejection for the operator.
-fn describe_rejection(rejection: &ChangeError, request: &JoinRequest) -> String {
-    match (rejection, request.reserved_id) {
-        (ChangeError::UnknownMember { .. }, Some(id)) => format!(
-            "member ID {id} was removed or superseded by another instance of {}. Delete the \
-             contents of data_dir and restart to get a new ID",
-            request.name
-        ),
-        _ => rejection.to_string(),
-    }
-}
-
-/// The joining node's side of the protocol.
-pub(crate) struct JoinClient {
-    pub(crate) dir: Arc<DataDir>,
-    /// The join request to send.
-    pub(crate) request: JoinRequest,
-    /// Peer addresses of known members, as `host:port`.
-    pub(crate) addresses: Vec<String>,
-    /// The reservation persisted before the last restart, if any.
-    pub(crate) reservation: Option<Identity>,
-    pub(crate) registry: Arc<PeerRegistry>,
-}
-
-impl JoinClient {
-    /// Retries until this node is a member, then persists its identity. Until then, responds to
-    /// peer handshakes as an empty node.
-    ///
-    /// # Errors
-    /// Returns [`BootstrapError::JoinRejected`] if the cluster permanently rejects the node, or a
-    /// disk error.
-    pub(crate) async fn run(self, listener: &TcpListener) -> Result<Identity, BootstrapError> {
-        let local = LocalIdentity { cluster_id: 0, node_id: 0, name: &self.request.name };
-        tokio::select! {
-            joined = self.request_until_joined() => joined,
-            never = serve_handshakes(listener, &local, &self.registry) => match never {},
-        }
-    }
-
-    async fn request_until_joined(&self) -> Result<Identity, BootstrapError> {
-        let known_peers =
-            self.reservation.iter().flat_map(|reservation| &reservation.initial_members);
-        let known_peers = known_peers
-            .filter(|(_, member)| member.name != self.request.name)
-            .map(|(_, member)| member.peer.clone());
-        let addresses: Vec<String> = self.addresses.iter().cloned().chain(known_peers).collect();
-        tracing::info!(
-            members = addresses.join(","),
-            "data_dir is empty; requesting to join the cluster"
-        );
-        let (mut reservation, mut leader, mut attempt) = (self.reservation.clone(), None, 0);
-        let mut last_warning = Instant::now();
-        loop {
-            let address =
-                leader.take().or_else(|| addresses.get(attempt % addresses.len().max(1)).cloned());
-            let Some(address) = address else {
-                return Err(BootstrapError::JoinRejected(
-                    "no member address is configured. Set join to the peer address of a member"
-                        .to_owned(),
-                ));
-            };
-            attempt += 1;
-            let request = JoinRequest {
-                reserved_id: reservation.as_ref().map(|reservation| reservation.node_id),
-                ..self.request.clone()
-            };
-            let blocked_by = match self.send_request(&address, request.clone()).await {
-                Ok(JoinResponse::Redirect(address)) => {
-                    let reason = format!("redirected to the leader at {address}");
-                    leader = Some(address);
-                    reason
-                }
-                Ok(JoinResponse::Reserved(granted)) => {
-                    // An identity that lists its own node as not yet joined is an unclaimed
-                    // reservation.
-                    let pending_members = vec![granted.id];
-                    reservation = Some(self.persist_identity(granted, pending_members).await?);
-                    leader = Some(address);
-                    continue;
-                }
-                Ok(JoinResponse::Claimed(granted))
-                    if reservation
-                        .as_ref()
-                        .is_some_and(|identity| matches_reservation(identity, &granted)) =>
-                {
-                    let identity = self.persist_identity(granted, Vec::new()).await?;
-                    let cluster_id = format!("{:032x}", identity.cluster_id);
-                    tracing::info!(cluster_id, id = identity.node_id, "joined the cluster");
-                    return Ok(identity);
-                }
-                Ok(JoinResponse::Claimed(_)) => {
-                    "the reserved member ID belongs to a different cluster".to_owned()
-                }
-                Ok(JoinResponse::Rejected(rejection)) => {
-                    return Err(BootstrapError::JoinRejected(describe_rejection(
-                        &rejection, &request,
-                    )));
-                }
-                Ok(JoinResponse::RetryLater(reason)) => format!("{address}: {reason}"),
-                Err(error) => error.to_string(),
-            };
-            if last_warning.elapsed() >= WAIT_LOG_INTERVAL {
-                last_warning = Instant::now();
-                tracing::warn!(blocked_by, "waiting to join the cluster");
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    /// Requests a member ID through `addresses` without writing it to disk, and returns the leader's
-    /// decision.
-    ///
-    /// # Errors
-    /// Returns the last failure if no leader decided within `timeout`.
-    pub(crate) async fn request_reservation(
-        &self,
-        addresses: &[String],
-        timeout: Duration,
-    ) -> Result<Result<Identity, ChangeError>, String> {
-        let deadline = Instant::now() + timeout;
-        let (mut leader, mut reason) = (None, String::new());
-        let mut is_redirected = false;
-        for address in addresses.iter().cycle() {
-            // Follow the first redirect in any case, or a slow link would never reach the leader.
-            if Instant::now() >= deadline && (leader.is_none() || is_redirected) {
-                break;
-            }
-            is_redirected = leader.is_some();
-            let address = leader.take().unwrap_or_else(|| address.clone());
-            reason = match self.send_request(&address, self.request.clone()).await {
-                Ok(JoinResponse::Reserved(reservation) | JoinResponse::Claimed(reservation)) => {
-                    let pending_members = vec![reservation.id];
-                    return Ok(Ok(self.build_identity(reservation, pending_members)));
-                }
-                Ok(JoinResponse::Rejected(rejection)) => return Ok(Err(rejection)),
-                Ok(JoinResponse::Redirect(address)) => {
-                    leader = Some(address.clone());
-                    format!("the leader at {address} is not responding")
-                }
-                Ok(JoinResponse::RetryLater(reason)) => format!("{address}: {reason}"),
-                Err(error) => error.to_string(),
-            };
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-        Err(reason)
-    }
-
-    /// Returns whether the leader confirms within `timeout` that the member `identity` has been
-    /// removed.
-    pub(crate) async fn is_removed(&self, identity: &Identity, timeout: Duration) -> bool {
-        let request = JoinRequest { reserved_id: Some(identity.node_id), ..self.request.clone() };
-        // Query all members concurrently, so that one that hangs cannot use up the timeout.
-        let mut queries: FuturesUnordered<_> = self
-            .addresses
-            .iter()
-            .map(|address| self.query_removed(address, identity, &request))
-            .collect();
-        let first_result = async {
-            while let Some(response) = queries.next().await {
-                if let Some(is_removed) = response {
-                    return is_removed;
-                }
-            }
-            false
-        };
-        tokio::time::timeout(timeout, first_result).await.unwrap_or(false)
-    }
-
-    /// Returns whether the leader, reached through the node at `address`, no longer knows the
-    /// member ID in `request`. Returns `None` if that node does not respond or is not in the
-    /// cluster of `identity`.
-    async fn query_removed(
-        &self,
-        address: &str,
-        identity: &Identity,
-        request: &JoinRequest,
-    ) -> Option<bool> {
-        let (cluster_id, id) = (identity.cluster_id, identity.node_id);
-        let handshake = HandshakeV1::new(Channel::Control, cluster_id, id, &identity.name, 0);
-        if is_same_cluster(&self.registry.connect(address, &handshake).await) != Some(true) {
-            return None;
-        }
-        let mut leader = None;
-        loop {
-            let redirect = leader.take();
-            match self.send_request(redirect.as_deref().unwrap_or(address), request.clone()).await {
-                Ok(JoinResponse::Rejected(rejection)) => {
-                    return Some(matches!(rejection, ChangeError::UnknownMember { .. }));
-                }
-                Ok(JoinResponse::Claimed(_)) => return Some(false),
-                Ok(JoinResponse::Reserved(_)) => return None,
-                Ok(JoinResponse::Redirect(address)) => leader = Some(address),
-                Ok(JoinResponse::RetryLater(_)) => {}
-                Err(_) if redirect.is_none() => return None,
-                // The presumed leader is unreachable, but a new one may be elected soon.
-                Err(_) => {}
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    async fn send_request(
-        &self,
-        address: &str,
-        request: JoinRequest,
-    ) -> Result<JoinResponse, CallError> {
-        let handshake = HandshakeV1::new(Channel::Bootstrap, 0, 0, &self.request.name, 0);
-        match single_call::call(address, &handshake, &self.registry, &RequestV1::Join(request))
-            .await?
-        {
-            (ResponseV1::Join(response), _) => Ok(response),
-            (ResponseV1::Failed(reason), _) => {
-                Err(CallError::NoResponse(format!("{address}: {reason}")))
-            }
-            (other, _) => {
-                Err(CallError::NoResponse(format!("{address}: unexpected response: {other:?}")))
-            }
-        }
-    }
-
-    async fn persist_identity(
-        &self,
-        reservation: ReservationV1,
-        pending_members: Vec<u64>,
-    ) -> Result<Identity, BootstrapError> {
-        let identity = self.build_identity(reservation, pending_members);
-        self.dir.write_identity_async(&identity).await?;
-        Ok(identity)
-    }
-
-    /// Builds this node's identity from `reservation`.
-    fn build_identity(&self, reservation: ReservationV1, pending_members: Vec<u64>) -> Identity {
-        let members = reservation.members.into_iter();
-        Identity {
-            cluster_id: reservation.cluster_id,
-            node_id: reservation.id,
-            name: self.request.name.clone(),
-            initial_members: members.map(|(id, member)| (id, member.into())).collect(),
-            pending_members,
-            // Use the oldest feature level, so that the node can be downgraded until the cluster's
-            // level is raised.
-            feature_level: LEVEL_OLDEST,
-        }
-    }
-}
-
-fn matches_reservation(identity: &Identity, reservation: &ReservationV1) -> bool {
-    (identity.cluster_id, identity.node_id) == (reservation.cluster_id, reservation.id)
 }
 
 #[cfg(test)]

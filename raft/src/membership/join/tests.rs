@@ -2,6 +2,7 @@
 
 use hearth_state::command::level::LEVEL_LATEST;
 
+use super::client::describe_rejection;
 use super::*;
 use crate::membership::plan::tests::make_view;
 

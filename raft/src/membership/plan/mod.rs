@@ -118,6 +118,11 @@ impl MembershipView {
         members.all.iter().map(summary).collect()
     }
 
+    /// Returns whether a majority of the voters is reachable.
+    pub(super) fn has_quorum(&self) -> bool {
+        fault_tolerance(&self.members.voters, &self.reachable) >= 0
+    }
+
     /// Returns whether `id` is reachable and lags by at most `lag_max` entries.
     pub(super) fn has_caught_up(&self, id: u64, lag_max: u64) -> bool {
         self.reachable.contains(&id) && self.lag_entries.get(&id).is_some_and(|lag| *lag <= lag_max)

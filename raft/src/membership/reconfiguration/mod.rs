@@ -66,7 +66,7 @@ pub(crate) struct MembershipManager {
     /// Description of the change in progress, reported to callers that time out waiting for the
     /// lock.
     current_change: Mutex<String>,
-    /// Reserved member IDs that were never delivered to a node because the reservation timed out.
+    /// Reserved member IDs that no node has received yet.
     pub(crate) undelivered_ids: Mutex<BTreeSet<u64>>,
     /// Time at which this leader first found each unresponsive member unreachable.
     unreachable_since: Mutex<HashMap<u64, Instant>>,

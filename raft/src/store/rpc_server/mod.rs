@@ -26,6 +26,7 @@ use hearth_state::command::Command;
 use hearth_state::command::check::InvalidCommand;
 use hearth_state::threads::blocking::blocking;
 use hearth_state::types::id_codec::VoteV1;
+use hearth_state::types::join_message::JoinResponse;
 use hearth_state::types::member::Member;
 use hearth_state::types::raft::LogId;
 use hearth_state::types::write_outcome::ProposeResult;
@@ -45,6 +46,7 @@ use crate::consensus::read_index::ReadIndex;
 use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::{Raft, StateHandle, committed_membership, latest_membership};
 use crate::membership::bootstrap::admission::BootstrapAdmission;
+use crate::membership::join::client::OTHER_CLUSTER;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::sessions::manager::SessionManager;
@@ -78,9 +80,7 @@ const REQUEST_BYTES_MIN: usize = 16 * 1024;
 const QUEUED_APPENDS_MAX: usize = 32;
 /// Maximum number of responses per connection that are queued for writing.
 const QUEUED_RESPONSES_MAX: usize = 1024;
-/// Timeout for a membership change forwarded by another node, which itself waits longer than this.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout for one step of the join protocol. The joining node retries.
+/// Time within which a join request gets a response. The step continues, and the node retries.
 const JOIN_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A connection whose caller had not been identified as a member when last checked.
@@ -135,6 +135,8 @@ pub(crate) async fn serve(listener: TcpListener, service: Arc<RpcServer>) {
 /// The state needed to handle peer requests.
 pub(crate) struct RpcServer {
     pub(super) membership: Arc<MembershipManager>,
+    /// Timeout for a membership change forwarded by another node, which waits a little longer.
+    pub(super) change_timeout: Duration,
     pub(super) identity: Identity,
     pub(super) admission: Arc<BootstrapAdmission>,
     pub(super) raft: Raft,
@@ -531,7 +533,7 @@ impl RpcServer {
             }
             RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
             RequestV1::Change(request) => ResponseV1::Change(
-                self.membership.execute(&request, Instant::now() + CHANGE_TIMEOUT).await,
+                self.membership.execute(&request, Instant::now() + self.change_timeout).await,
             ),
             RequestV1::StateHash { index } => ResponseV1::StateHash(state_hash(&self.state, index)),
             RequestV1::StateDiffers { index, agreed } => {
@@ -566,7 +568,7 @@ impl RpcServer {
     async fn serve_empty_node(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
         let version = caller.handshake.negotiated_version();
         let InboundConnection {
-            handshake: HandshakeV1 { from_name: name, .. },
+            handshake: HandshakeV1 { from_name: name, cluster_id, .. },
             mut reader,
             mut writer,
             peer_identity: proof,
@@ -585,9 +587,12 @@ impl RpcServer {
                     )));
                 }
                 let deadline = Instant::now() + JOIN_TIMEOUT;
-                let reply = ResponseV1::Join(
-                    self.membership.handle_join(self.identity.cluster_id, join, deadline).await,
-                );
+                let response = if [0, self.identity.cluster_id].contains(&cluster_id) {
+                    self.membership.handle_join(self.identity.cluster_id, join, deadline).await
+                } else {
+                    JoinResponse::RetryLater(OTHER_CLUSTER.to_owned())
+                };
+                let reply = ResponseV1::Join(response.for_version(version));
                 return writer.write_all(&frame::encode("response", frame.id, &reply)?).await;
             }
             _ => {

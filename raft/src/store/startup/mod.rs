@@ -14,6 +14,7 @@ use hearth_state::state::contents::View;
 use hearth_state::storage_error::is_corruption;
 use hearth_state::threads::blocking::BlockingPool;
 use hearth_state::types::join_message::JoinRequest;
+use hearth_state::types::member::Member;
 use hearth_state::watch::Watches;
 use hearth_storage::checkpoint::Checkpoints;
 use hearth_storage::disk::data_dir::{
@@ -43,7 +44,7 @@ use crate::consensus::state_machine::{Raft, StateHandle, StateMachine, latest_me
 use crate::membership::bootstrap::admission::rewrite_first_entry;
 use crate::membership::bootstrap::policy::{BootstrapError, BootstrapPolicy, assign_ids};
 use crate::membership::bootstrap::{self, Discovery, EmptyNode};
-use crate::membership::join::JoinClient;
+use crate::membership::join::client::JoinClient;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::api::read::SCANS_MAX;
 use crate::store::background::{log_regression, superseded};
@@ -362,7 +363,7 @@ async fn establish_identity(
         None => {
             // Validate the configuration first, so that nothing is created for a node whose
             // start is refused.
-            if options.join_addresses().is_empty()
+            if options.may_bootstrap()
                 && pending_identity.is_none()
                 && !data_dir.path().join(LOG_DIR).exists()
             {
@@ -517,18 +518,13 @@ async fn join_or_bootstrap(
         }
     };
     let mut client = JoinClient { reservation, ..options.join_client(dir, peer_registry) };
-    if client.addresses.is_empty() && client.reservation.is_none() {
+    if options.may_bootstrap() && client.reservation.is_none() {
         let node = empty_node(options, client, invited_to)?;
         let identity = bootstrap::form_or_join(&node, listener).await?;
         if identity.has_joined() {
             return Ok(identity);
         }
         client = JoinClient { reservation: Some(identity), ..node.client };
-    }
-    // The reservation may list an outdated address, as that of a member that was just restored.
-    if client.addresses.is_empty() {
-        let others = options.initial_cluster.iter().filter(|member| member.name != options.name);
-        client.addresses.extend(others.map(|member| member.peer.clone()));
     }
     Ok(client.run(listener).await?)
 }
@@ -544,12 +540,23 @@ fn empty_node(
 }
 
 impl StoreOptions {
-    /// Returns the peer addresses through which an empty node joins, or none if it bootstraps.
-    fn join_addresses(&self) -> Vec<String> {
-        if !self.join.is_empty() || self.initial_cluster.iter().any(|it| it.name == self.name) {
-            return self.join.clone();
+    /// Returns whether an empty node takes part in a bootstrap, as opposed to only joining.
+    pub(crate) fn may_bootstrap(&self) -> bool {
+        let list = &self.initial_cluster;
+        self.join.is_empty() && (list.is_empty() || list.iter().any(|it| it.name == self.name))
+    }
+
+    /// Returns the nodes through which an empty node joins. Those from `join` have no name.
+    fn seeds(&self) -> Vec<Member> {
+        if self.join.is_empty() {
+            return self
+                .initial_cluster
+                .iter()
+                .filter(|it| it.name != self.name)
+                .cloned()
+                .collect();
         }
-        self.initial_cluster.iter().map(|member| member.peer.clone()).collect()
+        self.join.iter().map(|address| Member::new("", address)).collect()
     }
 
     pub(crate) fn new_peer_registry(&self) -> Arc<PeerRegistry> {
@@ -571,7 +578,7 @@ impl StoreOptions {
             reserved_id: None,
             level: LEVEL_LATEST,
         };
-        let (addresses, registry) = (self.join_addresses(), Arc::clone(registry));
-        JoinClient { dir, request, addresses, reservation: None, registry }
+        let (seeds, registry) = (self.seeds(), Arc::clone(registry));
+        JoinClient { dir, request, seeds, reservation: None, registry }
     }
 }

@@ -118,6 +118,7 @@ impl Store {
             Arc::new(BootstrapAdmission::new(Arc::clone(&context.data_dir), self.identity.clone()));
         let server = Arc::new(RpcServer {
             membership: Arc::clone(&self.membership),
+            change_timeout: self.options.request_timeout.mul_f32(1.8),
             identity: self.identity.clone(),
             admission: Arc::clone(&admission),
             raft: self.raft.clone(),

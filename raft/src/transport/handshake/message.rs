@@ -75,7 +75,7 @@ pub(crate) struct HandshakeV1 {
     version_min: u16,
     version_max: u16,
     pub(crate) channel: Channel,
-    /// 0 on the bootstrap channel, where neither side may have a cluster ID yet.
+    /// 0 if the caller has none yet, which only the bootstrap channel accepts.
     pub(crate) cluster_id: u128,
     pub(crate) from: u64,
     pub(crate) from_name: String,

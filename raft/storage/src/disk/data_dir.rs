@@ -33,6 +33,7 @@ use hearth_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use hearth_state::storage_error::{corruption, is_corruption};
 use hearth_state::threads::blocking::blocking;
 use hearth_state::types::member::Member;
+use hearth_state::types::raft::StoredMembership;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -469,6 +470,16 @@ impl Identity {
     /// joined, such a node is the only initial member.
     pub fn is_restored(&self) -> bool {
         self.joined_after_bootstrap() && self.initial_members.len() == 1
+    }
+
+    /// Returns the members in `stored`. If that is from before this node joined, returns the members
+    /// at that time instead.
+    pub fn current_members(&self, stored: &StoredMembership) -> Vec<(u64, Member)> {
+        let joined_index = self.node_id.saturating_sub(ADDED_MEMBER_ID_MIN);
+        if stored.log_id().is_none_or(|id| id.index < joined_index) {
+            return self.initial_members.clone();
+        }
+        stored.nodes().map(|(id, member)| (*id, member.clone())).collect()
     }
 
     pub fn to_json(&self) -> String {

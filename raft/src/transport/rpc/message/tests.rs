@@ -298,6 +298,7 @@ fn membership_responses() -> Samples<ResponseV1> {
     ];
     let joins = vec![
         ("join redirect", JoinResponse::Redirect("h:1".into())),
+        ("join in progress", JoinResponse::InProgress("why".into())),
         ("join retry later", JoinResponse::RetryLater("why".into())),
         ("join reserved", JoinResponse::Reserved(reservation())),
         ("join claimed", JoinResponse::Claimed(reservation())),
