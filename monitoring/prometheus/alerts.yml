@@ -31,6 +31,13 @@ groups:
             The nodes belong to {{ $value }} different clusters. Clients may see different data.
           runbook: docs/runbooks/alerts.md#hearthmultipleclusters
 
+      - alert: HearthForeignMember
+        expr: increase(hearth_raft_foreign_calls_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A node of another cluster calls {{ $labels.node }} as one of its members.
+          runbook: docs/runbooks/alerts.md#hearthforeignmember
+
       - alert: HearthQuorumAtRisk
         expr: |
           job:hearth_raft_voters:failure_tolerance == 0

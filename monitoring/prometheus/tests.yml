@@ -468,6 +468,7 @@ tests:
       - {series: 'hearth_cluster_info{node="n1", cluster_id="a"}', values: 1x70}
       - {series: 'hearth_cluster_info{node="n2", cluster_id="a"}', values: 1x70}
       - {series: 'hearth_cluster_info{node="n3", cluster_id="b"}', values: _x5 1x65}
+      - {series: 'hearth_raft_foreign_calls_total{node="n3"}', values: 0x5 9x65}
       - {series: 'hearth_backup_failing{node="n2"}', values: 0x5 1x65}
       - {series: 'hearth_token_expiry_timestamp_seconds{node="n1", name="shop"}', values: 90300x70}
       - {series: 'hearth_token_expiry_timestamp_seconds{node="n1", name="ci"}', values: 9000000x70}
@@ -480,6 +481,14 @@ tests:
             exp_annotations:
               summary: The nodes belong to 2 different clusters. Clients may see different data.
               runbook: docs/runbooks/alerts.md#hearthmultipleclusters
+      - {alertname: HearthForeignMember, eval_time: 20m}
+      - alertname: HearthForeignMember
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n3}
+            exp_annotations:
+              summary: A node of another cluster calls n3 as one of its members.
+              runbook: docs/runbooks/alerts.md#hearthforeignmember
       - {alertname: HearthBackupFailing, eval_time: 3m}
       - alertname: HearthBackupFailing
         eval_time: 10m

@@ -108,11 +108,12 @@ pub use hearth_state::watch::watcher::{WatchOutcome, Watcher};
 pub use hearth_storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
 pub use hearth_storage::disk::access::{check_writable, restrict_to_owner};
 pub use hearth_storage::disk::data_dir::{
-    DataDirError, Identity, request_bootstrap, stored_name, wait_for_data_dir,
+    DataDirError, Identity, confirm_cluster, request_bootstrap, stored_name, wait_for_data_dir,
 };
 pub use hearth_storage::log::lost_entries::LostEntries;
 pub use hearth_storage::quarantine::Divergence;
 pub use membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
+pub use membership::cluster_id::ClusterOrigin;
 pub use membership::reconfiguration::MembershipOptions;
 pub use recovery::error::RecoveryError;
 pub use recovery::foreign::{ForeignState, restore_foreign};

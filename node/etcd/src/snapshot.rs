@@ -13,7 +13,8 @@ use futures_util::{StreamExt, TryStreamExt};
 use hearth_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
 use hearth_etcd_api::snapshot::{self, SnapshotKeys, SnapshotReader, SnapshotState};
 use hearth_raft::{
-    ForeignState, Key, Member, NewCluster, Record, RevisionPolicy, State, lock_name_of_key,
+    ClusterOrigin, ForeignState, Key, Member, NewCluster, Record, RevisionPolicy, State,
+    lock_name_of_key,
 };
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -143,6 +144,7 @@ impl Snapshot {
         mut self,
         data_dir: &Path,
         member: Member,
+        origin: ClusterOrigin,
         revisions: RevisionPolicy,
     ) -> LocalBoxFuture<'_, anyhow::Result<(NewCluster, String)>> {
         Box::pin(async move {
@@ -151,6 +153,7 @@ impl Snapshot {
                 &mut |add| self.0.read_keys(|pair| add(stored_entry(pair))),
                 data_dir,
                 member,
+                origin,
                 revisions,
             )
             .await?;

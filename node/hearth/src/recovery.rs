@@ -13,8 +13,8 @@ use hearth_etcd::snapshot::Snapshot;
 use hearth_node::addresses::{parse_address, parse_name};
 use hearth_node::audit;
 use hearth_raft::{
-    DOWNTIME_MAX, Member, NewCluster, RestoreCounts, RevisionPolicy, StoreOptions, SurvivingNode,
-    SurvivingState, TokenPolicy,
+    ClusterOrigin, DOWNTIME_MAX, Identity, Member, NewCluster, RestoreCounts, RevisionPolicy,
+    StoreOptions, SurvivingNode, SurvivingState, TokenPolicy,
 };
 use tokio::runtime::Handle;
 
@@ -26,6 +26,9 @@ pub struct BootstrapOptions {
     /// The data directory of the initial member whose name sorts first
     #[arg(long, env = "HEARTH_DATA_DIR", default_value = "./hearth-data", value_name = "DIR")]
     data_dir: PathBuf,
+    /// Keep the cluster in this directory, although it formed unattended beside an older one
+    #[arg(long)]
+    confirm: bool,
 }
 
 /// The arguments of `hearthd restore`.
@@ -88,12 +91,21 @@ pub struct RecoverOptions {
     trust_clock: bool,
 }
 
-/// Authorizes a one-time bootstrap, and returns the message for the operator.
+/// Authorizes a one-time bootstrap or confirms one, and returns the message for the operator.
 ///
 /// # Errors
 /// Fails if the directory already belongs to a cluster or cannot be written.
-pub fn bootstrap(BootstrapOptions { data_dir }: &BootstrapOptions) -> anyhow::Result<String> {
+pub fn bootstrap(
+    BootstrapOptions { data_dir, confirm }: &BootstrapOptions,
+) -> anyhow::Result<String> {
     switch_to_owner(data_dir)?;
+    if *confirm {
+        let Identity { cluster_id, name, .. } = hearth_raft::confirm_cluster(data_dir)?;
+        return Ok(format!(
+            "Cluster {cluster_id:032x} no longer stops for an older one.\n\
+             Start {name}, and then the other members. Stop the nodes of the older cluster.\n"
+        ));
+    }
     let is_new = !data_dir.exists();
     hearth_raft::request_bootstrap(data_dir)?;
     if is_new {
@@ -131,8 +143,9 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
     switch_to_owner(data_dir)?;
     let member = Member::new(options.name, options.peer_advertise);
     let revisions = if options.keep_revision { RevisionPolicy::Keep } else { RevisionPolicy::Bump };
+    let tokens = token_policy(options.keep_tokens);
     let (cluster, summary) =
-        source.restore(data_dir, member, token_policy(options.keep_tokens), revisions).await?;
+        source.restore(data_dir, member, ClusterOrigin::Operator, tokens, revisions).await?;
     print_warnings(&cluster, data_dir)?;
     Ok(format!("Restored {description}.\n{summary}\n{}", format_next_steps(&cluster, data_dir)))
 }
@@ -149,7 +162,8 @@ pub(crate) async fn restore_at_startup(
         (store.data_dir.clone(), Member::new(&store.name, &store.peer_advertise));
     // Restore on a separate thread, so that the node still responds to signals.
     let restore = move || {
-        let restore = source.restore(&data_dir, member, TokenPolicy::Drop, RevisionPolicy::Bump);
+        let (origin, tokens) = (ClusterOrigin::Unattended, TokenPolicy::Drop);
+        let restore = source.restore(&data_dir, member, origin, tokens, RevisionPolicy::Bump);
         Handle::current().block_on(restore)
     };
     let restored = tokio::task::spawn_blocking(restore).await?;
@@ -213,16 +227,20 @@ impl Source {
         self,
         data_dir: &Path,
         member: Member,
+        origin: ClusterOrigin,
         tokens: TokenPolicy,
         revisions: RevisionPolicy,
     ) -> anyhow::Result<(NewCluster, String)> {
         let (cluster, counts) = match self {
             #[cfg(feature = "etcd")]
             Self::EtcdSnapshot { file, skip_hash_check } => {
-                Snapshot::open(file, skip_hash_check)?.restore(data_dir, member, revisions).await?
+                Snapshot::open(file, skip_hash_check)?
+                    .restore(data_dir, member, origin, revisions)
+                    .await?
             }
             Self::Backup(reader) => {
-                let cluster = hearth_raft::restore(*reader, data_dir, member, tokens).await?;
+                let cluster =
+                    hearth_raft::restore(*reader, data_dir, member, origin, tokens).await?;
                 let counts = format_counts(&cluster.counts);
                 (cluster, counts)
             }

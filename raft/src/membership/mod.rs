@@ -25,6 +25,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `bootstrap` | forms a new cluster |
+//! | `cluster_id` | generates cluster IDs, and compares their age |
 //! | `join` | adds a new node to an existing cluster |
 //! | `plan` | validates a change and computes the resulting membership |
 //! | `reconfiguration` | executes changes on the leader |
@@ -32,6 +33,7 @@
 
 mod autopilot;
 pub(crate) mod bootstrap;
+pub(crate) mod cluster_id;
 pub(crate) mod join;
 mod plan;
 pub(crate) mod reconfiguration;

@@ -18,6 +18,7 @@ use hearth_state::state::sessions::{encode_session, session_expiry};
 use hearth_state::types::member::Member;
 use hearth_storage::disk::data_dir::DataDir;
 
+use crate::membership::cluster_id::ClusterOrigin;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{NewCluster, RestoreCounts, RevisionPolicy, StagedCluster};
 use crate::recovery::restore::{check_empty, remove_empty_store};
@@ -69,6 +70,7 @@ pub async fn restore_foreign(
     read_keys: &mut KeySource<'_>,
     data_dir: &Path,
     member: Member,
+    origin: ClusterOrigin,
     revisions: RevisionPolicy,
 ) -> Result<NewCluster, RecoveryError> {
     check_empty(data_dir)?;
@@ -97,7 +99,7 @@ pub async fn restore_foreign(
     added.map_err(RecoveryError::io_in(data_dir))?;
     remove_empty_store(&dir).await?;
     let counts = RestoreCounts { keys, ..RestoreCounts::default() };
-    staged.commit_with(member, state, revisions, |_| counts).await
+    staged.commit_with(member, origin, state, revisions, |_| counts).await
 }
 
 /// Checks `source`, and returns the keys and values that hold it.

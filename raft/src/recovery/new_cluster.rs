@@ -29,6 +29,7 @@ use openraft::storage::RaftLogStorage;
 use prometheus::Registry;
 
 use crate::clock::cluster_clock::{BootTime, wall_clock_ms};
+use crate::membership::cluster_id::{self, ClusterOrigin};
 use crate::recovery::error::RecoveryError;
 use crate::store::startup::storage::INSPECTION_CACHE_BYTES;
 
@@ -148,17 +149,19 @@ impl StagedCluster {
     pub(crate) async fn commit(
         self,
         member: Member,
+        origin: ClusterOrigin,
         state: State,
         tokens: TokenPolicy,
     ) -> Result<NewCluster, RecoveryError> {
         let prune = |state: &mut State| drop_transient(state, tokens);
-        self.commit_with(member, state, RevisionPolicy::Bump, prune).await
+        self.commit_with(member, origin, state, RevisionPolicy::Bump, prune).await
     }
 
     /// Like [`StagedCluster::commit`], but `prune` decides what is kept.
     pub(super) async fn commit_with(
         self,
         member: Member,
+        origin: ClusterOrigin,
         mut state: State,
         revisions: RevisionPolicy,
         prune: impl FnOnce(&mut State) -> RestoreCounts,
@@ -182,7 +185,7 @@ impl StagedCluster {
         state.history = History::open(log, compacted_revision, Vec::new());
         state.revision = revision;
         let name = member.name.clone();
-        let written = write_node_files(self.staging, member, state, index).await;
+        let written = write_node_files(self.staging, member, origin, state, index).await;
         let (cluster_id, previous_data) = written.map_err(io_error)?;
         Ok(NewCluster {
             cluster_id,
@@ -305,6 +308,7 @@ fn check_free_space(dir: &Path, data_bytes: u64, items: u64) -> Result<(), Recov
 async fn write_node_files(
     staging: StagingDir,
     member: Member,
+    origin: ClusterOrigin,
     mut state: State,
     index: u64,
 ) -> io::Result<(u128, Option<PathBuf>)> {
@@ -321,8 +325,7 @@ async fn write_node_files(
     checkpoint::write_initial(&staging.path().join(STATE_DIR), &state)?;
     let anchor = BootTime::now().anchor(state.clock_ms);
     anchor.write_for_boot(&staging.path().join(BOOT_CLOCK_FILE))?;
-    // Cluster ID 0 means "no cluster".
-    let cluster_id = rand::random::<u128>().max(1);
+    let cluster_id = cluster_id::generate(origin);
     let identity = Identity {
         cluster_id,
         node_id,

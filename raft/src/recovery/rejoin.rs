@@ -64,10 +64,6 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
                 "rejoin: ignoring the replace setting; a rejoining node replaces only itself"
             );
         }
-        let is_superseded = || match superseded::check_marker(data_dir) {
-            Err(OpenError::Superseded { .. }) => Ok(true),
-            checked => checked.map(|()| false),
-        };
         let replace_self = || Some(options.name.clone());
         let (old_identity, damage, replaces) = match read_identity(data_dir) {
             Ok(Some(identity)) if identity.name != options.name => {
@@ -75,7 +71,7 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
                 DataDir::open(data_dir, &options.name)?;
                 return Ok(None);
             }
-            Ok(Some(_)) if is_superseded()? => (
+            Ok(Some(_)) if superseded::read_marker(data_dir)?.is_some() => (
                 None,
                 format!("{}: an existing cluster supersedes this one", data_dir.display()),
                 replace_self(),

@@ -14,6 +14,7 @@ use hearth_storage::disk::data_dir::{
 };
 use hearth_storage::disk::staging_dir::STAGING_DIR;
 
+use crate::membership::cluster_id::ClusterOrigin;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
 use crate::store::errors::OpenError;
@@ -43,6 +44,7 @@ pub fn restore(
     backup: BackupReader,
     data_dir: &Path,
     member: Member,
+    origin: ClusterOrigin,
     tokens: TokenPolicy,
 ) -> BoxFuture<'_, Result<NewCluster, RecoveryError>> {
     Box::pin(async move {
@@ -63,7 +65,7 @@ pub fn restore(
             }
         })?;
         remove_empty_store(&dir).await?;
-        staged.commit(member, state, tokens).await
+        staged.commit(member, origin, state, tokens).await
     })
 }
 

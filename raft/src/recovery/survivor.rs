@@ -30,6 +30,7 @@ use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage;
 
 use crate::consensus::state_machine::apply_entry;
+use crate::membership::cluster_id::ClusterOrigin;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
 use crate::store::errors::OpenError;
@@ -173,7 +174,7 @@ impl SurvivingNode {
             import_values(&mut state, &mut staged.importer)
                 .map_err(RecoveryError::io_in(dir.path()))?;
             let member = Member::new(identity.name, member.peer);
-            staged.commit(member, state, tokens).await
+            staged.commit(member, ClusterOrigin::Operator, state, tokens).await
         })
     }
 }
@@ -288,7 +289,8 @@ mod tests {
         let data_dir = Arc::new(DataDir::open(dir, "n1").unwrap().0);
         let staged = StagedCluster::create(data_dir, 0, 0).unwrap();
         let member = Member::new("n1", "h:1");
-        let created = staged.commit(member, State::default(), TokenPolicy::Drop);
+        let created =
+            staged.commit(member, ClusterOrigin::Operator, State::default(), TokenPolicy::Drop);
         created.await.unwrap()
     }
 

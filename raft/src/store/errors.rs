@@ -38,17 +38,17 @@ pub enum OpenError {
         /// The peers that belong to a different cluster.
         others: String,
     },
-    /// This node bootstrapped a cluster although it was a member of an existing one.
+    /// This node's cluster formed unattended, in place of members of an older one.
     #[error(
-        "this node bootstrapped a cluster of its own, but {caller} belongs to another cluster \
-         that has a member at this address. If this node lost its disk, start it once with \
-         --rejoin --join HOST:PORT, the peer address of a running member; its current data is \
-         moved to aside-TIME in data_dir. If the other cluster was discarded, stop its nodes and \
-         delete {marker}"
+        "data_dir {path}: this cluster formed from empty disks, but {caller} belongs to an older \
+         cluster that has members at the same addresses; no file was deleted. To return to the \
+         older cluster, mount this node's disk or, if it is lost, start the node once with --rejoin \
+         --join HOST:PORT, the peer address of a running member. To keep the new cluster, run \
+         `hearth cluster bootstrap --confirm --data-dir {path}` on one node"
     )]
     Superseded {
-        /// The file that blocks startup.
-        marker: String,
+        /// The data directory.
+        path: String,
         /// The name and IP address of the node that connected.
         caller: String,
     },

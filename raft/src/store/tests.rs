@@ -22,6 +22,7 @@ async fn upgrade_raises_feature_level_durably() {
     let data_dir = Arc::new(DataDir::lock(dir.path()).unwrap());
     let created = StagedCluster::create(data_dir, 0, 0).unwrap().commit(
         Member::new("n1", "h:1"),
+        crate::ClusterOrigin::Operator,
         State::default(),
         TokenPolicy::Drop,
     );

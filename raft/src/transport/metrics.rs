@@ -1,7 +1,7 @@
 //! Metrics for peer connections and snapshot transfers.
 
-use hearth_monitoring::metrics::{gauge, gauge_vec};
-use prometheus::{IntGauge, IntGaugeVec, Registry};
+use hearth_monitoring::metrics::{counter, gauge, gauge_vec};
+use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 
 use crate::transport::handshake::message::Channel;
 
@@ -12,6 +12,7 @@ const MEMBER_CHANNELS: [Channel; 5] =
 /// Gauges for peer connections and snapshot transfers.
 #[derive(Clone)]
 pub(crate) struct PeerMetrics {
+    pub(crate) foreign_calls: IntCounter,
     connections: IntGaugeVec,
     snapshot_sent_bytes: IntGauge,
     snapshot_sending_bytes: IntGauge,
@@ -32,6 +33,11 @@ impl PeerMetrics {
         }
         Ok(Self {
             connections,
+            foreign_calls: counter(
+                registry,
+                "hearth_raft_foreign_calls_total",
+                "Number of times a node of another cluster called this node as one of its members.",
+            )?,
             snapshot_sent_bytes: gauge(
                 registry,
                 "hearth_raft_snapshot_sent_bytes",

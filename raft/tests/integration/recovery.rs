@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_raft::{
-    BackupReader, Member, NewCluster, Op, OpenError, Store, StoreOptions, SurvivingNode,
-    TokenPolicy, Txn, TxnOp, rejoin, restore,
+    BackupReader, ClusterOrigin, Member, NewCluster, Op, OpenError, Store, StoreOptions,
+    SurvivingNode, TokenPolicy, Txn, TxnOp, rejoin, restore,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -267,7 +267,7 @@ async fn small_values_of_a_large_store_stay_on_disk() {
     };
     check(&source).await;
     let (backup, member) = (BackupReader::open(&backup).unwrap(), Member::new("n1", "h:1"));
-    restore(backup, &restored, member, TokenPolicy::Drop).await.unwrap();
+    restore(backup, &restored, member, ClusterOrigin::Operator, TokenPolicy::Drop).await.unwrap();
     check(&restored).await;
     SurvivingNode::inspect(&source).await.unwrap().recover(TokenPolicy::Drop).await.unwrap();
     check(&source).await;
@@ -287,7 +287,9 @@ async fn restore_and_recovery_keep_large_values() {
     close(store).await;
 
     let (backup, member) = (BackupReader::open(&backup), Member::new("n1", "h:1"));
-    let cluster = restore(backup.unwrap(), &restored, member, TokenPolicy::Drop).await;
+    let cluster =
+        restore(backup.unwrap(), &restored, member, ClusterOrigin::Operator, TokenPolicy::Drop)
+            .await;
     check_new_cluster(&restored, &cluster.unwrap(), &[2; 5000]).await;
 
     let survivor = SurvivingNode::inspect(&source).await.unwrap();
@@ -310,7 +312,8 @@ async fn invalid_backup_leaves_directory_unchanged() {
     for data_dir in [missing, empty, interrupted] {
         let truncated = BackupReader::open(&file).unwrap();
         let member = Member::new("n1", "h:1");
-        let result = restore(truncated, &data_dir, member, TokenPolicy::Drop).await;
+        let result =
+            restore(truncated, &data_dir, member, ClusterOrigin::Operator, TokenPolicy::Drop).await;
         let error = result.unwrap_err().to_string();
         assert!(error.contains("is truncated"), "{error}");
         assert_eq!(walk(dir.path()), paths);
@@ -322,7 +325,8 @@ async fn interrupted_restore_never_becomes_an_empty_cluster() {
     let backup = include_bytes!("../fixtures/0.2.0/backup");
     let restore_from = async |bytes: &'static [u8], dir: &Path| {
         let stream = BackupReader::new(Box::new(bytes), "stdin".to_owned()).unwrap();
-        restore(stream, dir, Member::new("n1", "h:1"), TokenPolicy::Drop).await
+        restore(stream, dir, Member::new("n1", "h:1"), ClusterOrigin::Operator, TokenPolicy::Drop)
+            .await
     };
     for has_waited in [false, true] {
         let dir = TempDir::new().unwrap();

@@ -12,16 +12,21 @@ use crate::support::hearthd::exec_hearthd;
 #[command(after_help = "\
 Run it on the machine of the initial member whose name sorts first, before or after starting the \
 node.
-Do not run it for a node that lost its disk: that node joins the others by itself.")]
+Do not run it for a node that lost its disk: that node joins the others by itself.
+With --confirm, run it on any one member, and start that member first.")]
 pub struct Bootstrap {
     /// The node's data directory
     #[arg(long, env = "HEARTH_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
+    /// Keep the cluster in this directory, although it formed unattended beside an older one
+    #[arg(long)]
+    pub confirm: bool,
 }
 
 impl Bootstrap {
     /// Replaces this process with `hearthd`. Returns only if that fails.
     pub fn run(self) -> Failure {
-        exec_hearthd(["bootstrap".into(), "--data-dir".into(), self.data_dir.into()])
+        let flags = ["bootstrap".into(), "--data-dir".into(), self.data_dir.into()];
+        exec_hearthd(flags.into_iter().chain(self.confirm.then(|| "--confirm".into())))
     }
 }

@@ -362,7 +362,6 @@ fn store_options(s: &Settings) -> StoreOptions {
         bootstrap: BootstrapPolicy {
             // If a backup is configured, bootstrapping an empty cluster is never intended.
             is_manual: s.bootstrap == Bootstrap::Manual || s.bootstrap_backup.is_some(),
-            restores_backup: s.bootstrap_backup.is_some(),
             discovery_period: match &s.initial_cluster {
                 Some(list) if list.0.len() > 1 => Duration::ZERO,
                 Some(_) => DISCOVERY_PERIOD,

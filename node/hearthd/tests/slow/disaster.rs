@@ -83,19 +83,15 @@ async fn assert_superseded(mut cluster: Cluster) {
     cluster.kill_all().unwrap();
     cluster.wipe_data_dir(0).unwrap();
     cluster.restart(0).await.unwrap();
-    // Pause n1, because n2 and n3 are configured to join through it, and a node refuses to start if
-    // its join address responds only as a different cluster.
-    cluster.pause(0).unwrap();
     for i in [1, 2] {
         cluster.spawn(i).unwrap();
     }
     put_eventually(&cluster.node(1).client, "new", "v").await;
-    cluster.resume(0).unwrap();
     let log = wait_for_failure(&mut cluster, 0).await;
-    assert_contains(&log, ["bootstrapped a cluster of its own"]);
+    assert_contains(&log, ["belongs to an older cluster"]);
     cluster.spawn(0).unwrap();
     let log = wait_for_failure(&mut cluster, 0).await;
-    assert_contains(log.lines().last().unwrap(), ["bootstrapped a cluster of its own"]);
+    assert_contains(log.lines().last().unwrap(), ["belongs to an older cluster"]);
     cluster.remove_flag(0, &backup_flag(&cluster));
     cluster.add_flag(0, "--rejoin");
     rejoin_first_node(&mut cluster).await;

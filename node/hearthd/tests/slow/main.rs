@@ -13,6 +13,7 @@ mod budgets;
 mod capacity;
 mod catch_up;
 mod check;
+mod cluster_identity;
 mod coordination;
 mod corrupt_checkpoint;
 mod crash_loop;

@@ -68,6 +68,7 @@ use crate::membership::bootstrap::policy::{
     BootstrapError, BootstrapPolicy, feature_level_for_version, format_members, members_to_wire,
     warn_periodically,
 };
+use crate::membership::cluster_id::{self, ClusterOrigin};
 use crate::membership::join::client::JoinClient;
 use crate::transport::frame;
 use crate::transport::handshake::message::{
@@ -209,14 +210,20 @@ impl EmptyNode {
         Ok(identity)
     }
 
+    /// Returns whether an operator has run `hearth cluster bootstrap`.
+    fn is_requested(&self) -> bool {
+        self.client.dir.path().join(BOOTSTRAP_FILE).exists()
+    }
+
     /// Forms the cluster. Runs on the bootstrap node.
     async fn form_cluster(&self) -> Result<Identity, BootstrapError> {
         let level = match self.wait_for_agreement().await? {
             Discovery::NoCluster { level } => level,
             Discovery::Reserved(reservation) => return Ok(reservation),
         };
-        // The ID 0 is reserved to mean no cluster.
-        let cluster_id = rand::random::<u128>().max(1);
+        let origin =
+            if self.is_requested() { ClusterOrigin::Operator } else { ClusterOrigin::Unattended };
+        let cluster_id = cluster_id::generate(origin);
         let node_id = self.node_id();
         let others = self.members.iter().map(|(id, _)| *id).filter(|id| *id != node_id).collect();
         let identity = self.persist_identity(cluster_id, others, level).await?;
@@ -227,8 +234,7 @@ impl EmptyNode {
     /// Polls the other members until it is certain whether a cluster exists.
     async fn wait_for_agreement(&self) -> Result<Discovery, BootstrapError> {
         let (started, mut last_warning) = (Instant::now(), Instant::now());
-        let is_permitted =
-            || !self.policy.is_manual || self.client.dir.path().join(BOOTSTRAP_FILE).exists();
+        let is_permitted = || !self.policy.is_manual || self.is_requested();
         if !is_permitted() {
             tracing::info!("{}", self.manual_bootstrap_hint());
         }
@@ -239,8 +245,8 @@ impl EmptyNode {
             let empty_nodes = statuses().filter(|(it, _)| *it == BootstrapResponseV1::Empty);
             let levels = empty_nodes.map(|(_, version)| feature_level_for_version(*version));
             if denials == peers.len() && levels.clone().count() + 1 >= quorum(self.members.len()) {
-                if let Some((caller, _)) = self.client.registry.foreign_caller.borrow().clone() {
-                    return Err(BootstrapError::ContactedByExistingCluster(caller));
+                if let Some(call) = self.client.registry.foreign_call.borrow().clone() {
+                    return Err(BootstrapError::ContactedByExistingCluster(call.caller));
                 }
                 if started.elapsed() >= self.policy.discovery_period && is_permitted() {
                     return Ok(Discovery::NoCluster { level: levels.fold(LEVEL_LATEST, u16::min) });

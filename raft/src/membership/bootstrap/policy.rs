@@ -20,8 +20,6 @@ pub struct BootstrapPolicy {
     /// Whether to wait for
     /// [`request_bootstrap`](hearth_storage::disk::data_dir::request_bootstrap).
     pub is_manual: bool,
-    /// Whether the caller automatically restores a backup into an empty node.
-    pub restores_backup: bool,
     /// Time to listen for members of an existing cluster before bootstrapping.
     pub discovery_period: Duration,
 }

@@ -7,6 +7,7 @@
 //! [`crate::transport::handshake::registry`]. In-flight requests are limited in bytes per
 //! connection.
 
+mod bootstrap_server;
 mod checkpoint_server;
 mod snapshot_receiver;
 pub(crate) mod snapshot_slot;
@@ -24,9 +25,7 @@ use hearth_monitoring::traces::TraceContext;
 use hearth_state::codec;
 use hearth_state::command::Command;
 use hearth_state::command::check::InvalidCommand;
-use hearth_state::threads::blocking::blocking;
 use hearth_state::types::id_codec::VoteV1;
-use hearth_state::types::join_message::JoinResponse;
 use hearth_state::types::member::Member;
 use hearth_state::types::raft::LogId;
 use hearth_state::types::write_outcome::ProposeResult;
@@ -46,8 +45,8 @@ use crate::consensus::read_index::ReadIndex;
 use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::{Raft, StateHandle, committed_membership, latest_membership};
 use crate::membership::bootstrap::admission::BootstrapAdmission;
-use crate::membership::join::client::OTHER_CLUSTER;
 use crate::membership::reconfiguration::MembershipManager;
+use crate::store::background::superseded::ClusterPrecedence;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::status::StatusReporter;
@@ -55,7 +54,7 @@ use crate::store::verification::local::{quarantine_if_diverged, state_hash};
 use crate::transport::frame;
 use crate::transport::frame::{Frame, invalid_data};
 use crate::transport::handshake::message::{
-    AdmissionV1, Channel, HANDSHAKE_TIMEOUT, HandshakeRejection, HandshakeV1, LocalIdentity,
+    AdmissionV1, Channel, HandshakeRejection, HandshakeV1, LocalIdentity,
 };
 use crate::transport::handshake::registry;
 use crate::transport::handshake::registry::ConnectionPermit;
@@ -80,8 +79,6 @@ const REQUEST_BYTES_MIN: usize = 16 * 1024;
 const QUEUED_APPENDS_MAX: usize = 32;
 /// Maximum number of responses per connection that are queued for writing.
 const QUEUED_RESPONSES_MAX: usize = 1024;
-/// Time within which a join request gets a response. The step continues, and the node retries.
-const JOIN_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A connection whose caller had not been identified as a member when last checked.
 struct UnidentifiedConnection {
@@ -139,6 +136,7 @@ pub(crate) struct RpcServer {
     pub(super) change_timeout: Duration,
     pub(super) identity: Identity,
     pub(super) admission: Arc<BootstrapAdmission>,
+    pub(super) precedence: Arc<ClusterPrecedence>,
     pub(super) raft: Raft,
     pub(super) state: StateHandle,
     pub(super) proposer: Arc<Proposer>,
@@ -175,7 +173,7 @@ impl RpcServer {
         is_member
             .store(registry.security().is_some_and(PeerSecurity::is_required), Ordering::Relaxed);
         if caller.handshake.channel == Channel::Bootstrap {
-            return self.serve_empty_node(caller).await;
+            return self.serve_bootstrap(caller).await;
         }
         let permit = match self.admit(&mut caller).await? {
             Ok(permit) => permit,
@@ -553,6 +551,8 @@ impl RpcServer {
             | RequestV1::Write { .. }
             | RequestV1::WriteTraced { .. }
             | RequestV1::Join(_)
+            | RequestV1::ClaimMember { .. }
+            | RequestV1::Superseded { .. }
             | RequestV1::FetchCheckpoint { .. }
             | RequestV1::SnapshotBegin { .. }
             | RequestV1::SnapshotManifest { .. }
@@ -562,56 +562,6 @@ impl RpcServer {
                     .to_owned(),
             ),
         })
-    }
-
-    /// Serves one bootstrap or join request from a node that has no identity.
-    async fn serve_empty_node(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
-        let version = caller.handshake.negotiated_version();
-        let InboundConnection {
-            handshake: HandshakeV1 { from_name: name, cluster_id, .. },
-            mut reader,
-            mut writer,
-            peer_identity: proof,
-        } = caller;
-        // Raise the frame limit, because the request may list many members.
-        reader.set_frame_limit(Channel::Bootstrap.frame_bytes_max());
-        let frame = tokio::time::timeout(HANDSHAKE_TIMEOUT, reader.next_frame()).await??;
-        let Some(frame) = frame else { return Ok(()) };
-        let request = match codec::decode("request", &frame.body)? {
-            RequestV1::Bootstrap(request) => request,
-            RequestV1::Join(join) => {
-                if !proof.allows_name(&join.name) {
-                    return Err(invalid_data(format!(
-                        "the peer's certificate is not valid for {}",
-                        join.name
-                    )));
-                }
-                let deadline = Instant::now() + JOIN_TIMEOUT;
-                let response = if [0, self.identity.cluster_id].contains(&cluster_id) {
-                    self.membership.handle_join(self.identity.cluster_id, join, deadline).await
-                } else {
-                    JoinResponse::RetryLater(OTHER_CLUSTER.to_owned())
-                };
-                let reply = ResponseV1::Join(response.for_version(version));
-                return writer.write_all(&frame::encode("response", frame.id, &reply)?).await;
-            }
-            _ => {
-                return Err(invalid_data("unexpected request type on the bootstrap channel"));
-            }
-        };
-        // This may write to disk, so it must run to completion even if the connection closes.
-        let reply = blocking(move || {
-            let replicated = self.state.with_state(|state| Arc::clone(&state.membership));
-            self.admission.handle_request(&name, version, &request, &replicated)
-        });
-        let response = match reply.await.map_err(io::Error::other)? {
-            Ok(reply) => ResponseV1::Bootstrap(reply),
-            Err(error) => {
-                tracing::error!(%error, "failed to admit a member");
-                ResponseV1::Failed(error.to_string())
-            }
-        };
-        writer.write_all(&frame::encode("response", frame.id, &response)?).await
     }
 
     /// Serves one replication session, receiving entries and responding with log positions in

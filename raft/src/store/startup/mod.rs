@@ -47,7 +47,7 @@ use crate::membership::bootstrap::{self, Discovery, EmptyNode};
 use crate::membership::join::client::JoinClient;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::api::read::SCANS_MAX;
-use crate::store::background::{log_regression, superseded};
+use crate::store::background::log_regression;
 use crate::store::errors::{OpenError, to_open_error};
 use crate::store::leader_router::LeaderRouter;
 use crate::store::metrics::{RaftGauges, RepairMetrics};
@@ -61,9 +61,7 @@ use crate::store::startup::tasks::TaskContext;
 use crate::store::status::StatusReporter;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::{Store, leader_router, verification};
-use crate::transport::handshake::message::LocalIdentity;
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
-use crate::transport::handshake::server::serve_handshakes;
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::peers::Peers;
 use crate::transport::socket::tcp::TcpListener;
@@ -344,15 +342,7 @@ async fn establish_identity(
     let peer_registry = options.new_peer_registry();
     if let Some(identity) = &identity {
         log_regression::check_marker(data_dir.path())?;
-        superseded::check_marker(data_dir.path())?;
-        let own = LocalIdentity::from(identity);
-        // Serve handshakes meanwhile, because the other nodes may be starting too and running
-        // the same check.
-        let check = cluster_id_check::check(options, identity, &data_dir, &peer_registry);
-        tokio::select! {
-            checked = check => checked?,
-            never = serve_handshakes(listener, &own, &peer_registry) => match never {},
-        }
+        cluster_id_check::check(options, identity, &data_dir, &peer_registry, listener).await?;
     }
     // Do this before opening any storage, which may need the space reserved by the ballast
     // file.

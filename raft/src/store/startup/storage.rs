@@ -158,7 +158,7 @@ pub(crate) async fn load_membership(data_dir: Arc<DataDir>) -> Result<StoredMemb
 }
 
 /// Runs `work` on a blocking thread, and tells corruption from other errors.
-pub(super) async fn run_blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, OpenError> {
     let result = threads::blocking::blocking(work).await;

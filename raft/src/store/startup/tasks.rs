@@ -19,9 +19,10 @@ use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
 use crate::store::background::leader_placement::LeaderPlacement;
 use crate::store::background::repair::Repairer;
+use crate::store::background::superseded::ClusterPrecedence;
 use crate::store::background::{
     clock_sync, disk_stall, election_backoff, file_scrub, key_expiry, log_recovery, log_regression,
-    scrub, staleness, superseded,
+    scrub, staleness,
 };
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::rpc_server::RpcServer;
@@ -116,7 +117,13 @@ impl Store {
     fn spawn_rpc_server(&mut self, context: &TaskContext, listener: TcpListener) {
         let admission =
             Arc::new(BootstrapAdmission::new(Arc::clone(&context.data_dir), self.identity.clone()));
+        let registry = &self.router.peers.registry;
+        let precedence = Arc::new(ClusterPrecedence::new(&self.options, &self.identity, registry));
+        let (calls, failure) =
+            (context.peer_metrics.foreign_calls.clone(), context.failure.clone());
+        self.spawn(Arc::clone(&precedence).run(self.raft.clone(), calls, failure));
         let server = Arc::new(RpcServer {
+            precedence,
             membership: Arc::clone(&self.membership),
             change_timeout: self.options.request_timeout.mul_f32(1.8),
             identity: self.identity.clone(),
@@ -195,18 +202,10 @@ impl Store {
         }));
     }
 
-    /// Stops the node if its log lost acknowledged entries, or if it bootstrapped a second cluster.
+    /// Stops the node if its log lost acknowledged entries.
     fn spawn_cluster_checks(&mut self, context: &TaskContext) {
         self.spawn(log_regression::run(
             Arc::clone(&self.router.peers.registry),
-            self.options.data_dir.clone(),
-            context.failure.clone(),
-        ));
-        self.spawn(superseded::run(
-            self.identity.clone(),
-            self.options.bootstrap,
-            Arc::clone(&self.router.peers.registry),
-            self.state.clone(),
             self.options.data_dir.clone(),
             context.failure.clone(),
         ));

@@ -64,6 +64,11 @@ impl ConnectError {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut)
     }
 
+    /// Returns whether a node of another cluster responded.
+    pub(crate) fn is_cluster_mismatch(&self) -> bool {
+        matches!(self, Self::Rejected { rejection: HandshakeRejection::ClusterMismatch, .. })
+    }
+
     fn io(address: &str) -> impl Fn(io::Error) -> Self {
         move |source| Self::Io { address: address.to_owned(), source }
     }
@@ -73,9 +78,7 @@ impl ConnectError {
 /// inconclusive.
 pub(crate) fn is_same_cluster(result: &Result<Connection, ConnectError>) -> Option<bool> {
     match result {
-        Err(ConnectError::Rejected { rejection: HandshakeRejection::ClusterMismatch, .. }) => {
-            Some(false)
-        }
+        Err(error) if error.is_cluster_mismatch() => Some(false),
         // A peer that is also starting accepts the handshake and then closes the connection.
         Ok(_)
         | Err(

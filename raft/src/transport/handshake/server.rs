@@ -19,7 +19,7 @@ use crate::transport::handshake::message::{
     AdmissionV1, Channel, HandshakeRejection, HandshakeResponseV1, HandshakeV1, LocalIdentity,
     NodeInfoV1,
 };
-use crate::transport::handshake::registry::PeerRegistry;
+use crate::transport::handshake::registry::{ForeignCall, PeerRegistry};
 use crate::transport::socket::stream::{PeerReader, PeerWriter};
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
 use crate::transport::socket::tls;
@@ -125,10 +125,11 @@ pub(crate) async fn accept_handshake(
                 _ => false,
             };
             if is_foreign && handshake.to != 0 {
-                registry.foreign_caller.send_replace(Some((
-                    format!("{} ({})", handshake.from_name, address.ip()),
-                    handshake.to,
-                )));
+                registry.foreign_call.send_replace(Some(ForeignCall {
+                    caller: format!("{} ({})", handshake.from_name, address.ip()),
+                    handshake: handshake.clone(),
+                    is_authenticated: registry.is_authenticated(&proof),
+                }));
             }
             writer.write_all(&response_bytes).await?;
             // A starting node names no member when it only asks which cluster is at an address.
@@ -334,7 +335,7 @@ mod tests {
             let handshake: HandshakeV1 = codec::decode("handshake", &record).unwrap();
             let frame = frame::encode("handshake", 0, &handshake).unwrap();
             let (_, registry) = send_rejected(&frame, cluster_id).await;
-            let is_recorded = registry.foreign_caller.borrow().is_some();
+            let is_recorded = registry.foreign_call.borrow().is_some();
             assert_eq!(is_recorded, is_foreign, "{handshake:?} to {cluster_id}");
         }
     }

@@ -21,6 +21,9 @@ pub(crate) async fn call(
 ) -> Result<(ResponseV1, u16), CallError> {
     let Connection { mut reader, mut writer, version, .. } =
         registry.connect(address, handshake).await?;
+    if version < request.min_protocol_version() {
+        return Err(CallError::UnsupportedByPeer(address.to_owned()));
+    }
     let exchange = async {
         writer.write_all(&frame::encode("request", 0, request)?).await?;
         Ok((read_record(&mut reader, "response").await?, version))

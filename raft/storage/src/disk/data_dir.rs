@@ -48,7 +48,7 @@ use crate::disk::space::Ballast;
 /// members that have not joined yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Cluster ID, generated randomly at bootstrap. Never 0.
+    /// Cluster ID, generated at bootstrap. Never 0.
     pub cluster_id: u128,
     /// This node's Raft ID.
     pub node_id: u64,
@@ -363,6 +363,19 @@ pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
         .map_err(DataDirError::io_in(path))
 }
 
+/// Records that the cluster of the node in `path`, which may be running, is intended and must not
+/// stop for an older one. Returns the node's identity.
+///
+/// # Errors
+/// The directory belongs to no cluster, or cannot be written.
+pub fn confirm_cluster(path: &Path) -> Result<Identity, DataDirError> {
+    let io_error = DataDirError::io_in(path);
+    let no_cluster = || io_error(io::Error::other("it has no cluster to confirm. Check the path"));
+    let identity = read_identity(path)?.ok_or_else(no_cluster)?;
+    marker::write_atomically(&path.join(CONFIRMED_FILE), &[]).map_err(io_error)?;
+    Ok(identity)
+}
+
 /// Waits up to `timeout` for other processes to release the data directory, and logs a warning if
 /// that takes a while. Modifies nothing on disk.
 ///
@@ -414,6 +427,8 @@ pub const LOG_REGRESSION_FILE: &str = "shortened";
 /// Marks a cluster that was bootstrapped by mistake; see
 /// `hearth_raft::store::background::superseded`.
 pub const SUPERSEDED_FILE: &str = "superseded";
+/// An empty file that overrides [`SUPERSEDED_FILE`]; see [`confirm_cluster`].
+pub const CONFIRMED_FILE: &str = "confirmed";
 /// An empty file that permits one bootstrap; see [`request_bootstrap`].
 pub const BOOTSTRAP_FILE: &str = "bootstrap";
 pub const IDENTITY_FILE: &str = "identity.json";

@@ -24,14 +24,14 @@ use std::time::SystemTime;
 use hearth_state::sys::remove_if_exists;
 
 use crate::disk::data_dir::{
-    BOOT_CLOCK_FILE, CLOCK_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,
+    BOOT_CLOCK_FILE, CLOCK_FILE, CONFIRMED_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,
     LOG_REGRESSION_FILE, QUARANTINE_FILE, SPARE_DIR, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE,
     read_identity,
 };
 use crate::disk::files::sync_directory;
 
 /// The files that hold a node's data. The identity file is moved out first and moved in last.
-const NODE_FILES: [&str; 12] = [
+const NODE_FILES: [&str; 13] = [
     IDENTITY_FILE,
     LOG_DIR,
     "log-newest",
@@ -44,6 +44,7 @@ const NODE_FILES: [&str; 12] = [
     QUARANTINE_FILE,
     LOG_REGRESSION_FILE,
     SUPERSEDED_FILE,
+    CONFIRMED_FILE,
 ];
 pub const STAGING_DIR: &str = "new.part";
 const NEW_PREFIX: &str = "new-";

@@ -67,7 +67,7 @@ use crate::transport::handshake::message::{
     Channel, HandshakeRejection, HandshakeV1, NodeInfoV1, ProcessV1,
 };
 use crate::transport::socket::endpoint::Endpoint;
-use crate::transport::socket::tls::PeerSecurity;
+use crate::transport::socket::tls::{PeerIdentity, PeerSecurity};
 
 /// Maximum number of remembered endpoints. Only members that keep changing their addresses reach it.
 const ENDPOINTS_MAX: usize = 1024;
@@ -97,8 +97,8 @@ pub(crate) struct PeerRegistry {
     advertised_addresses: Mutex<HashMap<u64, NodeAddresses>>,
     /// Name and peer address of each member, from the latest membership in this node's log.
     listed_members: Mutex<HashMap<u64, (String, String)>>,
-    /// The address of each member according to this node's configuration.
-    configured_addresses: Mutex<HashMap<u64, String>>,
+    /// The address of each member according to this node's configuration, by name.
+    configured_addresses: Mutex<HashMap<String, String>>,
     /// The addresses that this process has dialed.
     endpoints: Mutex<HashMap<String, Arc<Endpoint>>>,
     /// Names of the members that reject this node as a non-member, by ID.
@@ -110,9 +110,20 @@ pub(crate) struct PeerRegistry {
     regressed_processes: Mutex<HashMap<u64, ProcessV1>>,
     /// The member that detected a log regression in this process, if any.
     regression_reported_by: watch::Sender<Option<u64>>,
-    /// The last node that connected to this address on behalf of a cluster that this process does
-    /// not belong to, and the ID of the member that it expected.
-    pub(crate) foreign_caller: watch::Sender<Option<(String, u64)>>,
+    /// The last call from a cluster that this process does not belong to.
+    pub(crate) foreign_call: watch::Sender<Option<ForeignCall>>,
+    /// For each member that could not be reached, an address at which another cluster responded.
+    foreign_addresses: Mutex<BTreeMap<u64, String>>,
+}
+
+/// A rejected connection from a node of another cluster, which expected a member at this address.
+#[derive(Debug, Clone)]
+pub(crate) struct ForeignCall {
+    /// The name and IP address of the caller.
+    pub(crate) caller: String,
+    pub(crate) handshake: HandshakeV1,
+    /// See [`PeerRegistry::is_authenticated`].
+    pub(crate) is_authenticated: bool,
 }
 
 /// The `host:port` addresses of a process. Each is empty if not advertised.
@@ -148,6 +159,17 @@ impl PeerRegistry {
     /// Returns the peer authentication settings, if authentication is enabled.
     pub(crate) fn security(&self) -> Option<&PeerSecurity> {
         self.security.as_deref()
+    }
+
+    /// Returns whether `peer` has proved the credentials that this node has, if any.
+    pub(crate) fn is_authenticated(&self, peer: &PeerIdentity) -> bool {
+        self.security.is_none() || !matches!(peer, PeerIdentity::Anonymous)
+    }
+
+    /// Returns the addresses at which another cluster has responded since the last call, by the ID
+    /// of the member that was expected.
+    pub(crate) fn take_foreign_addresses(&self) -> BTreeMap<u64, String> {
+        std::mem::take(&mut self.foreign_addresses.lock())
     }
 
     /// Returns the node info that this process sends to peers.
@@ -211,11 +233,8 @@ impl PeerRegistry {
             Channel::Bootstrap => Vec::new(),
             _ => self.other_addresses(handshake.to, address),
         };
-        if others.is_empty() {
-            return self.dial(address, handshake).await;
-        }
         // The address may be empty if the member had not advertised one when the caller started.
-        let known = std::iter::once(address).filter(|address| !address.is_empty());
+        let known = std::iter::once(address).filter(|it| !it.is_empty() || others.is_empty());
         let all = known.chain(others.iter().map(String::as_str));
         let mut attempts: FuturesUnordered<_> =
             all.map(|candidate| self.dial(candidate, handshake)).collect();
@@ -226,6 +245,9 @@ impl PeerRegistry {
                 Err(error) => errors.push(error),
             }
         }
+        if let Some(error) = errors.iter().find(|error| error.is_cluster_mismatch()) {
+            self.foreign_addresses.lock().insert(handshake.to, error.address().to_owned());
+        }
         // Report the error for the listed address, which is the one that operators see.
         let listed_position = errors.iter().position(|error| error.address() == address);
         Err(errors.swap_remove(listed_position.unwrap_or(0)))
@@ -235,8 +257,8 @@ impl PeerRegistry {
     fn other_addresses(&self, id: u64, address: &str) -> Vec<String> {
         let advertised =
             self.advertised_addresses.lock().get(&id).map(|addresses| addresses.peer.clone());
-        let listed = self.listed_members.lock().get(&id).map(|(_, address)| address.clone());
-        let configured = self.configured_addresses.lock().get(&id).cloned();
+        let (name, listed) = self.listed_members.lock().get(&id).cloned().unzip();
+        let configured = name.and_then(|name| self.configured_addresses.lock().get(&name).cloned());
         let mut others = Vec::new();
         for other in [advertised, listed, configured].into_iter().flatten() {
             if !other.is_empty() && other != address && !others.contains(&other) {
@@ -246,9 +268,12 @@ impl PeerRegistry {
         others
     }
 
-    /// Records the address of member `id` from this node's configuration.
-    pub(crate) fn record_configured_address(&self, id: u64, address: &str) {
-        self.configured_addresses.lock().insert(id, address.to_owned());
+    /// Records the members that a starting node knows, and its `initial_cluster`, because they may
+    /// all have moved.
+    pub(crate) fn record_known_members(&self, members: &[(u64, Member)], configured: &[Member]) {
+        let address = |member: &Member| (member.name.clone(), member.peer.clone());
+        *self.listed_members.lock() = members.iter().map(|(id, it)| (*id, address(it))).collect();
+        *self.configured_addresses.lock() = configured.iter().map(address).collect();
     }
 
     /// Records the addresses that member `id` advertises.

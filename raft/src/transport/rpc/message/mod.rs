@@ -117,6 +117,17 @@ pub(crate) enum RequestV1<'a> {
     },
     /// Requests the node's connectivity report. Since protocol version 12.
     Connectivity,
+    /// Tells a node of another cluster that it has the address of this member of the caller's. Sent on
+    /// the bootstrap channel, since protocol version 13.
+    ClaimMember {
+        id: u64,
+        name: &'a str,
+    },
+    /// Tells a member that `caller`, a node of an older cluster, has claimed a founder. Sent on the
+    /// bootstrap channel, since protocol version 13.
+    Superseded {
+        caller: &'a str,
+    },
 }
 
 /// A response from a peer.
@@ -159,6 +170,19 @@ pub(crate) enum ResponseV1 {
     SessionTimeLeft(Option<u64>),
     Capacity(CapacityV1),
     Connectivity(ConnectivityV1),
+    /// The response to [`RequestV1::ClaimMember`] and [`RequestV1::Superseded`].
+    Precedence(PrecedenceV1),
+}
+
+/// A node's reaction to an older cluster. See [`crate::store::background::superseded`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PrecedenceV1 {
+    /// The node stops.
+    Yields,
+    /// The conditions for stopping are not met.
+    Continues,
+    /// An operator has confirmed the node's cluster.
+    Confirmed,
 }
 
 /// The connectivity report of a member. See [`crate::transport::peers::connectivity`].
@@ -558,6 +582,7 @@ impl RequestV1<'_> {
             Self::Capacity => 11,
             Self::FetchCheckpoint { .. } => 11,
             Self::Connectivity => 12,
+            Self::ClaimMember { .. } | Self::Superseded { .. } => 13,
         }
     }
 

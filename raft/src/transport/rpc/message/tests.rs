@@ -154,6 +154,8 @@ fn requests() -> Samples<RequestV1<'static>> {
         ("session time left", RequestV1::SessionTimeLeft { id: 258 }),
         ("capacity", RequestV1::Capacity),
         ("connectivity", RequestV1::Connectivity),
+        ("claim member", RequestV1::ClaimMember { id: 258, name: "n1" }),
+        ("superseded", RequestV1::Superseded { caller: "n4" }),
         ("write, traced", RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 }),
     ];
     requests.extend(change_requests());
@@ -375,6 +377,9 @@ fn responses() -> Samples<ResponseV1> {
                 needs_snapshot_after: Some(4),
             }),
         ),
+        ("precedence, yields", ResponseV1::Precedence(PrecedenceV1::Yields)),
+        ("precedence, continues", ResponseV1::Precedence(PrecedenceV1::Continues)),
+        ("precedence, confirmed", ResponseV1::Precedence(PrecedenceV1::Confirmed)),
         (
             "connectivity",
             ResponseV1::Connectivity(ConnectivityV1 {

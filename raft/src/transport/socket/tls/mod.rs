@@ -111,9 +111,10 @@ struct TlsContexts {
 /// The identity that the remote end of a connection has proved.
 #[derive(Debug, Clone)]
 pub(crate) enum PeerIdentity {
-    /// No individual identity. The peer is unauthenticated, or knows the secret that all members
-    /// share.
+    /// The peer uses plaintext.
     Anonymous,
+    /// The peer knows the secret that all members share.
+    SharedSecret,
     /// The peer holds the private key of this certificate.
     Certificate(CertificateDer<'static>),
 }
@@ -371,7 +372,7 @@ impl TlsContexts {
     fn wrap_stream(&self, stream: TlsStream<TcpStream>) -> io::Result<PeerStream> {
         let certificates = stream.get_ref().1.peer_certificates();
         let certificate = certificates.and_then(<[_]>::first).filter(|_| self.uses_certificates);
-        let peer_identity = certificate.map_or(PeerIdentity::Anonymous, |presented| {
+        let peer_identity = certificate.map_or(PeerIdentity::SharedSecret, |presented| {
             PeerIdentity::Certificate(presented.clone().into_owned())
         });
         let (reader, writer) = stream::split_tls(stream)?;
