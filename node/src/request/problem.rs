@@ -335,7 +335,7 @@ mod tests {
     /// Covers the errors that `tests/integration/transcripts.rs` cannot trigger.
     #[test]
     fn formats_errors_not_covered_by_transcripts() {
-        let divergence = Divergence { index: 77, local_hash: 0xab, majority_hash: 0xaa };
+        let divergence = Divergence::State { index: 77, local_hash: 0xab, majority_hash: 0xaa };
         let level = "the cluster is at level 5, but n4 supports only 4: upgrade it first";
         let lagging =
             ChangeError::NotCaughtUp { member: "n4".to_owned(), lag_entries: 5000, lag_max: 1000 };

@@ -7,6 +7,7 @@
 //! | `capacity` | the disk space and the quota that a quorum has |
 //! | `idempotency_quota` | enforces the capacity of the idempotency table |
 //! | `read_index` | determines the log index that a linearizable read must wait for |
+//! | `history_check` | detects that this node's committed entries differ from the leader's |
 //! | `election_gate` | controls whether this node may campaign |
 //! | `state_machine` | adapts the state and its checkpoints to openraft |
 //! | `network` | adapts the peer transport to openraft |
@@ -15,6 +16,7 @@
 mod batcher;
 pub(crate) mod capacity;
 pub(crate) mod election_gate;
+pub(crate) mod history_check;
 pub(crate) mod idempotency_quota;
 pub(crate) mod metrics;
 pub(crate) mod network;

@@ -97,7 +97,9 @@ impl SurvivingNode {
             let (dir, identity) = DataDir::open(data_dir, &identity.name)?;
             let (dir, identity) = (Arc::new(dir), identity.ok_or_else(no_node)?);
             let marker = quarantine::read_marker(&data_dir.join(QUARANTINE_FILE));
-            if let Some(cause) = marker.map_err(RecoveryError::io_in(data_dir))? {
+            if let Some(cause @ quarantine::Divergence::State { .. }) =
+                marker.map_err(RecoveryError::io_in(data_dir))?
+            {
                 let path = data_dir.display().to_string();
                 return Err(RecoveryError::Quarantined { path, cause });
             }
@@ -310,7 +312,7 @@ mod tests {
     async fn refuses_quarantined_node() {
         let dir = TempDir::new().unwrap();
         create_node(dir.path()).await;
-        let cause = quarantine::Divergence { index: 7, local_hash: 1, majority_hash: 2 };
+        let cause = quarantine::Divergence::State { index: 7, local_hash: 1, majority_hash: 2 };
         quarantine::write_marker(&dir.path().join(QUARANTINE_FILE), cause).unwrap();
         let error = SurvivingNode::inspect(dir.path()).await.err().unwrap();
         assert!(matches!(error, RecoveryError::Quarantined { .. }), "{error}");

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::consensus::history_check::HistoryCheck;
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
@@ -56,6 +57,7 @@ pub(crate) struct LeaderRouter {
     pub(super) raft: Raft,
     pub(super) proposer: Arc<Proposer>,
     pub(super) read_index: Arc<ReadIndex>,
+    pub(super) history: Arc<HistoryCheck>,
     pub(super) metrics: Arc<ConsensusMetrics>,
     pub(super) peers: Arc<Peers>,
     /// The tracer that records the spans of traced requests.
@@ -159,7 +161,9 @@ impl LeaderRouter {
             )
             .await
         {
-            Ok(ResponseV1::ReadIndex(Ok(index))) => Ok(index),
+            Ok(ResponseV1::ReadIndex(Ok(index))) => {
+                self.history.verify(id).await.then_some(index).ok_or(())
+            }
             response => {
                 tracing::debug!(leader = %member, ?response, "failed to get a read index");
                 Err(())

@@ -267,6 +267,7 @@ impl Store {
                 Some(view) => return readable(view),
                 None if self.membership.removal_reason().is_some() => return Err(no_leader()),
                 None => {
+                    self.check_not_quarantined()?;
                     let waited =
                         tokio::time::timeout_at(deadline, self.router.wait_before_retry()).await;
                     waited.map_err(|_| no_leader())?;

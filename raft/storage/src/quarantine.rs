@@ -5,6 +5,8 @@
 //! and replicating, and still counts towards the quorum. If no other node can become leader, it
 //! leads just long enough to replicate its log and transfer leadership.
 //!
+//! A node whose *history* differs takes no part in Raft either, so that its data stays as it is.
+//!
 //! Quarantine is permanent. The node's checkpoints may contain the same wrong state, so a marker
 //! file in the data directory keeps it quarantined across restarts until it is replaced.
 
@@ -18,25 +20,40 @@ use crate::disk::marker;
 
 const MAGIC: &[u8; 8] = b"HEARTHQ\x02";
 
-/// The hash mismatch that showed a state to be wrong.
+/// The difference between a node and the majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Divergence {
-    /// The log index at which the members were compared.
-    pub index: u64,
-    /// This node's state hash at that index.
-    pub local_hash: u64,
-    /// The majority's state hash at that index.
-    pub majority_hash: u64,
+pub enum Divergence {
+    /// The same entries have led to another state.
+    State {
+        /// The log index at which the members were compared.
+        index: u64,
+        /// This node's state hash at that index.
+        local_hash: u64,
+        /// The majority's state hash at that index.
+        majority_hash: u64,
+    },
+    /// The node has other committed entries than the leader.
+    History {
+        /// A log index at or after the first difference.
+        index: u64,
+    },
 }
 
 impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { index, local_hash, majority_hash } = self;
-        write!(
-            f,
-            "state hash {local_hash:016x} differs from the majority's hash {majority_hash:016x} \
-             at log index {index}; replace this node"
-        )
+        match self {
+            Self::State { index, local_hash, majority_hash } => write!(
+                f,
+                "state hash {local_hash:016x} differs from the majority's hash \
+                 {majority_hash:016x} at log index {index}; replace this node"
+            ),
+            Self::History { index } => write!(
+                f,
+                "its committed history differs from the leader's at log index {index}, as after a \
+                 restore of volume snapshots. To keep the leader's data, restart this node with \
+                 --rejoin. To keep this node's, run `hearth cluster recover` on it"
+            ),
+        }
     }
 }
 
@@ -92,7 +109,10 @@ pub fn read_marker(path: &Path) -> io::Result<Option<Divergence>> {
         std::fs::remove_file(path)?;
         return Ok(None);
     }
-    Ok(Some(Divergence { index, local_hash, majority_hash }))
+    Ok(Some(match (local_hash, majority_hash) {
+        (0, 0) => Divergence::History { index },
+        _ => Divergence::State { index, local_hash, majority_hash },
+    }))
 }
 
 /// Durably writes a quarantine marker for `cause` to `path`. Blocks on disk I/O.
@@ -100,7 +120,12 @@ pub fn read_marker(path: &Path) -> io::Result<Option<Divergence>> {
 /// # Errors
 /// See [`marker::write`].
 pub fn write_marker(path: &Path, cause: Divergence) -> io::Result<()> {
-    let fields = [0, cause.index, cause.local_hash, cause.majority_hash];
+    let fields = match cause {
+        Divergence::State { index, local_hash, majority_hash } => {
+            [0, index, local_hash, majority_hash]
+        }
+        Divergence::History { index } => [0, index, 0, 0],
+    };
     marker::write(path, MAGIC, fields)
 }
 
@@ -110,8 +135,8 @@ mod tests {
 
     #[tokio::test]
     async fn keeps_first_cause_and_persists_it() {
-        let first = Divergence { index: 7, local_hash: 1, majority_hash: 2 };
-        let second = Divergence { index: 9, local_hash: 3, majority_hash: 4 };
+        let first = Divergence::State { index: 7, local_hash: 1, majority_hash: 2 };
+        let second = Divergence::History { index: 9 };
         let quarantine = Quarantine::default();
         assert_eq!(quarantine.cause(), None);
         quarantine.enter(first);

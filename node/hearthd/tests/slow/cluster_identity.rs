@@ -1,10 +1,11 @@
 //! Nodes tell their own cluster, and its history, from any other.
 
+use hearth_testing::data_files::copy_directory;
 use hearth_testing::{Cluster, Options};
 
 use crate::fixture::{
-    assert_contains, hearth_on_data_dir, join_nodes, lose_disk, put_eventually, start_cluster,
-    wait_for_failure, wait_for_text, wait_until,
+    assert_contains, hearth, hearth_on_data_dir, join_nodes, lose_disk, put_eventually, read_log,
+    start_cluster, wait_for_failure, wait_for_text, wait_unready, wait_until,
 };
 
 /// The index of the member that keeps its disk.
@@ -104,4 +105,57 @@ async fn disks_are_replaced_after_all_members_have_moved() {
         }
     }
     cluster.node(0).client.assert_value("k", "v").await;
+}
+
+/// Restarts `nodes`, which begins a term, and writes `key` several times. Repeats that.
+async fn write_in_terms(
+    cluster: &mut Cluster,
+    nodes: usize,
+    key: &str,
+    (terms, writes): (u32, u32),
+) {
+    for _ in 0..terms {
+        cluster.kill_all().unwrap();
+        (0..nodes).for_each(|i| cluster.spawn(i).unwrap());
+        cluster.wait_ready().await.unwrap();
+        for _ in 0..writes {
+            put_eventually(&cluster.node(0).client, key, "v").await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_with_another_history_is_quarantined_with_its_data() {
+    // The terms and writes before and after the snapshots are restored. With as many terms, the
+    // two histories have the same log IDs.
+    for (before, after) in
+        [((1, 20), (1, 0)), ((1, 5), (1, 20)), ((1, 20), (2, 2)), ((2, 5), (1, 20))]
+    {
+        println!("{before:?}, then {after:?}");
+        let mut cluster = start_cluster(Options::default()).await;
+        cluster.kill_all().unwrap();
+        let snapshots = [0, 1].map(|i| cluster.node(i).data_dir.with_extension("snapshot"));
+        (0..2).for_each(|i| copy_directory(&cluster.node(i).data_dir, &snapshots[i]).unwrap());
+        write_in_terms(&mut cluster, 3, "before", before).await;
+        cluster.wait_converged().await.unwrap();
+        cluster.terminate(2).await.unwrap();
+        for (i, snapshot) in snapshots.iter().enumerate() {
+            lose_disk(&mut cluster, i);
+            copy_directory(snapshot, &cluster.node(i).data_dir).unwrap();
+        }
+        write_in_terms(&mut cluster, 2, "after", after).await;
+
+        cluster.spawn(2).unwrap();
+        let client = cluster.client(2);
+        wait_unready(&client, "history differs from the leader's").await.unwrap();
+        assert_eq!(client.get("v1/kv/before").await.unwrap().status, 503);
+        put_eventually(&cluster.node(0).client, "after", "w").await;
+        assert_contains(&hearth(&cluster, "cluster verify").expect_code(1), ["history differs"]);
+        assert!(!read_log(cluster.node(2)).contains("panicked"));
+
+        cluster.kill_all().unwrap();
+        cluster.wait_data_dir_unlocked(2).unwrap();
+        let report = hearth_on_data_dir(&cluster, 2, "cluster recover --yes").expect_code(0);
+        assert_contains(&report, ["Kept: keys 1,"]);
+    }
 }

@@ -135,7 +135,7 @@ async fn snapshot_is_last_checkpoint() {
     assert!(second.install_snapshot(&checkpoint.meta, checkpoint.snapshot).await.is_err());
     assert_eq!(second.handle.applied_index(), 4);
 
-    let cause = Divergence { index: 4, local_hash: 1, majority_hash: 2 };
+    let cause = Divergence::State { index: 4, local_hash: 1, majority_hash: 2 };
     second.handle.quarantine().enter(cause);
     let quarantined = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(quarantined.meta, built);

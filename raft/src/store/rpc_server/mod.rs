@@ -25,7 +25,7 @@ use hearth_monitoring::traces::TraceContext;
 use hearth_state::codec;
 use hearth_state::command::Command;
 use hearth_state::command::check::InvalidCommand;
-use hearth_state::types::id_codec::VoteV1;
+use hearth_state::types::id_codec::{LogIdV1, VoteV1};
 use hearth_state::types::member::Member;
 use hearth_state::types::raft::LogId;
 use hearth_state::types::write_outcome::ProposeResult;
@@ -40,6 +40,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::Clock;
+use crate::consensus::history_check::HistoryCheck;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::snapshot_sender::with_keepalives;
@@ -141,6 +142,7 @@ pub(crate) struct RpcServer {
     pub(super) state: StateHandle,
     pub(super) proposer: Arc<Proposer>,
     pub(super) read_index: Arc<ReadIndex>,
+    pub(super) history: Arc<HistoryCheck>,
     pub(super) sessions: Arc<SessionManager>,
     pub(super) clock: Arc<Clock>,
     pub(super) status: Arc<StatusReporter>,
@@ -257,12 +259,18 @@ impl RpcServer {
         }
     }
 
-    /// Checks that `from` may act as leader under `vote`. See [`RpcServer::check_unknown_sender`].
-    pub(crate) async fn check_leader(&self, from: u64, vote: VoteV1) -> io::Result<()> {
+    /// Checks that `from` may act as leader under `vote`, with a log that has the entries `ids`. See
+    /// [`RpcServer::check_unknown_sender`].
+    pub(crate) async fn check_leader(
+        &self,
+        from: u64,
+        vote: VoteV1,
+        ids: impl Iterator<Item = LogIdV1>,
+    ) -> io::Result<()> {
         registry::check_leader(from, vote, self.read_index.current_vote())?;
         self.check_unknown_sender(from, vote).await?;
         self.peers.registry.clear_rejections();
-        Ok(())
+        self.history.check_request(vote, ids).await
     }
 
     /// Checks a sender that is not in this node's membership. It may have joined while this node
@@ -305,6 +313,7 @@ impl RpcServer {
 
     async fn check_candidate(&self, from: u64, vote: VoteV1) -> io::Result<()> {
         registry::check_candidate(from, vote, self.read_index.current_vote())?;
+        self.history.check_not_diverged()?;
         // Raft enforces leader stickiness itself, except when the candidate claims a leadership
         // transfer.
         self.check_unknown_sender(from, vote).await
@@ -483,7 +492,7 @@ impl RpcServer {
                 ResponseV1::Vote(raft.pre_vote(request).await.map_err(io::Error::other)?.into())
             }
             RequestV1::Append(append) => {
-                self.check_leader(from, append.vote()).await?;
+                self.check_leader(from, append.vote(), append.log_ids()).await?;
                 let request = append.into_request()?;
                 let result = raft.append_entries(request).await.map_err(io::Error::other)?;
                 // openraft acknowledges a heartbeat without waiting for the disk. The leader would
@@ -494,7 +503,7 @@ impl RpcServer {
                 ResponseV1::Append(result.into())
             }
             RequestV1::TransferLeader { from: vote, to, last_log_id } => {
-                self.check_leader(from, vote).await?;
+                self.check_leader(from, vote, last_log_id.into_iter()).await?;
                 if let Some(cause) = self.state.quarantine().cause() {
                     return Err(io::Error::other(format!(
                         "this node cannot become the leader: {cause}"
@@ -528,6 +537,9 @@ impl RpcServer {
             RequestV1::Capacity => ResponseV1::Capacity(self.status.capacity()),
             RequestV1::Connectivity => {
                 ResponseV1::Connectivity(self.peers.connectivity.own_report.lock().clone())
+            }
+            RequestV1::CompareLog(sample) => {
+                ResponseV1::CompareLog(self.history.find_difference(sample).await?)
             }
             RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
             RequestV1::Change(request) => ResponseV1::Change(
@@ -567,6 +579,7 @@ impl RpcServer {
     /// Serves one replication session, receiving entries and responding with log positions in
     /// order.
     async fn serve_replication(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
+        self.history.verify_if_reachable(caller.handshake.from).await?;
         if self.status.needs_snapshot() {
             return self.refuse_entries(caller).await;
         }
@@ -586,7 +599,7 @@ impl RpcServer {
                 let RequestV1::Append(append) = codec::decode("request", &frame.body)? else {
                     return Err(invalid_data("unexpected request type on the append channel"));
                 };
-                self.check_leader(from, append.vote()).await?;
+                self.check_leader(from, append.vote(), append.log_ids()).await?;
                 // The next session is refused, which makes the leader send a snapshot.
                 if self.state.is_discarded() {
                     return Ok(());

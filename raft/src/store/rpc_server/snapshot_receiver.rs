@@ -156,7 +156,7 @@ impl RpcServer {
             return Err(invalid_data("unexpected request type on the append channel"));
         };
         let (vote, current_vote) = (append.vote(), self.read_index.current_vote());
-        self.check_leader(caller.handshake.from, vote).await?;
+        self.check_leader(caller.handshake.from, vote, std::iter::empty()).await?;
         let last = self.status.log.last_log_id();
         let is_missing =
             |id: &LogIdV1| last.is_none_or(|last| id.index > last.index || id.term > last.term);
@@ -181,7 +181,8 @@ impl RpcServer {
         else {
             return Err(invalid_data("a snapshot transfer must start with SnapshotBegin"));
         };
-        self.check_leader(from, vote).await?;
+        self.check_leader(from, vote, last_log_id.into_iter()).await?;
+        self.history.verify_if_reachable(from).await?;
         if last_log_id.is_none_or(|last| last.term > vote.term) {
             return Err(invalid_data(
                 "the snapshot's last log ID is missing or has a higher term than its sender",

@@ -34,6 +34,7 @@ use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::Clock;
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
+use crate::consensus::history_check::HistoryCheck;
 use crate::consensus::idempotency_quota::IdempotencyLimits;
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::network::NetworkFactory;
@@ -236,7 +237,10 @@ impl Store {
             options.members.clone(),
             (options.election_timeout_min, options.election_timeout_max),
         );
+        let history =
+            HistoryCheck::new(raft.clone(), log.clone(), state.clone(), Arc::clone(&peers));
         let router = Arc::new(LeaderRouter {
+            history: Arc::new(history),
             leadership,
             raft: raft.clone(),
             proposer,

@@ -124,6 +124,7 @@ impl Store {
         self.spawn(Arc::clone(&precedence).run(self.raft.clone(), calls, failure));
         let server = Arc::new(RpcServer {
             precedence,
+            history: Arc::clone(&self.router.history),
             membership: Arc::clone(&self.membership),
             change_timeout: self.options.request_timeout.mul_f32(1.8),
             identity: self.identity.clone(),

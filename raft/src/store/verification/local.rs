@@ -41,8 +41,11 @@ pub(crate) fn quarantine_if_diverged(
             } else {
                 own.recomputed
             };
-            let divergence =
-                Divergence { index, local_hash: own, majority_hash: majority_digest.recomputed };
+            let divergence = Divergence::State {
+                index,
+                local_hash: own,
+                majority_hash: majority_digest.recomputed,
+            };
             state.quarantine().enter(divergence);
             Ok(())
         }

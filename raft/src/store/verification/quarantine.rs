@@ -71,7 +71,8 @@ pub(in crate::store) async fn enforce_quarantine(context: QuarantineContext) {
             // This node is not the leader, or no eligible voter is left. Start over.
             None => tried.clear(),
         }
-        let can_lead = context.raft.server_metrics().borrow_watched().state != ServerState::Learner;
+        let can_lead = matches!(cause, Divergence::State { .. })
+            && context.raft.server_metrics().borrow_watched().state != ServerState::Learner;
         let must_campaign = can_lead
             && !context.transfer.is_leader()
             && is_leaderless(&context.raft, context.leaderless_timeout).await;

@@ -99,6 +99,12 @@ impl EntryIndex {
         slot.has_commands.then_some(LogIdV1 { term: slot.term, index })
     }
 
+    /// Returns the ID of the entry at `index`, if it exists.
+    pub(super) fn log_id(&self, index: u64) -> Option<LogIdV1> {
+        let slot = self.slots.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)?;
+        Some(LogIdV1 { term: slot.term, index })
+    }
+
     /// Removes all entries. The next entry will have the index `first`.
     pub(super) fn reset(&mut self, first: u64) {
         self.truncate(self.first_index);

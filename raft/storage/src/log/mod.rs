@@ -90,6 +90,7 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use prometheus::Registry;
 use rustix::fs::{FlockOperation, flock};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::disk::files::sync_directory;
 use crate::disk::lock::retry_while_locked;
@@ -393,6 +394,29 @@ impl LogStore {
             Ok(())
         })?;
         durable.await.map_err(|_| io::Error::other("the log writer stopped")).flatten()
+    }
+
+    /// Returns the ID of the entry at `index`, unless that is purged or after the last entry.
+    pub fn log_id(&self, index: u64) -> Option<LogIdV1> {
+        self.shared.lock().entries.log_id(index)
+    }
+
+    /// Returns the ID and a hash of the last retained entry up to `index` that holds commands. Blocks
+    /// on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if that entry is corrupt or unreadable.
+    pub fn hash_commands(&self, index: u64) -> io::Result<Option<(LogIdV1, u64)>> {
+        let found = {
+            let entries = &self.shared.lock().entries;
+            let end = entries.next_index().min(index.saturating_add(1));
+            (entries.first_index()..end).rev().find_map(|index| entries.command_log_id(index))
+        };
+        let Some(LogIdV1 { index, .. }) = found else { return Ok(None) };
+        Ok(self.read(index, index + 1, 0)?.pop().and_then(|entry| match entry.payload {
+            Payload::Normal(batch) => Some((entry.log_id.into(), xxh3_64(batch.bytes()))),
+            _ => None,
+        }))
     }
 
     /// Reads a limited number of the entries with `from <= index < to`.

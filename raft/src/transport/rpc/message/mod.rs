@@ -128,6 +128,16 @@ pub(crate) enum RequestV1<'a> {
     Superseded {
         caller: &'a str,
     },
+    /// Asks whether the node's log contradicts the caller's. Since protocol version 13.
+    CompareLog(LogSampleV1),
+}
+
+/// Entries that identify the history of a log. See [`crate::consensus::history_check`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct LogSampleV1 {
+    pub(crate) committed: LogIdV1,
+    /// The last committed entry with commands and the last of all, each with its XXH3 hash.
+    pub(crate) entries: [Option<(LogIdV1, u64)>; 2],
 }
 
 /// A response from a peer.
@@ -172,6 +182,8 @@ pub(crate) enum ResponseV1 {
     Connectivity(ConnectivityV1),
     /// The response to [`RequestV1::ClaimMember`] and [`RequestV1::Superseded`].
     Precedence(PrecedenceV1),
+    /// A log index at which the logs differ, if any.
+    CompareLog(Option<u64>),
 }
 
 /// A node's reaction to an older cluster. See [`crate::store::background::superseded`].
@@ -582,7 +594,7 @@ impl RequestV1<'_> {
             Self::Capacity => 11,
             Self::FetchCheckpoint { .. } => 11,
             Self::Connectivity => 12,
-            Self::ClaimMember { .. } | Self::Superseded { .. } => 13,
+            Self::ClaimMember { .. } | Self::Superseded { .. } | Self::CompareLog(_) => 13,
         }
     }
 
@@ -613,6 +625,12 @@ impl AppendV1<'_> {
     /// Returns the vote that establishes the sender as leader.
     pub(crate) fn vote(&self) -> VoteV1 {
         self.vote
+    }
+
+    /// Returns the IDs that the request shows to be in the sender's log.
+    pub(crate) fn log_ids(&self) -> impl Iterator<Item = LogIdV1> {
+        let entries = self.entries.iter().map(|entry| entry.log_id);
+        self.prev_log_id.into_iter().chain(entries).chain(self.committed)
     }
 
     /// Converts to openraft's request type. Each entry is copied into its own allocation, so that a

@@ -156,6 +156,13 @@ fn requests() -> Samples<RequestV1<'static>> {
         ("connectivity", RequestV1::Connectivity),
         ("claim member", RequestV1::ClaimMember { id: 258, name: "n1" }),
         ("superseded", RequestV1::Superseded { caller: "n4" }),
+        (
+            "compare log",
+            RequestV1::CompareLog(LogSampleV1 {
+                committed: LogIdV1 { term: 2, index: 258 },
+                entries: [None, Some((LogIdV1 { term: 3, index: 259 }, 7))],
+            }),
+        ),
         ("write, traced", RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 }),
     ];
     requests.extend(change_requests());
@@ -380,6 +387,7 @@ fn responses() -> Samples<ResponseV1> {
         ("precedence, yields", ResponseV1::Precedence(PrecedenceV1::Yields)),
         ("precedence, continues", ResponseV1::Precedence(PrecedenceV1::Continues)),
         ("precedence, confirmed", ResponseV1::Precedence(PrecedenceV1::Confirmed)),
+        ("compare log", ResponseV1::CompareLog(Some(258))),
         (
             "connectivity",
             ResponseV1::Connectivity(ConnectivityV1 {
