@@ -8,7 +8,7 @@ use hearth_client::cluster::{ClusterStatus, Member, MemberState, Role};
 use super::health::ensure_same_cluster;
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
-use crate::support::text::{escape_control_chars, format_size};
+use crate::support::text::{escape_control_chars, format_size, shell_quote};
 
 /// How long to wait for the cluster IDs of the other endpoints.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,6 +92,12 @@ impl Status {
             if let Some(count) = member.repairs {
                 let files = format!("{count} damaged file{}", plural(count));
                 output.line(&format!("{name} has repaired {files}. Check its disk"))?;
+            }
+            for path in &member.aside_directories {
+                let path = shell_quote(&escape_control_chars(path));
+                output.line(&format!(
+                    "{name} keeps its earlier data. To free the space, run there: rm -r {path}"
+                ))?;
             }
             if let Some(count) = member.lost_values {
                 let heading =

@@ -111,6 +111,10 @@ pub struct Member {
     /// one. Absent if none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_values: Option<u64>,
+    /// The paths at which the member keeps its data from before a rejoin or recovery. Hearth never
+    /// reads or deletes them. Absent if none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aside_directories: Vec<String>,
     /// Hash of the member's state, as 16 hexadecimal digits. Equal on members with the same
     /// `applied_index`.
     pub state_hash: Option<String>,

@@ -184,6 +184,15 @@ impl LeaderRouter {
         }
     }
 
+    /// Returns none for a member that does not respond, which its report shows.
+    pub(super) async fn fetch_aside_directories(&self, id: u64, member: &Member) -> Vec<String> {
+        let link = self.peers.link(Channel::Control, id, &member.peer);
+        match link.call(&RequestV1::AsideDirectories, self.peers.timeout(REPORT_TIMEOUT)).await {
+            Ok(ResponseV1::AsideDirectories(paths)) => paths,
+            _ => Vec::new(),
+        }
+    }
+
     /// Sends an application-level request to a member. See [`crate::transport::rpc::admin`].
     ///
     /// # Errors

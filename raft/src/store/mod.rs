@@ -476,12 +476,17 @@ impl Store {
             let membership = metrics.membership_config.membership().clone();
             let voters: Vec<u64> = membership.voter_ids().collect();
             let reports = membership.nodes().map(|(id, member)| async {
-                let (report, repairs) = if *id == self.identity.node_id {
+                let (report, repairs, aside_directories) = if *id == self.identity.node_id {
                     let repairs = self.repair_metrics.report();
-                    (Ok(self.reporter.report().into()), Some(repairs))
+                    (
+                        Ok(self.reporter.report().into()),
+                        Some(repairs),
+                        self.reporter.aside_directories(),
+                    )
                 } else {
                     let repairs = replicas::fetch_report(&self.router.peers, *id, member);
-                    tokio::join!(self.router.fetch_report(*id, member), repairs)
+                    let aside = self.router.fetch_aside_directories(*id, member);
+                    tokio::join!(self.router.fetch_report(*id, member), repairs, aside)
                 };
                 let last_contact = metrics
                     .heartbeat
@@ -502,6 +507,7 @@ impl Store {
                     feature_level_max: level_max,
                     report,
                     repairs,
+                    aside_directories,
                     last_contact,
                 }
             });

@@ -1,5 +1,6 @@
 //! Status of the cluster and of this node.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +46,8 @@ pub struct MemberStatus {
     pub report: Result<MemberReport, String>,
     /// The damage to the member's files, or `None` if it did not report that.
     pub repairs: Option<RepairReport>,
+    /// The paths at which the member keeps its data from before a rejoin or recovery.
+    pub aside_directories: Vec<String>,
     /// Time since the member last responded to the leader. Available only on the leader.
     pub last_contact: Option<Duration>,
 }
@@ -164,9 +167,17 @@ pub(super) struct StatusReporter {
     pub(super) data_bytes_max: u64,
     pub(super) memory_bytes_max: u64,
     pub(super) http_advertise: String,
+    /// The `aside-*` directories at startup. A running node creates none.
+    pub(super) aside_directories: Vec<PathBuf>,
 }
 
 impl StatusReporter {
+    /// Returns the `aside-*` directories that the operator has not removed yet.
+    pub(super) fn aside_directories(&self) -> Vec<String> {
+        let remaining = self.aside_directories.iter().filter(|path| path.exists());
+        remaining.map(|path| path.display().to_string()).collect()
+    }
+
     /// Returns this node's capacity. Waits for neither the disk nor the apply loop.
     pub(super) fn capacity(&self) -> CapacityV1 {
         let disk = self.disk.space();

@@ -95,6 +95,11 @@ async fn assert_superseded(mut cluster: Cluster) {
     cluster.remove_flag(0, &backup_flag(&cluster));
     cluster.add_flag(0, "--rejoin");
     rejoin_first_node(&mut cluster).await;
+
+    let status = hearth(&cluster, "status").expect_code(0);
+    let (_, command) = status.lines().find_map(|line| line.split_once("run there: ")).unwrap();
+    assert!(std::process::Command::new("sh").args(["-c", command]).status().unwrap().success());
+    assert!(!hearth(&cluster, "status").expect_code(0).contains("aside-"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -541,6 +541,9 @@ impl RpcServer {
             RequestV1::CompareLog(sample) => {
                 ResponseV1::CompareLog(self.history.find_difference(sample).await?)
             }
+            RequestV1::AsideDirectories => {
+                ResponseV1::AsideDirectories(self.status.aside_directories())
+            }
             RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
             RequestV1::Change(request) => ResponseV1::Change(
                 self.membership.execute(&request, Instant::now() + self.change_timeout).await,

@@ -5,7 +5,7 @@ mod cluster_id_check;
 pub(crate) mod storage;
 mod tasks;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -227,6 +227,7 @@ impl Store {
             data_bytes_max: options.data_bytes_max,
             memory_bytes_max: options.memory_bytes_max,
             http_advertise: options.http_advertise.clone(),
+            aside_directories: node.aside_directories,
         });
         let (leadership, leadership_task) =
             leader_router::watch_leadership(&raft, &metrics.gauges, replica.last_term);
@@ -293,6 +294,7 @@ struct LocalNode {
     peer_registry: Arc<PeerRegistry>,
     disk: Arc<DiskMonitor>,
     data_dir: Arc<DataDir>,
+    aside_directories: Vec<PathBuf>,
 }
 
 /// A running Raft node and its storage.
@@ -372,7 +374,16 @@ async fn establish_identity(
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         removed => removed.map_err(OpenError::Storage)?,
     }
-    Ok(LocalNode { identity, peer_registry, disk, data_dir })
+    let aside_directories =
+        staging_dir::aside_directories(data_dir.path()).map_err(OpenError::Storage)?;
+    for path in &aside_directories {
+        tracing::warn!(
+            "data from before a rejoin or recovery takes disk space. When you no longer need it, \
+             run `rm -r '{}'`",
+            path.display().to_string().replace('\'', r"'\''")
+        );
+    }
+    Ok(LocalNode { identity, peer_registry, disk, data_dir, aside_directories })
 }
 
 /// Loads the checkpoint, and repairs it and the identity files if necessary.

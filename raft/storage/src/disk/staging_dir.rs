@@ -95,6 +95,22 @@ impl StagingDir {
     }
 }
 
+/// Returns the absolute paths of the `aside-*` directories in `dir`, oldest first.
+///
+/// # Errors
+/// Fails if `dir` cannot be listed.
+pub fn aside_directories(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        if name.as_encoded_bytes().starts_with(ASIDE_PREFIX.as_bytes()) {
+            paths.push(std::path::absolute(dir.join(name))?);
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
+
 impl Drop for StagingDir {
     fn drop(&mut self) {
         let removed = if self.dir.path().join(IDENTITY_FILE).exists() {

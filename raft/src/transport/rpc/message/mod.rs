@@ -130,6 +130,8 @@ pub(crate) enum RequestV1<'a> {
     },
     /// Asks whether the node's log contradicts the caller's. Since protocol version 13.
     CompareLog(LogSampleV1),
+    /// Requests the paths of the node's `aside-*` directories. Since protocol version 13.
+    AsideDirectories,
 }
 
 /// Entries that identify the history of a log. See [`crate::consensus::history_check`].
@@ -184,6 +186,7 @@ pub(crate) enum ResponseV1 {
     Precedence(PrecedenceV1),
     /// A log index at which the logs differ, if any.
     CompareLog(Option<u64>),
+    AsideDirectories(Vec<String>),
 }
 
 /// A node's reaction to an older cluster. See [`crate::store::background::superseded`].
@@ -594,7 +597,10 @@ impl RequestV1<'_> {
             Self::Capacity => 11,
             Self::FetchCheckpoint { .. } => 11,
             Self::Connectivity => 12,
-            Self::ClaimMember { .. } | Self::Superseded { .. } | Self::CompareLog(_) => 13,
+            Self::ClaimMember { .. }
+            | Self::Superseded { .. }
+            | Self::CompareLog(_)
+            | Self::AsideDirectories => 13,
         }
     }
 

@@ -163,6 +163,7 @@ fn requests() -> Samples<RequestV1<'static>> {
                 entries: [None, Some((LogIdV1 { term: 3, index: 259 }, 7))],
             }),
         ),
+        ("aside directories", RequestV1::AsideDirectories),
         ("write, traced", RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 }),
     ];
     requests.extend(change_requests());
@@ -388,6 +389,7 @@ fn responses() -> Samples<ResponseV1> {
         ("precedence, continues", ResponseV1::Precedence(PrecedenceV1::Continues)),
         ("precedence, confirmed", ResponseV1::Precedence(PrecedenceV1::Confirmed)),
         ("compare log", ResponseV1::CompareLog(Some(258))),
+        ("aside directories", ResponseV1::AsideDirectories(vec!["/a".into()])),
         (
             "connectivity",
             ResponseV1::Connectivity(ConnectivityV1 {
