@@ -34,11 +34,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use crate::membership::plan::{Members, MembershipView};
-use crate::membership::reconfiguration::MembershipManager;
-
-/// Time after which the leader abandons the two log entries of a reservation. No client waits
-/// nearly as long for a write.
-const RESERVATION_TIMEOUT: Duration = Duration::from_secs(600);
+use crate::membership::reconfiguration::{BACKGROUND_CHANGE_TIMEOUT, MembershipManager};
 
 /// Time for which a member must be unreachable before a node at another address may replace it
 /// under the same name. It exceeds a typical pause of a process or virtual machine.
@@ -139,7 +135,7 @@ impl MembershipManager {
         view: MembershipView,
         request: JoinRequest,
     ) -> Result<u64, ChangeError> {
-        let deadline = Instant::now() + RESERVATION_TIMEOUT;
+        let deadline = Instant::now() + BACKGROUND_CHANGE_TIMEOUT;
         let id = match find_unnamed(&view, &request) {
             // No node has received this ID yet, because that renames the member.
             Some((id, _)) => id,

@@ -27,6 +27,9 @@ use crate::transport::peers::Peers;
 
 /// Interval at which the leader checks for automatic membership changes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
+const MAINTENANCE_FAILURE: &str = "automatic membership change failed; will retry";
+/// Timeout for a change that no client waits for. No disk that serves writes is nearly as slow.
+pub(super) const BACKGROUND_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Delay before retrying while openraft is still completing the previous change.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -471,7 +474,7 @@ impl MembershipManager {
                 continue;
             };
             if let Err(error) = self.maintain_once(&view).await {
-                tracing::warn!(%error, "automatic membership change failed; will retry");
+                tracing::warn!(%error, "{MAINTENANCE_FAILURE}");
             }
         }
     }
@@ -501,7 +504,7 @@ impl MembershipManager {
         *id
     }
 
-    async fn maintain_once(&self, view: &MembershipView) -> Result<(), ChangeError> {
+    async fn maintain_once(self: &Arc<Self>, view: &MembershipView) -> Result<(), ChangeError> {
         // A change already in progress takes precedence. Hold the lock until done, because a plan
         // based on an older membership would undo concurrent changes.
         let Ok(change_guard) = Arc::clone(&self.change_lock).try_lock_owned() else {
@@ -512,10 +515,8 @@ impl MembershipManager {
         if membership.get_joint_config().len() > 1 {
             // A previous leader did not complete this change.
             "complete an interrupted change".clone_into(&mut self.current_change.lock());
-            let index = self
-                .replicate_membership(change_guard, view, resolve_joint(&membership), deadline)
-                .await?;
-            tracing::info!(index, "completed an interrupted membership change");
+            let message = "completed an interrupted membership change".to_owned();
+            self.replicate_in_background(change_guard, view, resolve_joint(&membership), message);
             return Ok(());
         }
         self.warn_about_address_conflicts(view);
@@ -550,9 +551,27 @@ impl MembershipManager {
                 Err(error) => return Err(error),
             }
         }
-        let index = self.replicate_membership(change_guard, view, next, deadline).await?;
-        tracing::info!(index, "membership changed: {description}");
+        let message = format!("membership changed: {description}");
+        self.replicate_in_background(change_guard, view, next, message);
         Ok(())
+    }
+
+    /// Replicates `next`, and logs `message` once it is committed.
+    fn replicate_in_background(
+        self: &Arc<Self>,
+        change_guard: tokio::sync::OwnedMutexGuard<()>,
+        view: &MembershipView,
+        next: Members,
+        message: String,
+    ) {
+        let (manager, view) = (Arc::clone(self), view.clone());
+        let deadline = Instant::now() + BACKGROUND_CHANGE_TIMEOUT;
+        tokio::spawn(async move {
+            match manager.replicate_membership(change_guard, &view, next, deadline).await {
+                Ok(index) => tracing::info!(index, "{message}"),
+                Err(error) => tracing::warn!(%error, "{MAINTENANCE_FAILURE}"),
+            }
+        });
     }
 
     fn warn_about_address_conflicts(&self, view: &MembershipView) {
