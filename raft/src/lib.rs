@@ -48,6 +48,8 @@
 //! **Non-goals.** This crate contains no HTTP code. It does not use leader leases for reads,
 //! so their correctness does not depend on clocks.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests change files from outside"))]
+
 mod clock;
 mod consensus;
 mod membership;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use hearth_state::command::level::LEVEL_LATEST;
 use hearth_state::command::reply::Reply;
+use hearth_state::fs;
 use hearth_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
 use hearth_state::state::contents::{LOGIN_PREFIX, State};
 use hearth_state::state::history::History;
@@ -135,7 +136,7 @@ impl StagedCluster {
         now_ms()?;
         check_free_space(&data_dir, data_bytes, items)?;
         let state_dir = staging.path().join(STATE_DIR);
-        std::fs::create_dir(&state_dir).map_err(io_error)?;
+        fs::create_dir(&state_dir).map_err(io_error)?;
         let values = ValueDirectory::new(&state_dir, INSPECTION_CACHE_BYTES).map_err(io_error)?;
         Ok(Self { importer: ValueImporter::new(&values), staging, data_dir: data_dir.clone() })
     }
@@ -341,7 +342,7 @@ async fn write_node_files(
 /// Writes an empty log. The saved vote keeps the first leader's term above the term of the last
 /// applied entry.
 async fn write_log(dir: &Path, vote: VoteV1) -> io::Result<()> {
-    std::fs::create_dir(dir)?;
+    fs::create_dir(dir)?;
     LogStore::create(dir)?;
     let mut log = LogStore::open(dir, &LogOptions::default(), &Registry::new())?;
     log.save_vote(&vote.into()).await

@@ -1,11 +1,11 @@
 //! Restores a backup as a single-member cluster.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use hearth_state::fs;
 use hearth_state::state::contents::State;
 use hearth_state::types::member::Member;
 use hearth_storage::backup::{BackupError, BackupReader};
@@ -107,12 +107,12 @@ impl<'a> OriginalDir<'a> {
     fn reinstate(&self) -> io::Result<()> {
         // After an earlier interrupted restore, it keeps the node from starting without data.
         if !self.had_staging_dir {
-            fs::remove_dir(self.path.join(STAGING_DIR))?;
+            fs::remove_dir_all(self.path.join(STAGING_DIR))?;
         }
         if !self.had_lock_file {
             fs::remove_file(self.path.join(LOCK_FILE))?;
         }
-        self.missing_dirs.iter().try_for_each(fs::remove_dir)
+        self.missing_dirs.iter().try_for_each(std::fs::remove_dir)
     }
 }
 

@@ -11,6 +11,7 @@
 //! | `threads` | background threads, throttling and request coalescing |
 //! | `codec` | versioned bincode encoding |
 //! | `storage_error` | corruption, and the context of errors from files |
+//! | `fs` | file operations that stay in the locked directory |
 //! | `command` | operations, their validation and encoding, and their replies |
 //! | `types` | members, log IDs and openraft's type configuration |
 //! | `value_log` | the files that hold history and large values, their cache and collection |
@@ -19,6 +20,7 @@
 //! | `mvcc` | reads of past revisions and events |
 //! | `watch` | watchers and their notification |
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests change files from outside"))]
 #![allow(
     missing_docs,
     rustdoc::private_intra_doc_links,
@@ -31,6 +33,7 @@ extern crate self as hearth_state;
 
 pub mod codec;
 pub mod command;
+pub mod fs;
 pub mod mvcc;
 pub mod simulation;
 pub mod snapshot;

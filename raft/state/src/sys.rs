@@ -73,6 +73,7 @@ pub fn time_since_boot() -> Duration {
 
 /// Returns a number that identifies the current boot of the kernel, or `None` if there is none, as
 /// on macOS.
+#[allow(clippy::disallowed_methods, reason = "the file is not in the data directory")]
 pub fn boot_id() -> Option<u64> {
     let id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
     Some(xxhash_rust::xxh3::xxh3_64(&id))
@@ -122,16 +123,6 @@ pub fn set_unacknowledged_timeout(socket: &Socket, timeout: Duration) -> io::Res
 /// Returns whether an error indicates that the disk or quota is full.
 pub fn is_disk_full_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-/// Removes a file, or a directory with its contents, unless it does not exist.
-pub fn remove_if_exists(path: &Path) -> io::Result<()> {
-    let removed =
-        if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
 }
 
 /// Returns whether an error indicates that the device failed to return the data.

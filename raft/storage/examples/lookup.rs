@@ -13,6 +13,8 @@
 //! sled writes to every directory that it opens, and a node refuses to start if a base has changed.
 //! This program therefore opens temporary copies.
 
+#![allow(clippy::disallowed_methods, reason = "the example does not use the store")]
+
 use std::error::Error;
 use std::ffi::OsString;
 use std::ops::Range;

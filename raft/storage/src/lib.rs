@@ -10,6 +10,7 @@
 //! | `backup` | the state in a single file |
 //! | `hash_check`, `quarantine` | detection and isolation of a diverged state |
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests change files from outside"))]
 #![allow(
     missing_docs,
     rustdoc::private_intra_doc_links,

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
+use hearth_state::fs;
 use tokio::sync::watch;
 
 use crate::disk::marker;
@@ -106,7 +107,7 @@ pub fn read_marker(path: &Path) -> io::Result<Option<Divergence>> {
     };
     // Release 0.2.0 also quarantined a node for a corrupt value file, which is now repaired instead.
     if file != 0 {
-        std::fs::remove_file(path)?;
+        fs::remove_file(path)?;
         return Ok(None);
     }
     Ok(Some(match (local_hash, majority_hash) {

@@ -13,18 +13,18 @@
 //! length and digest.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use bytes::Bytes;
 use hearth_state::codec::{self, FRAME_HEADER_BYTES};
 use hearth_state::command::key::Key;
 use hearth_state::command::op::{Op, TxnOp};
+use hearth_state::fs::{self, remove_if_exists};
 use hearth_state::state::contents::State;
 use hearth_state::state::history::{ChangeV1, OutcomeV1, PreviousV1};
 use hearth_state::state::record::{RecordV1, ValueV1};
-use hearth_state::sys::remove_if_exists;
 use hearth_state::types::raft::{Entry, Payload};
 use hearth_state::value_log::directory::file_name;
 use hearth_state::value_log::index::salvage_locations;
@@ -86,7 +86,7 @@ impl SpareFiles {
             codec::append_frame(&mut bytes, 0, &change)?;
             bytes.extend_from_slice(value);
             match &mut output {
-                None => output.insert(fs::File::create(temp_file.path())?).write_all(&bytes),
+                None => output.insert(fs::create(temp_file.path())?).write_all(&bytes),
                 Some(file) => file.write_all(&bytes),
             }
         })?;
@@ -254,6 +254,8 @@ impl ValueSearch {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::testing::disk::Disk;
     use crate::testing::fixtures::{put, state_after};

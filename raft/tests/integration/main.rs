@@ -1,5 +1,6 @@
 //! Tests of the store through its public interface, in one process.
 
+#![allow(clippy::disallowed_methods, reason = "tests change files from outside")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -7,6 +8,7 @@
     reason = "tests fail by panicking"
 )]
 
+mod directory;
 mod membership;
 mod recovery;
 mod setup;

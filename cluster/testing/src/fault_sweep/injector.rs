@@ -43,12 +43,13 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns whether the call only repeats a poll of the free space or of the backup directory.
+    /// Returns whether the call only repeats a poll of the free space or of a directory.
     /// The number of these calls depends on the duration of a run.
     pub(super) fn is_repeated_poll(&self) -> bool {
         let Signature { operation, file, .. } = &self.signature;
         let is_poll = match *operation {
             "statfs" => true,
+            "stat" if ["/#", "/LOCK", "/log", "/state"].iter().any(|it| file.ends_with(it)) => true,
             "open" | "list" | "stat" => file.ends_with("/ballast") || file.ends_with("/backups"),
             _ => false,
         };

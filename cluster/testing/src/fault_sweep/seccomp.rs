@@ -149,6 +149,12 @@ impl Request {
         // The read ends early at an unmapped page.
         memory.read_at(&mut bytes, address).ok()?;
         let name = OsStr::from_bytes(bytes.split(|byte| *byte == 0).next()?);
+        // A node reaches its files through the descriptors of its directories.
+        if let Ok(rest) = Path::new(name).strip_prefix("/proc/self/fd") {
+            let mut rest = rest.iter();
+            let directory = self.resolve(rest.next()?.to_str()?.parse().ok()?)?;
+            return Some(directory.iter().chain(rest).collect());
+        }
         match Path::new(name).is_absolute() {
             true => Some(name.into()),
             false => Some(self.resolve(directory)?.join(name)),

@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_state::fs;
 use hearth_state::storage_error::corruption;
 use hearth_state::threads::blocking::blocking;
 use hearth_storage::disk::data_dir::LOG_REGRESSION_FILE;
@@ -45,7 +46,7 @@ pub(crate) fn forbid_downgrade(data_dir: &Path) -> io::Result<()> {
 /// Reverts [`forbid_downgrade`]. Blocks on disk I/O.
 pub(crate) fn allow_downgrade(data_dir: &Path) -> io::Result<()> {
     if is_downgrade_guard(data_dir) {
-        std::fs::remove_file(data_dir.join(LOG_REGRESSION_FILE))?;
+        fs::remove_file(data_dir.join(LOG_REGRESSION_FILE))?;
     }
     Ok(())
 }

@@ -9,20 +9,20 @@
 //! [spare files](hearth_storage::spare).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use bytes::Bytes;
 use hearth_state::command::key::{Key, KeyRange};
+use hearth_state::fs::{self, remove_if_exists};
 use hearth_state::mvcc::changes::ChangeReader;
 use hearth_state::state::contents::State;
 use hearth_state::state::event::EventId;
 use hearth_state::state::prefetch::Prefetch;
 use hearth_state::state::record::PinnedRecord;
 use hearth_state::storage_error::is_corruption;
-use hearth_state::sys::remove_if_exists;
 use hearth_state::threads::background::{Priority, run_with_priority};
 use hearth_state::threads::blocking::blocking;
 use hearth_state::value_log::collection::Rewrite;

@@ -23,6 +23,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use hearth_state::fs;
 use hearth_state::types::member::Member;
 use hearth_storage::disk::data_dir::{CONFIRMED_FILE, Identity, SUPERSEDED_FILE};
 use hearth_storage::disk::marker;
@@ -59,7 +60,7 @@ pub(crate) struct ClusterPrecedence {
 
 /// Returns the node of the older cluster, if `data_dir` is marked as superseded and not confirmed.
 pub(crate) fn read_marker(data_dir: &Path) -> Result<Option<String>, OpenError> {
-    match std::fs::read_to_string(data_dir.join(SUPERSEDED_FILE)) {
+    match fs::read_to_string(data_dir.join(SUPERSEDED_FILE)) {
         Ok(caller) => Ok(Some(caller).filter(|_| !is_confirmed(data_dir))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(OpenError::Storage(error)),

@@ -16,16 +16,16 @@
 //! start finds the corruption again and continues the repair.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::{fs, io};
 
 use hearth_state::codec;
+use hearth_state::fs::{self, remove_if_exists};
 use hearth_state::state::contents::View;
 use hearth_state::storage_error::is_corruption;
-use hearth_state::sys::remove_if_exists;
 use hearth_state::threads::blocking::blocking;
 use hearth_storage::checkpoint::{Checkpoints, load, verify};
 use hearth_storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
@@ -266,7 +266,7 @@ impl CheckpointLoader<'_> {
             SpareFiles::new(&data_dir).adopt(&data_dir.join(STATE_DIR), &BTreeSet::new())?;
             remove_if_exists(&data_dir.join(STATE_DIR))?;
             fs::rename(copy_dir, data_dir.join(STATE_DIR))?;
-            fs::File::open(data_dir)?.sync_all()
+            fs::open(data_dir)?.sync_all()
         })
         .await??;
         Ok(Repair::Replaced)

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::fs;
 use hearth_state::state::contents::View;
 use hearth_state::storage_error::is_corruption;
 use hearth_state::threads::blocking::BlockingPool;
@@ -83,7 +84,21 @@ impl Store {
         listener: TcpListener,
         registry: &Registry,
     ) -> BoxFuture<'_, Result<Self, OpenError>> {
-        Box::pin(Self::load_and_start(options, listener, registry))
+        Box::pin(async move {
+            let config = options::raft_config(&options)?;
+            staging_dir::recover_interrupted_replacement(&options.data_dir)?;
+            let (dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
+            let dir = Arc::new(dir);
+            let start = Self::load_and_start(
+                options,
+                config,
+                Arc::clone(&dir),
+                identity,
+                listener,
+                registry,
+            );
+            storage::while_in_place(&dir, Box::pin(start)).await
+        })
     }
 
     /// Waits until this node could bootstrap a cluster, so that the caller can restore a backup
@@ -109,20 +124,27 @@ impl Store {
             if identity.is_some() || !options.join.is_empty() || first_name != Some(&options.name) {
                 return Ok(false);
             }
-            let client = options.join_client(Arc::new(dir), &options.new_peer_registry());
+            let dir = Arc::new(dir);
+            let client = options.join_client(Arc::clone(&dir), &options.new_peer_registry());
             let policy = BootstrapPolicy { is_manual: false, ..options.bootstrap };
             let node = EmptyNode { policy, ..empty_node(options, client, None)? };
-            Ok(matches!(bootstrap::discover(node, listener).await?, Discovery::NoCluster { .. }))
+            let discover = Box::pin(async { Ok(bootstrap::discover(node, listener).await?) });
+            Ok(matches!(
+                storage::while_in_place(&dir, discover).await?,
+                Discovery::NoCluster { .. }
+            ))
         })
     }
 
     async fn load_and_start(
         options: StoreOptions,
+        config: openraft::Config,
+        data_dir: Arc<DataDir>,
+        identity: Option<Identity>,
         listener: TcpListener,
         registry: &Registry,
     ) -> Result<Self, OpenError> {
-        let config = options::raft_config(&options)?;
-        let node = establish_identity(&options, &listener).await?;
+        let node = establish_identity(&options, data_dir, identity, &listener).await?;
         let (mut log, is_salvaged) = storage::load_log(node.data_dir.path(), registry).await?;
         // The election gate, which takes over this setting, exists only once Raft is running.
         let config =
@@ -333,14 +355,13 @@ impl Metrics {
     }
 }
 
-/// Locks the data directory and verifies its identity, or joins or bootstraps a cluster.
+/// Verifies the stored identity, or joins or bootstraps a cluster.
 async fn establish_identity(
     options: &StoreOptions,
+    data_dir: Arc<DataDir>,
+    identity: Option<Identity>,
     listener: &TcpListener,
 ) -> Result<LocalNode, OpenError> {
-    staging_dir::recover_interrupted_replacement(&options.data_dir)?;
-    let (data_dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
-    let data_dir = Arc::new(data_dir);
     let (identity, pending_identity) = match identity {
         Some(pending_identity) if !pending_identity.has_joined() => (None, Some(pending_identity)),
         identity => (identity, None),
@@ -370,7 +391,7 @@ async fn establish_identity(
             join_or_bootstrap(options, dir, pending_identity, &peer_registry, listener).await?
         }
     };
-    match std::fs::remove_file(data_dir.path().join(BOOTSTRAP_FILE)) {
+    match fs::remove_file(data_dir.path().join(BOOTSTRAP_FILE)) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         removed => removed.map_err(OpenError::Storage)?,
     }

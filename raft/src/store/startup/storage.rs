@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use hearth_state::state::contents::{State, View};
 use hearth_state::storage_error::{corrupt_file, corruption, is_corruption, with_message};
 use hearth_state::threads;
@@ -21,6 +22,18 @@ use crate::store::errors::{OpenError, to_open_error};
 
 /// Size of the value cache for a state that is only inspected.
 pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;
+
+/// Runs a `step` of the startup, which may wait indefinitely, unless `dir` is displaced meanwhile.
+pub(super) async fn while_in_place<T>(
+    dir: &DataDir,
+    step: BoxFuture<'_, Result<T, OpenError>>,
+) -> Result<T, OpenError> {
+    tokio::select! {
+        biased;
+        result = step => result,
+        error = dir.wait_until_displaced() => Err(OpenError::Storage(error)),
+    }
+}
 
 /// Creates an empty log and an empty state for a node that has no identity yet.
 ///

@@ -271,8 +271,11 @@ impl Store {
         self.spawn(scrub::run(collector, files, self.options.scrub_interval, scrub_request));
     }
 
-    /// Reports when Raft has failed, and when the node has caught up.
+    /// Reports when Raft has failed or the directory is displaced, and when the node has caught up.
     fn spawn_progress_monitors(&mut self, context: &TaskContext) {
+        let (displaced, failure) =
+            (context.data_dir.wait_until_displaced(), context.failure.clone());
+        self.spawn(async move { drop(failure.send_replace(Some(displaced.await.to_string()))) });
         let log = self.log.clone();
         self.spawn(background::monitor_raft_failure(
             self.raft.metrics(),

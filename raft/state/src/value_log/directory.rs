@@ -1,6 +1,6 @@
 //! The directory that holds the value files, and the state that all of them share.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,8 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use tokio::sync::Notify;
 
-use crate::sys::{free_disk_bytes, remove_if_exists};
+use crate::fs::{self, remove_if_exists};
+use crate::sys::free_disk_bytes;
 use crate::threads::blocking::BlockingPool;
 use crate::value_log::replicas::Replicas;
 
@@ -179,7 +180,7 @@ impl ValueDirectory {
 
     /// Makes the names of new files durable.
     pub(super) fn sync(&self) -> io::Result<()> {
-        File::open(&self.path)?.sync_all()
+        fs::open(&self.path)?.sync_all()
     }
 
     /// Returns a guard that delays [`ValueDirectory::close`]. Fails if the directory is closed.

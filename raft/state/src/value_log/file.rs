@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec;
+use crate::fs;
 use crate::storage_error::{corrupt_file, with_path};
 use crate::sys::{is_disk_full_error, write_behind};
 use crate::value_log::directory::ValueDirectory;
@@ -182,7 +183,7 @@ impl ValueFile {
 
     /// Opens the file for [`ValueFile::read_at`].
     pub(super) fn open_for_reading(&self) -> io::Result<File> {
-        File::open(&self.path).map_err(|error| self.classify_read_error(&error))
+        fs::open(&self.path).map_err(|error| self.classify_read_error(&error))
     }
 
     /// Fills `buffer` from `offset` on. The caller must verify the bytes.
@@ -376,7 +377,7 @@ impl FileWriter {
         let written = self.handle.directory.begin_change().and_then(|_guard| {
             let file = match &self.file {
                 Some(file) => file,
-                None => self.file.insert(File::create(&self.handle.path)?),
+                None => self.file.insert(fs::create(&self.handle.path)?),
             };
             file.write_all_at(bytes, self.bytes)
         });

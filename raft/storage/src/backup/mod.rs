@@ -22,6 +22,8 @@
 //! responses for idempotency keys. The membership and the history are not included, because a
 //! restored cluster is a new cluster.
 
+#![allow(clippy::disallowed_methods, reason = "backups are not part of the data directory")]
+
 mod contents;
 
 use std::fs::{self, File};

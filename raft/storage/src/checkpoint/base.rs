@@ -29,7 +29,6 @@
 //! split while they hold no data and each row is written only once.
 
 use std::collections::VecDeque;
-use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -37,6 +36,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hearth_state::codec;
+use hearth_state::fs;
 use hearth_state::snapshot::items::{ItemKindV1, ItemSink, ItemV2};
 use hearth_state::storage_error::{corrupt_file, is_corruption, with_path};
 use hearth_state::sys::is_disk_full_error;
@@ -258,7 +258,7 @@ impl<'a> TreeWriter<'a> {
             tree.insert(key, value).map_err(sled_error)?;
         }
         if self.rows.is_multiple_of(SYNC_ROWS) {
-            File::open(&self.path)?.sync_data()?;
+            fs::open(&self.path)?.sync_data()?;
         }
         if self.rows.is_multiple_of(ROWS_PER_THROTTLE) {
             self.throttle.pause();
@@ -284,7 +284,7 @@ fn sync_files(dir: &Path) -> io::Result<Vec<FileV1>> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        File::open(&path)?.sync_all()?;
+        fs::open(&path)?.sync_all()?;
         if entry.file_type()?.is_dir() {
             // Rows and keys are kept short precisely to prevent this.
             if fs::read_dir(&path)?.next().is_some() {
@@ -418,16 +418,18 @@ fn read_items(path: &Path, mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>) 
 /// # Errors
 /// Reports corruption, naming the directory, if it is corrupt.
 fn open_sled(path: &Path) -> io::Result<sled::Db> {
-    let config = sled::Config::new()
-        .path(path)
-        .segment_size(SEGMENT_BYTES)
-        .cache_capacity(SLED_CACHE_BYTES)
-        // Writers flush explicitly. By default, even an idle directory would be synced twice a
-        // second.
-        .flush_every_ms(None)
-        .mode(sled::Mode::LowSpace);
-    let open = || {
-        config.open().map_err(|error| match error {
+    let config = |path: &Path| {
+        sled::Config::new()
+            .path(path)
+            .segment_size(SEGMENT_BYTES)
+            .cache_capacity(SLED_CACHE_BYTES)
+            // Writers flush explicitly. By default, even an idle directory would be synced twice a
+            // second.
+            .flush_every_ms(None)
+            .mode(sled::Mode::LowSpace)
+    };
+    let open_at = |path: &Path| {
+        config(path).open().map_err(|error| match error {
             // sled has no dedicated error kind for this.
             sled::Error::Io(error) if error.to_string().starts_with("could not acquire lock") => {
                 io::Error::new(io::ErrorKind::WouldBlock, error)
@@ -435,6 +437,7 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
             other => sled_error(other),
         })
     };
+    let open = || fs::change(path, open_at);
     // sled's seven threads are shared by all directories and inherit the priority of the thread
     // that opens the first one. Later opens keep the caller's priority, which matters when a
     // snapshot is loaded on a busy machine.

@@ -24,12 +24,13 @@ pub(super) struct Commit<'a> {
 }
 
 impl Checkpoints {
-    /// Waits for any other commit to end. Fails if the store is closed.
+    /// Waits for any other commit to end. Fails if the store is closed or displaced.
     pub(super) fn begin_commit(&self) -> io::Result<Commit<'_>> {
         let is_open = self.is_open.lock();
         if !*is_open {
             return Err(io::Error::other("the store is closed"));
         }
+        self.dir_guard.check()?;
         Ok(Commit { checkpoints: self, is_open })
     }
 }

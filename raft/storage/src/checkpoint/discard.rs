@@ -18,11 +18,12 @@
 //! and so never take the placeholder for an empty store.
 
 use std::collections::HashSet;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
+use hearth_state::fs;
 use hearth_state::snapshot::items;
 use hearth_state::state::contents::State;
 use hearth_state::storage_error::with_path;
@@ -101,7 +102,7 @@ impl Checkpoints {
 pub(super) fn directory_bytes(dir: &Path) -> io::Result<u64> {
     let (mut pending, mut inodes, mut bytes) = (vec![dir.to_owned()], HashSet::new(), 0);
     while let Some(path) = pending.pop() {
-        let counted = fs::metadata(&path).and_then(|metadata| {
+        let counted = std::fs::metadata(&path).and_then(|metadata| {
             if metadata.is_dir() {
                 for entry in fs::read_dir(&path)? {
                     pending.push(entry?.path());

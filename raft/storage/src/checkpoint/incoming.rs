@@ -16,12 +16,13 @@
 //! [discarded](discard) first.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use hearth_state::fs;
 use hearth_state::state::contents::View;
 use hearth_state::storage_error::corruption;
 use hearth_state::sys::{free_disk_bytes, is_disk_full_error};
@@ -182,7 +183,7 @@ impl IncomingSnapshot {
             };
             let mut options = OpenOptions::new();
             options.read(true).append(true).create(true);
-            let mut file = options.open(id.partial_path(&self.dir))?;
+            let mut file = fs::open_with(id.partial_path(&self.dir), &options)?;
             let mut hasher = Box::new(Xxh3::new());
             let written = match self.offsets[index] {
                 0 => 0,
@@ -349,8 +350,8 @@ impl Checkpoints {
             };
             if let Some(original) = moved.get(&id) {
                 // Every base has the same small configuration file.
-                let mut copy = File::create(&target)?;
-                io::copy(&mut File::open(original)?, &mut copy)?;
+                let mut copy = fs::create(&target)?;
+                io::copy(&mut fs::open(original)?, &mut copy)?;
                 copy.sync_all()?;
             } else {
                 fs::rename(id.complete_path(incoming), &target)?;

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
+use hearth_state::fs;
 use hearth_state::snapshot::frozen_state::FrozenState;
 use hearth_state::snapshot::items::{ItemReader, ItemSink, ItemV2, ItemWriter, StreamKind};
 use hearth_state::storage_error::corrupt_file;
@@ -49,7 +50,7 @@ pub(super) fn write(
     frozen: &mut FrozenState,
     throttle_control: &ThrottleControl,
 ) -> io::Result<(u64, u64)> {
-    let file = File::create(temp_path(dir))?;
+    let file = fs::create(temp_path(dir))?;
     let chunks = ChunkWriter {
         file,
         chunk: Vec::with_capacity(CHUNK_BYTES),
@@ -78,7 +79,7 @@ pub(super) fn read(
     mut apply: impl FnMut(ItemV2<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let path = path(dir, journal.number);
-    let file = File::open(&path).map_err(|error| match error.kind() {
+    let file = fs::open(&path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => missing_file_error(&path),
         _ => error,
     })?;

@@ -3,11 +3,11 @@
 //!
 //! Layout: 8 magic bytes (`HEARTHM` and the byte 2), then one frame with a [`ManifestV3`].
 
-use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use hearth_state::codec::{self, MIGRATION_ADVICE};
+use hearth_state::fs;
 use hearth_state::snapshot::frames;
 use hearth_state::snapshot::items::{self, ItemKindV1, MetaV3, Position};
 use hearth_state::storage_error::{corruption, with_path};
@@ -181,7 +181,7 @@ impl ManifestV3 {
     pub(super) fn rename_into_place(&self, dir: &Path) -> io::Result<()> {
         assert!(self.is_valid(), "startup would reject this manifest");
         let temp_file = RemoveOnDrop::new(path(dir).with_extension("new"));
-        let mut file = File::create(temp_file.path())?;
+        let mut file = fs::create(temp_file.path())?;
         file.write_all(&self.to_bytes()?)?;
         file.sync_all()?;
         // The directory entries of the listed files must be durable before the rename is.

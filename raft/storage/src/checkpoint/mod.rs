@@ -59,14 +59,15 @@ mod position;
 pub mod verify;
 
 use std::collections::HashSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, UNIX_EPOCH};
-use std::{fs, io};
 
 use arc_swap::ArcSwap;
+use hearth_state::fs;
 use hearth_state::snapshot::frozen_state::FrozenState;
 use hearth_state::state::contents::{State, View};
 use hearth_state::state::dirty_set::DirtySet;
@@ -100,6 +101,7 @@ const SMALL_CHECKPOINT_BYTES_MAX: u64 = 4 << 20;
 /// in-memory state is updated only after a write is durable.
 pub struct Checkpoints {
     dir: PathBuf,
+    dir_guard: fs::DirGuard,
     value_directory: Arc<ValueDirectory>,
     /// The durable manifest and its files. Replaced only by a [`commit::Commit`].
     live_files: ArcSwap<LiveFiles>,
@@ -194,6 +196,7 @@ impl Checkpoints {
             LiveFiles::new(&value_directory, manifest, Arc::clone(&position), value_files, None);
         let checkpoints = Self {
             dir: dir.to_owned(),
+            dir_guard: fs::DirGuard::new(dir),
             value_directory,
             live_files: ArcSwap::from_pointee(live),
             index_bytes_peak: AtomicU64::new(position.index_bytes),

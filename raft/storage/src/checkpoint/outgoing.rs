@@ -5,13 +5,13 @@
 //! hashes unless the receiver rejects a file.
 
 use std::collections::HashSet;
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use hearth_state::fs;
 use hearth_state::storage_error::{corruption, is_malformed, with_path};
 use hearth_state::sys::is_media_error;
 use hearth_state::threads::background;
@@ -176,7 +176,7 @@ impl OutgoingFiles {
     /// corrupt.
     pub fn read(&self, index: usize, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let file = self.file(index)?;
-        let read = File::open(&file.path).and_then(|input| input.read_exact_at(buffer, offset));
+        let read = fs::open(&file.path).and_then(|input| input.read_exact_at(buffer, offset));
         read.map_err(|error| self.handle_read_error(file, error))
     }
 

@@ -3,10 +3,11 @@
 //! A file is corrupt only if it is missing or fails a checksum. An intact file that cannot be
 //! decoded comes from another version, and a failed read says nothing about the contents.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::{fs, io};
 
+use hearth_state::fs;
 use hearth_state::storage_error::{corrupt_file, is_corruption, with_path};
 use hearth_state::sys::is_media_error;
 use hearth_state::types::id_codec::LogIdV1;

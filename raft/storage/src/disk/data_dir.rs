@@ -21,7 +21,7 @@
 //!
 //! Only the owner may access the directory, because anyone with access can read all values.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 
 use hearth_state::codec::MIGRATION_ADVICE;
 use hearth_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
+use hearth_state::fs::{self, PinnedDir};
 use hearth_state::storage_error::{corruption, is_corruption};
 use hearth_state::threads::blocking::blocking;
 use hearth_state::types::member::Member;
@@ -43,6 +44,9 @@ use crate::disk::files::sync_directory;
 use crate::disk::lock::{FORKED_CHILD_TIMEOUT, RETRY_INTERVAL, retry_while_locked_for};
 use crate::disk::marker;
 use crate::disk::space::Ballast;
+
+/// Interval at which an idle node checks that its directory is still in place.
+const DISPLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The identity of this node. Once written, it never changes, except for the list of initial
 /// members that have not joined yet.
@@ -194,12 +198,13 @@ impl DataDirError {
     }
 }
 
-/// A data directory that is locked by this process.
+/// A data directory that is locked by this process, and [pinned](PinnedDir) to its path.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     /// The locked `LOCK_FILE` file.
     lock: File,
+    pinned: PinnedDir,
 }
 
 impl Drop for DataDir {
@@ -259,31 +264,46 @@ impl DataDir {
         }
         let dir = Self::lock(path)?;
         // Read the identity again now that the lock excludes other writers.
-        let identity = read_identity(path)?;
+        let identity = Self::inspect(path, name)?;
         Ok((dir, identity))
     }
 
     /// Locks the existing directory `path` for this process without validating its contents.
     pub fn lock(path: &Path) -> Result<Self, DataDirError> {
-        let lock_path = path.join(LOCK_FILE);
-        let lock = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&lock_path)
-            .map_err(DataDirError::io_in(&lock_path))?;
-        retry_while_locked_for(FORKED_CHILD_TIMEOUT, || {
-            Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?)
+        let lock = |dir: &Path| {
+            let mut options = OpenOptions::new();
+            options.read(true).write(true).create(true).truncate(false);
+            #[allow(clippy::disallowed_methods, reason = "the directory is not pinned yet")]
+            let file = options.open(dir.join(LOCK_FILE))?;
+            flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+            Ok(file)
+        };
+        let (pinned, lock) = retry_while_locked_for(FORKED_CHILD_TIMEOUT, || {
+            PinnedDir::new(path, &[LOCK_FILE, LOG_DIR, STATE_DIR], lock)
         })
         .map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => DataDirError::InUse { path: path.display().to_string() },
-            _ => DataDirError::io_in(&lock_path)(error),
+            _ => DataDirError::io_in(&path.join(LOCK_FILE))(error),
         })?;
         // Make the lock file durable before anything else is created. Without it, the directory
         // would not be recognized as Hearth's.
         sync_directory(path).map_err(DataDirError::io_in(path))?;
-        Ok(Self { path: path.to_owned(), lock })
+        Ok(Self { path: path.to_owned(), lock, pinned })
+    }
+
+    /// Waits until the path no longer leads to the locked directory, and returns the error with
+    /// which the node must stop.
+    pub fn wait_until_displaced(&self) -> impl Future<Output = io::Error> + use<> {
+        let guard = self.pinned.guard();
+        async move {
+            loop {
+                tokio::time::sleep(DISPLACEMENT_POLL_INTERVAL).await;
+                let guard = guard.clone();
+                if let Ok(Err(error)) = blocking(move || guard.check()).await {
+                    return error;
+                }
+            }
+        }
     }
 
     /// Writes `identity`, durably and atomically.
@@ -357,7 +377,7 @@ pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
     }
     DataDir::inspect(path, "")?;
     create_private_dir(path)
-        .and_then(|()| File::create(path.join(BOOTSTRAP_FILE))?.sync_all())
+        .and_then(|()| fs::create(path.join(BOOTSTRAP_FILE))?.sync_all())
         .and_then(|()| sync_directory(path))
         .and_then(|()| sync_ancestors(path))
         .map_err(DataDirError::io_in(path))
@@ -385,7 +405,7 @@ pub fn confirm_cluster(path: &Path) -> Result<Identity, DataDirError> {
 pub async fn wait_for_data_dir(path: &Path, timeout: Duration) {
     // Without a lock file, the directory has never been used. `DataDir::open` reports any other
     // error.
-    let Ok(lock) = File::open(path.join(LOCK_FILE)) else {
+    let Ok(lock) = fs::open(path.join(LOCK_FILE)) else {
         return;
     };
     let started = Instant::now();
@@ -544,20 +564,20 @@ impl Identity {
 
 /// Creates `path` and its missing ancestors, accessible only to the owner.
 fn create_private_dir(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Syncs the ancestors of `dir`, some of which may have been created for it by this start or by an
 /// interrupted one.
 fn sync_ancestors(dir: &Path) -> io::Result<()> {
     let dir = dir.canonicalize()?;
-    let device = fs::metadata(&dir)?.dev();
+    let device = std::fs::metadata(&dir)?.dev();
     for ancestor in dir.ancestors().skip(1) {
         // Stop at the mount point, because nothing on the outer file system was created for `dir`.
-        if fs::metadata(ancestor)?.dev() != device {
+        if std::fs::metadata(ancestor)?.dev() != device {
             break;
         }
-        match File::open(ancestor) {
+        match fs::open(ancestor) {
             // This process cannot sync the directory, so it must have existed already.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => break,
             opened => opened?.sync_all()?,
@@ -624,6 +644,8 @@ pub const ADDED_MEMBER_ID_MIN: u64 = 101;
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use std::os::unix::fs::PermissionsExt;
 
     use tempfile::TempDir;

@@ -1,29 +1,29 @@
 //! Syncing, hashing and cleanup for the files in the data directory.
 
+use std::io;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
+use hearth_state::fs::{self, remove_if_exists};
 use hearth_state::storage_error::corrupt_file;
-use hearth_state::sys::remove_if_exists;
 use xxhash_rust::xxh3::Xxh3;
 
 pub(crate) const MANIFEST_MISMATCH: &str = "the size or checksum does not match the manifest";
 
 /// Makes the entries of `dir` durable.
 pub(crate) fn sync_directory(dir: &Path) -> io::Result<()> {
-    fs::File::open(dir)?.sync_all()
+    fs::open(dir)?.sync_all()
 }
 
 /// Returns the size and hash of the file at `path`.
 pub(crate) fn hash_file(path: &Path) -> io::Result<(u64, u64)> {
     let mut hasher = Xxh3::new();
-    let bytes = hash_rest(&mut fs::File::open(path)?, &mut hasher)?;
+    let bytes = hash_rest(&mut fs::open(path)?, &mut hasher)?;
     Ok((bytes, hasher.digest()))
 }
 
 /// Passes the rest of `file` to `hasher` and returns the number of bytes read.
-pub(crate) fn hash_rest(file: &mut fs::File, hasher: &mut Xxh3) -> io::Result<u64> {
+pub(crate) fn hash_rest(file: &mut std::fs::File, hasher: &mut Xxh3) -> io::Result<u64> {
     let (mut chunk, mut bytes) = (vec![0; 1 << 18], 0);
     loop {
         match file.read(&mut chunk)? {
@@ -52,11 +52,12 @@ pub(crate) fn missing_file_error(path: &Path) -> io::Error {
 
 /// Guard that removes a file or directory on drop.
 #[derive(Debug)]
-pub(crate) struct RemoveOnDrop(Option<PathBuf>);
+pub(crate) struct RemoveOnDrop(Option<PathBuf>, fs::DirGuard);
 
 impl RemoveOnDrop {
     pub fn new(path: PathBuf) -> Self {
-        Self(Some(path))
+        let guard = fs::DirGuard::new(&path);
+        Self(Some(path), guard)
     }
 
     pub fn path(&self) -> &Path {
@@ -72,7 +73,7 @@ impl RemoveOnDrop {
 impl Drop for RemoveOnDrop {
     fn drop(&mut self) {
         let Some(path) = &self.0 else { return };
-        if let Err(error) = remove_if_exists(path) {
+        if let Err(error) = self.1.check().and_then(|()| remove_if_exists(path)) {
             // The next startup removes it.
             tracing::warn!(
                 %error,

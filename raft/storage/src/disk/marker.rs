@@ -5,18 +5,19 @@
 //! directory that has lost a file would look like one that never had it. Layout: a 7-byte magic, a
 //! format byte, the little-endian numbers, and a checksum of all preceding bytes.
 
-use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
+use hearth_state::fs;
 use hearth_state::storage_error::{corrupt_file, with_path};
 
 use crate::disk::files::sync_directory;
 
 /// Atomically and durably replaces the file at `path`. Blocks on disk I/O.
 pub fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
+    let _guard = fs::DirGuard::new(path);
     let temp_path = path.with_extension("new");
-    let mut file = File::create(&temp_path)?;
+    let mut file = fs::create(&temp_path)?;
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(&temp_path, path)?;
@@ -64,6 +65,8 @@ fn parse<const N: usize>(bytes: &[u8], magic: &[u8; 8]) -> Option<[u64; N]> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use hearth_state::storage_error::is_corruption;
     use tempfile::TempDir;
 

@@ -10,13 +10,14 @@
 //! opening the log and the state writes a little. Once that space is used up too, writers block and
 //! resume automatically when space becomes available.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use hearth_state::fs;
 use hearth_state::sys::{free_disk_bytes, is_disk_full_error};
 use hearth_state::threads::blocking::blocking;
 
@@ -67,11 +68,11 @@ impl Ballast {
     /// Allocates the ballast's blocks without writing them. Also extends a ballast that a power
     /// loss left incomplete.
     fn reserve(&self) -> io::Result<()> {
-        if fs::metadata(&self.0).is_ok_and(|found| found.len() == BALLAST_BYTES) {
+        if std::fs::metadata(&self.0).is_ok_and(|found| found.len() == BALLAST_BYTES) {
             return Ok(());
         }
         let file: File =
-            OpenOptions::new().write(true).create(true).truncate(false).open(&self.0)?;
+            fs::open_with(&self.0, OpenOptions::new().write(true).create(true).truncate(false))?;
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, BALLAST_BYTES)?;
         Ok(())
     }
@@ -117,6 +118,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Monitors the free space and maintains the ballast. See the module documentation.
 pub struct DiskMonitor {
     dir: PathBuf,
+    _guard: fs::DirGuard,
     ballast: Ballast,
     free_min: u64,
     free_bytes: AtomicU64,
@@ -129,7 +131,13 @@ impl DiskMonitor {
     /// Fails if the free space cannot be read or the ballast cannot be deleted.
     pub fn new(dir: &Path, free_min: u64) -> io::Result<Arc<Self>> {
         let ballast = Ballast::new(dir);
-        let disk = Self { dir: dir.to_owned(), ballast, free_min, free_bytes: AtomicU64::new(0) };
+        let disk = Self {
+            dir: dir.to_owned(),
+            _guard: fs::DirGuard::new(dir),
+            ballast,
+            free_min,
+            free_bytes: AtomicU64::new(0),
+        };
         disk.refresh()?;
         if disk.free_bytes() < BALLAST_BYTES && disk.ballast.release()? {
             disk.refresh()?;
@@ -201,6 +209,8 @@ impl DiskMonitor {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use tempfile::TempDir;
 
     use super::*;

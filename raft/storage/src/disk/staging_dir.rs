@@ -15,13 +15,12 @@
 //! In a directory without an identity, `new.part` also records that a restore has begun. It stays
 //! until a replacement is committed, so that the node cannot start an empty cluster instead.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use hearth_state::sys::remove_if_exists;
+use hearth_state::fs::{self, remove_if_exists};
 
 use crate::disk::data_dir::{
     BOOT_CLOCK_FILE, CLOCK_FILE, CONFIRMED_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,
@@ -236,6 +235,8 @@ fn remove_contents(dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use tempfile::TempDir;
 
     use super::*;

@@ -14,13 +14,14 @@
 //! The term is therefore always current, and an append costs no additional sync. The position is
 //! exact unless the kernel lost its page cache or the first copy is damaged; see [`Freshness`].
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hearth_state::codec;
+use hearth_state::fs;
 use hearth_state::storage_error::with_path;
 use hearth_state::sys;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
@@ -136,6 +137,7 @@ pub(super) fn paths(dir: &Path) -> [PathBuf; 2] {
 /// The two open copies. Every method blocks on disk I/O.
 pub(super) struct MetadataFiles {
     paths: [PathBuf; 2],
+    pub(super) dir: fs::DirGuard,
     /// Held during a write, but not during a sync.
     current: Mutex<OpenCopies>,
 }
@@ -150,7 +152,11 @@ impl MetadataFiles {
     pub(super) fn store(dir: &Path, metadata: LogMetadataV1) -> io::Result<Self> {
         let paths = paths(dir);
         let files = [open_copy(&paths[0])?, open_copy(&paths[1])?];
-        let stored = Self { paths, current: Mutex::new(OpenCopies { metadata, files }) };
+        let stored = Self {
+            paths,
+            dir: fs::DirGuard::new(dir),
+            current: Mutex::new(OpenCopies { metadata, files }),
+        };
         stored.sync()?;
         Ok(stored)
     }
@@ -189,6 +195,7 @@ impl MetadataFiles {
 
     /// Writes both copies, which also replaces a corrupt or deleted one.
     fn write_both(&self) -> io::Result<[Arc<File>; 2]> {
+        self.dir.check()?;
         let OpenCopies { metadata, files } = &mut *self.current.lock();
         metadata.sequence += 1;
         let mut second = metadata.clone();
@@ -206,7 +213,7 @@ impl MetadataFiles {
 }
 
 fn open_copy(path: &Path) -> io::Result<Arc<File>> {
-    let file = OpenOptions::new().write(true).create(true).truncate(false).open(path);
+    let file = fs::open_with(path, OpenOptions::new().write(true).create(true).truncate(false));
     let file = file.map_err(|error| with_path(path, &error))?;
     if file.metadata()?.len() == 0 {
         path.parent().map_or(Ok(()), sync_directory)?;

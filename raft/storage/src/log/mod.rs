@@ -82,6 +82,7 @@ use std::time::Duration;
 use futures_util::{Stream, stream};
 use hearth_monitoring::metrics::histogram;
 use hearth_state::command::batch::CommandBatch;
+use hearth_state::fs;
 use hearth_state::storage_error::corruption;
 use hearth_state::sys::boot_id;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
@@ -271,7 +272,7 @@ impl LogStore {
     /// Reports corruption if the vote is lost or a newer version wrote the log, or any file
     /// system error.
     pub fn salvage(dir: &Path, checkpoint: salvage::CheckpointEnd) -> io::Result<()> {
-        std::fs::create_dir_all(dir)?;
+        fs::create_dir_all(dir)?;
         dir.parent().map_or(Ok(()), sync_directory)?;
         let _lock = lock_dir(dir)?;
         salvage::rewrite(dir, checkpoint)
@@ -296,6 +297,7 @@ impl LogStore {
     /// reboot. Raft must have stopped. Blocks on disk I/O.
     pub fn mark_closed(&self) -> io::Result<()> {
         self.shared.lock().check_not_failed()?;
+        self.shared.metadata.dir.check()?;
         self.shared.metadata.update(|metadata| metadata.freshness = Freshness::Closed)?;
         self.shared.metadata.sync()
     }
@@ -442,14 +444,14 @@ impl LogStore {
 
 /// Locks the directory, waiting for a previous owner that is still shutting down.
 fn lock_dir(dir: &Path) -> io::Result<File> {
-    let lock = File::open(dir)?;
+    let lock = fs::open(dir)?;
     retry_while_locked(|| Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive)?))?;
     Ok(lock)
 }
 
 /// Returns whether the file contains only zeros.
 fn is_all_zeros(path: &Path) -> io::Result<bool> {
-    Ok(std::fs::read(path)?.iter().all(|byte| *byte == 0))
+    Ok(fs::read(path)?.iter().all(|byte| *byte == 0))
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {

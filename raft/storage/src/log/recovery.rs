@@ -4,12 +4,13 @@
 //! untouched.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_state::fs;
 use hearth_state::storage_error::corruption;
 
 use crate::log::entries::{EntryIndex, Position};

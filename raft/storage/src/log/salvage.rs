@@ -10,11 +10,11 @@
 //! entry, and are kept until the log is complete again.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use hearth_state::fs;
 use hearth_state::storage_error::{corruption, is_corruption};
 use hearth_state::sys::is_disk_full_error;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
@@ -338,7 +338,7 @@ impl Scan {
         prior: &PriorStateV1,
         kept: &[IntactEntry],
     ) -> io::Result<u64> {
-        let (file, salt) = (File::create(path)?, rand::random());
+        let (file, salt) = (fs::create(path)?, rand::random());
         let mut frame = Frame::new(0, &Preamble { number, salt }.encode(), Vec::new());
         records::put_prior_state(&mut frame, prior)?;
         let mut frame_number = 0;

@@ -2,8 +2,9 @@
 
 use std::io;
 
+use hearth_state::fs::remove_if_exists;
 use hearth_state::storage_error::{corruption, is_corruption};
-use hearth_state::sys::{is_media_error, remove_if_exists};
+use hearth_state::sys::is_media_error;
 use hearth_state::types::raft::Entry;
 
 use crate::log::segment::{self, Segment};

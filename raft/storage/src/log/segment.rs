@@ -12,12 +12,13 @@
 //! Integers are little-endian.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_state::fs;
 use hearth_state::storage_error::{corruption, with_message, with_path};
 use hearth_state::sys::is_disk_full_error;
 
@@ -79,7 +80,7 @@ impl Segment {
         // A file left by an earlier attempt is safe to truncate, because the marker does not
         // reference it.
         let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(true).open(&path);
+        let file = fs::open_with(&path, options.read(true).write(true).create(true).truncate(true));
         let file = file.map_err(|error| with_path(&path, &error))?;
         Ok(Self {
             number,
@@ -92,7 +93,7 @@ impl Segment {
     }
 
     pub(super) fn open(number: u32, path: PathBuf) -> io::Result<Self> {
-        let file = OpenOptions::new().read(true).write(true).open(&path)?;
+        let file = fs::open_with(&path, OpenOptions::new().read(true).write(true))?;
         let bytes = file.metadata()?.len();
         Ok(Self {
             number,
@@ -168,7 +169,7 @@ pub(super) fn list_files(dir: &Path) -> io::Result<BTreeMap<u32, PathBuf>> {
 /// Syncs all segment files and their directory. Blocks on disk I/O.
 pub(super) fn sync_all(dir: &Path) -> io::Result<()> {
     for path in list_files(dir)?.values() {
-        File::open(path)?.sync_all()?;
+        fs::open(path)?.sync_all()?;
     }
     sync_directory(dir)
 }
@@ -188,6 +189,8 @@ pub(crate) fn write_exact(file: &File, bytes: &[u8], offset: u64) -> io::Result<
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

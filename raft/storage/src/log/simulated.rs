@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_state::fs;
 use hearth_state::simulation::random_below;
 
 use crate::log::LogStore;
@@ -127,7 +128,7 @@ impl Drop for UnsyncedFrame {
 /// if it covers the whole segment.
 pub fn synced_end_offset(path: &Path) -> Option<u64> {
     let dir = path.parent()?;
-    let end = LogMetadataV1::decode(&std::fs::read(dir.join(".metadata")).ok()?)?.end;
+    let end = LogMetadataV1::decode(&fs::read(dir.join(".metadata")).ok()?)?.end;
     // Zeroing the trailing zeros of the last covered frame leaves it intact.
     (segment::path(dir, end.segment) == path).then_some(end.offset.saturating_sub(32))
 }

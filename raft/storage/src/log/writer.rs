@@ -1,13 +1,13 @@
 //! The log writer thread. It writes one batch of records at a time (group commit), and syncs each
 //! before starting the next.
 
-use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use hearth_state::fs;
 use hearth_state::sys::is_disk_full_error;
 use hearth_state::threads::yielding::yield_to_others;
 
@@ -152,6 +152,8 @@ impl Writer {
     }
 
     fn write(&mut self, group: &WriteGroup, shared: &SharedLog) -> io::Result<()> {
+        // The open segment would accept the write, but the next start would not find it.
+        shared.metadata.dir.check()?;
         if group.segment == self.segment.number {
             return self.append_with_metadata(group, shared);
         }
