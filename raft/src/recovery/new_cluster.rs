@@ -323,10 +323,10 @@ async fn write_node_files(
 
     write_log(&staging.path().join(LOG_DIR), VoteV1 { term: last.term, node_id, committed: false })
         .await?;
-    checkpoint::write_initial(&staging.path().join(STATE_DIR), &state)?;
+    let cluster_id = cluster_id::generate(origin);
+    checkpoint::write_initial(&staging.path().join(STATE_DIR), &state, Some(cluster_id))?;
     let anchor = BootTime::now().anchor(state.clock_ms);
     anchor.write_for_boot(&staging.path().join(BOOT_CLOCK_FILE))?;
-    let cluster_id = cluster_id::generate(origin);
     let identity = Identity {
         cluster_id,
         node_id,

@@ -163,7 +163,7 @@ pub struct Store {
     failure: watch::Receiver<Option<String>>,
     tasks: Vec<JoinHandle<()>>,
     /// Declared last, so that the directory lock is released after everything else is closed.
-    _data_dir: Arc<DataDir>,
+    data_dir: Arc<DataDir>,
 }
 
 /// Returns `view` unless it is the placeholder of a discarded state.
@@ -588,6 +588,7 @@ impl Store {
                 tracing::warn!(%error, "Raft did not stop cleanly");
             }
             let final_checkpoint = async {
+                self.data_dir.check_in_place(Some(self.identity.cluster_id)).await?;
                 let frozen = self.state.freeze()?;
                 self.checkpoints.write(frozen).await
             };

@@ -35,6 +35,7 @@ async fn upgrade_raises_feature_level_durably() {
     checkpoint::write_initial(
         &dir.path().join(STATE_DIR),
         &State { last_applied, membership, ..State::default() },
+        None,
     )
     .unwrap();
     let open = async || {

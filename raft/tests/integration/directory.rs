@@ -10,7 +10,7 @@ use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::setup::{TIMEOUT, close, listen, single_node_options, wait_until};
+use crate::setup::{TIMEOUT, close, listen, metric, single_node_options, wait_until};
 
 const DISPLACED: &str = "is no longer the directory that this node locked";
 
@@ -105,4 +105,64 @@ async fn late_mount_stops_a_node_that_waits_for_its_cluster() {
     let error = tokio::join!(opening, mount).0.unwrap().err().unwrap();
     assert!(error.to_string().contains(DISPLACED), "{error}");
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_of_another_cluster_are_never_changed() {
+    let temp = TempDir::new().unwrap();
+    let [own, other] = ["own", "other"].map(|name| temp.path().join(name));
+    for dir in [&own, &other] {
+        close(open_and_write(dir).await).await;
+    }
+    for name in ["state/manifest", "state", "identity.json", "log/.identity", "log"] {
+        exchange(&own.join(name), &other.join(name));
+        let before = checksums(&own);
+        let error = open(&own).await.err().expect(name).to_string();
+        assert!(error.contains("files of different clusters"), "{name}: {error}");
+        assert_eq!(checksums(&own), before, "{name}");
+        exchange(&own.join(name), &other.join(name));
+    }
+
+    // A changed digit is damage, not another cluster.
+    let identity = fs::read_to_string(own.join("identity.json")).unwrap();
+    let (before, id) = identity.split_once(r#""cluster_id": ""#).unwrap();
+    let digit = u8::from(id.starts_with('0'));
+    let damaged = format!(r#"{before}"cluster_id": "{digit}{}"#, &id[1..]);
+    fs::write(own.join("identity.json"), damaged).unwrap();
+    let store = open_and_write(&own).await;
+    assert_eq!(fs::read_to_string(own.join("identity.json")).unwrap(), identity);
+
+    fs::copy(other.join("identity.json"), own.join("identity.json")).unwrap();
+    let reason = timeout(TIMEOUT, store.wait_for_failure()).await.unwrap();
+    assert!(reason.contains("identity.json belongs to cluster"), "{reason}");
+    close(store).await;
+}
+
+/// Release 0.4.0 leaves such a manifest behind after a late mount.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_start_keeps_the_files_that_a_wrong_manifest_does_not_list() {
+    let temp = TempDir::new().unwrap();
+    let [dir, empty] = ["data", "empty"].map(|name| temp.path().join(name));
+    let ((listener, address), registry) = (listen().await, Registry::new());
+    let store = Store::open(single_node_options(&dir, address), listener, &registry).await.unwrap();
+    wait_until("a purge", async || {
+        store.write(&Op::put("key", vec![b'x'; 1000])).await.unwrap();
+        metric(&store, &registry, "hearth_raft_purged_index") > 0.0
+    })
+    .await;
+    close(store).await;
+    hearth_storage::checkpoint::Checkpoints::create(&empty).unwrap();
+    fs::copy(empty.join("manifest"), dir.join("state/manifest")).unwrap();
+    let before = checksums(&dir.join("state"));
+    let error = open(&dir).await.err().unwrap().to_string();
+    assert!(error.contains("is older than the log"), "{error}");
+    assert_eq!(checksums(&dir.join("state")), before);
+
+    fs::remove_dir_all(dir.join("log")).unwrap();
+    for name in ["identity.json", "log-newest", "log-metadata"] {
+        fs::remove_file(dir.join(name)).unwrap();
+    }
+    let error = open(&dir).await.err().unwrap().to_string();
+    assert!(error.contains("identity.json is missing"), "{error}");
+    assert_eq!(checksums(&dir.join("state")), before);
 }

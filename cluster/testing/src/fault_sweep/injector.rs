@@ -17,6 +17,17 @@ use super::seccomp::{self, Request};
 const PERSISTENT_DURATION: Duration = Duration::from_millis(1200);
 /// Number of identical polls in a stage that are failed.
 const POLLS_MAX: u32 = 4;
+/// The endings of the paths by which a node checks that its directory is still in place.
+const WATCHED_FILES: [&str; 8] = [
+    "/#",
+    "/LOCK",
+    "/log",
+    "/state",
+    "/identity.json",
+    "/.identity",
+    "/manifest",
+    "/manifest-discarded",
+];
 /// The operations that can fail for lack of space.
 const ALLOCATING_OPERATIONS: [&str; 9] =
     ["create", "mkdir", "write", "copy", "allocate", "truncate", "sync", "rename", "link"];
@@ -49,7 +60,7 @@ impl Call {
         let Signature { operation, file, .. } = &self.signature;
         let is_poll = match *operation {
             "statfs" => true,
-            "stat" if ["/#", "/LOCK", "/log", "/state"].iter().any(|it| file.ends_with(it)) => true,
+            "stat" if WATCHED_FILES.iter().any(|it| file.ends_with(it)) => true,
             "open" | "list" | "stat" => file.ends_with("/ballast") || file.ends_with("/backups"),
             _ => false,
         };

@@ -104,15 +104,14 @@ impl CheckpointLoader<'_> {
     ) -> Result<(Checkpoints, View), OpenError> {
         let mut incomplete = BTreeSet::new();
         // The new files may be damaged too by the time that they are opened.
-        let (checkpoints, view) = loop {
+        let (mut checkpoints, view) = loop {
             match self.open(metrics).await {
                 Err(OpenError::Corrupt(damage)) => incomplete.extend(self.recover(damage).await?),
                 opened => break opened?,
             }
             repairs.inc();
         };
-        let copy_dir = self.options.data_dir.join(STATE_COPY_DIR);
-        run_blocking(move || remove_if_exists(&copy_dir)).await?;
+        checkpoints.set_cluster_id(self.identity.cluster_id);
         let mut files = view.history.log.files();
         files.retain(|file| incomplete.contains(&file.descriptor().number));
         files.iter().for_each(|file| file.mark_suspect());
@@ -121,10 +120,6 @@ impl CheckpointLoader<'_> {
 
     async fn open(&self, metrics: &StateMetrics) -> Result<(Checkpoints, View), OpenError> {
         let StoreOptions { data_dir, cache_bytes, .. } = self.options;
-        let (state_dir, index_min) = (data_dir.join(STATE_DIR), self.index_min());
-        let spares = SpareFiles::new(data_dir);
-        run_blocking(move || load::keep_unlisted_if_outdated(&state_dir, index_min, &spares))
-            .await?;
         storage::open_checkpoint(data_dir, self.log, *cache_bytes, metrics).await
     }
 
@@ -398,7 +393,9 @@ fn open_copy(dir: &Path) -> io::Result<Checkpoints> {
         }
         opened => opened,
     };
-    Ok(opened?.0)
+    let (copy, _) = opened?;
+    copy.remove_leftovers()?;
+    Ok(copy)
 }
 
 /// Receives a [snapshot transfer](crate::consensus::snapshot_sender), and installs it in `copy` if

@@ -89,6 +89,8 @@ impl Store {
             staging_dir::recover_interrupted_replacement(&options.data_dir)?;
             let (dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
             let dir = Arc::new(dir);
+            storage::check_single_cluster(dir.path()).await?;
+            let cluster_id = identity.as_ref().filter(|it| it.has_joined()).map(|it| it.cluster_id);
             let start = Self::load_and_start(
                 options,
                 config,
@@ -97,7 +99,7 @@ impl Store {
                 listener,
                 registry,
             );
-            storage::while_in_place(&dir, Box::pin(start)).await
+            storage::while_in_place(&dir, cluster_id, Box::pin(start)).await
         })
     }
 
@@ -130,7 +132,7 @@ impl Store {
             let node = EmptyNode { policy, ..empty_node(options, client, None)? };
             let discover = Box::pin(async { Ok(bootstrap::discover(node, listener).await?) });
             Ok(matches!(
-                storage::while_in_place(&dir, discover).await?,
+                storage::while_in_place(&dir, None, discover).await?,
                 Discovery::NoCluster { .. }
             ))
         })
@@ -158,11 +160,18 @@ impl Store {
         if view.last_applied.is_none() {
             rewrite_first_entry(&node.identity, &mut log).await.map_err(OpenError::Storage)?;
         }
-        let replica = start_raft(config, &node, log, Arc::new(checkpoints), view, &metrics).await?;
+        let clock = load_clock(node.data_dir.path(), &checkpoints)?;
+        let marker = node.data_dir.path().join(QUARANTINE_FILE);
+        let divergence = quarantine::read_marker(&marker).map_err(to_open_error)?;
+        let checkpoints = Arc::new(checkpoints);
+        // A start that is refused must delete nothing; see `check_log_can_be_refilled`.
+        if log.lost_entries().is_none() || view.membership.nodes().count() > 1 {
+            storage::remove_leftovers(node.data_dir.path(), Arc::clone(&checkpoints)).await?;
+        }
+        let replica = start_raft(config, &node, log, checkpoints, view, &metrics).await?;
         let replica_calls = replica.checkpoints.value_directory().replicas.connect();
-        let elections = create_election_gate(&node, &replica)?;
+        let elections = create_election_gate(&replica, divergence);
         replica.state.mark_started();
-        let clock = load_clock(node.data_dir.path(), &replica.checkpoints)?;
         let context = TaskContext {
             data_dir: Arc::clone(&node.data_dir),
             elections,
@@ -305,7 +314,7 @@ impl Store {
             caught_up: context.caught_up.subscribe(),
             failure: context.failure.subscribe(),
             tasks: vec![leadership_task],
-            _data_dir: node.data_dir,
+            data_dir: node.data_dir,
         }
     }
 }
@@ -483,22 +492,21 @@ async fn start_raft(
 
 /// Creates the election gate, and quarantines the node if it was quarantined before the restart.
 fn create_election_gate(
-    node: &LocalNode,
     replica: &Replica,
-) -> Result<Arc<ElectionGate>, OpenError> {
+    divergence: Option<quarantine::Divergence>,
+) -> Arc<ElectionGate> {
     let elections = Arc::new(ElectionGate::for_raft(replica.raft.clone()));
     // Raft starts without elections only if the log has lost entries.
     if !replica.raft.config().enable_elect {
         elections.block(ElectionBlocker::LostEntries);
     }
-    let marker = node.data_dir.path().join(QUARANTINE_FILE);
-    if let Some(cause) = quarantine::read_marker(&marker).map_err(to_open_error)? {
+    if let Some(cause) = divergence {
         // This must happen before the first election, which starts a few hundred milliseconds
         // after startup.
         elections.block(ElectionBlocker::Quarantine);
         replica.state.quarantine().enter(cause);
     }
-    Ok(elections)
+    elections
 }
 
 fn load_clock(data_dir: &Path, checkpoints: &Checkpoints) -> Result<Clock, OpenError> {

@@ -6,12 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use hearth_state::fs::remove_if_exists;
 use hearth_state::state::contents::{State, View};
 use hearth_state::storage_error::{corrupt_file, corruption, is_corruption, with_message};
 use hearth_state::threads;
 use hearth_state::types::raft::{LogId, StoredMembership};
 use hearth_storage::checkpoint::{Checkpoints, load, verify};
-use hearth_storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_DIR};
+use hearth_storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_COPY_DIR, STATE_DIR};
+use hearth_storage::disk::ownership;
 use hearth_storage::log::salvage::CheckpointEnd;
 use hearth_storage::log::{LogOptions, LogStore};
 use prometheus::Registry;
@@ -26,12 +28,13 @@ pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;
 /// Runs a `step` of the startup, which may wait indefinitely, unless `dir` is displaced meanwhile.
 pub(super) async fn while_in_place<T>(
     dir: &DataDir,
+    cluster_id: Option<u128>,
     step: BoxFuture<'_, Result<T, OpenError>>,
 ) -> Result<T, OpenError> {
     tokio::select! {
         biased;
         result = step => result,
-        error = dir.wait_until_displaced() => Err(OpenError::Storage(error)),
+        error = dir.wait_until_displaced(cluster_id) => Err(OpenError::Storage(error)),
     }
 }
 
@@ -42,6 +45,9 @@ pub(super) async fn while_in_place<T>(
 pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
     let (log_dir, state_dir) = (data_dir.subdirectory(LOG_DIR)?, data_dir.subdirectory(STATE_DIR)?);
     let is_empty = run_blocking(move || {
+        if verify::has_data_files(&state_dir)? {
+            return Ok(false);
+        }
         LogStore::create(&log_dir).map_err(|error| classify_error(LOG_DIR, &log_dir, error))?;
         let log = open_log(&log_dir, &Registry::new())?;
         if !log.is_empty() {
@@ -61,11 +67,18 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
     }
 }
 
+/// Runs [`ownership::check_single_cluster`]. Call it before opening the log, which writes.
+pub(super) async fn check_single_cluster(data_dir: &Path) -> Result<(), OpenError> {
+    let data_dir = data_dir.to_owned();
+    Ok(run_blocking(move || Ok(ownership::check_single_cluster(&data_dir))).await??)
+}
+
 /// Checks that the log and the state can be opened. Never recreates anything that is missing.
 ///
 /// # Errors
 /// Returns [`OpenError::Corrupt`] if data is missing, corrupt or inconsistent.
 pub(crate) async fn check(data_dir: &Path) -> Result<(), OpenError> {
+    check_single_cluster(data_dir).await?;
     let registry = Registry::new();
     let metrics = StateMetrics::register(&registry)?;
     let log_dir = data_dir.join(LOG_DIR);
@@ -125,6 +138,16 @@ pub(super) async fn open_checkpoint(
     .await
 }
 
+/// Removes what a crash or an interrupted repair left; see [`Checkpoints::remove_leftovers`].
+pub(super) async fn remove_leftovers(
+    data_dir: &Path,
+    checkpoints: Arc<Checkpoints>,
+) -> Result<(), OpenError> {
+    let copy_dir = data_dir.join(STATE_COPY_DIR);
+    run_blocking(move || checkpoints.remove_leftovers().and_then(|()| remove_if_exists(&copy_dir)))
+        .await
+}
+
 /// Opens the log, and loads the state with [`load::salvage`], whose results it returns.
 ///
 /// # Errors
@@ -132,6 +155,7 @@ pub(super) async fn open_checkpoint(
 pub(crate) async fn open_for_recovery(
     data_dir: &Path,
 ) -> Result<(LogStore, State, bool), OpenError> {
+    check_single_cluster(data_dir).await?;
     let (log, _) = load_log(data_dir, &Registry::new()).await?;
     let state_dir = data_dir.join(STATE_DIR);
     run_blocking(move || {

@@ -273,9 +273,11 @@ impl Store {
 
     /// Reports when Raft has failed or the directory is displaced, and when the node has caught up.
     fn spawn_progress_monitors(&mut self, context: &TaskContext) {
-        let (displaced, failure) =
-            (context.data_dir.wait_until_displaced(), context.failure.clone());
-        self.spawn(async move { drop(failure.send_replace(Some(displaced.await.to_string()))) });
+        let (dir, failure) = (Arc::clone(&context.data_dir), context.failure.clone());
+        let cluster_id = Some(self.identity.cluster_id);
+        self.spawn(async move {
+            failure.send_replace(Some(dir.wait_until_displaced(cluster_id).await.to_string()));
+        });
         let log = self.log.clone();
         self.spawn(background::monitor_raft_failure(
             self.raft.metrics(),

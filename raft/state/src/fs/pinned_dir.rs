@@ -188,6 +188,14 @@ impl DirGuard {
         self.0.as_ref().map_or(Ok(()), |root| root.check(&root.entries.read()))
     }
 
+    /// Makes the directory count as displaced for `reason`, and returns the resulting error.
+    pub fn displace(&self, reason: String) -> io::Result<()> {
+        if let Some(root) = &self.0 {
+            root.displacement.get_or_init(|| reason);
+        }
+        self.check()
+    }
+
     pub(super) fn inspect<T>(
         &self,
         path: &Path,

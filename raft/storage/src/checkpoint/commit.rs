@@ -44,7 +44,7 @@ impl Commit<'_> {
     /// Returns any file system error. If it indicates a full disk, nothing has changed.
     pub(super) fn replace_manifest(
         &mut self,
-        manifest: ManifestV3,
+        mut manifest: ManifestV3,
         position: Arc<CheckpointPosition>,
         value_files: Vec<Arc<ValueFile>>,
         keep_new_files: impl FnOnce(),
@@ -66,6 +66,11 @@ impl Commit<'_> {
             !value_files.iter().any(|file| file.is_obsolete()),
             "a manifest must not list a file that will be deleted"
         );
+        if position.names_cluster
+            && let Some(cluster_id) = checkpoints.cluster_id
+        {
+            manifest.cluster_id = Some(cluster_id);
+        }
         let new = LiveFiles::new(
             &checkpoints.value_directory,
             manifest,

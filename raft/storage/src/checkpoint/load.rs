@@ -74,24 +74,6 @@ pub fn rebuild(dir: &Path, spares: &SpareFiles, cache_bytes: u64) -> io::Result<
     Ok(&new - &old)
 }
 
-/// If the manifest in `dir` ends before log index `index_min`, it is an old version, and the value
-/// files that it does not list are not leftovers. Moves them to `spares` before a start deletes them.
-///
-/// # Errors
-/// Returns any error from moving the files. An unreadable manifest is left for the start to report.
-pub fn keep_unlisted_if_outdated(
-    dir: &Path,
-    index_min: u64,
-    spares: &SpareFiles,
-) -> io::Result<()> {
-    match ManifestV3::read(dir) {
-        Ok(manifest) if manifest.meta.last_applied.map_or(0, |id| id.index) < index_min => {
-            spares.adopt(dir, &manifest.value_files.iter().map(|file| file.number).collect())
-        }
-        Ok(_) | Err(_) => Ok(()),
-    }
-}
-
 /// Loads the state that `manifest` describes. Its bases are in `dir`, its journals in
 /// `journal_dir` and its value files in `values`.
 ///

@@ -1,7 +1,9 @@
 //! The manifest, which lists the live files in the checkpoint directory. Replacing it is the only
 //! way to change the on-disk state.
 //!
-//! Layout: 8 magic bytes (`HEARTHM` and the byte 2), then one frame with a [`ManifestV3`].
+//! Layout: 8 magic bytes (`HEARTHM` and the byte 2), then one frame with a [`ManifestV3`]. From
+//! feature level 10, the frame ends with the cluster ID, in 16 little-endian bytes. Release 0.4.0
+//! then takes the file for that of another version, and leaves it untouched.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -43,6 +45,9 @@ pub(super) struct ManifestV3 {
     pub(super) journals: Vec<JournalV1>,
     /// Files of the value log, in address order.
     pub(super) value_files: Vec<ValueFileV1>,
+    /// The cluster that owns the files, from feature level 10.
+    #[serde(skip)]
+    pub(super) cluster_id: Option<u128>,
 }
 
 /// A committed journal.
@@ -105,7 +110,14 @@ impl BaseV1 {
 impl ManifestV3 {
     /// Creates the manifest of `bases` that all include `journal`, without value files.
     pub(super) fn of_bases(journal: u64, meta: MetaV3, bases: Vec<BaseV1>) -> Self {
-        Self { journal, meta, bases, journals: Vec::new(), value_files: Vec::new() }
+        Self {
+            journal,
+            meta,
+            bases,
+            journals: Vec::new(),
+            value_files: Vec::new(),
+            cluster_id: None,
+        }
     }
 
     /// Reads the manifest in `dir`.
@@ -142,7 +154,10 @@ impl ManifestV3 {
         };
         let mut body = Vec::new();
         frames::read(&mut frame, MAGIC.len() as u64, &mut body)?;
-        let manifest = codec::decode_v2::<Self>("manifest", &body)?;
+        let manifest = match codec::decode_v2::<(Self, [u8; 16])>("manifest", &body) {
+            Ok((manifest, id)) => Self { cluster_id: Some(u128::from_le_bytes(id)), ..manifest },
+            Err(_) => codec::decode_v2("manifest", &body)?,
+        };
         if !frame.is_empty() || !manifest.is_valid() {
             return Err(corruption("the manifest is corrupt"));
         }
@@ -162,7 +177,8 @@ impl ManifestV3 {
     /// Returns the contents of the manifest file.
     pub(super) fn to_bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = MAGIC.to_vec();
-        let body = codec::encode_v2("manifest", self)?;
+        let mut body = codec::encode_v2("manifest", self)?;
+        body.extend(self.cluster_id.into_iter().flat_map(u128::to_le_bytes));
         frames::write(&mut bytes, &body)?;
         Ok(bytes)
     }

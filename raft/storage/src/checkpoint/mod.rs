@@ -102,6 +102,8 @@ const SMALL_CHECKPOINT_BYTES_MAX: u64 = 4 << 20;
 pub struct Checkpoints {
     dir: PathBuf,
     dir_guard: fs::DirGuard,
+    /// See [`Checkpoints::set_cluster_id`].
+    cluster_id: Option<u128>,
     value_directory: Arc<ValueDirectory>,
     /// The durable manifest and its files. Replaced only by a [`commit::Commit`].
     live_files: ArcSwap<LiveFiles>,
@@ -157,12 +159,12 @@ impl Checkpoints {
     pub fn create(dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
         if !manifest::path(dir).try_exists()? && !discard::path(dir).try_exists()? {
-            write_initial(dir, &State::default())?;
+            write_initial(dir, &State::default(), None)?;
         }
         dir.parent().map_or(Ok(()), sync_directory)
     }
 
-    /// Loads the state in `dir` and removes obsolete files. Up to `cache_bytes` of large values are
+    /// Loads the state in `dir`, and deletes no data. Up to `cache_bytes` of large values are
     /// cached in memory.
     ///
     /// # Errors
@@ -188,7 +190,7 @@ impl Checkpoints {
             Some(placeholder) => placeholder,
             None => load::load(dir, dir, &value_directory, &manifest, ValueLog::open)?,
         };
-        let next_base = remove_leftovers(dir, &manifest)?;
+        let next_base = next_base_number(dir)?;
         let position = Arc::new(CheckpointPosition::from(&state));
         let value_files = state.history.log.files();
         value_files.iter().for_each(|file| file.set_listed(true));
@@ -197,6 +199,7 @@ impl Checkpoints {
         let checkpoints = Self {
             dir: dir.to_owned(),
             dir_guard: fs::DirGuard::new(dir),
+            cluster_id: None,
             value_directory,
             live_files: ArcSwap::from_pointee(live),
             index_bytes_peak: AtomicU64::new(position.index_bytes),
@@ -221,6 +224,20 @@ impl Checkpoints {
         };
         checkpoints.record_written();
         Ok((checkpoints, Arc::new(state)))
+    }
+
+    /// Sets the cluster that new manifests name, once the feature level permits it.
+    pub fn set_cluster_id(&mut self, cluster_id: u128) {
+        self.cluster_id = Some(cluster_id);
+    }
+
+    /// Removes the files that the manifest does not list. Call it before the first write, and only
+    /// once the node is certain to run: if the manifest is the wrong one, they are the real data.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be listed.
+    pub fn remove_leftovers(&self) -> io::Result<()> {
+        remove_unlisted(&self.dir, &self.live().manifest)
     }
 
     /// Returns the position of the last durable checkpoint. Never blocks.
@@ -545,11 +562,11 @@ impl Checkpoints {
 }
 
 /// Writes `state` as the initial state in `dir`, where its value files must already be. Everything
-/// is synced except the directory entry of `dir` itself.
+/// is synced except the directory entry of `dir` itself. A `cluster_id` needs feature level 10.
 ///
 /// # Errors
 /// Returns any sled or file system error.
-pub fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
+pub fn write_initial(dir: &Path, state: &State, cluster_id: Option<u128>) -> io::Result<()> {
     let directories = DirectoryAllocator { dir, next_number: &AtomicU32::new(1) };
     // Nothing else is running in this process yet, so do not throttle.
     let throttle_control = ThrottleControl::default();
@@ -558,6 +575,7 @@ pub fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
     let value_files = state.history.log.files();
     let manifest = ManifestV3 {
         value_files: value_files.iter().map(|file| file.descriptor()).collect(),
+        cluster_id,
         ..ManifestV3::of_bases(0, state.into(), staged.manifest_entries(0))
     };
     manifest.write(dir)?;
@@ -565,16 +583,20 @@ pub fn write_initial(dir: &Path, state: &State) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes files left by a crash, and returns the next unused base number.
-fn remove_leftovers(dir: &Path, manifest: &ManifestV3) -> io::Result<u32> {
+fn next_base_number(dir: &Path) -> io::Result<u32> {
+    fs::read_dir(dir)?.try_fold(1, |next: u32, entry| {
+        let number = entry?.file_name().to_str().and_then(base::parse_number);
+        Ok(next.max(number.unwrap_or(0).saturating_add(1)))
+    })
+}
+
+fn remove_unlisted(dir: &Path, manifest: &ManifestV3) -> io::Result<()> {
     let value_files: HashSet<u64> = manifest.value_files.iter().map(|file| file.number).collect();
-    let mut next_base = 1;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         let Some(name) = name.to_str() else { continue };
         let is_live = if let Some(number) = base::parse_number(name) {
-            next_base = next_base.max(number.saturating_add(1));
             manifest.bases.iter().any(|base| base.number == number)
         } else if let Some(number) = journal::parse_number(name) {
             manifest.journals.iter().any(|live| live.number == number)
@@ -589,7 +611,7 @@ fn remove_leftovers(dir: &Path, manifest: &ManifestV3) -> io::Result<u32> {
             drop(RemoveOnDrop::new(entry.path()));
         }
     }
-    Ok(next_base)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hearth_state::command::level::LEVEL_10;
 use hearth_state::state::contents::State;
 use hearth_state::types::raft::{LogId, SnapshotMeta, StoredMembership};
 
@@ -20,6 +21,8 @@ pub struct CheckpointPosition {
     pub is_discarded: bool,
     /// Approximate size of the contents of the bases.
     pub(super) index_bytes: u64,
+    /// Whether the feature level permits a cluster ID in the manifest.
+    pub(super) names_cluster: bool,
     membership: Arc<StoredMembership>,
 }
 
@@ -32,6 +35,7 @@ impl From<&State> for CheckpointPosition {
             is_discarded: state.is_discarded,
             index_bytes: state.index_bytes()
                 + CACHED_RESPONSE_BYTES * state.cached_responses.len() as u64,
+            names_cluster: state.feature_level() >= LEVEL_10,
             membership: Arc::clone(&state.membership),
         }
     }

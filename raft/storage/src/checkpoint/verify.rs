@@ -12,11 +12,11 @@ use hearth_state::storage_error::{corrupt_file, is_corruption, with_path};
 use hearth_state::sys::is_media_error;
 use hearth_state::types::id_codec::LogIdV1;
 use hearth_state::types::raft::StoredMembership;
-use hearth_state::value_log::directory::file_name;
+use hearth_state::value_log::directory::{file_name, parse_file_number};
 use prometheus::IntCounter;
 
 use crate::checkpoint::manifest::{self, ManifestV3};
-use crate::checkpoint::{Checkpoints, base, journal};
+use crate::checkpoint::{Checkpoints, base, discard, journal};
 use crate::disk::files::verify_file;
 
 /// A file that a manifest lists, with its size and hash.
@@ -93,6 +93,31 @@ pub fn stored_index(dir: &Path) -> io::Result<u64> {
 /// Like [`stored_index`], but returns the ID of the entry.
 pub fn stored_log_id(dir: &Path) -> io::Result<Option<LogIdV1>> {
     Ok(ManifestV3::read(dir)?.meta.last_applied)
+}
+
+/// Returns the paths that a manifest in `dir` can have.
+pub(crate) fn manifest_paths(dir: &Path) -> [PathBuf; 2] {
+    [manifest::path(dir), discard::path(dir)]
+}
+
+/// Returns the cluster that an encoded manifest names. A damaged one names none.
+pub(crate) fn named_cluster(manifest: &[u8]) -> Option<u128> {
+    ManifestV3::parse(manifest).ok()?.cluster_id
+}
+
+/// Returns whether `dir` has a base, a journal or a value file, whatever its manifest says.
+///
+/// # Errors
+/// Fails if the directory cannot be listed.
+pub fn has_data_files(dir: &Path) -> io::Result<bool> {
+    let is_data = |name: &str| {
+        base::parse_number(name).is_some()
+            || journal::parse_number(name).is_some()
+            || parse_file_number(name).is_some()
+    };
+    fs::read_dir(dir)?.try_fold(false, |found, entry| {
+        Ok(found || entry?.file_name().to_str().is_some_and(is_data))
+    })
 }
 
 impl Checkpoints {

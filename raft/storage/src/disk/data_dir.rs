@@ -35,6 +35,7 @@ use hearth_state::storage_error::{corruption, is_corruption};
 use hearth_state::threads::blocking::blocking;
 use hearth_state::types::member::Member;
 use hearth_state::types::raft::StoredMembership;
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -42,8 +43,8 @@ use serde::{Deserialize, Serialize};
 use crate::disk::access::{check_writable, restrict_to_owner};
 use crate::disk::files::sync_directory;
 use crate::disk::lock::{FORKED_CHILD_TIMEOUT, RETRY_INTERVAL, retry_while_locked_for};
-use crate::disk::marker;
 use crate::disk::space::Ballast;
+use crate::disk::{marker, ownership};
 
 /// Interval at which an idle node checks that its directory is still in place.
 const DISPLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -135,6 +136,18 @@ pub enum DataDirError {
         /// Name of one of the unrelated entries.
         found: String,
     },
+    /// The directory contains files of two clusters.
+    #[error(
+        "data_dir has files of different clusters, and was left untouched: {first}, but {second}. \
+         Check what is mounted there, and put the node's own files back. If the other members have \
+         the data, move the contents of data_dir elsewhere and start the node once with --rejoin"
+    )]
+    MixedClusters {
+        /// One file and its cluster.
+        first: String,
+        /// A file of another cluster, and that cluster.
+        second: String,
+    },
     /// The directory has a format that this build no longer reads.
     #[error(
         "data_dir {path} has format {found}, but this version requires at least format \
@@ -205,6 +218,8 @@ pub struct DataDir {
     /// The locked `LOCK_FILE` file.
     lock: File,
     pinned: PinnedDir,
+    /// The files as [`DataDir::check_in_place`] last read them.
+    checked: Arc<Mutex<ownership::Version>>,
 }
 
 impl Drop for DataDir {
@@ -288,20 +303,38 @@ impl DataDir {
         // Make the lock file durable before anything else is created. Without it, the directory
         // would not be recognized as Hearth's.
         sync_directory(path).map_err(DataDirError::io_in(path))?;
-        Ok(Self { path: path.to_owned(), lock, pinned })
+        Ok(Self { path: path.to_owned(), lock, pinned, checked: Arc::default() })
     }
 
-    /// Waits until the path no longer leads to the locked directory, and returns the error with
-    /// which the node must stop.
-    pub fn wait_until_displaced(&self) -> impl Future<Output = io::Error> + use<> {
-        let guard = self.pinned.guard();
-        async move {
-            loop {
-                tokio::time::sleep(DISPLACEMENT_POLL_INTERVAL).await;
-                let guard = guard.clone();
-                if let Ok(Err(error)) = blocking(move || guard.check()).await {
-                    return error;
+    /// Checks that the path still leads to the locked directory, and that no files of a cluster
+    /// other than `cluster_id` were copied into it. After an error, every change fails too.
+    pub async fn check_in_place(&self, cluster_id: Option<u128>) -> io::Result<()> {
+        let (guard, path, checked) =
+            (self.pinned.guard(), self.path.clone(), Arc::clone(&self.checked));
+        let check = move || {
+            guard.check()?;
+            let Some(own) = cluster_id else { return Ok(()) };
+            let version = ownership::version(&path);
+            // An unreadable file is left to the scrub, and is read again next time.
+            if *checked.lock() != version
+                && let Ok(named) = ownership::named_clusters(&path)
+            {
+                if let Some(foreign) = ownership::find_foreign(&named, own) {
+                    return guard.displace(foreign);
                 }
+                *checked.lock() = version;
+            }
+            Ok(())
+        };
+        blocking(check).await?
+    }
+
+    /// Waits until [`DataDir::check_in_place`] fails. The node must then stop.
+    pub async fn wait_until_displaced(&self, cluster_id: Option<u128>) -> io::Error {
+        loop {
+            tokio::time::sleep(DISPLACEMENT_POLL_INTERVAL).await;
+            if let Err(error) = self.check_in_place(cluster_id).await {
+                return error;
             }
         }
     }
@@ -454,7 +487,7 @@ pub const BOOTSTRAP_FILE: &str = "bootstrap";
 pub const IDENTITY_FILE: &str = "identity.json";
 /// The checksum and a copy of [`IDENTITY_FILE`], which has no checksum itself. It is inside the log
 /// directory so that every version, when it replaces the node's data, replaces it too.
-const IDENTITY_COPY_FILE: &str = "log/.identity";
+pub(super) const IDENTITY_COPY_FILE: &str = "log/.identity";
 
 /// Returns whether an entry with this name is created by the file system or desktop environment, as
 /// opposed to being user data.
@@ -540,7 +573,7 @@ impl Identity {
         json
     }
 
-    fn from_json(json: &str) -> Result<Self, String> {
+    pub(super) fn from_json(json: &str) -> Result<Self, String> {
         let file: IdentityFile = serde_json::from_str(json).map_err(|error| error.to_string())?;
         if !(1..=LEVEL_LATEST).contains(&file.format) {
             return Err(format!(
@@ -597,8 +630,11 @@ pub fn stored_name(dir: &Path) -> Result<Option<String>, DataDirError> {
 
 /// Returns the copy of the identity file, unless it is missing, unreadable or corrupt.
 fn read_identity_copy(dir: &Path) -> Option<String> {
-    let copy = fs::read_to_string(dir.join(IDENTITY_COPY_FILE)).ok()?;
-    let (checksum, json) = copy.split_once('\n')?;
+    parse_identity_copy(&fs::read(dir.join(IDENTITY_COPY_FILE)).ok()?)
+}
+
+pub(super) fn parse_identity_copy(copy: &[u8]) -> Option<String> {
+    let (checksum, json) = str::from_utf8(copy).ok()?.split_once('\n')?;
     (checksum == format!("{:08x}", crc32fast::hash(json.as_bytes()))).then(|| json.to_owned())
 }
 

@@ -6,5 +6,6 @@ pub mod files;
 pub(crate) mod lock;
 pub mod marker;
 pub mod metrics;
+pub mod ownership;
 pub mod space;
 pub mod staging_dir;

@@ -28,6 +28,7 @@ use crate::disk::data_dir::{
     read_identity,
 };
 use crate::disk::files::sync_directory;
+use crate::disk::ownership::check_single_cluster;
 
 /// The files that hold a node's data. The identity file is moved out first and moved in last.
 const NODE_FILES: [&str; 13] = [
@@ -152,6 +153,7 @@ pub fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirError> {
     complete_pending(dir).map_err(io_error)?;
     // A node that only waited for a cluster has an empty log and state, but no identity.
     if dir.join(IDENTITY_FILE).try_exists().map_err(io_error)? {
+        check_single_cluster(dir)?;
         remove_if_exists(&staging_path).map_err(io_error)
     } else {
         Err(DataDirError::IncompleteRestore { path: dir.display().to_string() })

@@ -42,7 +42,9 @@ fn create() -> (TempDir, Checkpoints) {
 
 fn reopen(dir: &Path) -> io::Result<(Checkpoints, View)> {
     let duration = Histogram::with_opts(prometheus::HistogramOpts::new("d", "d")).unwrap();
-    Checkpoints::open(dir, 1 << 20, duration, IntGauge::new("w", "w").unwrap())
+    let opened = Checkpoints::open(dir, 1 << 20, duration, IntGauge::new("w", "w").unwrap())?;
+    opened.0.remove_leftovers()?;
+    Ok(opened)
 }
 
 fn restart(checkpoints: Checkpoints, dir: &TempDir) -> (Checkpoints, View) {
@@ -525,6 +527,7 @@ fn golden_bytes() {
         ],
         journals: vec![JournalV1 { number: 2, bytes: 5, hash: 6 }],
         value_files: vec![ValueFileV1 { number: 7, bytes: 300, hash: 8, index_offset: 259 }],
+        cluster_id: None,
     };
     let bytes = sample_manifest.to_bytes().unwrap();
     assert_eq!(ManifestV3::parse(&bytes).unwrap(), sample_manifest);
@@ -594,4 +597,24 @@ fn listed_value_file_cannot_be_deleted() {
     let mut state = state_after([put("k", &[1; 3000])]);
     checkpoints.save(&mut state);
     state.history.log.mark_obsolete();
+}
+
+#[test]
+fn manifest_names_its_cluster_from_level_10() {
+    use hearth_state::types::member::Member;
+    use hearth_state::types::raft::{Membership, StoredMembership};
+
+    let (dir, mut checkpoints) = create();
+    checkpoints.set_cluster_id(7);
+    let mut state = State::default();
+    for (level, expected) in [(9, None), (10, Some(7))] {
+        let members = BTreeMap::from([(1, Member { level, ..Member::new("n1", "h:1") })]);
+        let membership = Membership::new(vec![[1].into()], members).unwrap();
+        state.membership = Arc::new(StoredMembership::new(None, membership));
+        checkpoints.save_after(&mut state, put("k", b"v"));
+        let bytes = fs::read(manifest::path(dir.path())).unwrap();
+        assert_eq!(ManifestV3::parse(&bytes).unwrap().cluster_id, expected);
+        assert_eq!(bytes.ends_with(&7_u128.to_le_bytes()), expected.is_some());
+        assert_eq!(checkpoints.pin().manifest().unwrap(), bytes);
+    }
 }
