@@ -173,6 +173,7 @@ fn readable(view: View) -> Result<View, ReadError> {
 
 impl Drop for Store {
     fn drop(&mut self) {
+        self.data_dir.stop_waiting();
         for task in &self.tasks {
             task.abort();
         }
@@ -583,6 +584,7 @@ impl Store {
             self.tasks.iter().for_each(JoinHandle::abort);
             // Stop throttling checkpoints, including the one in progress, which Raft waits for.
             self.checkpoints.unthrottle_permanently();
+            self.data_dir.stop_waiting();
             let stopped = tokio::time::timeout_at(deadline, self.raft.try_shutdown()).await;
             if let Err(error) = stopped.map_err(timed_out("Raft to stop"))? {
                 tracing::warn!(%error, "Raft did not stop cleanly");

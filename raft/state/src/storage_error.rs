@@ -9,6 +9,8 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
+use rustix::io::Errno;
+
 use crate::codec::CodecError;
 
 #[derive(Debug, Clone, Default, thiserror::Error)]
@@ -19,12 +21,18 @@ struct StorageError {
     is_corruption: bool,
     /// Whether the message names the file.
     has_path: bool,
+    /// The error of the system call, if one failed.
+    errno: Option<Errno>,
 }
 
 impl StorageError {
     fn of(error: &io::Error) -> Self {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Self>());
-        inner.cloned().unwrap_or_else(|| Self { message: error.to_string(), ..Self::default() })
+        inner.cloned().unwrap_or_else(|| Self {
+            message: error.to_string(),
+            errno: Errno::from_io_error(error),
+            ..Self::default()
+        })
     }
 
     /// `kind` applies unless the error is corruption.
@@ -35,7 +43,11 @@ impl StorageError {
 
 /// Returns the error for stored data that is missing or invalid.
 pub fn corruption(reason: impl Display) -> io::Error {
-    let error = StorageError { message: reason.to_string(), is_corruption: true, has_path: false };
+    let error = StorageError {
+        message: reason.to_string(),
+        is_corruption: true,
+        ..StorageError::default()
+    };
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
@@ -49,6 +61,11 @@ pub fn is_corruption(error: &io::Error) -> bool {
     StorageError::of(error).is_corruption
 }
 
+/// Returns whether the process or the system has no free file descriptor.
+pub(crate) fn is_descriptor_shortage(error: &io::Error) -> bool {
+    matches!(StorageError::of(error).errno, Some(Errno::MFILE | Errno::NFILE))
+}
+
 /// Returns whether reading failed because the input is corrupt, truncated or cannot be decoded.
 pub fn is_malformed(error: &io::Error) -> bool {
     is_corruption(error)
@@ -59,11 +76,11 @@ pub fn is_malformed(error: &io::Error) -> bool {
 /// Adds `path` to `error`, unless it already names a file. A [malformed](is_malformed) file counts
 /// as corruption.
 pub fn with_path(path: &Path, error: &io::Error) -> io::Error {
-    let StorageError { mut message, has_path, .. } = StorageError::of(error);
+    let StorageError { mut message, has_path, errno, .. } = StorageError::of(error);
     if !has_path {
         message = format!("{}: {message}", path.display());
     }
-    StorageError { message, is_corruption: is_malformed(error), has_path: true }
+    StorageError { message, is_corruption: is_malformed(error), has_path: true, errno }
         .into_io_error(error.kind())
 }
 

@@ -9,6 +9,7 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -75,8 +76,12 @@ pub fn time_since_boot() -> Duration {
 /// on macOS.
 #[allow(clippy::disallowed_methods, reason = "the file is not in the data directory")]
 pub fn boot_id() -> Option<u64> {
-    let id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(xxhash_rust::xxh3::xxh3_64(&id))
+    // Kept, because a later read may find no free file descriptor.
+    static BOOT_ID: OnceLock<u64> = OnceLock::new();
+    BOOT_ID.get().copied().or_else(|| {
+        let id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
+        Some(*BOOT_ID.get_or_init(|| xxhash_rust::xxh3::xxh3_64(&id)))
+    })
 }
 
 /// Gives the calling thread about a tenth of a fully loaded CPU. Niceness is per thread on Linux.

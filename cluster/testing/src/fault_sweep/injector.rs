@@ -18,8 +18,9 @@ const PERSISTENT_DURATION: Duration = Duration::from_millis(1200);
 /// Number of identical polls in a stage that are failed.
 const POLLS_MAX: u32 = 4;
 /// The endings of the paths by which a node checks that its directory is still in place.
-const WATCHED_FILES: [&str; 8] = [
+const WATCHED_FILES: [&str; 9] = [
     "/#",
+    "/#-#",
     "/LOCK",
     "/log",
     "/state",
@@ -73,8 +74,8 @@ impl Call {
 pub struct Fault {
     /// The first call that fails.
     pub call: Call,
-    /// Whether the error is ENOSPC. Otherwise it is EIO.
-    pub is_disk_full: bool,
+    /// EIO, ENOSPC or EMFILE.
+    pub error: Errno,
     /// Whether all later calls that can return the error do so too, until the fault ends.
     pub is_persistent: bool,
 }
@@ -82,17 +83,18 @@ pub struct Fault {
 impl Fault {
     /// Returns every way in which `call` can fail.
     pub(super) fn all(call: &Call) -> impl Iterator<Item = Self> {
-        let modes = [(false, false), (false, true), (true, false), (true, true)];
-        let faults = modes.map(|(is_disk_full, is_persistent)| Self {
-            call: call.clone(),
-            is_disk_full,
-            is_persistent,
+        let faults = [Errno::IO, Errno::NOSPC, Errno::MFILE].map(|error| {
+            [false, true].map(|is_persistent| Self { call: call.clone(), error, is_persistent })
         });
-        faults.into_iter().filter(|fault| fault.affects(call))
+        faults.into_iter().flatten().filter(|fault| fault.affects(call))
     }
 
     fn affects(&self, call: &Call) -> bool {
-        !self.is_disk_full || ALLOCATING_OPERATIONS.contains(&call.signature.operation)
+        match self.error {
+            Errno::NOSPC => ALLOCATING_OPERATIONS.contains(&call.signature.operation),
+            Errno::MFILE => matches!(call.signature.operation, "open" | "create"),
+            _ => true,
+        }
     }
 }
 
@@ -102,7 +104,11 @@ impl fmt::Display for Fault {
         write!(
             f,
             "{} {} at {} {} by {}, call {number}",
-            if self.is_disk_full { "ENOSPC" } else { "EIO" },
+            match self.error {
+                Errno::NOSPC => "ENOSPC",
+                Errno::MFILE => "EMFILE",
+                _ => "EIO",
+            },
             if self.is_persistent { "persistently" } else { "once" },
             signature.operation,
             signature.file,
@@ -152,6 +158,11 @@ impl Injector {
     /// Returns whether a call has been failed.
     pub(super) fn has_injected(&self) -> bool {
         self.state().injected_at.is_some()
+    }
+
+    /// Returns whether the fault is a shortage of descriptors, which must not stop a node.
+    pub(super) fn is_shortage(&self) -> bool {
+        self.state().fault.as_ref().is_some_and(|fault| fault.error == Errno::MFILE)
     }
 
     /// Returns whether the fault has been injected and has ended.
@@ -204,7 +215,7 @@ impl State {
         } else if !self.is_failing() || !fault.affects(&call) {
             return None;
         }
-        Some(if fault.is_disk_full { Errno::NOSPC } else { Errno::IO })
+        Some(fault.error)
     }
 }
 

@@ -7,6 +7,7 @@
 //! A node may fail requests during a fault, and may exit with an error, which ends the fault and
 //! restarts the node. Only sled may panic. The stage must then complete, and the node must be ready,
 //! accept a write, write a checkpoint and return every acknowledged value, also after a restart.
+//! A shortage of descriptors must not make a node exit.
 //!
 //! Known limitations: requires Linux. A failed call has no effect, so there are no short writes,
 //! and `statfs` reports free space during ENOSPC, as under a quota.

@@ -128,6 +128,7 @@ impl Run {
     fn restart_exited_nodes(&mut self) -> Result<()> {
         for node in self.cluster.active_indexes() {
             if let Some(status) = self.cluster.exit_status(node) {
+                ensure!(!self.injector.is_shortage(), "a shortage ended a node with {status}");
                 let is_target = self.target.take() == Some(node);
                 self.accept_exit(status, is_target)?;
                 self.cluster.kill(node)?;

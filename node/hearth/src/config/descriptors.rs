@@ -2,7 +2,7 @@
 //! storage and peers.
 //!
 //! Every connection, file and pipe uses a descriptor, and a checkpoint that cannot open a file
-//! stops the node. The node therefore raises its limit as far as possible, reserves some
+//! has to wait. The node therefore raises its limit as far as possible, reserves some
 //! descriptors, and shares the rest between accepted connections and the application.
 
 use anyhow::ensure;

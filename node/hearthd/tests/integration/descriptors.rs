@@ -104,3 +104,35 @@ fn print_config_shows_the_derived_defaults() {
         "{printed}"
     );
 }
+
+/// An application can use up the descriptors whatever the budget, for example with downloads.
+#[test]
+#[cfg(target_os = "linux")]
+fn store_outlasts_a_shortage_and_shuts_down_during_one() {
+    use rustix::process::{Resource, Rlimit, prlimit};
+
+    let mut node = TestNode::start_with_fd_limit(FD_LIMIT, &["--storage-checkpoint-interval=50ms"]);
+    let set_limit = |limit: u32| {
+        let limits = Rlimit { current: Some(limit.into()), maximum: Some(FD_LIMIT.into()) };
+        prlimit(Some(node.process().pid()), Resource::Nofile, limits).unwrap();
+    };
+    let mut connection = node.connect();
+    let mut put = || {
+        let put = "PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nv";
+        exchange(&mut connection, put, "\"created\":");
+    };
+    put();
+    set_limit(0);
+    put();
+    node.await_log("waiting for a file descriptor");
+    put();
+    set_limit(FD_LIMIT);
+    node.wait_until("a checkpoint of all writes", || {
+        let metrics = node.metrics();
+        let index = |name| metric_sum::<u64>(&metrics, name).unwrap();
+        index("hearth_raft_snapshot_index") == index("hearth_raft_last_log_index")
+    });
+    set_limit(0);
+    put();
+    assert!(node.terminate().success(), "{}", node.log());
+}

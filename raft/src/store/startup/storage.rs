@@ -29,11 +29,20 @@ pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;
 pub(super) async fn while_in_place<T>(
     dir: &DataDir,
     cluster_id: Option<u128>,
-    step: BoxFuture<'_, Result<T, OpenError>>,
+    mut step: BoxFuture<'_, Result<T, OpenError>>,
 ) -> Result<T, OpenError> {
+    /// Dropped before an abandoned step, whose destructors wait for its threads.
+    struct StopWaiting<'a>(&'a DataDir);
+    impl Drop for StopWaiting<'_> {
+        fn drop(&mut self) {
+            self.0.stop_waiting();
+        }
+    }
+
+    let unless_completed = StopWaiting(dir);
     tokio::select! {
         biased;
-        result = step => result,
+        result = &mut step => result.inspect(|_| std::mem::forget(unless_completed)),
         error = dir.wait_until_displaced(cluster_id) => Err(OpenError::Storage(error)),
     }
 }

@@ -1,10 +1,12 @@
 //! The store's file operations. They behave like those of [`std::fs`], which `raft/clippy.toml`
 //! forbids, except that a path within a [`PinnedDir`] leads to that directory, even if another one
-//! has taken its place. Every change fails from then on.
+//! has taken its place. Every change fails from then on. They also [wait](shortage) while the process
+//! has no free file descriptor.
 
 #![allow(clippy::disallowed_methods, reason = "this module wraps them")]
 
 mod pinned_dir;
+mod shortage;
 
 use std::fs::{self, File, OpenOptions, ReadDir};
 use std::io;
@@ -91,7 +93,7 @@ pub fn remove_if_exists(path: &Path) -> io::Result<()> {
 }
 
 /// Calls `operation` with the path by which it may change `path`. That path stays valid for as long
-/// as the caller holds a [`DirGuard`].
+/// as the caller holds a [`DirGuard`]. The operation is repeated if it finds no descriptor.
 pub fn change<T>(path: &Path, mut operation: impl FnMut(&Path) -> io::Result<T>) -> io::Result<T> {
     DirGuard::new(path).change([path], |[path]| operation(path))
 }

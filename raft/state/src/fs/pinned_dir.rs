@@ -24,6 +24,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::RwLock;
 
+use crate::fs::shortage::ShortageRetry;
+
 /// The most recently pinned directory at each path.
 static ROOTS: RwLock<Vec<(PathBuf, Weak<Root>)>> = RwLock::new(Vec::new());
 
@@ -73,6 +75,7 @@ struct Root {
     displacement: OnceLock<String>,
     /// Whether the [`PinnedDir`] still exists.
     is_owned: AtomicBool,
+    retry: ShortageRetry,
 }
 
 impl Root {
@@ -136,9 +139,10 @@ impl PinnedDir {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let absolute_path = std::path::absolute(path)?;
-        let pin = Pin::open(&absolute_path)?;
-        let locked = lock(&pin.path)?;
-        let entries = names.iter().map(|name| Ok((*name, pin.open_entry(name)?)));
+        let retry = ShortageRetry::new();
+        let pin = retry.run(|| Pin::open(&absolute_path))?;
+        let locked = retry.run(|| lock(&pin.path))?;
+        let entries = names.iter().map(|name| Ok((*name, retry.run(|| pin.open_entry(name))?)));
         let root = Arc::new(Root {
             path: path.to_owned(),
             absolute_path,
@@ -146,11 +150,17 @@ impl PinnedDir {
             pin: Arc::new(pin),
             displacement: OnceLock::new(),
             is_owned: AtomicBool::new(true),
+            retry,
         });
         let mut roots = ROOTS.write();
         roots.retain(|(other, root)| other != path && root.strong_count() > 0);
         roots.push((path.to_owned(), Arc::downgrade(&root)));
         Ok((Self(root), locked))
+    }
+
+    /// Makes operations fail instead of waiting for a file descriptor.
+    pub fn stop_waiting(&self) {
+        self.0.retry.cancel();
     }
 
     pub fn guard(&self) -> DirGuard {
@@ -160,6 +170,7 @@ impl PinnedDir {
 
 impl Drop for PinnedDir {
     fn drop(&mut self) {
+        self.stop_waiting();
         self.0.is_owned.store(false, Ordering::Relaxed);
     }
 }
@@ -201,10 +212,10 @@ impl DirGuard {
         path: &Path,
         mut operation: impl FnMut(&Path) -> io::Result<T>,
     ) -> io::Result<T> {
-        let Some(root) = &self.0 else { return operation(path) };
+        let Some(root) = &self.0 else { return ShortageRetry::new().run(|| operation(path)) };
         let (path, _pin) = root.resolve(&root.entries.read(), path);
         // A file that was deleted together with the directory must not count as damage.
-        operation(&path).or_else(|error| self.check().and(Err(error)))
+        root.retry.run(|| operation(&path).or_else(|error| self.check().and(Err(error))))
     }
 
     pub(super) fn change<T, const N: usize>(
@@ -212,7 +223,7 @@ impl DirGuard {
         paths: [&Path; N],
         mut operation: impl FnMut([&Path; N]) -> io::Result<T>,
     ) -> io::Result<T> {
-        let Some(root) = &self.0 else { return operation(paths) };
+        let Some(root) = &self.0 else { return ShortageRetry::new().run(|| operation(paths)) };
         let mut run = |entries: &[Entry]| {
             root.check(entries)?;
             let resolved = paths.map(|path| root.resolve(entries, path));
@@ -220,13 +231,13 @@ impl DirGuard {
         };
         let is_changed = |name: &str| paths.contains(&&*root.path.join(name));
         if !root.entries.read().iter().any(|(name, _)| is_changed(name)) {
-            return run(&root.entries.read());
+            return root.retry.run(|| run(&root.entries.read()));
         }
         let mut entries = root.entries.write();
-        let output = run(&entries)?;
+        let output = root.retry.run(|| run(&entries))?;
         for (name, pin) in entries.iter_mut().filter(|(name, _)| is_changed(name)) {
             // An entry that existed before and still does keeps its pin, whatever it is now.
-            let found = root.pin.open_entry(name)?;
+            let found = root.retry.run(|| root.pin.open_entry(name))?;
             *pin = found.map(|found| pin.take().unwrap_or(found));
         }
         Ok(output)

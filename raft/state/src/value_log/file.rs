@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec;
 use crate::fs;
-use crate::storage_error::{corrupt_file, with_path};
+use crate::storage_error::{corrupt_file, is_descriptor_shortage, with_path};
 use crate::sys::{is_disk_full_error, write_behind};
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::index::SegmentIndex;
@@ -241,7 +241,7 @@ impl ValueFile {
 
     /// Marks the file as suspect because a read failed with `error`, which it returns.
     pub fn report_damage(&self, error: io::Error) -> io::Error {
-        if !self.is_suspect() {
+        if !self.is_suspect() && !is_descriptor_shortage(&error) {
             tracing::warn!(%error, "failed to read a value file; it will be verified");
             self.mark_suspect();
         }

@@ -339,6 +339,11 @@ impl DataDir {
         }
     }
 
+    /// Makes file operations fail instead of waiting for a descriptor, because the node is stopping.
+    pub fn stop_waiting(&self) {
+        self.pinned.stop_waiting();
+    }
+
     /// Writes `identity`, durably and atomically.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
         let path = self.path.join(IDENTITY_FILE);

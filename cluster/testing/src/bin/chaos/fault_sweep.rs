@@ -16,7 +16,7 @@ use rand::seq::SliceRandom;
 /// The sweep stops after this many failures, because each keeps its data.
 const FAILURES_MAX: usize = 50;
 
-/// Fail each file system call with ENOSPC and EIO, once and persistently, and check that no
+/// Fail each file system call with ENOSPC, EMFILE and EIO, once and persistently, and check that no
 /// acknowledged write is lost. Needs Linux.
 #[derive(clap::Args)]
 pub struct Arguments {
