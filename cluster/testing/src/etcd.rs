@@ -11,7 +11,6 @@ use tokio::task::JoinSet;
 use crate::address::free_address;
 use crate::cluster::READY_TIMEOUT;
 use crate::http::Client;
-use crate::network::{Network, Relay};
 use crate::process::{Process, log_tail};
 use crate::wait;
 
@@ -25,7 +24,6 @@ pub struct EtcdCluster {
     pub members: Vec<EtcdMember>,
     program: PathBuf,
     environment: Vec<(String, String)>,
-    _relays: Vec<Relay>,
 }
 
 /// One member of an [`EtcdCluster`].
@@ -52,7 +50,7 @@ impl EtcdCluster {
     /// # Errors
     /// As [`EtcdCluster::restart_all`].
     pub async fn start(program: &Path, directory: &Path, flags: &[String]) -> Result<Self> {
-        let mut cluster = Self::prepare(program, directory, &Self::NAMES, flags, None)?;
+        let mut cluster = Self::prepare(program, directory, &Self::NAMES, flags)?;
         cluster.restart_all().await?;
         Ok(cluster)
     }
@@ -64,7 +62,7 @@ impl EtcdCluster {
     /// As [`EtcdCluster::restart_all`].
     pub async fn start_without_durability(program: &Path, directory: &Path) -> Result<Self> {
         let flags = ["--unsafe-no-fsync", "--log-level=error"].map(str::to_owned);
-        let mut cluster = Self::prepare(program, directory, &Self::NAMES[..1], &flags, None)?;
+        let mut cluster = Self::prepare(program, directory, &Self::NAMES[..1], &flags)?;
         cluster.environment = [("GOMAXPROCS", "1"), ("GOGC", "400")]
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
@@ -72,42 +70,22 @@ impl EtcdCluster {
         Ok(cluster)
     }
 
-    /// Like [`EtcdCluster::start`], but the members reach each other through `network`, which must
-    /// be [`Network::opaque`].
-    ///
-    /// # Errors
-    /// As [`EtcdCluster::restart_all`].
-    pub async fn start_on(network: &Network, program: &Path, directory: &Path) -> Result<Self> {
-        let mut cluster = Self::prepare(program, directory, &Self::NAMES, &[], Some(network))?;
-        cluster.restart_all().await?;
-        Ok(cluster)
-    }
-
-    fn prepare(
-        program: &Path,
-        directory: &Path,
-        names: &[&str],
-        flags: &[String],
-        network: Option<&Network>,
-    ) -> Result<Self> {
-        let (mut peers, mut relays) = (Vec::new(), Vec::new());
+    fn prepare(program: &Path, directory: &Path, names: &[&str], flags: &[String]) -> Result<Self> {
+        let mut peers = Vec::new();
         for name in names {
-            let listen = free_address()?;
-            let relay = network.map(|network| network.start_relay(name, listen)).transpose()?;
-            peers.push((name, listen, relay.as_ref().map_or(listen, |relay| relay.address)));
-            relays.extend(relay);
+            peers.push((name, free_address()?));
         }
         let initial: Vec<_> =
-            peers.iter().map(|(name, _, peer)| format!("{name}=http://{peer}")).collect();
+            peers.iter().map(|(name, peer)| format!("{name}=http://{peer}")).collect();
         let mut members = Vec::new();
-        for (name, listen, peer) in peers {
+        for (name, peer) in peers {
             let address = free_address()?;
             let mut arguments = vec![
                 format!("--name={name}"),
                 format!("--data-dir={}/{name}/data", directory.display()),
                 format!("--listen-client-urls=http://{address}"),
                 format!("--advertise-client-urls=http://{address}"),
-                format!("--listen-peer-urls=http://{listen}"),
+                format!("--listen-peer-urls=http://{peer}"),
                 format!("--initial-advertise-peer-urls=http://{peer}"),
                 format!("--initial-cluster={}", initial.join(",")),
             ];
@@ -121,7 +99,7 @@ impl EtcdCluster {
                 arguments,
             });
         }
-        Ok(Self { members, program: program.to_owned(), environment: Vec::new(), _relays: relays })
+        Ok(Self { members, program: program.to_owned(), environment: Vec::new() })
     }
 
     /// Starts the members that are not running, and waits until all serve linearizable reads.
@@ -194,15 +172,6 @@ impl EtcdMember {
     /// If the write is not acknowledged.
     pub async fn put(&self) -> Result<()> {
         put(&self.client).await
-    }
-
-    /// Returns this member's Raft term.
-    ///
-    /// # Errors
-    /// If the status request fails.
-    pub async fn term(&self) -> Result<u64> {
-        let status = call(&self.client, "maintenance/status", &json!({})).await?;
-        Ok(status["raftTerm"].as_str().context("etcd status has no term")?.parse()?)
     }
 
     /// Returns whether this member considers itself the leader.

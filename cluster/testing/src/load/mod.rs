@@ -35,18 +35,14 @@ impl<R: Requester + Send + 'static> Load<R> {
     /// Starts `clients`. Each request gets a uniformly random key number below `keys`, and fails
     /// after 15 s.
     pub fn start(clients: Vec<R>, keys: u32) -> Self {
-        Self::spawn(clients, keys, REQUEST_TIMEOUT)
-    }
-
-    /// Starts `clients` that choose their own keys and must see the outcome of every request.
-    pub fn start_without_timeout(clients: Vec<R>) -> Self {
-        Self::spawn(clients, 1, UNLIMITED)
-    }
-
-    fn spawn(clients: Vec<R>, keys: u32, timeout: Duration) -> Self {
         let (begin, keys) = (Instant::now(), KeyDistribution::Uniform(keys));
-        let plan =
-            Arc::new(Plan { weights: vec![1], keys, timeout, begin, end: begin + UNLIMITED });
+        let plan = Arc::new(Plan {
+            weights: vec![1],
+            keys,
+            timeout: REQUEST_TIMEOUT,
+            begin,
+            end: begin + UNLIMITED,
+        });
         let (stop, recorder) = (Arc::default(), Arc::new(Recorder::new(1)));
         let tasks = clients.into_iter().zip(0..).map(|(mut client, number)| {
             let (plan, stop, recorder) =
@@ -191,7 +187,7 @@ mod tests {
             }
         }
         let gate = Arc::new(tokio::sync::Barrier::new(2));
-        let load = Load::start_without_timeout(vec![GatedClient(Arc::clone(&gate))]);
+        let load = Load::start(vec![GatedClient(Arc::clone(&gate))], 1);
         gate.wait().await;
         let results = tokio::join!(load.finish(), gate.wait()).0.unwrap().results;
         assert_eq!((results.successes(), results.all_latencies().len()), (0, 1));

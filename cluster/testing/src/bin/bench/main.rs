@@ -5,11 +5,9 @@
 //! cargo run --release -p hearth-testing -F programs --bin bench -- --help
 //! ```
 
-mod elections;
 mod failover;
 mod growth;
 mod output;
-mod overload;
 mod requests;
 mod setup;
 mod storage;
@@ -36,8 +34,6 @@ enum Command {
     Versus(versus::Arguments),
     Growth(growth::Arguments),
     Failover(failover::Arguments),
-    Elections(elections::Arguments),
-    Overload(overload::Arguments),
     Storage(storage::Arguments),
 }
 
@@ -48,13 +44,8 @@ fn main() -> ExitCode {
             "warning: results of an unoptimised build are not representative. Build with --release"
         );
     }
-    let mut runtime = match command {
-        // This benchmark also relays all peer traffic.
-        Command::Elections(_) => Builder::new_multi_thread(),
-        // The load generator must not take a second core from the servers.
-        _ => Builder::new_current_thread(),
-    };
-    program::run(&global, &mut runtime, run(command))
+    // The load generator must not take a second core from the servers.
+    program::run(&global, &mut Builder::new_current_thread(), run(command))
 }
 
 async fn run(command: Command) -> Result<()> {
@@ -62,8 +53,6 @@ async fn run(command: Command) -> Result<()> {
         Command::Versus(arguments) => versus::run(arguments).await,
         Command::Growth(arguments) => growth::run(arguments).await,
         Command::Failover(arguments) => failover::run(arguments).await,
-        Command::Elections(arguments) => elections::run(arguments).await,
-        Command::Overload(arguments) => overload::run(arguments).await,
         Command::Storage(arguments) => storage::run(arguments).await,
     }
 }
