@@ -1,36 +1,29 @@
 //! The readiness checks, which the health endpoints of both APIs report.
 
-use std::time::Duration;
-
-use hearth_raft::{ReadError, Store};
-
 use crate::request::app::App;
 
-/// The names of the `/readyz` checks, in the order of [`local_checks`].
+/// The names of the `/readyz` checks, in the order of [`ready_checks`].
 /// `node/hearthd/tests/integration/openapi.rs` verifies that the list is complete.
 pub const CHECK_NAMES: [&str; 8] =
     ["running", "store", "member", "leader", "caught_up", "fsync", "state", "disk"];
 
-/// Maximum number of committed but unapplied entries for a node to count as caught up.
-const APPLY_LAG_MAX: u64 = 1000;
-
-/// Maximum time since the last response from a leader for this node to count as ready.
-const LEADER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
-/// Timeout for contacting the leader if it has not responded recently. Shorter than a load
-/// balancer's health check timeout.
-const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// Runs all `/readyz` checks.
 pub async fn ready_checks(app: &App) -> Vec<Check> {
-    let mut checks = local_checks(app);
-    let is_member = checks.iter().all(|(name, result)| *name != "member" || result.is_ok());
-    if is_member && let Some(reason) = leader_contact_error(app).await {
-        for (_, result) in
-            checks.iter_mut().filter(|(name, result)| *name == "leader" && result.is_ok())
-        {
-            *result = Err(reason.clone());
-        }
+    let running = if app.is_stopping() { Err("the node is stopping".to_owned()) } else { Ok(()) };
+    let mut checks = vec![("running", running)];
+    if app.store.is_compute_only {
+        return checks;
     }
+    let Some(store) = app.store.get() else {
+        checks.push((
+            "store",
+            Err("waiting for cluster bootstrap (see `hearth cluster bootstrap`), or loading the \
+                 state"
+                .to_owned()),
+        ));
+        return checks;
+    };
+    checks.extend(store.ready_checks().await);
     checks
 }
 
@@ -45,77 +38,12 @@ pub async fn readiness_report(app: &App) -> String {
     ready_checks(app).await.iter().map(format_check).collect()
 }
 
-/// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader
-/// changes only with an election, which needs a quorum, so only a request can detect that the
-/// quorum is lost.
+/// Returns the reason why an open store cannot reach a leader, or `None` if it can.
 pub async fn leader_contact_error(app: &App) -> Option<String> {
-    let store: &Store = app.store.get()?;
-    match tokio::time::timeout(LEADER_TIMEOUT, store.bounded_staleness_view(LEADER_CONTACT_AGE_MAX))
-        .await
-    {
-        // The `state` check reports quarantine.
-        Ok(Ok(_) | Err(ReadError::Quarantined(_))) => None,
-        Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some(format!("no leader with a quorum responded within {LEADER_TIMEOUT:?}")),
-    }
+    app.store.get()?.leader_contact_error().await
 }
 
 pub type Check = (&'static str, Result<(), String>);
-
-fn local_checks(app: &App) -> Vec<Check> {
-    let check_result = |ok: bool, reason: &str| if ok { Ok(()) } else { Err(reason.to_owned()) };
-    let mut checks = vec![("running", check_result(!app.is_stopping(), "the node is stopping"))];
-    if app.store.is_compute_only {
-        return checks;
-    }
-    let Some(store) = app.store.get() else {
-        checks.push((
-            "store",
-            Err("waiting for cluster bootstrap (see `hearth cluster bootstrap`), or loading the \
-                 state"
-                .to_owned()),
-        ));
-        return checks;
-    };
-    let status = store.status();
-    checks.push(("store", check_result(status.is_running, "Raft has stopped")));
-    if let Some(reason) = status.removal_reason {
-        // The last known leader is no longer relevant to a removed node.
-        checks.push(("member", Err(reason)));
-        checks.push(("leader", Err("this node is no longer a member".to_owned())));
-        return checks;
-    }
-    checks.push(("member", Ok(())));
-    checks.push(("leader", check_result(status.leader.is_some(), "no leader is known")));
-    let caught_up = match (status.is_caught_up, status.apply_lag) {
-        (false, _) => Err("entries committed before startup are not applied yet".to_owned()),
-        (true, lag) if lag > APPLY_LAG_MAX => {
-            Err(format!("{lag} committed entries are not applied yet"))
-        }
-        // A rollout would stop the next node while the old member still counts as a voter.
-        (true, _) if status.is_replacing => Err("the old member is not replaced yet".to_owned()),
-        (true, _) => Ok(()),
-    };
-    let caught_up = status.apply_stall.map_or(caught_up, |duration| {
-        let seconds = duration.as_secs_f64();
-        Err(format!("the apply loop has been blocked for {seconds:.1} s"))
-    });
-    let caught_up = status
-        .lost_entries
-        .map_or(caught_up, |lost| Err(format!("{lost}; waiting for a leader that has them")));
-    checks.push(("caught_up", caught_up));
-    let stall = status.fsync_stall.map_or(Ok(()), |duration| {
-        Err(format!("an fsync of the log has been blocked for {:.1} s", duration.as_secs_f64()))
-    });
-    checks.push(("fsync", stall));
-    let state = status.quarantine.map_or(Ok(()), |cause| Err(cause.to_string()));
-    checks.push(("state", state));
-    checks.push((
-        "disk",
-        check_result(!status.is_disk_low, "free space is below storage.disk_free_min"),
-    ));
-    checks
-}
 
 pub fn format_check((name, result): &Check) -> String {
     match result {

@@ -6,6 +6,7 @@ mod idempotent_write;
 #[cfg(test)]
 pub(crate) mod introspection;
 pub(super) mod read;
+mod readiness;
 mod sessions;
 mod verify;
 mod watch;

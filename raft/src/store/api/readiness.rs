@@ -1,0 +1,84 @@
+//! Decides whether the store is ready to serve, which also lets a rollout proceed to the next node.
+
+use std::time::Duration;
+
+use crate::store::Store;
+use crate::store::errors::ReadError;
+
+/// Maximum number of committed but unapplied entries for a node to count as caught up.
+const APPLY_LAG_MAX: u64 = 1000;
+
+/// Maximum time since the last response from a leader for this node to count as ready.
+const LEADER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
+/// Timeout for contacting the leader if it has not responded recently. Shorter than a load
+/// balancer's health check timeout.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Store {
+    /// Returns the name and the result of each readiness check. The store is ready if all pass.
+    pub async fn ready_checks(&self) -> Vec<(&'static str, Result<(), String>)> {
+        let check_result =
+            |ok: bool, reason: &str| if ok { Ok(()) } else { Err(reason.to_owned()) };
+        let status = self.status();
+        let mut checks = vec![("store", check_result(status.is_running, "Raft has stopped"))];
+        if let Some(reason) = status.removal_reason {
+            // The last known leader is no longer relevant to a removed node.
+            checks.push(("member", Err(reason)));
+            checks.push(("leader", Err("this node is no longer a member".to_owned())));
+            return checks;
+        }
+        checks.push(("member", Ok(())));
+        let contact = self.leader_contact_error().await.map_or(Ok(()), Err);
+        checks.push((
+            "leader",
+            check_result(status.leader.is_some(), "no leader is known").and(contact),
+        ));
+        let caught_up = match (status.is_caught_up, status.apply_lag) {
+            (false, _) => Err("entries committed before startup are not applied yet".to_owned()),
+            (true, lag) if lag > APPLY_LAG_MAX => {
+                Err(format!("{lag} committed entries are not applied yet"))
+            }
+            // A rollout would stop the next node while the old member still counts as a voter.
+            (true, _) if status.is_replacing => {
+                Err("the old member is not replaced yet".to_owned())
+            }
+            (true, _) => Ok(()),
+        };
+        let caught_up = status.apply_stall.map_or(caught_up, |duration| {
+            let seconds = duration.as_secs_f64();
+            Err(format!("the apply loop has been blocked for {seconds:.1} s"))
+        });
+        let caught_up = status
+            .lost_entries
+            .map_or(caught_up, |lost| Err(format!("{lost}; waiting for a leader that has them")));
+        checks.push(("caught_up", caught_up));
+        let stall = status.fsync_stall.map_or(Ok(()), |duration| {
+            Err(format!("an fsync of the log has been blocked for {:.1} s", duration.as_secs_f64()))
+        });
+        checks.push(("fsync", stall));
+        let state = status.quarantine.map_or(Ok(()), |cause| Err(cause.to_string()));
+        checks.push(("state", state));
+        checks.push((
+            "disk",
+            check_result(!status.is_disk_low, "free space is below storage.disk_free_min"),
+        ));
+        checks
+    }
+
+    /// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader
+    /// changes only with an election, which needs a quorum, so only a request can detect that the
+    /// quorum is lost.
+    pub async fn leader_contact_error(&self) -> Option<String> {
+        match tokio::time::timeout(
+            LEADER_TIMEOUT,
+            self.bounded_staleness_view(LEADER_CONTACT_AGE_MAX),
+        )
+        .await
+        {
+            // The `state` check reports quarantine.
+            Ok(Ok(_) | Err(ReadError::Quarantined(_))) => None,
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_) => Some(format!("no leader with a quorum responded within {LEADER_TIMEOUT:?}")),
+        }
+    }
+}
