@@ -14,7 +14,6 @@
 
 pub mod address;
 pub mod binary;
-pub mod churn;
 pub mod cli;
 pub mod cluster;
 pub mod collector;

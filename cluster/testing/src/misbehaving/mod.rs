@@ -42,7 +42,8 @@ impl MisbehavingClients {
     /// The cluster needs authentication, [`HEARTBEAT_FLAG`] and the default election timeouts.
     pub fn start(cluster: &Cluster, prefix: &str, random: &mut StdRng) -> Self {
         let (shared, mut tasks) = (Arc::new(SharedState::default()), JoinSet::new());
-        let mut nodes: Vec<_> = cluster.clients();
+        let mut nodes: Vec<_> =
+            cluster.active_indexes().into_iter().map(|i| cluster.client(i)).collect();
         let mut number = 0;
         for _ in 0..nodes.len() {
             let mut actor = || {

@@ -1,15 +1,16 @@
 //! The kinds of faults that the nemesis injects.
 
 use std::fmt;
-
-use rand::RngExt;
-use rand::rngs::StdRng;
+use std::ops::Range;
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FaultKind {
     /// The process is killed and restarted later.
     Kill,
+    /// All processes are killed at the same time. Followers may then have entries that the leader
+    /// lacks.
+    ClusterKill,
     /// The process is suspended.
     Pause,
     /// The machine loses power. Synced data survives, and unsynced data may be lost.
@@ -40,33 +41,98 @@ pub enum FaultKind {
     Wipe,
     /// The leader transfers leadership.
     LeadershipTransfer,
+    /// A new node joins.
+    Join,
+    /// A new node joins in place of this one.
+    Replacement,
+    /// The node is removed from the cluster.
+    Removal,
+    /// The node becomes a learner.
+    Demotion,
+    /// A learner becomes a voter.
+    Promotion,
+    /// The node restarts at new addresses.
+    AddressChange,
+}
+
+/// The faults that one run combines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum FaultSet {
+    /// Faults of processes, the network, disks and clocks. Needs root and /dev/fuse.
+    Composed,
+    /// Kills and pauses in quick succession.
+    Crashes,
+    /// Membership changes while nodes are killed, paused and partitioned.
+    Churn,
+}
+
+impl FaultSet {
+    /// Returns the kinds of faults in this set.
+    pub fn kinds(self) -> &'static [FaultKind] {
+        match self {
+            Self::Composed => &[
+                FaultKind::Kill,
+                FaultKind::Pause,
+                FaultKind::PowerLoss,
+                FaultKind::ClusterPowerLoss,
+                FaultKind::Partition,
+                FaultKind::OneWayPartition,
+                FaultKind::BlockedReplication,
+                FaultKind::SlowLink,
+                FaultKind::ConnectionResets,
+                FaultKind::SlowSync,
+                FaultKind::HungDisk,
+                FaultKind::FailedSync,
+                FaultKind::ClockSkew,
+                FaultKind::BitRot,
+                FaultKind::Wipe,
+                FaultKind::LeadershipTransfer,
+            ],
+            Self::Crashes => &[FaultKind::Kill, FaultKind::ClusterKill, FaultKind::Pause],
+            Self::Churn => &[
+                FaultKind::Kill,
+                FaultKind::Pause,
+                FaultKind::Partition,
+                FaultKind::LeadershipTransfer,
+                FaultKind::Join,
+                FaultKind::Replacement,
+                FaultKind::Removal,
+                FaultKind::Demotion,
+                FaultKind::Promotion,
+                FaultKind::AddressChange,
+            ],
+        }
+    }
+
+    /// Returns the range of the interval between the starts of consecutive faults.
+    pub(super) fn interval_ms(self) -> Range<u64> {
+        match self {
+            Self::Composed => 200..3000,
+            Self::Crashes => 200..2500,
+            Self::Churn => 0..500,
+        }
+    }
+
+    /// Returns the range of fault durations. A fault can outlast the leader stickiness period.
+    pub(super) const fn duration_ms(self) -> Range<u64> {
+        match self {
+            Self::Composed => 100..5000,
+            Self::Crashes | Self::Churn => 100..1500,
+        }
+    }
+
+    /// Returns the server flags that make checkpoints and snapshots occur between two faults.
+    pub(super) fn flags(self) -> [&'static str; 2] {
+        match self {
+            Self::Composed | Self::Churn => {
+                ["--storage-checkpoint-commands=2000", "--raft-log-keep-bytes=256KiB"]
+            }
+            Self::Crashes => ["--storage-checkpoint-commands=200", "--raft-log-keep-bytes=16KiB"],
+        }
+    }
 }
 
 impl FaultKind {
-    /// All fault kinds.
-    pub const ALL: [Self; 16] = [
-        Self::Kill,
-        Self::Pause,
-        Self::PowerLoss,
-        Self::ClusterPowerLoss,
-        Self::Partition,
-        Self::OneWayPartition,
-        Self::BlockedReplication,
-        Self::SlowLink,
-        Self::ConnectionResets,
-        Self::SlowSync,
-        Self::HungDisk,
-        Self::FailedSync,
-        Self::ClockSkew,
-        Self::BitRot,
-        Self::Wipe,
-        Self::LeadershipTransfer,
-    ];
-
-    pub(super) fn sample(random: &mut StdRng) -> Self {
-        Self::ALL[random.random_range(0..Self::ALL.len())]
-    }
-
     /// Returns whether the fault stops the process or its disk. A node can have only one such fault
     /// at a time, in addition to any number of other faults.
     pub(super) fn is_exclusive(self) -> bool {
@@ -79,6 +145,28 @@ impl FaultKind {
                 | Self::ConnectionResets
                 | Self::SlowSync
                 | Self::LeadershipTransfer
+                | Self::Join
+                | Self::Replacement
+                | Self::Removal
+                | Self::Demotion
+                | Self::Promotion
+        )
+    }
+
+    pub(super) fn stops_all_nodes(self) -> bool {
+        matches!(self, Self::ClusterKill | Self::ClusterPowerLoss)
+    }
+
+    /// Returns whether the fault changes the membership. Only one such fault is active at a time.
+    pub fn is_reconfiguration(self) -> bool {
+        matches!(
+            self,
+            Self::Join
+                | Self::Replacement
+                | Self::Removal
+                | Self::Demotion
+                | Self::Promotion
+                | Self::AddressChange
         )
     }
 
@@ -93,6 +181,7 @@ impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Kill => "killed",
+            Self::ClusterKill => "all killed",
             Self::Pause => "paused",
             Self::PowerLoss => "power loss",
             Self::ClusterPowerLoss => "cluster power loss",
@@ -108,6 +197,12 @@ impl fmt::Display for FaultKind {
             Self::BitRot => "bit rot",
             Self::Wipe => "lost disk",
             Self::LeadershipTransfer => "leadership transfer",
+            Self::Join => "join",
+            Self::Replacement => "replacement",
+            Self::Removal => "removal",
+            Self::Demotion => "demotion",
+            Self::Promotion => "promotion",
+            Self::AddressChange => "address change",
         })
     }
 }

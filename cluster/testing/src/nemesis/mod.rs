@@ -2,7 +2,7 @@
 //! guarantees.
 //!
 //! Each [`Nemesis::run_round`] runs the clients and the checker of `hearth check` against the same
-//! cluster, while faults of random [`FaultKind`]s start and end on random nodes, several at a time.
+//! cluster, while the faults of a [`FaultSet`] start and end on random nodes, several at a time.
 //! All faults are then healed. Every node must become ready again, either on its own or after the
 //! steps that an operator would take. All nodes must have the same state, and every response must
 //! be correct, through both the HTTP and the etcd API. Additional clients contend for a lock and a
@@ -12,13 +12,14 @@
 //! A fault that has no effect proves nothing. The nemesis records whether each fault took effect,
 //! and [`Nemesis::ineffective_kinds`] lists the kinds that never did.
 //!
-//! Known limitations: requires root and `/dev/fuse`, like [`crate::power_loss`]. The seed
-//! determines the faults and their timing, but not process scheduling.
+//! Known limitations: disk faults require root and `/dev/fuse`, like [`crate::power_loss`]. The
+//! seed determines the faults and their timing, but not process scheduling.
 
 mod bit_rot;
 mod kind;
+mod reconfiguration;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,11 +40,11 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use self::bit_rot::FlippedBit;
-pub use self::kind::FaultKind;
+pub use self::kind::{FaultKind, FaultSet};
 use crate::cluster::READY_TIMEOUT;
 use crate::contention::{check_holds, contend};
 use crate::data_files::FileType;
-use crate::membership::{change_membership, wait_for_members};
+use crate::membership::{change_membership, leaders_by_term, wait_for_members};
 use crate::misbehaving::{self, Invariant, MisbehavingClients};
 use crate::power_loss::Disk;
 use crate::power_loss::rules::{DirectorySemantics, Loss};
@@ -57,31 +58,25 @@ pub const CONTENDERS: usize = 4;
 const PERMITS: u32 = 2;
 /// Maximum time for the contenders to finish after all faults are healed.
 const CONTENDERS_TIMEOUT: Duration = Duration::from_secs(60);
-/// Range of the interval between the starts of consecutive faults.
-const FAULT_INTERVAL_MS: std::ops::Range<u64> = 200..3000;
-/// Range of fault durations. A fault can outlast the leader stickiness period.
-const FAULT_DURATION_MS: std::ops::Range<u64> = 100..5000;
-const _: () = assert!(FAULT_DURATION_MS.end <= misbehaving::LONG_PARTITION.as_secs() * 1000);
+const _: () =
+    assert!(FaultSet::Composed.duration_ms().end <= misbehaving::LONG_PARTITION.as_secs() * 1000);
 /// Range of the delay per 64 KiB on a slow link, and per fsync on a slow disk.
 const DELAY_MS: std::ops::Range<u64> = 5..300;
 /// Maximum wall clock skew.
 const CLOCK_SKEW_SECONDS_MAX: i64 = 86_400;
 /// Timeout for a leadership transfer, which cannot complete without a quorum.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Server flags for frequent checkpoints, snapshots and scrubs.
-const FLAGS: [&str; 5] = [
+/// Server flags for frequent checkpoints and scrubs.
+const FLAGS: [&str; 3] = [
     misbehaving::HEARTBEAT_FLAG,
-    "--storage-checkpoint-commands=2000",
     "--storage-checkpoint-interval=3s",
     "--storage-scrub-interval=2s",
-    "--raft-log-keep-bytes=256KiB",
 ];
 
 /// A cluster under continuous random fault injection.
 pub struct Nemesis {
     cluster: Cluster,
-    client: Client,
-    etcd_clients: Vec<hearth_etcd_api::Client>,
+    faults: FaultSet,
     random: StdRng,
     active_faults: Vec<Fault>,
     fault_counts: BTreeMap<FaultKind, FaultCounts>,
@@ -91,6 +86,13 @@ pub struct Nemesis {
     /// The damage of the active [`FaultKind::BitRot`].
     flipped_bit: Option<FlippedBit>,
     flip_counts: BTreeMap<FileType, usize>,
+    /// A node that keeps its addresses and stays a member during this round, because the clients
+    /// know only the nodes with which the round began.
+    fixed_node: usize,
+    /// The names of the learners after the last membership change.
+    learners: BTreeSet<String>,
+    /// The request of the active membership change, if it needs one.
+    change_request: Option<JoinHandle<Result<(), hearth_client::error::Error>>>,
 }
 
 /// An active fault.
@@ -146,25 +148,22 @@ impl Nemesis {
     ///
     /// # Errors
     /// The cluster fails to start, or its disks cannot be mounted.
-    pub async fn start(nodes: usize, contenders: usize, random: StdRng) -> Result<Self> {
+    pub async fn start(
+        faults: FaultSet,
+        nodes: usize,
+        contenders: usize,
+        random: StdRng,
+    ) -> Result<Self> {
         let options = Options {
-            power_loss: Some(DirectorySemantics::Ext4),
+            power_loss: (faults == FaultSet::Composed).then_some(DirectorySemantics::Ext4),
             authentication: true,
             etcd_api: true,
-            ..Options::new(nodes).flags(FLAGS).simulated_network()
+            ..Options::new(nodes).flags(FLAGS).flags(faults.flags()).simulated_network()
         };
         let cluster = Cluster::start(options).await?;
-        let client = cluster
-            .typed_client(ClientOptions { discovery_interval: None, ..ClientOptions::default() })?;
-        let mut etcd_clients = Vec::new();
-        for node in cluster.nodes() {
-            let token = node.client.token().context("no admin token")?;
-            etcd_clients.push(node.etcd_client().await?.with_token(token)?);
-        }
         Ok(Self {
             cluster,
-            client,
-            etcd_clients,
+            faults,
             random,
             active_faults: Vec::new(),
             fault_counts: BTreeMap::new(),
@@ -173,6 +172,9 @@ impl Nemesis {
             contenders,
             flipped_bit: None,
             flip_counts: BTreeMap::new(),
+            fixed_node: 0,
+            learners: BTreeSet::new(),
+            change_request: None,
         })
     }
 
@@ -181,10 +183,16 @@ impl Nemesis {
     /// # Errors
     /// A node does not recover, the states differ, or a response was incorrect.
     pub async fn run_round(&mut self, duration: Duration) -> Result<RoundReport> {
+        let mut etcd_clients = Vec::new();
+        for node in self.cluster.running_nodes() {
+            let token = node.client.token().context("no admin token")?;
+            etcd_clients.push(node.etcd_client().await?.with_token(token)?);
+        }
+        self.fixed_node = self.sample_node();
         let endpoints = self.cluster.endpoints();
         let options = clients::Options {
             clients: CLIENTS_PER_NODE * u32::try_from(endpoints.len())?,
-            etcd_clients: self.etcd_clients.clone(),
+            etcd_clients,
             duration,
             consistency: Consistency::Linearizable,
             compute: false,
@@ -192,9 +200,9 @@ impl Nemesis {
             prefix: format!("nemesis/{}/", self.rounds),
         };
         self.rounds += 1;
-        let (client, started) = (self.client.clone(), Instant::now());
+        let (client, started) = (new_client(&self.cluster)?, Instant::now());
         let done = Arc::new(AtomicBool::new(false));
-        let contender_task = self.spawn_contenders(&done);
+        let contender_task = self.spawn_contenders(&client, &done);
         let misbehaving = MisbehavingClients::start(
             &self.cluster,
             &format!("misbehaving-{}", self.rounds),
@@ -228,6 +236,7 @@ impl Nemesis {
             );
         }
         let state = self.cluster.wait_replicas_equal().await?;
+        leaders_by_term(&self.cluster)?;
         let succeeded =
             history.operations.iter().filter(|operation| operation.revision().is_some());
         for api in [Api::Http, Api::Etcd] {
@@ -248,8 +257,12 @@ impl Nemesis {
 
     /// Spawns contenders for a lock and a semaphore, which run until `done` is set. The task
     /// returns the number of acquisitions.
-    fn spawn_contenders(&self, done: &Arc<AtomicBool>) -> JoinHandle<Result<usize>> {
-        let (client, contenders, done) = (self.client.clone(), self.contenders, Arc::clone(done));
+    fn spawn_contenders(
+        &self,
+        client: &Client,
+        done: &Arc<AtomicBool>,
+    ) -> JoinHandle<Result<usize>> {
+        let (client, contenders, done) = (client.clone(), self.contenders, Arc::clone(done));
         let name = |kind: &str| format!("nemesis/{}/{kind}", self.rounds);
         let (lock, semaphore) = (name("lock"), name("semaphore"));
         tokio::spawn(async move {
@@ -281,7 +294,7 @@ impl Nemesis {
         let took_effect = |kind: &FaultKind| {
             self.fault_counts.get(kind).is_some_and(|counts| counts.effective > 0)
         };
-        FaultKind::ALL.into_iter().filter(|kind| !took_effect(kind)).collect()
+        self.faults.kinds().iter().copied().filter(|kind| !took_effect(kind)).collect()
     }
 
     /// Preserves the data and logs, and returns their directory.
@@ -291,7 +304,7 @@ impl Nemesis {
 
     /// Starts and ends faults until `until`, then waits until every node is ready.
     async fn inject_faults(&mut self, until: Instant) -> Result<()> {
-        let mut next_start = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
+        let mut next_start = Instant::now() + self.sample_duration(self.faults.interval_ms());
         while next_start < until {
             let earliest_end = self.active_faults.iter().map(|fault| fault.ends_at).min();
             match earliest_end.filter(|earliest_end| *earliest_end < next_start) {
@@ -302,7 +315,7 @@ impl Nemesis {
                 None => {
                     sleep_until(next_start.into()).await;
                     self.start_random_fault().await?;
-                    next_start = Instant::now() + self.sample_duration(FAULT_INTERVAL_MS);
+                    next_start = Instant::now() + self.sample_duration(self.faults.interval_ms());
                 }
             }
         }
@@ -315,29 +328,33 @@ impl Nemesis {
         Duration::from_millis(self.random.random_range(range_ms))
     }
 
+    fn sample_node(&mut self) -> usize {
+        let nodes = self.cluster.active_indexes();
+        nodes[self.random.random_range(0..nodes.len())]
+    }
+
     /// Starts a random fault on a random node, unless it conflicts with an active fault.
     async fn start_random_fault(&mut self) -> Result<()> {
-        let (kind, node) = (
-            FaultKind::sample(&mut self.random),
-            self.random.random_range(0..self.cluster.nodes().len()),
-        );
+        let kinds = self.faults.kinds();
+        let (kind, node) = (kinds[self.random.random_range(0..kinds.len())], self.sample_node());
         let is_long = kind == FaultKind::Partition && self.random.random_ratio(1, 3);
         let until = Instant::now()
             + if is_long {
                 misbehaving::LONG_PARTITION
             } else {
-                self.sample_duration(FAULT_DURATION_MS)
+                self.sample_duration(self.faults.duration_ms())
             };
         let is_exclusive = |fault: &Fault| fault.kind.is_exclusive();
         let conflicts = |fault: &Fault| {
             let is_same = fault.node == node
                 && (fault.kind == kind || kind.is_exclusive() && is_exclusive(fault));
             is_same
-                || kind == FaultKind::ClusterPowerLoss && is_exclusive(fault)
-                || kind.is_exclusive() && fault.kind == FaultKind::ClusterPowerLoss
+                || kind.stops_all_nodes() && is_exclusive(fault)
+                || kind.is_exclusive() && fault.kind.stops_all_nodes()
                 || kind.loses_data() && fault.kind.loses_data()
+                || kind.is_reconfiguration() && fault.kind.is_reconfiguration()
         };
-        if self.active_faults.iter().any(conflicts) {
+        if self.active_faults.iter().any(conflicts) || !self.membership_allows(kind, node) {
             return Ok(());
         }
         let effects_at_start = self.effect_count(kind, node);
@@ -353,6 +370,7 @@ impl Nemesis {
         let node = fault.node;
         match fault.kind {
             FaultKind::Kill => self.cluster.kill(node)?,
+            FaultKind::ClusterKill => self.cluster.kill_all()?,
             FaultKind::Pause => self.cluster.pause(node)?,
             FaultKind::PowerLoss | FaultKind::ClusterPowerLoss => {
                 let losses = [Loss::All, Loss::Pages, Loss::Sectors, Loss::Dirents];
@@ -399,6 +417,12 @@ impl Nemesis {
                     matches!(transfer_result, Ok(Ok(_))),
                 );
             }
+            FaultKind::Join
+            | FaultKind::Replacement
+            | FaultKind::Removal
+            | FaultKind::Demotion
+            | FaultKind::Promotion
+            | FaultKind::AddressChange => self.start_reconfiguration(fault.kind, node)?,
             FaultKind::Partition
             | FaultKind::OneWayPartition
             | FaultKind::BlockedReplication
@@ -413,6 +437,14 @@ impl Nemesis {
         while let Some(due) = self.active_faults.iter().position(|fault| fault.ends_at <= until) {
             let fault = self.active_faults.remove(due);
             self.end_and_record(fault).await?;
+        }
+        self.sync_network_faults();
+        Ok(())
+    }
+
+    async fn end_all_faults(&mut self) -> Result<()> {
+        while let Some(fault) = self.active_faults.pop() {
+            Box::pin(self.end_and_record(fault)).await?;
         }
         self.sync_network_faults();
         Ok(())
@@ -436,7 +468,8 @@ impl Nemesis {
         let node = fault.node;
         match fault.kind {
             FaultKind::Kill | FaultKind::PowerLoss => self.cluster.spawn(node)?,
-            FaultKind::ClusterPowerLoss => {
+            kind if kind.is_reconfiguration() => return self.finish_reconfiguration().await,
+            FaultKind::ClusterKill | FaultKind::ClusterPowerLoss => {
                 (0..self.cluster.nodes().len()).try_for_each(|i| self.cluster.spawn(i))?
             }
             FaultKind::Pause => self.cluster.resume(node)?,
@@ -463,6 +496,7 @@ impl Nemesis {
         }
         Ok(match fault.kind {
             FaultKind::Kill
+            | FaultKind::ClusterKill
             | FaultKind::Pause
             | FaultKind::PowerLoss
             | FaultKind::ClusterPowerLoss
@@ -474,10 +508,7 @@ impl Nemesis {
     /// Waits until a node has repaired `flipped` and is ready.
     async fn recover_node(&mut self, node: usize, flipped: Option<&FlippedBit>) -> Result<()> {
         // A rejoin needs the other nodes and a working disk, so end all other faults.
-        while let Some(fault) = self.active_faults.pop() {
-            Box::pin(self.end_and_record(fault)).await?;
-        }
-        self.sync_network_faults();
+        self.end_all_faults().await?;
         let started = Instant::now();
         while started.elapsed() < READY_TIMEOUT {
             let readiness = self.cluster.node(node).client.get("readyz").await;
@@ -567,4 +598,9 @@ impl Nemesis {
         }
         Ok(())
     }
+}
+
+/// Returns a client for the current nodes.
+fn new_client(cluster: &Cluster) -> Result<Client> {
+    cluster.typed_client(ClientOptions { discovery_interval: None, ..ClientOptions::default() })
 }

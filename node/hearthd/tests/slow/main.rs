@@ -16,7 +16,6 @@ mod check;
 mod cluster_identity;
 mod coordination;
 mod corrupt_checkpoint;
-mod crash_loop;
 mod credentials;
 mod diagnostics;
 mod disaster;

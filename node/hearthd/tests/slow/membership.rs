@@ -11,7 +11,6 @@ use hearth_client::membership::MembershipChange::{
     Add, Demote, Promote, Remove, TransferLeadership, Upgrade,
 };
 use hearth_client::membership::{MembershipChange, NewMember, NewRole};
-use hearth_testing::churn::Churn;
 use hearth_testing::cluster::options::local_program_lock_flag;
 use hearth_testing::http::{Outcome, Write};
 use hearth_testing::membership::{
@@ -415,17 +414,6 @@ async fn writes_resume_while_transfer_target_is_paused() {
         Ok(())
     });
     round.await.unwrap();
-}
-
-/// A short version of `chaos churn`.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn membership_changes_survive_kills_pauses_and_partitions() {
-    let mut churn = Churn::start(seed::rng(3)).await.unwrap();
-    while churn.changes_applied() < 15 {
-        churn.step().await.unwrap();
-    }
-    churn.check().await.unwrap();
-    println!("{churn}");
 }
 
 /// Adds n4 as a learner to a cluster of three voters.

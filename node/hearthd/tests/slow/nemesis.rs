@@ -1,9 +1,9 @@
-//! Composed faults under load. `chaos nemesis` runs the same test for longer.
+//! Each set of faults under load. `chaos nemesis` runs the same tests for longer.
 
 use std::time::{Duration, Instant};
 
 use hearth_testing::misbehaving::{HEARTBEAT_FLAG, LONG_PARTITION, MisbehavingClients};
-use hearth_testing::nemesis::{CONTENDERS, Nemesis};
+use hearth_testing::nemesis::{CONTENDERS, FaultKind, FaultSet, Nemesis};
 use hearth_testing::{Options, seed};
 use tokio::time::sleep;
 
@@ -47,13 +47,40 @@ async fn soak_composed_faults_break_no_guarantee() {
     run_for_at_least(Duration::from_secs(5 * 60)).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn random_kills_cause_no_data_loss_or_divergence() {
+    run_until(FaultSet::Crashes, |nemesis| {
+        nemesis.ineffective_kinds().is_empty() && count_effective(nemesis, |_| true) >= 12
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn membership_changes_survive_kills_pauses_and_partitions() {
+    let is_change =
+        |kind: FaultKind| kind.is_reconfiguration() || kind == FaultKind::LeadershipTransfer;
+    run_until(FaultSet::Churn, |nemesis| count_effective(nemesis, is_change) >= 15).await;
+}
+
+fn count_effective(nemesis: &Nemesis, is_counted: fn(FaultKind) -> bool) -> usize {
+    let counted = nemesis.fault_counts().iter().filter(|(kind, _)| is_counted(**kind));
+    counted.map(|(_, counts)| counts.effective).sum()
+}
+
 async fn run_for_at_least(duration: Duration) {
-    let (mut nemesis, started) =
-        (Nemesis::start(3, CONTENDERS, seed::rng(9)).await.unwrap(), Instant::now());
-    let is_enough = |nemesis: &Nemesis| {
-        nemesis.operations() > 0 && nemesis.ineffective_kinds().len() <= INEFFECTIVE_KINDS_MAX
-    };
-    while started.elapsed() < duration || !is_enough(&nemesis) && started.elapsed() < DURATION_MAX {
+    let started = Instant::now();
+    run_until(FaultSet::Composed, |nemesis| {
+        started.elapsed() >= duration && nemesis.ineffective_kinds().len() <= INEFFECTIVE_KINDS_MAX
+    })
+    .await;
+}
+
+async fn run_until(faults: FaultSet, is_enough: impl Fn(&Nemesis) -> bool) {
+    let mut nemesis = Nemesis::start(faults, 3, CONTENDERS, seed::rng(9)).await.unwrap();
+    let started = Instant::now();
+    while !is_enough(&nemesis) {
+        let counts = nemesis.fault_counts();
+        assert!(started.elapsed() < DURATION_MAX, "too few faults took effect: {counts:?}");
         match nemesis.run_round(ROUND_DURATION).await {
             Ok(report) => println!("{report}"),
             Err(error) => {
@@ -62,10 +89,4 @@ async fn run_for_at_least(duration: Duration) {
         }
     }
     println!("{} operations; {:?}", nemesis.operations(), nemesis.fault_counts());
-    assert!(nemesis.operations() > 0, "no operations were checked");
-    let missed = nemesis.ineffective_kinds();
-    assert!(
-        missed.len() <= INEFFECTIVE_KINDS_MAX,
-        "these fault kinds never took effect: {missed:?}"
-    );
 }

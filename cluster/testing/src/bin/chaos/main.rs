@@ -5,7 +5,6 @@
 //! cargo run --release -p hearth-testing -F programs --bin chaos -- --help
 //! ```
 
-mod churn;
 mod etcd_differential;
 #[cfg(target_os = "linux")]
 mod fault_sweep;
@@ -33,7 +32,6 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     Nemesis(nemesis::Arguments),
-    Churn(churn::Arguments),
     EtcdDifferential(etcd_differential::Arguments),
     #[cfg(target_os = "linux")]
     FaultSweep(fault_sweep::Arguments),
@@ -55,7 +53,6 @@ fn main() -> ExitCode {
 async fn run(command: Command) -> Result<()> {
     match command {
         Command::Nemesis(arguments) => nemesis::run(arguments).await,
-        Command::Churn(arguments) => churn::run(arguments).await,
         Command::EtcdDifferential(arguments) => etcd_differential::run(arguments).await,
         #[cfg(target_os = "linux")]
         Command::FaultSweep(arguments) => fault_sweep::run(arguments).await,

@@ -1,4 +1,4 @@
-//! `chaos nemesis`: combined faults of every kind on a cluster under client load. See
+//! `chaos nemesis`: combined faults on a cluster under client load. See
 //! [`hearth_testing::nemesis`].
 
 use std::time::{Duration, Instant};
@@ -6,16 +6,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use comfy_table::{Table, presets};
 use hearth_testing::data_files::FileType;
-use hearth_testing::nemesis::{CONTENDERS, FaultKind, Nemesis};
+use hearth_testing::nemesis::{CONTENDERS, FaultKind, FaultSet, Nemesis};
 use hearth_testing::seed;
 
 /// Number of rounds before a new cluster is started.
 const ROUNDS_PER_CLUSTER: u64 = 20;
 
-/// Combine process, network and disk faults under load, and check linearizability.
-/// Needs root and /dev/fuse.
+/// Combine faults under load, and check linearizability.
 #[derive(clap::Args)]
 pub struct Arguments {
+    /// The faults to combine.
+    #[arg(long, value_enum, default_value_t = FaultSet::Composed)]
+    faults: FaultSet,
     /// Total run time in minutes.
     #[arg(long, default_value_t = 10)]
     minutes: u64,
@@ -34,11 +36,17 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let (started, run_time) = (Instant::now(), Duration::from_secs(arguments.minutes * 60));
     let (mut cluster_number, mut operations) = (0, 0);
     let mut totals = std::collections::BTreeMap::<FaultKind, (usize, usize)>::new();
-    let mut flips = FileType::ALL.map(|file_type| (file_type, 0));
+    let kinds = arguments.faults.kinds();
+    let file_types = FileType::ALL.into_iter().filter(|_| kinds.contains(&FaultKind::BitRot));
+    let mut flips: Vec<_> = file_types.map(|file_type| (file_type, 0)).collect();
     while started.elapsed() < run_time {
-        let mut nemesis =
-            Nemesis::start(arguments.nodes.into(), arguments.contenders, seed::rng(cluster_number))
-                .await?;
+        let mut nemesis = Nemesis::start(
+            arguments.faults,
+            arguments.nodes.into(),
+            arguments.contenders,
+            seed::rng(cluster_number),
+        )
+        .await?;
         for round in 0..ROUNDS_PER_CLUSTER {
             if started.elapsed() >= run_time {
                 break;
@@ -69,7 +77,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     for (kind, (injected, effective)) in &totals {
         table.add_row([kind.to_string(), injected.to_string(), effective.to_string()]);
     }
-    for (file_type, count) in flips {
+    for (file_type, count) in &flips {
         let name = format!("bit rot: {file_type:?}");
         table.add_row([name, count.to_string(), count.to_string()]);
     }
@@ -78,8 +86,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         started.elapsed().as_secs_f64()
     );
     let unflipped = flips.iter().filter(|(_, count)| *count == 0);
-    let ineffective: Vec<String> = FaultKind::ALL
-        .into_iter()
+    let ineffective: Vec<String> = kinds
+        .iter()
         .filter(|kind| totals.get(kind).is_none_or(|counts| counts.1 == 0))
         .map(|kind| kind.to_string())
         .chain(unflipped.map(|(file_type, _)| format!("bit rot: {file_type:?}")))
