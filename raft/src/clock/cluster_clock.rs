@@ -214,7 +214,7 @@ fn offset_lower_bound(clock_ms: u64, at: BootTime) -> i64 {
 /// Returns this machine's wall clock in milliseconds since the Unix epoch.
 pub(crate) fn wall_clock_ms() -> u64 {
     #[cfg(test)]
-    if let Some(since_epoch) = turmoil::since_epoch() {
+    if let Some(since_epoch) = crate::simulation::wall_clock() {
         return u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

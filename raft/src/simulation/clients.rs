@@ -1,55 +1,129 @@
 //! The simulated clients.
 
 use std::convert::Infallible;
+use std::error::Error;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use hearth_state::command::key::KeyRange;
 use hearth_state::command::op::Op;
 use hearth_state::command::reply::{Reply, TxnResult};
+use hearth_state::state::contents::View;
 use hearth_state::types::write_outcome::CommittedWrite;
 
 use crate::RangeRequest;
+use crate::simulation::cluster::{Cluster, Name, value_of};
+use crate::simulation::faulty_clients;
 use crate::simulation::history::{
     ClientOp, CounterProgress, HistoryEntry, LINKED_COUNTERS, Lease, WriteFailure, label_of,
-    labelled_value, read_label,
+    labelled_value,
 };
-use crate::simulation::rng::{random_below, with_probability};
+use crate::simulation::rng::{random_below, random_ms, with_probability};
 use crate::simulation::world::World;
 use crate::store::Store;
-use crate::store::errors::WriteError;
+use crate::store::errors::{ReadError, WriteError};
 use crate::testing::fixtures::{txn_add, txn_of};
 
 /// Number of clients per node.
-const CLIENTS: usize = 3;
+const CLIENTS: usize = 2;
 /// Number of keys shared by all clients.
 const KEYS: u64 = 5;
-/// Time to wait after the last operation. Longer than the TTL of any key.
-const SETTLE_TIME: Duration = Duration::from_secs(9);
-/// Maximum pause between two operations, in milliseconds.
-const PAUSE_MS_MAX: u64 = 40;
 
-/// Runs clients against `store` until the workload ends, then records the node's final state.
-pub(super) async fn run(node: &'static str, store: &Store, world: &World) -> Infallible {
-    join_all((0..CLIENTS).map(|number| client(format!("{node}.{number}"), store, world))).await;
-    tokio::time::sleep(SETTLE_TIME).await;
-    while !world.final_views.borrow().contains_key(node) {
-        if let Ok(view) = store.linearizable_view().await {
-            world.final_views.borrow_mut().insert(node, view);
-        }
-    }
-    std::future::pending().await
+/// Runs all kinds of clients against `store` until the workload ends, then checks its final state.
+pub(super) async fn run(
+    node: Name,
+    pause_ms_max: u64,
+    store: &Store,
+    cluster: &Cluster,
+) -> Infallible {
+    let clients =
+        (0..CLIENTS).map(|number| client(format!("{node}.{number}"), pause_ms_max, store, cluster));
+    tokio::join!(
+        probe_service(node, store, cluster),
+        join_all(clients),
+        faulty_clients::run(node, 4 * pause_ms_max, store, &cluster.world)
+    )
+    .0
 }
 
-async fn client(name: String, store: &Store, world: &World) {
-    while !world.faults_ended.get() {
-        tokio::time::sleep(Duration::from_millis(random_below(PAUSE_MS_MAX))).await;
+/// Records whether the node serves.
+async fn probe_service(name: Name, store: &Store, cluster: &Cluster) -> Infallible {
+    loop {
+        tokio::time::sleep(random_ms(1, 800)).await;
+        let started = now();
+        let result = if cluster.is_state_final.get() {
+            check_final_state(name, store, cluster).await
+        } else {
+            write_and_read(name, store, cluster).await
+        };
+        match result {
+            Ok(()) => cluster.node(name).served_at = started,
+            Err(error) => cluster.node(name).last_error = error.to_string(),
+        }
+    }
+}
+
+/// Writes a new key and finds all earlier ones. After the faults, also reads their values.
+async fn write_and_read(
+    name: Name,
+    store: &Store,
+    cluster: &Cluster,
+) -> Result<(), Box<dyn Error>> {
+    let key = cluster.next_key.replace(cluster.next_key.get() + 1);
+    store.write(&Op::put(key.to_string(), value_of(key))).await?;
+    let stores = cluster.names().into_iter().filter_map(|name| cluster.store(name));
+    let index = stores.map(|store| store.applied_index()).max().unwrap();
+    cluster.acknowledged.borrow_mut().insert(key, index);
+    if with_probability(30) {
+        // Creates garbage, so that value files are rewritten.
+        store.write(&Op::put("overwritten", "y".repeat(2000))).await?;
+    }
+
+    let keys: Vec<u64> = cluster.acknowledged.borrow().keys().copied().collect();
+    let view = store.linearizable_view().await?;
+    for key in keys {
+        let Some(record) = view.pin(key.to_string()) else {
+            cluster.world.report_violation(format!("{name} lacks the acknowledged key {key}"));
+            break;
+        };
+        if cluster.is_healed.get() && !cluster.destroyed.borrow().contains(&key) {
+            assert_eq!(store.read_value(&record).await?, value_of(key));
+        }
+    }
+    Ok(())
+}
+
+async fn check_final_state(
+    name: Name,
+    store: &Store,
+    cluster: &Cluster,
+) -> Result<(), Box<dyn Error>> {
+    let world = &cluster.world;
+    let (started, known_revision) = (now(), world.acknowledged_revision.get());
+    let view = store.linearizable_view().await?;
+    world.check_invariants(|invariant| invariant.check_final_state(&view));
+    for key in 0..KEYS {
+        if let Some(op) = read_from(&view, format!("k{key}"), store, cluster).await {
+            world.record_operation(
+                name,
+                &HistoryEntry { started, ended: now(), known_revision, op },
+            );
+        }
+    }
+    cluster.node(name).is_final_state_checked = true;
+    Ok(())
+}
+
+async fn client(name: String, pause_ms_max: u64, store: &Store, cluster: &Cluster) {
+    let world = &cluster.world;
+    while !world.has_workload_ended.get() {
+        tokio::time::sleep(random_ms(0, pause_ms_max)).await;
         let (started, known_revision) = (now(), world.acknowledged_revision.get());
         let op = match random_below(14) {
             0..3 => Some(put(&name, started, store).await),
             3 => Some(put_with_ttl(&name, started, store, world).await),
             4..6 => increment(&name, started, store, world).await,
-            12 => read_past(store).await,
+            12 => read_past(store, cluster).await,
             13 => compact(store).await,
             8 => renew(&name, started, store, world).await,
             7 => {
@@ -65,15 +139,14 @@ async fn client(name: String, store: &Store, world: &World) {
                 Some(add_atomically(store).await)
             }
             6 => {
-                let short_lived = world.expiring_keys.borrow().clone();
-                let key = short_lived
-                    .get(usize::try_from(random_below(short_lived.len() as u64 + 1)).unwrap());
+                let age = usize::try_from(random_below(10)).unwrap();
+                let key = world.expiring_keys.borrow().iter().nth_back(age).cloned();
                 match key {
-                    Some(key) => read(key.clone(), store).await,
+                    Some(key) => read(key, store, cluster).await,
                     None => None,
                 }
             }
-            _ => read(format!("k{}", random_below(KEYS)), store).await,
+            _ => read(format!("k{}", random_below(KEYS)), store, cluster).await,
         };
         if let Some(op) = op {
             world.record_operation(
@@ -157,22 +230,42 @@ async fn add_atomically(store: &Store) -> ClientOp {
     ClientOp::LinkedAdd { result }
 }
 
-async fn read(key: String, store: &Store) -> Option<ClientOp> {
-    let view = store.linearizable_view().await.ok()?;
-    Some(ClientOp::Read { found: read_label(&view, &key), key, revision: view.revision() })
+async fn read(key: String, store: &Store, cluster: &Cluster) -> Option<ClientOp> {
+    read_from(&store.linearizable_view().await.ok()?, key, store, cluster).await
+}
+
+async fn read_from(view: &View, key: String, store: &Store, cluster: &Cluster) -> Option<ClientOp> {
+    let found = match view.pin(&key) {
+        Some(record) => {
+            let value = unless_damaged(store.read_value(&record).await, cluster)?;
+            Some((record.revision, label_of(&value)))
+        }
+        None => None,
+    };
+    Some(ClientOp::Read { found, key, revision: view.revision() })
+}
+
+/// Returns the result of a read from disk, which may fail only after a fault of some disk.
+fn unless_damaged<T>(read: Result<T, ReadError>, cluster: &Cluster) -> Option<T> {
+    if let Err(error) = &read
+        && !cluster.nodes.borrow().values().any(|node| node.is_damaged || node.has_wrong_disk)
+    {
+        cluster.world.report_violation(format!("a read of intact files failed: {error}"));
+    }
+    read.ok()
 }
 
 /// Reads a key at a random revision that has not been compacted.
-async fn read_past(store: &Store) -> Option<ClientOp> {
+async fn read_past(store: &Store, cluster: &Cluster) -> Option<ClientOp> {
     let key = format!("k{}", random_below(KEYS));
     let view = store.linearizable_view().await.ok()?;
     let oldest = view.compacted_revision();
     let revision = oldest + random_below(view.revision() - oldest + 1);
     let request =
         RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::single(&key)) };
-    let found = match store.range(view, request).await.unwrap().records.first() {
+    let found = match unless_damaged(store.range(view, request).await, cluster)?.records.first() {
         Some((_, record)) => {
-            let value = store.read_value(record).await.unwrap();
+            let value = unless_damaged(store.read_value(record).await, cluster)?;
             Some((record.revision, label_of(&value)))
         }
         None => None,

@@ -14,12 +14,13 @@ use crate::simulation::history::{ClientOp, HistoryEntry};
 use crate::simulation::rng::{random_below, with_probability};
 use crate::simulation::world::World;
 use crate::store::Store;
+use crate::store::errors::WriteError;
 use crate::testing::fixtures::{acquire, create_token, principal_context, put};
 
 const LOCK: &str = "job";
 
-/// Runs one client of each kind until the faults end.
-pub(super) async fn run(node: &str, store: &Store, world: &World) {
+/// Runs one client of each kind until the workload ends.
+pub(super) async fn run(node: &str, pause_ms_max: u64, store: &Store, world: &World) {
     let report = |op| {
         world.record_operation(
             node,
@@ -27,11 +28,11 @@ pub(super) async fn run(node: &str, store: &Store, world: &World) {
         )
     };
     tokio::join!(
-        repeat(world, async || abandon_wait(store).await.map(report)),
-        repeat(world, async || share_token(node, store, world).await.map(report)),
-        repeat(world, async || {
+        repeat(world, pause_ms_max, async || abandon_wait(store).await.map(report)),
+        repeat(world, pause_ms_max, async || share_token(node, store, world).await.map(report)),
+        repeat(world, pause_ms_max, async || {
             let mut watcher = store.watch(KeyRange::prefix("k"), None).await.ok()?;
-            while !world.faults_ended.get() {
+            while !world.has_workload_ended.get() {
                 let heartbeat = Instant::now() + Duration::from_millis(250);
                 while let Ok(watched) = timeout_at(heartbeat, watcher.changed()).await {
                     (watched == WatchOutcome::Events).then_some(())?;
@@ -43,10 +44,10 @@ pub(super) async fn run(node: &str, store: &Store, world: &World) {
     );
 }
 
-/// Repeats `step` until the faults end. Each run of `step` stops at its first error.
-async fn repeat(world: &World, step: impl AsyncFn() -> Option<()>) {
-    while !world.faults_ended.get() {
-        sleep(Duration::from_millis(random_below(300))).await;
+/// Repeats `step` until the workload ends. Each run of `step` stops at its first error.
+async fn repeat(world: &World, pause_ms_max: u64, step: impl AsyncFn() -> Option<()>) {
+    while !world.has_workload_ended.get() {
+        sleep(Duration::from_millis(random_below(pause_ms_max))).await;
         step().await;
     }
 }
@@ -91,13 +92,10 @@ async fn share_token(node: &str, store: &Store, world: &World) -> Option<ClientO
                 store.write(&Op::RevokeToken { name_or_id: id.clone() }).await.ok()?.revision;
             Some(ClientOp::Revoked { id, revision })
         }
-        _ => {
-            let revision = store
-                .write_with_context(&principal_context(&id), &put("secured", b""))
-                .await
-                .ok()?
-                .revision;
-            Some(ClientOp::UsedToken { id, revision })
-        }
+        _ => match store.write_with_context(&principal_context(&id), &put("secured", b"")).await {
+            Ok(written) => Some(ClientOp::UsedToken { id, revision: written.revision }),
+            Err(WriteError::Rejected(_)) => Some(ClientOp::RefusedToken { id }),
+            Err(_) => None,
+        },
     }
 }

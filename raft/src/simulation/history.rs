@@ -1,5 +1,7 @@
-//! The history of client operations and their results.
+//! The history of client operations and their results, and the observations of the operator.
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -63,6 +65,8 @@ pub(super) enum ClientOp {
     Revoked { id: String, revision: u64 },
     /// Wrote with an API token.
     UsedToken { id: String, revision: u64 },
+    /// The state machine rejected a write with an API token.
+    RefusedToken { id: String },
     /// An open watcher has received every event up to this revision.
     Watching { position: u64 },
 }
@@ -80,6 +84,7 @@ impl ClientOp {
             Self::LinkedAddSent
             | Self::Renewed { .. }
             | Self::AbandonedWait { .. }
+            | Self::RefusedToken { .. }
             | Self::Watching { .. } => 0,
             Self::LinkedAdd { result } => result.map_or(0, |(_, revision)| revision),
         }
@@ -111,4 +116,19 @@ pub(super) struct Lease {
     pub(super) ttl: Duration,
     /// A lower bound on the time of the last renewal.
     pub(super) renewed_at: Duration,
+}
+
+/// The contents of the files in a directory, by relative path.
+pub(super) type Files = BTreeMap<PathBuf, Vec<u8>>;
+
+/// A node's reaction to a step of the operator.
+pub(super) enum Observation {
+    /// A directory that a process must not use, before and after it was at that process's path.
+    ForeignFiles { before: Files, after: Files },
+    /// A node of a second cluster, after a member of the first has had the time to call it.
+    CalledByOlderCluster { is_superseded: bool, has_data: bool },
+    /// The same, but the second cluster is more than an hour old.
+    CalledAfterFirstHour { has_exited: bool },
+    /// A node that started with an empty disk has just become ready.
+    ReplacementReady { is_committed: bool },
 }

@@ -2,8 +2,9 @@
 //!
 //! **Design.** [turmoil](https://docs.rs/turmoil) runs each node in its own runtime, advances its
 //! clock and delivers its messages. A minute of cluster time passes in about a second, faults can
-//! strike at any point, and a seed reproduces a run. Clients use the nodes' stores while the nodes
-//! suffer power loss and network faults, and the [`invariants`] check everything that happens.
+//! strike at any point, and a seed reproduces a run. Clients use the nodes' stores while the
+//! [`nemesis`] and the [`operator`] inject faults, in the order of the [`phases`]. The
+//! [`invariants`] check everything that happens, and a set of seeds fails if one checked nothing.
 //!
 //! **Real components:** the entire store, starting from [`Store::open`](crate::store::Store::open):
 //! bootstrap, peer connections, openraft, the log, the state machine, read index, clocks and
@@ -14,8 +15,8 @@
 //! step, because sled has its own threads. `chaos power-loss` covers power loss during a
 //! checkpoint. Peer connections do not use TLS.
 //!
-//! `HEARTH_SIMULATIONS` sets the number of seeds to try, and `HEARTH_TEST_SEED` sets the first one.
-//! To see the node logs for one seed:
+//! `HEARTH_SIMULATIONS` sets the number of seeds to try, or a duration such as `20m`.
+//! `HEARTH_TEST_SEED` sets the first seed. To see the node logs for one seed:
 //!
 //! ```text
 //! HEARTH_SIMULATION=SEED HEARTH_SIMULATION_LOG=1 \
@@ -23,103 +24,60 @@
 //! ```
 
 mod clients;
-mod faults;
+mod cluster;
+mod damage;
 mod faulty_clients;
 mod history;
 mod invariants;
 mod log;
+mod nemesis;
 pub(crate) mod net;
 pub(crate) mod node;
-mod promises;
+mod operator;
+mod phases;
 pub(crate) mod rng;
 mod scripts;
 mod world;
 
+use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, Weak};
-use std::time::Duration;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use tempfile::TempDir;
 use turmoil::Sim;
 
-use crate::simulation::faults::Faults;
+use crate::simulation::cluster::{Cluster, Workload};
+use crate::simulation::operator::Procedure;
+use crate::simulation::phases::Run;
 use crate::simulation::world::{NODES, World};
-use crate::store::Store;
 use crate::testing::seed::seed;
 
-/// Duration of the fault injection phase.
-const FAULT_PHASE_DURATION: Duration = Duration::from_secs(20);
-/// Maximum time after the fault phase for all nodes to respond again.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between inspections of the nodes' internal state.
-const INSPECT_INTERVAL_MS: u128 = 5;
+const BUSY_CLIENTS: Workload = Workload::Clients { pause_ms_max: 100 };
 
-/// Creates a simulation whose nodes have not run yet. Dropping the returned directory deletes their
-/// disks.
-fn new_simulation<'a>(seed: u64, world: World) -> (Sim<'a>, Rc<World>, TempDir) {
+thread_local! {
+    /// The time by which all wall clocks are ahead.
+    static WALL_CLOCK_SKEW: Cell<Duration> = Cell::default();
+}
+
+/// Returns the time since the Unix epoch, or `None` outside a simulation.
+pub(crate) fn wall_clock() -> Option<Duration> {
+    Some(turmoil::since_epoch()? + WALL_CLOCK_SKEW.get())
+}
+
+/// Creates a simulation of three nodes that have not run yet.
+fn new_simulation<'a>(seed: u64, workload: Workload) -> (Sim<'a>, Rc<Cluster>) {
     let mut sim = world::empty_simulation(seed, Duration::from_millis(1));
-    let disks = TempDir::new().unwrap();
-    let world = Rc::new(world);
-    for name in NODES {
-        let (world, disk) = (Rc::clone(&world), disks.path().join(name));
-        sim.host(name, move || node::run(name, disk.clone(), Rc::clone(&world)));
-    }
-    (sim, world, disks)
-}
-
-/// Runs one simulation. Returns its trace, or the invariant violation and the events that preceded
-/// it.
-fn run(seed: u64) -> Result<Vec<String>, String> {
-    let (mut sim, world, _disks) = new_simulation(seed, World::new());
-    let mut faults = Faults::default();
-    let no_violation = || world.violation.borrow().is_none();
-    while no_violation() && world.final_views.borrow().len() < NODES.len() {
-        let now = sim.elapsed();
-        if now < FAULT_PHASE_DURATION {
-            faults.step(&mut sim, &world);
-        } else if !world.faults_ended.replace(true) {
-            faults.heal_all(&mut sim, &world);
-        } else if now > FAULT_PHASE_DURATION + RECOVERY_TIMEOUT {
-            let recovered = world.final_views.borrow().keys().copied().collect::<Vec<_>>();
-            world.report_violation(format!(
-                "only {recovered:?} responded within {RECOVERY_TIMEOUT:?} after the last fault"
-            ));
-        }
-        if let Err(error) = sim.step() {
-            world.report_violation(format!("a node exited: {error}"));
-        }
-        if now.as_millis().is_multiple_of(INSPECT_INTERVAL_MS) {
-            world.inspect_nodes();
-        }
-    }
-    if no_violation() {
-        for view in world.final_views.borrow().values() {
-            world.check_invariants(|invariant| invariant.check_final_state(view));
-        }
-    }
-    let trace = world.trace.take();
-    match world.violation.take() {
-        None => Ok(trace),
-        Some(violation) => {
-            let tail_start = trace.len().saturating_sub(60);
-            Err(format!("HEARTH_TEST_SEED={seed}: {violation}\n{}", trace[tail_start..].join("\n")))
-        }
-    }
-}
-
-fn advance(sim: &mut Sim<'_>, time: Duration) {
-    let until = sim.elapsed() + time;
-    while sim.elapsed() < until {
-        sim.step().unwrap();
-    }
+    let cluster = Cluster::start(&mut sim, NODES.len(), workload);
+    (sim, cluster)
 }
 
 /// TCP normally retransmits or breaks the connection. If a connection ever stays open but loses its
 /// responses, it must not block the node's reads forever.
 #[test]
 fn abandons_connection_that_loses_responses() {
-    let (mut sim, world, _disks) = new_simulation(seed(), World::new());
+    let (mut sim, cluster) = new_simulation(seed(), BUSY_CLIENTS);
     let reads = |world: &World, node| {
         let trace = world.trace.borrow();
         let reads = trace
@@ -128,25 +86,19 @@ fn abandons_connection_that_loses_responses() {
         reads.count()
     };
 
-    let leader = || {
-        let stores = world.stores.borrow();
-        let is_leader =
-            |store: &Weak<Store>| store.upgrade().is_some_and(|store| store.internals().is_leader);
-        stores.iter().find(|(_, store)| is_leader(store)).map(|(name, _)| *name)
-    };
-    while leader().is_none() {
-        advance(&mut sim, Duration::from_millis(100));
+    while cluster.leader().is_none() {
+        cluster.advance(&mut sim, Duration::from_millis(100)).unwrap();
     }
-    let leader = leader().unwrap();
+    let leader = cluster.leader().unwrap();
     let follower = NODES[usize::from(leader == NODES[0])];
-    advance(&mut sim, Duration::from_secs(1));
+    cluster.advance(&mut sim, Duration::from_secs(1)).unwrap();
     sim.partition_oneway(leader, follower);
-    advance(&mut sim, Duration::from_millis(200));
+    cluster.advance(&mut sim, Duration::from_millis(200)).unwrap();
     sim.repair_oneway(leader, follower);
-    advance(&mut sim, Duration::from_secs(15));
-    let before = reads(&world, follower);
-    advance(&mut sim, Duration::from_secs(5));
-    let new_reads = reads(&world, follower) - before;
+    cluster.advance(&mut sim, Duration::from_secs(15)).unwrap();
+    let before = reads(&cluster.world, follower);
+    cluster.advance(&mut sim, Duration::from_secs(5)).unwrap();
+    let new_reads = reads(&cluster.world, follower) - before;
     assert!(new_reads > 10, "{new_reads} reads through {follower}, {before} before that");
 }
 
@@ -154,40 +106,31 @@ fn abandons_connection_that_loses_responses() {
 /// a watch may be stale.
 #[test]
 fn isolated_node_breaks_no_invariant() {
-    let (mut sim, world, _disks) = new_simulation(seed(), World::new());
+    let (mut sim, cluster) = new_simulation(seed(), BUSY_CLIENTS);
     let watching = format!(" {} Watching", NODES[2]);
-    while !world.trace.borrow().iter().any(|line| line.contains(&watching)) {
-        sim.step().unwrap();
+    while !cluster.world.trace.borrow().iter().any(|line| line.contains(&watching)) {
+        cluster.step(&mut sim).unwrap();
     }
     sim.partition(NODES[2], NODES[0]);
     sim.partition(NODES[2], NODES[1]);
-    advance(&mut sim, Duration::from_secs(9));
-    assert_eq!(world.violation.take(), None);
+    cluster.advance(&mut sim, Duration::from_secs(9)).unwrap();
 }
 
 /// Environment variable with the seed that a child process simulates.
 const SEED_VAR: &str = "HEARTH_SIMULATION";
 /// If this variable is set, the child process prints the logs of the nodes.
 const LOG_VAR: &str = "HEARTH_SIMULATION_LOG";
-
-/// Runs the seeds of the test `name`, each in a child process that calls `run`.
-fn simulate(name: &str, run: fn(u64) -> Result<Vec<String>, String>) {
-    let Ok(seed) = std::env::var(SEED_VAR) else {
-        return simulate_each_seed_in_a_child(name);
-    };
-    if std::env::var_os(LOG_VAR).is_some() {
-        tracing::subscriber::set_global_default(log::LogSubscriber::default()).unwrap();
-    }
-    match run(seed.parse().unwrap()) {
-        Ok(trace) => println!("{}", trace.join("\n")),
-        Err(violation) => panic!("{violation}"),
-    }
-}
+/// Starts each line in which a child process reports how often it checked an invariant.
+const COUNT_PREFIX: &str = "checks of ";
+/// Number of seeds that are certain to exercise every invariant. The default tier runs that many.
+const SEEDS_MIN: u64 = Procedure::ALL.len() as u64;
+/// Number of lines that are shown from the end of a failed seed's output.
+const FAILURE_LINES: usize = 80;
 
 /// Returns the trace of a simulation, and whether every invariant held. It runs in a child process,
 /// because tokio's random choices depend on how many runtimes the process has created.
-fn simulate_in_child(test: &str, seed: u64) -> (String, bool) {
-    run_test_in_child(&format!("simulation::{test}"), SEED_VAR, &seed.to_string())
+fn simulate_in_child(seed: u64) -> (String, bool) {
+    run_test_in_child("simulation::no_seed_breaks_an_invariant", SEED_VAR, &seed.to_string())
 }
 
 /// Runs `test` in a child process with `variable` set to `value`. Returns its output and whether it
@@ -209,61 +152,78 @@ fn run_test_in_child(test: &str, variable: &str, value: &str) -> (String, bool) 
 
 #[test]
 fn no_seed_breaks_an_invariant() {
-    simulate("no_seed_breaks_an_invariant", run);
+    let Ok(seed) = std::env::var(SEED_VAR) else {
+        return simulate_each_seed_in_a_child();
+    };
+    if std::env::var_os(LOG_VAR).is_some() {
+        tracing::subscriber::set_global_default(log::LogSubscriber::default()).unwrap();
+    }
+    let seed = seed.parse().unwrap();
+    let mut run = Run::new(seed);
+    let result = run.run_phases(Procedure::of_seed(seed));
+    println!("{}", run.cluster.world.trace.take().join("\n"));
+    result.unwrap_or_else(|violation| panic!("{violation}"));
+    for (name, count) in run.cluster.world.check_counts.take() {
+        println!("{COUNT_PREFIX}{name}: {count}");
+    }
 }
 
-#[test]
-fn combined_faults_break_no_promise() {
-    simulate("combined_faults_break_no_promise", promises::run);
-}
-
-fn simulate_each_seed_in_a_child(test: &str) {
-    let count = std::env::var("HEARTH_SIMULATIONS").map_or(10, |count| count.parse().unwrap());
-    let (first, next) = (seed(), AtomicU64::new(0));
-    let (events, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+/// Runs consecutive seeds on all cores, and stops at the first failure.
+fn simulate_each_seed_in_a_child() {
+    let (count_max, time_max) = match std::env::var("HEARTH_SIMULATIONS") {
+        Ok(limit) => match limit.parse() {
+            Ok(count) => (count, Duration::MAX),
+            Err(_) => (u64::MAX, humantime::parse_duration(&limit).unwrap()),
+        },
+        Err(_) => (SEEDS_MIN, Duration::MAX),
+    };
+    let (first, next, started) = (seed(), AtomicU64::new(0), Instant::now());
+    let checks: BTreeMap<_, u64> = invariants::all().iter().map(|(name, _)| (*name, 0)).collect();
+    let (checks, failures) = (Mutex::new(checks), Mutex::new(Vec::new()));
+    let run_seeds = || {
+        while failures.lock().unwrap().is_empty() && started.elapsed() < time_max {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            if number >= count_max {
+                return;
+            }
+            let seed = first.wrapping_add(number);
+            let (output, has_passed) = simulate_in_child(seed);
+            for line in output.lines().filter_map(|line| line.strip_prefix(COUNT_PREFIX)) {
+                let (name, count) = line.split_once(": ").unwrap();
+                *checks.lock().unwrap().get_mut(name).unwrap() += count.parse::<u64>().unwrap();
+            }
+            if !has_passed {
+                let lines: Vec<_> = output.lines().collect();
+                let tail = lines[lines.len().saturating_sub(FAILURE_LINES)..].join("\n");
+                failures.lock().unwrap().push(format!("{tail}\nfailed with {SEED_VAR}={seed}"));
+            }
+        }
+    };
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().unwrap().get() {
-            scope.spawn(|| {
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= count {
-                        return;
-                    }
-                    match simulate_in_child(test, first.wrapping_add(number)) {
-                        (trace, true) => {
-                            _ = events.fetch_add(trace.lines().count(), Ordering::Relaxed)
-                        }
-                        (violation, false) => failed.lock().unwrap().push(violation),
-                    }
-                }
-            });
+            scope.spawn(run_seeds);
         }
     });
-    let failed = failed.into_inner().unwrap();
-    println!("{count} simulations, {events:?} events, {} failed", failed.len());
-    assert!(failed.is_empty(), "{}", failed.join("\n\n"));
+    let failures = failures.into_inner().unwrap();
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+    let (count, mut checks) = (next.into_inner().min(count_max), checks.into_inner().unwrap());
+    println!("{count} seeds passed. Checks of each invariant:");
+    for (name, checks) in &checks {
+        println!("{checks:>12}  {name}");
+    }
+    checks.retain(|_, checks| *checks == 0);
+    assert!(checks.is_empty() || count < SEEDS_MIN, "never checked: {:?}", checks.keys());
 }
 
 #[test]
 fn same_seed_produces_same_trace() {
-    let first = seed();
+    let seed = seed();
     let without_times = |text: String| {
         text.lines().filter(|line| !line.contains("finished in")).collect::<Vec<_>>().join("\n")
     };
-    // Faults can delay the bootstrap until the workload has ended. Such a trace is too short to
-    // show determinism, so the next seed is compared as well.
-    for seed in (0..10).map(|number| first.wrapping_add(number)) {
-        let traces = [seed, seed]
-            .map(|seed| without_times(simulate_in_child("no_seed_breaks_an_invariant", seed).0));
-        let first_difference =
-            traces[0].lines().zip(traces[1].lines()).find(|(left, right)| left != right);
-        assert!(
-            traces[0] == traces[1],
-            "the traces of {seed} first differ at {first_difference:?}"
-        );
-        if traces[0].lines().count() > 100 {
-            return;
-        }
-    }
-    panic!("none of the ten seeds from {first} produced a trace of more than 100 lines");
+    let traces = [seed, seed].map(|seed| without_times(simulate_in_child(seed).0));
+    let first_difference =
+        traces[0].lines().zip(traces[1].lines()).find(|(left, right)| left != right);
+    assert!(traces[0] == traces[1], "the traces of {seed} first differ at {first_difference:?}");
+    assert!(traces[0].lines().count() > 100, "the trace is too short: {}", traces[0]);
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 pub(crate) use hearth_state::simulation::random_below;
 use hearth_state::simulation::with_rng;
 use rand::Rng;
+use rand::seq::SliceRandom;
 
 /// Returns a random duration of `from..to` milliseconds.
 pub(super) fn random_ms(from: u64, to: u64) -> Duration {
@@ -14,6 +15,12 @@ pub(super) fn random_ms(from: u64, to: u64) -> Duration {
 /// Returns a random element of `choices`.
 pub(super) fn choose<T: Clone>(choices: &[T]) -> T {
     choices[usize::try_from(random_below(choices.len() as u64)).unwrap()].clone()
+}
+
+/// Returns `items` in a random order.
+pub(super) fn shuffled<T>(mut items: Vec<T>) -> Vec<T> {
+    with_rng(|random| items.shuffle(random)).unwrap();
+    items
 }
 
 /// Returns `true` with a probability of `percent` percent.

@@ -24,6 +24,8 @@
 //! - `round_trip TIME`: sets the round-trip time between all nodes.
 //! - `fsync_delay TIME NODE…`: slows down each fsync of the nodes' logs.
 //! - `power_off NODE…`, `power_on NODE…`: cuts or restores power.
+//! - `failover ROUNDS LIMIT`: kills the leader in each round, and reports those in which the next
+//!   write took longer than the limit.
 //! - `wait TIME`: advances the simulated time.
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test -p hearth-raft --lib scripts` regenerates the expected output.
@@ -44,11 +46,11 @@ use hearth_state::types::write_outcome::CommittedWrite;
 use hearth_storage::disk::data_dir::{LOG_DIR, STATE_DIR};
 use hearth_storage::log::simulated::set_fsync_delay;
 use hearth_storage::spare::SpareFiles;
-use tempfile::TempDir;
 use turmoil::Sim;
 
+use crate::simulation::cluster::{Cluster, Workload};
 use crate::simulation::history::read_label;
-use crate::simulation::world::{NODES, StoreTask, World};
+use crate::simulation::world::{NODES, StoreTask};
 use crate::simulation::{net, new_simulation};
 use crate::store::Store;
 use crate::store::errors::WriteError;
@@ -64,8 +66,7 @@ const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 struct Script {
     sim: Sim<'static>,
-    world: Rc<World>,
-    disks: TempDir,
+    cluster: Rc<Cluster>,
     /// Names of the nodes in the roles `leader`, `follower` and `other`.
     roles: [&'static str; 3],
     powered_off: BTreeSet<&'static str>,
@@ -77,8 +78,8 @@ type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 impl Script {
     fn new() -> Self {
-        let (sim, world, disks) = new_simulation(1, World { is_scripted: true, ..World::new() });
-        Self { sim, world, disks, roles: NODES, powered_off: BTreeSet::new(), term: 0 }
+        let (sim, cluster) = new_simulation(1, Workload::Script);
+        Self { sim, cluster, roles: NODES, powered_off: BTreeSet::new(), term: 0 }
     }
 
     fn node(&self, role: Option<&str>) -> ScriptResult<&'static str> {
@@ -89,11 +90,7 @@ impl Script {
     }
 
     fn wait(&mut self, time: Duration) -> ScriptResult<()> {
-        let until = self.sim.elapsed() + time;
-        while self.sim.elapsed() < until {
-            self.sim.step().map_err(|error| error.to_string())?;
-        }
-        Ok(())
+        Ok(self.cluster.advance(&mut self.sim, time)?)
     }
 
     fn elect(&mut self) -> ScriptResult<()> {
@@ -103,7 +100,7 @@ impl Script {
                 return Err(format!("no leader was elected within {ELECTION_TIMEOUT:?}").into());
             }
             self.wait(Duration::from_millis(10))?;
-            let stores = self.world.stores.borrow();
+            let stores = self.cluster.world.stores.borrow();
             let states = stores
                 .iter()
                 .filter_map(|(name, store)| Some((*name, store.upgrade()?.internals())));
@@ -123,6 +120,21 @@ impl Script {
         Ok(())
     }
 
+    /// Kills and restarts the leader. Returns the time until a write through a follower succeeded.
+    fn measure_failover(&mut self) -> ScriptResult<Duration> {
+        self.elect()?;
+        let ([leader, follower, _], killed_at) = (self.roles, self.sim.elapsed());
+        self.sim.crash(leader);
+        self.run_on_node(
+            follower,
+            async |store| {
+                while store.write(&Op::put("failover", "")).await.is_err() {}
+            },
+        )?;
+        self.sim.bounce(leader);
+        Ok(self.sim.elapsed() - killed_at)
+    }
+
     /// Runs `task` against a node's store and returns its result.
     fn run_on_node<T: 'static, F: Future<Output = T> + 'static>(
         &mut self,
@@ -134,7 +146,7 @@ impl Script {
         let task: StoreTask = Box::new(move |store| {
             Box::pin(async move { *slot.borrow_mut() = Some(task(store).await) })
         });
-        self.world.script_tasks.borrow_mut().entry(node).or_default().push(task);
+        self.cluster.world.script_tasks.borrow_mut().entry(node).or_default().push(task);
         let until = self.sim.elapsed() + COMMAND_TIMEOUT;
         while result.borrow().is_none() && self.sim.elapsed() < until {
             self.wait(Duration::from_millis(1))?;
@@ -143,7 +155,7 @@ impl Script {
     }
 
     fn inspect<T>(&self, node: &'static str, read: impl FnOnce(&Store) -> T) -> ScriptResult<T> {
-        let store = self.world.stores.borrow().get(node).and_then(std::sync::Weak::upgrade);
+        let store = self.cluster.store(node);
         Ok(read(&*store.ok_or("the node is powered off")?))
     }
 }
@@ -243,7 +255,7 @@ impl Runner for Script {
                 output.push(read.map_or("damaged", |_| "intact").to_owned());
             }
             "corrupt" => {
-                let dir = self.disks.path().join(self.node(arguments.next_pos())?);
+                let dir = self.cluster.data_dir(self.node(arguments.next_pos())?);
                 let prefix = arguments.next_pos().ok_or("missing prefix argument")?;
                 let text = arguments.next_pos().ok_or("missing text argument")?;
                 let keep = arguments.take_key("keep").map(str::parse).transpose()?;
@@ -253,7 +265,7 @@ impl Runner for Script {
                 }
             }
             "spare_files" => {
-                let dir = self.disks.path().join(self.node(arguments.next_pos())?);
+                let dir = self.cluster.data_dir(self.node(arguments.next_pos())?);
                 let files = SpareFiles::new(&dir).list()?;
                 output.push(if files.is_empty() { "none" } else { "some" }.to_owned());
             }
@@ -323,7 +335,7 @@ impl Runner for Script {
             "fsync_delay" => {
                 let delay = parse_duration(arguments.next_pos())?;
                 while let Some(role) = arguments.next_pos() {
-                    set_fsync_delay(&self.disks.path().join(self.node(Some(role))?), delay);
+                    set_fsync_delay(&self.cluster.data_dir(self.node(Some(role))?), delay);
                 }
             }
             "power_off" | "power_on" => {
@@ -334,6 +346,16 @@ impl Runner for Script {
                         self.sim.crash(node);
                     } else if self.powered_off.remove(node) {
                         self.sim.bounce(node);
+                    }
+                }
+            }
+            "failover" => {
+                let rounds: u32 = arguments.next_pos().ok_or("missing rounds argument")?.parse()?;
+                let limit = parse_duration(arguments.next_pos())?;
+                for round in 1..=rounds {
+                    let time = self.measure_failover()?;
+                    if time > limit {
+                        output.push(format!("round {round} took {time:?}"));
                     }
                 }
             }

@@ -7,11 +7,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::LocalBoxFuture;
-use hearth_state::state::contents::View;
 
 use crate::simulation::history::{CounterProgress, HistoryEntry, Lease};
 use crate::simulation::invariants;
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::{Invariant, Outcome, Verdict};
 use crate::store::Store;
 
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -23,7 +22,9 @@ pub(super) type StoreTask = Box<dyn FnOnce(Arc<Store>) -> LocalBoxFuture<'static
 #[derive(Default)]
 pub(super) struct World {
     pub(super) stores: RefCell<BTreeMap<&'static str, Weak<Store>>>,
-    pub(super) invariants: RefCell<Vec<Box<dyn Invariant>>>,
+    pub(super) invariants: RefCell<Vec<(&'static str, Box<dyn Invariant>)>>,
+    /// Number of times that each invariant could have been violated.
+    pub(super) check_counts: RefCell<BTreeMap<&'static str, u64>>,
     /// Highest revision acknowledged to any client.
     pub(super) acknowledged_revision: Cell<u64>,
     /// Counters of the clients, by name. They survive restarts of the client's node.
@@ -34,12 +35,9 @@ pub(super) struct World {
     pub(super) expiring_keys: RefCell<Vec<String>>,
     /// The ID of the newest token.
     pub(super) token_id: RefCell<String>,
-    pub(super) faults_ended: Cell<bool>,
-    /// Whether a script drives the nodes, through `script_tasks`, instead of random clients.
-    pub(super) is_scripted: bool,
+    /// Whether the clients have been told to stop.
+    pub(super) has_workload_ended: Cell<bool>,
     pub(super) script_tasks: RefCell<BTreeMap<&'static str, Vec<StoreTask>>>,
-    /// Final state of each node.
-    pub(super) final_views: RefCell<BTreeMap<&'static str, View>>,
     pub(super) trace: RefCell<Vec<String>>,
     pub(super) violation: RefCell<Option<String>>,
 }
@@ -57,13 +55,12 @@ impl World {
         self.violation.borrow_mut().get_or_insert(violation);
     }
 
-    pub(super) fn check_invariants(
-        &self,
-        mut check: impl FnMut(&mut dyn Invariant) -> Result<(), String>,
-    ) {
-        for invariant in self.invariants.borrow_mut().iter_mut() {
-            if let Err(violation) = check(&mut **invariant) {
-                self.report_violation(violation);
+    pub(super) fn check_invariants(&self, mut check: impl FnMut(&mut dyn Invariant) -> Verdict) {
+        for (name, invariant) in self.invariants.borrow_mut().iter_mut() {
+            match check(&mut **invariant) {
+                Ok(Outcome::Held) => *self.check_counts.borrow_mut().entry(name).or_default() += 1,
+                Ok(Outcome::Skipped) => {}
+                Err(violation) => self.report_violation(violation),
             }
         }
     }
@@ -74,17 +71,6 @@ impl World {
         self.check_invariants(|invariant| invariant.check_operation(entry));
         self.acknowledged_revision.set(self.acknowledged_revision.get().max(entry.op.revision()));
     }
-
-    /// Checks the invariants against the internal state of every running node.
-    pub(super) fn inspect_nodes(&self) {
-        for (name, store) in self.stores.borrow().iter() {
-            if let Some(store) = store.upgrade() {
-                let state = store.internals();
-                self.check_invariants(|invariant| invariant.inspect_node(name, &state));
-            }
-        }
-        self.check_invariants(|invariant| invariant.after_step());
-    }
 }
 
 /// Seeds all randomness, and creates a simulation without nodes.
@@ -94,8 +80,10 @@ pub(super) fn empty_simulation<'a>(seed: u64, tick: Duration) -> turmoil::Sim<'a
         .rng_seed(seed)
         .tick_duration(tick)
         .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000))
-        .simulation_duration(Duration::from_secs(600))
-        .min_message_latency(Duration::ZERO)
+        .simulation_duration(Duration::from_secs(3600))
+        // The nodes run each tick one after another, so a message without latency can arrive
+        // earlier in a long tick than it was sent.
+        .min_message_latency(Duration::from_millis((tick.as_millis() > 1).into()))
         .max_message_latency(Duration::from_millis(5))
         .tcp_capacity(4096)
         .build()

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use hearth_state::state::contents::View;
 
 use crate::simulation::history::{ClientOp, HistoryEntry, read_label};
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::Outcome::{Held, Skipped};
+use crate::simulation::invariants::{Invariant, Verdict, held_if};
 
 #[derive(Default)]
 pub(super) struct AppliedOnce {
@@ -14,13 +15,13 @@ pub(super) struct AppliedOnce {
 }
 
 impl Invariant for AppliedOnce {
-    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Verdict {
         let ClientOp::Incremented { counter, increment_count: done, sum, .. } = &entry.op else {
-            return Ok(());
+            return Ok(Skipped);
         };
         self.counters.insert(counter.clone(), *done);
         if sum == done {
-            Ok(())
+            Ok(Held)
         } else {
             Err(format!(
                 "applied once: {counter} was incremented {done} times, but its value is {sum}"
@@ -28,7 +29,7 @@ impl Invariant for AppliedOnce {
         }
     }
 
-    fn check_final_state(&mut self, view: &View) -> Result<(), String> {
+    fn check_final_state(&mut self, view: &View) -> Verdict {
         for (counter, done) in &self.counters {
             let sum = read_label(view, counter).map(|(_, sum)| sum);
             if ![*done, done + 1].map(|sum| Some(sum.to_string())).contains(&sum) {
@@ -37,6 +38,6 @@ impl Invariant for AppliedOnce {
                 ));
             }
         }
-        Ok(())
+        Ok(held_if(!self.counters.is_empty()))
     }
 }

@@ -5,7 +5,7 @@ use hearth_state::state::contents::View;
 use crate::simulation::history::{
     ClientOp, HistoryEntry, LINKED_COUNTERS, WriteFailure, read_label,
 };
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::{Invariant, Verdict, held_if};
 
 #[derive(Default)]
 pub(super) struct AtomicTransactions {
@@ -15,7 +15,7 @@ pub(super) struct AtomicTransactions {
 }
 
 impl Invariant for AtomicTransactions {
-    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Verdict {
         match entry.op {
             ClientOp::LinkedAddSent => self.possibly_applied += 1,
             ClientOp::LinkedAdd { result: Err(WriteFailure::NotApplied) } => {
@@ -32,10 +32,10 @@ impl Invariant for AtomicTransactions {
             }
             _ => {}
         }
-        Ok(())
+        Ok(held_if(matches!(entry.op, ClientOp::LinkedAdd { result: Ok(_) })))
     }
 
-    fn check_final_state(&mut self, view: &View) -> Result<(), String> {
+    fn check_final_state(&mut self, view: &View) -> Verdict {
         let sums = LINKED_COUNTERS.map(|key| {
             let sum = read_label(view, key).map(|(_, sum)| sum.parse::<i64>());
             sum.transpose().map(Option::unwrap_or_default)
@@ -44,7 +44,7 @@ impl Invariant for AtomicTransactions {
             [Ok(a), Ok(b), Ok(c)]
                 if a == b && b == c && (self.acknowledged..=self.possibly_applied).contains(&a) =>
             {
-                Ok(())
+                Ok(held_if(a > 0))
             }
             _ => Err(format!(
                 "atomic transactions: {LINKED_COUNTERS:?} are {sums:?} after {} to {} additions",

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hearth_state::state::contents::View;
-
-use crate::simulation::history::{ClientOp, HistoryEntry, WriteFailure, read_label};
-use crate::simulation::invariants::Invariant;
+use crate::simulation::history::{ClientOp, HistoryEntry, WriteFailure};
+use crate::simulation::invariants::Outcome::{Held, Skipped};
+use crate::simulation::invariants::{Invariant, Verdict};
 
 #[derive(Default)]
 pub(super) struct Durability {
@@ -16,7 +15,7 @@ pub(super) struct Durability {
 
 impl Durability {
     /// Checks the value that a state at `revision` holds for `key`.
-    fn check(&self, key: &str, revision: u64, found: Option<&(u64, String)>) -> Result<(), String> {
+    fn check(&self, key: &str, revision: u64, found: Option<&(u64, String)>) -> Verdict {
         if let Some((_, value)) = found.filter(|(_, value)| self.rejected.contains(value)) {
             return Err(format!("durability: {key} is {value}, but that write was rejected"));
         }
@@ -28,12 +27,12 @@ impl Durability {
         let last =
             self.acknowledged.get(key).and_then(|values| values.range(..=revision).next_back());
         let Some((written, value)) = last else {
-            return Ok(());
+            return Ok(Skipped);
         };
         match found {
             // A later write whose outcome its client does not know.
-            Some((found, _)) if found > written => Ok(()),
-            Some((found, actual)) if found == written && actual == value => Ok(()),
+            Some((found, _)) if found > written => Ok(Held),
+            Some((found, actual)) if found == written && actual == value => Ok(Held),
             _ => Err(format!(
                 "durability: {key} was set to {value} at revision {written}, but is {found:?} at \
                  revision {revision}"
@@ -43,7 +42,7 @@ impl Durability {
 }
 
 impl Invariant for Durability {
-    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Verdict {
         match &entry.op {
             ClientOp::Put { key, value, result: Ok(revision) } => {
                 let before = self
@@ -51,25 +50,19 @@ impl Invariant for Durability {
                     .entry(key.clone())
                     .or_default()
                     .insert(*revision, value.clone());
-                before.map_or(Ok(()), |before| {
+                before.map_or(Ok(Skipped), |before| {
                     Err(format!("durability: {value} and {before} both have revision {revision}"))
                 })
             }
             ClientOp::Put { value, result: Err(WriteFailure::NotApplied), .. } => {
                 self.rejected.insert(value.clone());
-                Ok(())
+                Ok(Skipped)
             }
             ClientOp::Read { key, revision, found }
             | ClientOp::HistoricalRead { key, revision, found } => {
                 self.check(key, *revision, found.as_ref())
             }
-            _ => Ok(()),
+            _ => Ok(Skipped),
         }
-    }
-
-    fn check_final_state(&mut self, view: &View) -> Result<(), String> {
-        self.acknowledged
-            .keys()
-            .try_for_each(|key| self.check(key, view.revision(), read_label(view, key).as_ref()))
     }
 }

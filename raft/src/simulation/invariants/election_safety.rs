@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::Outcome::{Held, Skipped};
+use crate::simulation::invariants::{Invariant, Verdict};
 use crate::store::api::introspection::NodeInternals;
 
 #[derive(Default)]
@@ -11,17 +12,13 @@ pub(super) struct ElectionSafety {
 }
 
 impl Invariant for ElectionSafety {
-    fn inspect_node(
-        &mut self,
-        node: &'static str,
-        internals: &NodeInternals,
-    ) -> Result<(), String> {
+    fn inspect_node(&mut self, node: &'static str, internals: &NodeInternals) -> Verdict {
         if !internals.is_leader {
-            return Ok(());
+            return Ok(Skipped);
         }
         let leader = *self.leaders.entry(internals.term).or_insert(node);
         if leader == node {
-            Ok(())
+            Ok(Held)
         } else {
             Err(format!("election safety: {leader} and {node} both lead term {}", internals.term))
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use hearth_state::state::contents::View;
 
 use crate::simulation::history::{ClientOp, HistoryEntry};
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::Outcome::{Held, Skipped};
+use crate::simulation::invariants::{Invariant, Verdict, held_if};
 
 #[derive(Default)]
 pub(super) struct KeyTtl {
@@ -15,26 +16,29 @@ pub(super) struct KeyTtl {
 }
 
 impl Invariant for KeyTtl {
-    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Verdict {
         match &entry.op {
             ClientOp::PutWithTtl { key, ttl, result: Ok(_) } => {
                 _ = self.expiries.insert(key.clone(), entry.started + *ttl)
             }
-            ClientOp::Read { key, found: None, .. }
+            ClientOp::Read { key, found, .. }
                 if self.expiries.get(key).is_some_and(|end| entry.ended < *end) =>
             {
+                if found.is_some() {
+                    return Ok(Held);
+                }
                 let early = self.expiries[key] - entry.ended;
                 return Err(format!("key TTL: {key} expired at least {early:?} early"));
             }
             _ => {}
         }
-        Ok(())
+        Ok(Skipped)
     }
 
-    fn check_final_state(&mut self, view: &View) -> Result<(), String> {
+    fn check_final_state(&mut self, view: &View) -> Verdict {
         match self.expiries.keys().find(|key| view.get(key).is_some()) {
             Some(key) => Err(format!("key TTL: {key} never expired")),
-            None => Ok(()),
+            None => Ok(held_if(!self.expiries.is_empty())),
         }
     }
 }

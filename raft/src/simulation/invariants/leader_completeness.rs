@@ -8,7 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::Outcome::Skipped;
+use crate::simulation::invariants::{Invariant, Verdict, held_if};
 use crate::store::api::introspection::NodeInternals;
 
 #[derive(Default)]
@@ -23,28 +24,25 @@ pub(super) struct LeaderCompleteness {
 }
 
 impl Invariant for LeaderCompleteness {
-    fn inspect_node(
-        &mut self,
-        node: &'static str,
-        internals: &NodeInternals,
-    ) -> Result<(), String> {
+    fn inspect_node(&mut self, node: &'static str, internals: &NodeInternals) -> Verdict {
         let (term, last) = (internals.term, internals.last_log_index);
         self.latest_term = self.latest_term.max(term);
         self.applied_index = self.applied_index.max(internals.applied_index);
         let committed =
             self.committed_by_term.range(..=term).next_back().map_or(0, |(_, index)| *index);
-        if internals.is_leader && self.terms.insert(term) && last < committed {
+        let is_new_leader = internals.is_leader && self.terms.insert(term);
+        if is_new_leader && last < committed {
             return Err(format!(
                 "leader completeness: {node} leads term {term}, but its log ends at {last} and \
                  {committed} was committed"
             ));
         }
-        Ok(())
+        Ok(held_if(is_new_leader && committed > 0))
     }
 
-    fn after_step(&mut self) -> Result<(), String> {
+    fn after_step(&mut self) -> Verdict {
         self.committed_by_term.insert(self.latest_term, self.applied_index);
-        Ok(())
+        Ok(Skipped)
     }
 }
 

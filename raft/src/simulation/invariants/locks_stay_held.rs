@@ -2,13 +2,14 @@
 //! is never granted.
 
 use crate::simulation::history::{ClientOp, HistoryEntry};
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::Outcome::Skipped;
+use crate::simulation::invariants::{Invariant, Verdict, held_if};
 
 #[derive(Default)]
 pub(super) struct LocksStayHeld;
 
 impl Invariant for LocksStayHeld {
-    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Verdict {
         match entry.op {
             ClientOp::AbandonedWait {
                 token,
@@ -19,7 +20,10 @@ impl Invariant for LocksStayHeld {
             ClientOp::AbandonedWait { token, cancelled: true, granted: Some(_), .. } => {
                 Err(format!("locks stay held: wait {token} was cancelled but is still queued"))
             }
-            _ => Ok(()),
+            ClientOp::AbandonedWait { was_granted, cancelled, .. } => {
+                Ok(held_if(was_granted || cancelled))
+            }
+            _ => Ok(Skipped),
         }
     }
 }

@@ -4,12 +4,15 @@ mod applied_once;
 mod atomic_transactions;
 mod durability;
 mod election_safety;
+mod foreign_files_unchanged;
 mod key_ttl;
 mod leader_completeness;
 mod locks_stay_held;
 mod purge_safety;
 mod read_freshness;
+mod ready_when_replaced;
 mod revocation_is_final;
+mod second_cluster_stops;
 mod session_ttl;
 mod single_cluster;
 mod state_machine_safety;
@@ -17,51 +20,75 @@ mod watches_are_current;
 
 use hearth_state::state::contents::View;
 
-use crate::simulation::history::HistoryEntry;
+use crate::simulation::history::{HistoryEntry, Observation};
 use crate::store::api::introspection::NodeInternals;
 
-/// An invariant. Each method returns a description of the violation, if there is one.
+/// The result of a check that found no violation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The input could have violated the invariant.
+    Held,
+    /// The input says nothing about the invariant.
+    Skipped,
+}
+
+/// The result of a check. The error describes the violation.
+pub(super) type Verdict = Result<Outcome, String>;
+
+fn held_if(is_relevant: bool) -> Outcome {
+    if is_relevant { Outcome::Held } else { Outcome::Skipped }
+}
+
+/// A property that must hold under every fault.
 pub(super) trait Invariant {
     /// Inspects a node between two simulation steps.
-    fn inspect_node(
-        &mut self,
-        _node: &'static str,
-        _internals: &NodeInternals,
-    ) -> Result<(), String> {
-        Ok(())
+    fn inspect_node(&mut self, _node: &'static str, _internals: &NodeInternals) -> Verdict {
+        Ok(Outcome::Skipped)
     }
 
     /// Called after all nodes have been inspected.
-    fn after_step(&mut self) -> Result<(), String> {
-        Ok(())
+    fn after_step(&mut self) -> Verdict {
+        Ok(Outcome::Skipped)
     }
 
     /// Checks a completed client operation.
-    fn check_operation(&mut self, _entry: &HistoryEntry) -> Result<(), String> {
-        Ok(())
+    fn check_operation(&mut self, _entry: &HistoryEntry) -> Verdict {
+        Ok(Outcome::Skipped)
+    }
+
+    /// Checks a node's reaction to a step of the operator.
+    fn check_observation(&mut self, _node: &str, _observation: &Observation) -> Verdict {
+        Ok(Outcome::Skipped)
     }
 
     /// Checks a node's final state.
-    fn check_final_state(&mut self, _view: &View) -> Result<(), String> {
-        Ok(())
+    fn check_final_state(&mut self, _view: &View) -> Verdict {
+        Ok(Outcome::Skipped)
     }
 }
 
-pub(super) fn all() -> Vec<Box<dyn Invariant>> {
+/// Returns every invariant with its name.
+pub(super) fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
     vec![
-        Box::<applied_once::AppliedOnce>::default(),
-        Box::<single_cluster::SingleCluster>::default(),
-        Box::<leader_completeness::LeaderCompleteness>::default(),
-        Box::<locks_stay_held::LocksStayHeld>::default(),
-        Box::<durability::Durability>::default(),
-        Box::<election_safety::ElectionSafety>::default(),
-        Box::<purge_safety::PurgeSafety>::default(),
-        Box::<read_freshness::ReadFreshness>::default(),
-        Box::<revocation_is_final::RevocationIsFinal>::default(),
-        Box::<state_machine_safety::StateMachineSafety>::default(),
-        Box::<session_ttl::SessionTtl>::default(),
-        Box::<key_ttl::KeyTtl>::default(),
-        Box::<watches_are_current::WatchesAreCurrent>::default(),
-        Box::<atomic_transactions::AtomicTransactions>::default(),
+        ("applied once", Box::<applied_once::AppliedOnce>::default()),
+        ("atomic transactions", Box::<atomic_transactions::AtomicTransactions>::default()),
+        ("durability", Box::<durability::Durability>::default()),
+        ("election safety", Box::<election_safety::ElectionSafety>::default()),
+        (
+            "foreign files unchanged",
+            Box::<foreign_files_unchanged::ForeignFilesUnchanged>::default(),
+        ),
+        ("key TTL", Box::<key_ttl::KeyTtl>::default()),
+        ("leader completeness", Box::<leader_completeness::LeaderCompleteness>::default()),
+        ("locks stay held", Box::<locks_stay_held::LocksStayHeld>::default()),
+        ("purge safety", Box::<purge_safety::PurgeSafety>::default()),
+        ("read freshness", Box::<read_freshness::ReadFreshness>::default()),
+        ("ready when replaced", Box::<ready_when_replaced::ReadyWhenReplaced>::default()),
+        ("revocation is final", Box::<revocation_is_final::RevocationIsFinal>::default()),
+        ("second cluster stops", Box::<second_cluster_stops::SecondClusterStops>::default()),
+        ("session TTL", Box::<session_ttl::SessionTtl>::default()),
+        ("single cluster", Box::<single_cluster::SingleCluster>::default()),
+        ("state machine safety", Box::<state_machine_safety::StateMachineSafety>::default()),
+        ("watches are current", Box::<watches_are_current::WatchesAreCurrent>::default()),
     ]
 }

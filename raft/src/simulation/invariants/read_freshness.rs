@@ -1,13 +1,14 @@
 //! A linearizable read sees every write that was acknowledged before the read started.
 
 use crate::simulation::history::{ClientOp, HistoryEntry};
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::Outcome::Skipped;
+use crate::simulation::invariants::{Invariant, Verdict, held_if};
 
 #[derive(Default)]
 pub(super) struct ReadFreshness;
 
 impl Invariant for ReadFreshness {
-    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Verdict {
         match &entry.op {
             ClientOp::Read { key, revision, .. } if *revision < entry.known_revision => {
                 Err(format!(
@@ -16,7 +17,8 @@ impl Invariant for ReadFreshness {
                     entry.known_revision
                 ))
             }
-            _ => Ok(()),
+            ClientOp::Read { .. } => Ok(held_if(entry.known_revision > 0)),
+            _ => Ok(Skipped),
         }
     }
 }

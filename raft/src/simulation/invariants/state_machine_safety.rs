@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::{Invariant, Verdict, held_if};
 use crate::store::api::introspection::NodeInternals;
 
 #[derive(Default)]
@@ -12,11 +12,7 @@ pub(super) struct StateMachineSafety {
 }
 
 impl Invariant for StateMachineSafety {
-    fn inspect_node(
-        &mut self,
-        node: &'static str,
-        internals: &NodeInternals,
-    ) -> Result<(), String> {
+    fn inspect_node(&mut self, node: &'static str, internals: &NodeInternals) -> Verdict {
         if internals.is_quarantined {
             return Err(format!("state machine safety: {node} is quarantined"));
         }
@@ -24,7 +20,7 @@ impl Invariant for StateMachineSafety {
         let (expected, other) =
             *self.states.entry(internals.applied_index).or_insert((state, node));
         if state == expected {
-            Ok(())
+            Ok(held_if(other != node))
         } else {
             Err(format!(
                 "state machine safety: {other} and {node} differ at log index {}",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::simulation::history::{ClientOp, HistoryEntry};
-use crate::simulation::invariants::Invariant;
+use crate::simulation::invariants::{Invariant, Verdict, held_if};
 
 /// Maximum lag of a watcher: six election timeouts for a staleness check to fail, plus a margin for
 /// the previous check.
@@ -17,17 +17,17 @@ pub(super) struct WatchesAreCurrent {
 }
 
 impl Invariant for WatchesAreCurrent {
-    fn check_operation(&mut self, entry: &HistoryEntry) -> Result<(), String> {
+    fn check_operation(&mut self, entry: &HistoryEntry) -> Verdict {
         self.acknowledged_at.entry(entry.op.revision()).or_insert(entry.ended);
         if let ClientOp::Watching { position } = entry.op
             && let Some((missing, since)) = self.acknowledged_at.range(position + 1..).next()
-            && entry.ended - *since > STALENESS_MAX
+            && entry.ended > *since + STALENESS_MAX
         {
             return Err(format!(
                 "watches are current: revision {missing} is missing after {:?}",
                 entry.ended - *since
             ));
         }
-        Ok(())
+        Ok(held_if(matches!(entry.op, ClientOp::Watching { position: 1.. })))
     }
 }

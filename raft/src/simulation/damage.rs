@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use hearth_storage::log::simulated::synced_end_offset;
 
-use crate::simulation::promises::cluster::{Cluster, Name, value_of};
+use crate::simulation::cluster::{Cluster, Name, value_of};
+use crate::simulation::history::Files;
 use crate::simulation::rng::{choose, random_below};
 
 /// Parts of file names. One is chosen first, so that each type of file is hit often.
@@ -153,6 +154,12 @@ fn list_files(dir: &Path, part: &str) -> Vec<PathBuf> {
     }
     files.sort();
     files
+}
+
+/// Reads the files under `dir`, except for the ballast.
+pub(super) fn read_files(dir: &Path) -> Files {
+    let read = |path: PathBuf| (path.strip_prefix(dir).unwrap().into(), fs::read(path).unwrap());
+    list_files(dir, "").into_iter().map(read).collect()
 }
 
 /// Returns the keys whose complete values are in a value file under `dir`.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use hearth_storage::log::simulated::set_fsync_delay;
 use turmoil::Sim;
 
+use crate::simulation::cluster::{Cluster, Name};
+use crate::simulation::damage::DiskDamage;
 use crate::simulation::net::set_blocked;
-use crate::simulation::promises::cluster::{Cluster, Name};
-use crate::simulation::promises::damage::DiskDamage;
 use crate::simulation::rng::{choose, random_below, random_ms, with_probability};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,6 +20,19 @@ enum Fault {
     Partition(Name, Name),
     /// The first node cannot use connections that it opens to the second.
     Firewall(Name, Name),
+    /// The packets between the nodes are delivered only when the fault ends.
+    Delay(Name, Name),
+}
+
+impl Fault {
+    fn excludes(self, other: Self) -> bool {
+        match (self, other) {
+            // In turmoil, delays and partitions overwrite the same state of a link.
+            (Self::Delay(a, b), Self::Delay(c, d) | Self::Partition(c, d))
+            | (Self::Partition(a, b), Self::Delay(c, d)) => (a, b) == (c, d) || (a, b) == (d, c),
+            _ => self == other,
+        }
+    }
 }
 
 pub(super) struct Nemesis {
@@ -32,11 +45,13 @@ pub(super) struct Nemesis {
     interval_ms_max: u64,
     /// Probability that a node's files are damaged when it stops, in percent.
     damage_percent: u64,
+    /// Whether files may be damaged at all.
+    may_damage: bool,
 }
 
 impl Nemesis {
     pub(super) fn new(cluster: Rc<Cluster>) -> Self {
-        let names = cluster.nodes.borrow().keys().copied().collect();
+        let names = cluster.names();
         Self {
             damage: DiskDamage::new(Rc::clone(&cluster)),
             cluster,
@@ -44,8 +59,14 @@ impl Nemesis {
             active: BTreeMap::new(),
             next_fault_at: Duration::ZERO,
             interval_ms_max: choose(&[1000, 2000, 4000]),
-            damage_percent: choose(&[0, 20, 35, 50]),
+            damage_percent: 0,
+            may_damage: false,
         }
+    }
+
+    /// Adds damage to files to the later faults.
+    pub(super) fn allow_damage(&mut self) {
+        (self.may_damage, self.damage_percent) = (true, choose(&[0, 20, 35, 50]));
     }
 
     pub(super) fn step(&mut self, sim: &mut Sim<'_>) {
@@ -68,7 +89,7 @@ impl Nemesis {
                 for name in self.names.clone() {
                     self.begin(Fault::Stopped(name), random_ms(1, 3000), sim);
                 }
-                if with_probability(50) {
+                if self.may_damage && with_probability(50) {
                     self.damage.leave_one_copy(name, now);
                     self.damage.damage_a_file(name, now);
                 }
@@ -85,7 +106,7 @@ impl Nemesis {
         self.end_faults(sim, |fault, _| match fault {
             Fault::Stopped(name) => core.contains(name),
             Fault::SlowDisk(_) => false,
-            Fault::Partition(from, to) | Fault::Firewall(from, to) => {
+            Fault::Partition(from, to) | Fault::Firewall(from, to) | Fault::Delay(from, to) => {
                 core.contains(from) && core.contains(to)
             }
         });
@@ -107,7 +128,11 @@ impl Nemesis {
     }
 
     fn partition(&mut self, a: Name, b: Name, duration: Duration, sim: &mut Sim<'_>) {
-        let kind = if with_probability(70) { Fault::Partition } else { Fault::Firewall };
+        let kind = match random_below(10) {
+            0..6 => Fault::Partition,
+            6..8 => Fault::Firewall,
+            _ => Fault::Delay,
+        };
         let kinds = [kind(a, b), kind(b, a)];
         if a != b {
             // The two may be the same.
@@ -118,7 +143,7 @@ impl Nemesis {
 
     fn begin(&mut self, fault: Fault, duration: Duration, sim: &mut Sim<'_>) {
         let now = sim.elapsed();
-        if self.active.contains_key(&fault) {
+        if self.active.keys().any(|active| active.excludes(fault)) {
             return;
         }
         self.active.insert(fault, now + duration);
@@ -126,7 +151,8 @@ impl Nemesis {
         match fault {
             Fault::Stopped(name) => {
                 sim.crash(name);
-                if with_probability(25) {
+                self.cluster.node(name).has_process = false;
+                if self.may_damage && with_probability(25) {
                     self.damage.lose_page_cache(name, now);
                 }
                 while with_probability(self.damage_percent) {
@@ -138,6 +164,7 @@ impl Nemesis {
             }
             Fault::Partition(from, to) => sim.partition_oneway(from, to),
             Fault::Firewall(from, to) => set_blocked(sim, from, to, true),
+            Fault::Delay(a, b) => sim.hold(a, b),
         }
     }
 
@@ -151,6 +178,7 @@ impl Nemesis {
                 }
                 Fault::Partition(from, to) => sim.repair_oneway(from, to),
                 Fault::Firewall(from, to) => set_blocked(sim, from, to, false),
+                Fault::Delay(a, b) => sim.release(a, b),
             }
         }
     }
