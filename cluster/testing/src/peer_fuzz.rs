@@ -77,6 +77,10 @@ pub async fn run(frames: u64, seed: u64) -> Result<Report> {
     let address = free_address()?;
     let mut cluster =
         Cluster::start(Options { absent_peers: vec![address], ..Options::default() }).await?;
+    // The fuzzer also poses as a member of an older cluster, which rightly stops an unconfirmed one.
+    for node in cluster.nodes() {
+        std::fs::write(node.data_dir.join("confirmed"), "")?;
+    }
     let cluster_id = cluster_id(&cluster.node(0).client).await?;
     let peers = cluster.nodes().iter().map(|node| node.peer).collect();
     let fuzzer = Arc::new(Fuzzer::new(address, peers, cluster_id, frames));

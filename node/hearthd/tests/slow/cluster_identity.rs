@@ -1,6 +1,7 @@
 //! Nodes tell their own cluster, and its history, from any other.
 
 use hearth_testing::data_files::copy_directory;
+use hearth_testing::membership::status_from_leader;
 use hearth_testing::{Cluster, Options};
 
 use crate::fixture::{
@@ -84,7 +85,7 @@ async fn addresses_of_two_clusters_lead_into_neither() {
     let node = own.add_node("n2", &[&format!("--join={}", other.node(0).peer)]).unwrap();
     own.spawn(node).unwrap();
     wait_for_text(&own.node(node).log, "belongs to a cluster of").await;
-    for cluster in [own, other] {
+    for cluster in [&own, &other] {
         assert_eq!(cluster.client(0).cluster_status().await.unwrap().members.len(), 1);
     }
 }
@@ -98,7 +99,14 @@ async fn disks_are_replaced_after_all_members_have_moved() {
         cluster.kill_all().unwrap();
         cluster.change_addresses(&[0, 1, 2]).unwrap();
         cluster.restart_all().await.unwrap();
-        cluster.wait_addresses_committed().await.unwrap();
+        wait_until("the new addresses are stored", async || {
+            status_from_leader(&cluster).await.is_ok_and(|status| {
+                let is_stored = |peer: String| status.members.iter().any(|it| it.peer == peer);
+                cluster.nodes().iter().all(|node| is_stored(node.peer.to_string()))
+            })
+        })
+        .await;
+        put_eventually(&cluster.node(0).client, "commit", "v").await;
         for i in 0..3 {
             lose_disk(&mut cluster, i);
             cluster.restart(i).await.unwrap();

@@ -154,8 +154,8 @@ async fn mismatched_initial_cluster_is_reported_without_flooding_log() {
     let cluster =
         start_cluster(Options { absent_peers: vec![absent_address], ..Options::default() }).await;
     let (dir, log) = (cluster.directory().join("other"), cluster.directory().join("other.log"));
-    let list = format!("n0={},n4={absent_address}", cluster.node(0).peer);
-    let arguments = node_arguments("n4", &dir, free_address().unwrap(), absent_address, &list);
+    let list = format!("n0={},n5={absent_address}", cluster.node(0).peer);
+    let arguments = node_arguments("n5", &dir, free_address().unwrap(), absent_address, &list);
     let _other = Process::start_program(binary::hearthd().unwrap(), &arguments, &[], &log).unwrap();
 
     // The cause is logged every ten seconds, so the members have been connecting for that long.
