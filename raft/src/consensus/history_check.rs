@@ -11,7 +11,8 @@
 //!   if their IDs do not. Reads wait for the result, entries only briefly, and heartbeats not at all.
 //!
 //! A deposed leader lacks committed entries too. A difference therefore
-//! [quarantines](hearth_storage::quarantine) this node only if a quorum confirms the leader.
+//! [quarantines](hearth_storage::quarantine) this node only if Raft would follow the leader, or a
+//! quorum confirms it.
 //!
 //! **Known limitation.** Purged entries cannot be compared. A snapshot then replaces this node's
 //! state, or the next hash check finds the difference.
@@ -96,13 +97,10 @@ impl HistoryCheck {
         };
         // The stored vote can trail the commit index. Raft rejects a deposed leader by itself.
         let current = self.raft.with_raft_state(|state| VoteV1::from(*state.vote_ref())).await;
-        if vote < current.map_err(io::Error::other)? {
-            return Ok(());
-        }
-        if self.has_quorum(leader).await {
+        if vote >= current.map_err(io::Error::other)? {
             self.state.quarantine().enter(Divergence::History { index: committed.index });
         }
-        Err(io::Error::other(Divergence::History { index: committed.index }.to_string()))
+        self.check_not_diverged()
     }
 
     /// Like [`HistoryCheck::verify`], but succeeds if there is no result in time.
@@ -149,7 +147,7 @@ impl HistoryCheck {
             }
             Ok(ResponseV1::CompareLog(Some(_))) => {
                 // Compare again, because the node may have caught up and been elected in between.
-                if self.has_quorum(leader).await
+                if self.is_current(leader).await
                     && let Ok(ResponseV1::CompareLog(Some(index))) =
                         self.call(leader, &request).await
                     && self.peers.registry.process(leader) == process
@@ -188,9 +186,19 @@ impl HistoryCheck {
         self.raft.metrics().borrow_watched().local_committed.map(Into::into)
     }
 
-    async fn has_quorum(&self, leader: u64) -> bool {
-        let request = RequestV1::ReadIndex { sender_vote: self.log.current_vote().get() };
-        matches!(self.call(leader, &request).await, Ok(ResponseV1::ReadIndex(Ok(_))))
+    /// Returns whether `leader` must have every entry that this node has committed.
+    async fn is_current(&self, leader: u64) -> bool {
+        let vote = self.raft.with_raft_state(|state| VoteV1::from(*state.vote_ref())).await;
+        let Ok(sender_vote) = vote else { return false };
+        // A leader that differs from all of its followers cannot commit, and so has no read index.
+        if let Ok(ResponseV1::Status(status)) = self.call(leader, &RequestV1::Status).await
+            && status.state == "leader"
+            && (VoteV1 { term: status.term, node_id: leader, committed: true }) >= sender_vote
+        {
+            return true;
+        }
+        let response = self.call(leader, &RequestV1::ReadIndex { sender_vote }).await;
+        matches!(response, Ok(ResponseV1::ReadIndex(Ok(_))))
     }
 
     async fn call(&self, id: u64, request: &RequestV1<'_>) -> Result<ResponseV1, CallError> {

@@ -52,7 +52,8 @@ impl fmt::Display for Divergence {
                 f,
                 "its committed history differs from the leader's at log index {index}, as after a \
                  restore of volume snapshots. To keep the leader's data, restart this node with \
-                 --rejoin. To keep this node's, run `hearth cluster recover` on it"
+                 --rejoin. Otherwise, or if no quorum remains, run `hearth cluster recover` on the \
+                 node whose data you keep"
             ),
         }
     }

@@ -132,6 +132,24 @@ async fn write_in_terms(
     }
 }
 
+/// Returns a cluster in which n1 and n2 run from volume snapshots, and n3 is stopped.
+async fn fork_history(before: (u32, u32), after: (u32, u32)) -> Cluster {
+    println!("{before:?}, then {after:?}");
+    let mut cluster = start_cluster(Options::default()).await;
+    cluster.kill_all().unwrap();
+    let snapshots = [0, 1].map(|i| cluster.node(i).data_dir.with_extension("snapshot"));
+    (0..2).for_each(|i| copy_directory(&cluster.node(i).data_dir, &snapshots[i]).unwrap());
+    write_in_terms(&mut cluster, 3, "before", before).await;
+    cluster.wait_converged().await.unwrap();
+    cluster.terminate(2).await.unwrap();
+    for (i, snapshot) in snapshots.iter().enumerate() {
+        lose_disk(&mut cluster, i);
+        copy_directory(snapshot, &cluster.node(i).data_dir).unwrap();
+    }
+    write_in_terms(&mut cluster, 2, "after", after).await;
+    cluster
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_with_another_history_is_quarantined_with_its_data() {
     // The terms and writes before and after the snapshots are restored. With as many terms, the
@@ -139,20 +157,7 @@ async fn member_with_another_history_is_quarantined_with_its_data() {
     for (before, after) in
         [((1, 20), (1, 0)), ((1, 5), (1, 20)), ((1, 20), (2, 2)), ((2, 5), (1, 20))]
     {
-        println!("{before:?}, then {after:?}");
-        let mut cluster = start_cluster(Options::default()).await;
-        cluster.kill_all().unwrap();
-        let snapshots = [0, 1].map(|i| cluster.node(i).data_dir.with_extension("snapshot"));
-        (0..2).for_each(|i| copy_directory(&cluster.node(i).data_dir, &snapshots[i]).unwrap());
-        write_in_terms(&mut cluster, 3, "before", before).await;
-        cluster.wait_converged().await.unwrap();
-        cluster.terminate(2).await.unwrap();
-        for (i, snapshot) in snapshots.iter().enumerate() {
-            lose_disk(&mut cluster, i);
-            copy_directory(snapshot, &cluster.node(i).data_dir).unwrap();
-        }
-        write_in_terms(&mut cluster, 2, "after", after).await;
-
+        let mut cluster = fork_history(before, after).await;
         cluster.spawn(2).unwrap();
         let client = cluster.client(2);
         wait_unready(&client, "history differs from the leader's").await.unwrap();
@@ -165,5 +170,21 @@ async fn member_with_another_history_is_quarantined_with_its_data() {
         cluster.wait_data_dir_unlocked(2).unwrap();
         let report = hearth_on_data_dir(&cluster, 2, "cluster recover --yes").expect_code(0);
         assert_contains(&report, ["Kept: keys 1,"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_that_differs_is_found_even_if_it_prevents_every_commit() {
+    for before in [(1, 20), (3, 5)] {
+        let mut cluster = fork_history(before, (1, 3)).await;
+        cluster.terminate(0).await.unwrap();
+        cluster.kill_all().unwrap();
+        [0, 2].into_iter().for_each(|i| cluster.spawn(i).unwrap());
+        let has_reason = |i| read_log(cluster.node(i)).contains("out of service: its committed");
+        wait_until("the follower is quarantined", async || has_reason(0) || has_reason(2)).await;
+        for i in [0, 2] {
+            let reply = cluster.client(i).patient().get("v1/kv/after").await.unwrap();
+            assert_eq!(reply.status, 503);
+        }
     }
 }

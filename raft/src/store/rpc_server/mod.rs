@@ -465,7 +465,7 @@ impl RpcServer {
     /// be contacted.
     fn try_handle_inline(&self, from: u64, frame: &Frame) -> io::Result<Option<ResponseV1>> {
         Ok(match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
-            RequestV1::CurrentVote => Some(ResponseV1::CurrentVote(self.read_index.current_vote())),
+            RequestV1::CurrentVote => Some(self.report_vote()),
             RequestV1::ReadIndex { sender_vote } => {
                 self.state.activity().record();
                 self.read_index
@@ -474,6 +474,14 @@ impl RpcServer {
             }
             _ => None,
         })
+    }
+
+    /// A node with another history must not confirm the leader's reads.
+    fn report_vote(&self) -> ResponseV1 {
+        match self.history.check_not_diverged() {
+            Ok(()) => ResponseV1::CurrentVote(self.read_index.current_vote()),
+            Err(error) => ResponseV1::Failed(error.to_string()),
+        }
     }
 
     async fn handle_request(&self, from: u64, frame: Frame) -> io::Result<ResponseV1> {
@@ -532,7 +540,7 @@ impl RpcServer {
             RequestV1::ReadIndex { .. } => {
                 ResponseV1::ReadIndex(self.read_index.request_index().await)
             }
-            RequestV1::CurrentVote => ResponseV1::CurrentVote(self.read_index.current_vote()),
+            RequestV1::CurrentVote => self.report_vote(),
             RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
             RequestV1::Capacity => ResponseV1::Capacity(self.status.capacity()),
             RequestV1::Connectivity => {
