@@ -102,7 +102,9 @@ pub(crate) async fn serve(listener: TcpListener, service: Arc<RpcServer>) {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a peer connection");
+                if service.peers.registry.log_throttle.should_log("accept") {
+                    tracing::warn!(%error, "cannot accept a peer connection");
+                }
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
