@@ -347,6 +347,14 @@ impl DataDir {
     /// Writes `identity`, durably and atomically.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
         let path = self.path.join(IDENTITY_FILE);
+        // A member's files may have been copied here while this node waited for its cluster.
+        if let Ok(Some(found)) = read_identity(&self.path)
+            && found.has_joined()
+            && (found.cluster_id, found.node_id) != (identity.cluster_id, identity.node_id)
+        {
+            let reason = format!("the files of member {} were copied into it", found.name);
+            return self.pinned.guard().displace(reason).map_err(DataDirError::io_in(&path));
+        }
         let json = identity.to_json();
         let write = || {
             marker::write_atomically(&path, json.as_bytes())?;
@@ -686,7 +694,6 @@ pub const ADDED_MEMBER_ID_MIN: u64 = 101;
 #[cfg(test)]
 mod tests {
     use std::fs;
-
     use std::os::unix::fs::PermissionsExt;
 
     use tempfile::TempDir;
@@ -777,6 +784,20 @@ mod tests {
         assert_eq!(names, ["notes.txt"]);
 
         assert_refused(&dir.path().join("notes.txt"), "n1", "notes.txt: Not a directory");
+    }
+
+    #[test]
+    fn identity_that_was_copied_in_is_not_overwritten() {
+        for new in
+            [Identity { cluster_id: 7, ..identity() }, Identity { node_id: 200, ..identity() }]
+        {
+            let path = TempDir::new().unwrap();
+            let (dir, _) = DataDir::open(path.path(), "n1").unwrap();
+            fs::write(path.path().join(IDENTITY_FILE), identity().to_json()).unwrap();
+            assert!(dir.write_identity(&new).unwrap_err().to_string().contains("were copied"));
+            drop(dir);
+            assert_eq!(read_identity(path.path()).unwrap(), Some(identity()));
+        }
     }
 
     #[test]
