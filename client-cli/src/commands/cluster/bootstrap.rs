@@ -13,7 +13,7 @@ use crate::support::hearthd::exec_hearthd;
 Run it on the machine of the initial member whose name sorts first, before or after starting the \
 node.
 Do not run it for a node that lost its disk: that node joins the others by itself.
-With --confirm, run it on any one member, and start that member first.")]
+With --confirm, run it on any one member of a cluster that has stopped, and start that one first.")]
 pub struct Bootstrap {
     /// The node's data directory
     #[arg(long, env = "HEARTH_DATA_DIR", value_name = "DIR")]

@@ -1,7 +1,7 @@
 //! Nodes tell their own cluster, and its history, from any other.
 
 use hearth_testing::data_files::copy_directory;
-use hearth_testing::membership::status_from_leader;
+use hearth_testing::membership::{remove_member, status_from_leader};
 use hearth_testing::{Cluster, Options};
 
 use crate::fixture::{
@@ -113,6 +113,22 @@ async fn disks_are_replaced_after_all_members_have_moved() {
         }
     }
     cluster.node(0).client.assert_value("k", "v").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_founder_may_form_another_cluster() {
+    let mut cluster = start_cluster(Options::new(2)).await;
+    remove_member(&cluster.running_nodes(), "n2", None).await.unwrap();
+    // Only the log has the removal.
+    cluster.kill_all().unwrap();
+    cluster.wipe_data_dir(1).unwrap();
+    let list = cluster.node(1).arguments.iter().find(|it| it.contains("n1=")).unwrap().clone();
+    ["--initial-cluster", &list].into_iter().for_each(|flag| cluster.remove_flag(1, flag));
+    cluster.restart(1).await.unwrap();
+    cluster.restart(0).await.unwrap();
+    for client in cluster.clients() {
+        client.assert_put("k", "v").await;
+    }
 }
 
 /// Restarts `nodes`, which begins a term, and writes `key` several times. Repeats that.

@@ -5,7 +5,7 @@
 //!
 //! 1. A member that finds another cluster in place of a current member *claims* the node there.
 //! 2. That node is *superseded* if the caller is authenticated and its cluster is older, the claim
-//!    has the node's name or ID, the node is a founder, and its own cluster is
+//!    has the node's name, the node is a founder, and its own cluster is
 //!    [on probation](cluster_id::is_on_probation). Any other call only raises an alert, so a retired
 //!    disk never stops an established cluster.
 //! 3. A superseded node writes a marker, tells the other members, which do the same, and stops. It
@@ -15,6 +15,7 @@
 //!
 //! No step uses the Raft log, because the cluster may have no quorum.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -98,7 +99,8 @@ impl ClusterPrecedence {
         let claim = async {
             loop {
                 tokio::time::sleep(RETRY_INTERVAL).await;
-                self.claim_members(&members(), Duration::ZERO).await;
+                let addresses = self.registry.take_foreign_addresses();
+                self.claim_members(&members(), &addresses, Duration::ZERO).await;
             }
         };
         let stop = async {
@@ -123,27 +125,29 @@ impl ClusterPrecedence {
             if let Some(ForeignCall { caller, handshake, is_authenticated: true }) = call {
                 counter.inc();
                 // An earlier release sends no claims, and its handshake has no member name.
-                if handshake.negotiated_version() < 13 {
-                    let name = &self.identity.name;
-                    self.handle_claim(&caller, handshake.cluster_id, handshake.to, name);
+                let own = &self.identity;
+                if handshake.negotiated_version() < 13
+                    && (handshake.to == own.node_id || own.is_restored())
+                {
+                    self.handle_claim(&caller, handshake.cluster_id, &own.name);
                 }
             }
         }
     }
 
-    /// Claims the nodes of other clusters that were found in place of `members`. Returns the members
+    /// Claims the nodes of other clusters at the `addresses` of `members`, by ID. Returns the members
     /// whose address stays taken.
     pub(crate) async fn claim_members<'a>(
         &self,
         members: &'a [(u64, Member)],
+        addresses: &BTreeMap<u64, String>,
         patience: Duration,
     ) -> Vec<&'a Member> {
-        let addresses = &self.registry.take_foreign_addresses();
         let is_member = members.iter().any(|(id, _)| *id == self.identity.node_id);
         let claims = members.iter().map(|(id, member)| async move {
             // No node has used the address of a reserved member yet, so it may be mistyped.
             let address = addresses.get(id).filter(|_| is_member && !member.reserved)?;
-            let claim = RequestV1::ClaimMember { id: *id, name: &member.name };
+            let claim = RequestV1::ClaimMember { name: &member.name };
             match self.call(address, &claim, patience).await {
                 Ok(PrecedenceV1::Yields) => None,
                 Ok(_) | Err(CallError::UnsupportedByPeer(_)) => Some(member),
@@ -155,16 +159,9 @@ impl ClusterPrecedence {
     }
 
     /// Handles the claim of an authenticated `caller` that this node is a member of `cluster_id`.
-    pub(crate) fn handle_claim(
-        &self,
-        caller: &str,
-        cluster_id: u128,
-        id: u64,
-        name: &str,
-    ) -> PrecedenceV1 {
+    pub(crate) fn handle_claim(&self, caller: &str, cluster_id: u128, name: &str) -> PrecedenceV1 {
         let own = &self.identity;
-        let is_this_node = id == own.node_id || name == own.name;
-        if self.is_founder && is_this_node && cluster_id::is_older(cluster_id, own.cluster_id) {
+        if self.is_founder && name == own.name && cluster_id::is_older(cluster_id, own.cluster_id) {
             return self.supersede(caller);
         }
         PrecedenceV1::Continues

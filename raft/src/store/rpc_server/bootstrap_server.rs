@@ -47,9 +47,9 @@ impl RpcServer {
                 let response = self.membership.handle_join(own_id, join, deadline).await;
                 ResponseV1::Join(response.for_version(handshake.negotiated_version()))
             }
-            RequestV1::ClaimMember { id, name } if is_authenticated && is_foreign => {
+            RequestV1::ClaimMember { name } if is_authenticated && is_foreign => {
                 let caller = format!("{} ({})", handshake.from_name, writer.peer_address.ip());
-                ResponseV1::Precedence(self.precedence.handle_claim(&caller, caller_id, id, name))
+                ResponseV1::Precedence(self.precedence.handle_claim(&caller, caller_id, name))
             }
             RequestV1::Superseded { caller } if is_authenticated && caller_id == own_id => {
                 ResponseV1::Precedence(self.precedence.supersede(caller))

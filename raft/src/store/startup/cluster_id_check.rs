@@ -1,11 +1,13 @@
 //! Startup check that the data directory belongs to the cluster at its members' addresses.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
 use hearth_state::types::member::{Member, Role};
 use hearth_state::types::member_change::quorum;
-use hearth_storage::disk::data_dir::{DataDir, Identity};
+use hearth_storage::disk::data_dir::{DataDir, Identity, LOG_DIR};
+use hearth_storage::log::LogStore;
 
 use crate::store::background::superseded::{self, ClusterPrecedence, STARTUP_PATIENCE};
 use crate::store::errors::OpenError;
@@ -30,8 +32,7 @@ pub(crate) async fn check(
 ) -> Result<(), OpenError> {
     // Loading the checkpoint repairs or reports an unreadable manifest.
     let stored = storage::load_membership(Arc::clone(data_dir)).await.unwrap_or_default();
-    let members = identity.current_members(&stored);
-    registry.record_known_members(&members, &options.initial_cluster);
+    let mut members = identity.current_members(&stored);
     let precedence = ClusterPrecedence::new(options, identity, registry);
     if let Some(caller) = superseded::read_marker(data_dir.path())? {
         // As a foreign node, this one would keep the members of the older cluster from starting.
@@ -41,21 +42,54 @@ pub(crate) async fn check(
             never = serve_handshakes(listener, &empty, registry) => match never {},
         }
     }
+    let check = async {
+        let mut foreign = probe_peers(options, identity, &members, registry).await?;
+        // After a crash, the log may have a newer membership. Reading it twice delays the start, so
+        // only a doubt justifies that. Opening the log salvages or reports an unreadable one.
+        let log_dir = data_dir.path().join(LOG_DIR);
+        if foreign.is_some()
+            && let Ok(Some(logged)) =
+                storage::run_blocking(move || LogStore::stored_membership(&log_dir)).await
+            && logged.log_id() > stored.log_id()
+        {
+            members = identity.current_members(&logged);
+            foreign = probe_peers(options, identity, &members, registry).await?;
+        }
+        let Some(ForeignPeers { members: addresses, mut others }) = foreign else { return Ok(()) };
+        let displaced = precedence.claim_members(&members, &addresses, STARTUP_PATIENCE).await;
+        let is_voter = |member: &Member| member.role == Role::Voter && !member.reserved;
+        let voters = members.iter().filter(|(_, member)| is_voter(member)).count();
+        if may_start(voters, displaced.iter().filter(|it| is_voter(it)).count(), others.len()) {
+            return Ok(());
+        }
+        others.extend(displaced.iter().map(ToString::to_string));
+        let (path, cluster_id) = (options.data_dir.display().to_string(), identity.cluster_id);
+        Err(OpenError::ClusterMismatch { path, cluster_id, others: others.join(", ") })
+    };
     // Serve handshakes meanwhile, because the other nodes may be running the same check.
     let own = LocalIdentity::from(identity);
     tokio::select! {
-        checked = probe_peers(options, identity, &members, registry, &precedence) => checked,
+        checked = check => checked,
         never = serve_handshakes(listener, &own, registry) => match never {},
     }
 }
 
+/// The nodes of other clusters that a starting node has found.
+struct ForeignPeers {
+    /// Their addresses, by the ID of the member that was expected there.
+    members: BTreeMap<u64, String>,
+    /// The configured peers among them that are not members.
+    others: Vec<String>,
+}
+
+/// Returns the foreign peers, if there are any and no peer belongs to the node's own cluster.
 async fn probe_peers(
     options: &StoreOptions,
     identity: &Identity,
     members: &[(u64, Member)],
     registry: &PeerRegistry,
-    precedence: &ClusterPrecedence,
-) -> Result<(), OpenError> {
+) -> Result<Option<ForeignPeers>, OpenError> {
+    registry.record_known_members(members, &options.initial_cluster);
     let Identity { cluster_id, node_id, name, .. } = identity;
     let path = options.data_dir.display().to_string();
     let is_known = |name: &str| {
@@ -87,18 +121,9 @@ async fn probe_peers(
             _ => {}
         }
     }
-    // Any claims can then wait for the membership in the log, which may be newer.
-    if has_found_cluster {
-        return Ok(());
-    }
-    let displaced = precedence.claim_members(members, STARTUP_PATIENCE).await;
-    let is_voter = |member: &Member| member.role == Role::Voter && !member.reserved;
-    let voters = members.iter().filter(|(_, member)| is_voter(member)).count();
-    if may_start(voters, displaced.iter().filter(|it| is_voter(it)).count(), foreign.len()) {
-        return Ok(());
-    }
-    foreign.extend(displaced.iter().map(ToString::to_string));
-    Err(OpenError::ClusterMismatch { path, cluster_id: *cluster_id, others: foreign.join(", ") })
+    let members = registry.take_foreign_addresses();
+    let is_clear = has_found_cluster || members.is_empty() && foreign.is_empty();
+    Ok((!is_clear).then_some(ForeignPeers { members, others: foreign }))
 }
 
 /// Returns whether a node that found none of its cluster may start. An address may have been

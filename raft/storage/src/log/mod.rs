@@ -86,7 +86,7 @@ use hearth_state::fs;
 use hearth_state::storage_error::corruption;
 use hearth_state::sys::boot_id;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::raft::{Entry, LogId, Payload, TypeConfig, Vote};
+use hearth_state::types::raft::{Entry, LogId, Payload, StoredMembership, TypeConfig, Vote};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use prometheus::Registry;
@@ -264,6 +264,22 @@ impl LogStore {
         Ok(Self {
             shared: Arc::new(LogStoreInner { shared, dir: dir.to_owned(), writer, _lock: lock }),
         })
+    }
+
+    /// Returns the last membership among the entries of the closed log in `dir`. Modifies nothing.
+    ///
+    /// # Errors
+    /// See [`LogStore::open`].
+    pub fn stored_membership(dir: &Path) -> io::Result<Option<StoredMembership>> {
+        let (log, _) = recovery::read(dir, &segment_marker::path(dir), 0)?;
+        let indexes = (log.entries.first_index()..log.entries.next_index()).rev();
+        for index in indexes.filter(|index| log.entries.command_log_id(*index).is_none()) {
+            let entry = log.entries.lookup(index, index + 1, 0, &log.segments).read()?.pop();
+            if let Some(Entry { log_id, payload: Payload::Membership(membership) }) = entry {
+                return Ok(Some(StoredMembership::new(Some(log_id), membership)));
+            }
+        }
+        Ok(None)
     }
 
     /// Rewrites a damaged log so that it can be opened. Check [`LogStore::lost_entries`] afterwards.

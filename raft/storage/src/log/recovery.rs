@@ -49,6 +49,32 @@ pub(super) fn recover(
     marker_path: &Path,
     cache_bytes_max: u64,
 ) -> io::Result<RecoveredLog> {
+    let (log, debris) = read(dir, marker_path, cache_bytes_max)?;
+    if let Some((segment, from, to)) = debris.torn {
+        tracing::warn!(
+            file = %segment.path.display(), offset = from, "discarding a torn write left by a crash"
+        );
+        write_zeros(&segment.file, from, to)?;
+    }
+    rewrite_tail(&log.newest_segment, debris.last_frame_offset)?;
+    debris.obsolete_files.into_iter().try_for_each(fs::remove_file)?;
+    Ok(log)
+}
+
+/// The parts of a log that a crash may have left unfinished.
+pub(super) struct CrashDebris {
+    /// The segment, start and end of a torn write.
+    torn: Option<(Segment, u64, u64)>,
+    last_frame_offset: u64,
+    obsolete_files: Vec<PathBuf>,
+}
+
+/// Like [`recover`], but modifies nothing.
+pub(super) fn read(
+    dir: &Path,
+    marker_path: &Path,
+    cache_bytes_max: u64,
+) -> io::Result<(RecoveredLog, CrashDebris)> {
     let Some(newest) = SegmentMarker::read(marker_path)? else {
         return Err(corruption(format!("{} is missing", marker_path.display())));
     };
@@ -133,19 +159,9 @@ pub(super) fn recover(
     check_end(&newest, &metadata)?;
     metadata.advance(&newest, salt, replay.entries.last_log_id().or(replay.hard_state.purged));
 
-    if let Some((segment, from, to)) = torn {
-        tracing::warn!(
-            file = %segment.path.display(), offset = from, "discarding a torn write left by a crash"
-        );
-        write_zeros(&segment.file, from, to)?;
-    }
-    rewrite_tail(&newest, last_frame_offset)?;
-    for path in obsolete_files {
-        fs::remove_file(path)?;
-    }
     let mut entries = replay.entries;
     entries.set_written(Position { segment: newest.number, offset: newest.end });
-    Ok(RecoveredLog {
+    let log = RecoveredLog {
         hard_state: replay.hard_state,
         entries,
         segments,
@@ -153,7 +169,8 @@ pub(super) fn recover(
         salt,
         last_frame_number: number,
         metadata,
-    })
+    };
+    Ok((log, CrashDebris { torn, last_frame_offset, obsolete_files }))
 }
 
 /// Checks that the log still has everything that was durable, which a torn write never removes.

@@ -120,7 +120,6 @@ pub(crate) enum RequestV1<'a> {
     /// Tells a node of another cluster that it has the address of this member of the caller's. Sent on
     /// the bootstrap channel, since protocol version 13.
     ClaimMember {
-        id: u64,
         name: &'a str,
     },
     /// Tells a member that `caller`, a node of an older cluster, has claimed a founder. Sent on the

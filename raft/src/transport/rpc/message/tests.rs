@@ -154,7 +154,7 @@ fn requests() -> Samples<RequestV1<'static>> {
         ("session time left", RequestV1::SessionTimeLeft { id: 258 }),
         ("capacity", RequestV1::Capacity),
         ("connectivity", RequestV1::Connectivity),
-        ("claim member", RequestV1::ClaimMember { id: 258, name: "n1" }),
+        ("claim member", RequestV1::ClaimMember { name: "n1" }),
         ("superseded", RequestV1::Superseded { caller: "n4" }),
         (
             "compare log",
