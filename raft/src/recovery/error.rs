@@ -66,9 +66,8 @@ pub enum RecoveryError {
     },
     /// A damaged node could not obtain a new member ID from its cluster.
     #[error(
-        "{damage}; cannot rejoin: no leader with a quorum admitted this node ({reason}). Nothing \
-         in {path} was changed, because it may be the last copy of the data. See `hearth cluster \
-         recover`"
+        "{damage}; cannot rejoin ({reason}). Nothing in {path} was changed, because it may be the \
+         last copy of the data. If the other members have no quorum, see `hearth cluster recover`"
     )]
     ClusterUnavailable {
         /// The data directory.

@@ -4,8 +4,9 @@
 //! node therefore compares the current membership at each address, a *seed*, with its configuration:
 //!
 //! 1. A cluster that has a member with the node's name and address is its own.
-//! 2. Otherwise, more of the named seeds must be its members than have a namesake elsewhere. An
-//!    address from `join` has no name, and is taken on trust.
+//! 2. Otherwise, more of the named seeds must be its members than have a namesake elsewhere, and
+//!    no empty seed may list the responding member elsewhere. An address from `join` has no name,
+//!    and is taken on trust.
 //! 3. If two such clusters have no member in common, the node waits for an operator.
 
 use std::collections::BTreeSet;
@@ -26,6 +27,8 @@ struct MembershipReport<'a> {
     seed: &'a Member,
     /// `NAME=ADDRESS` of each member, separated by commas.
     members: String,
+    /// Whether the node has no cluster, and `members` is only its `initial_cluster`.
+    is_empty: bool,
 }
 
 impl MembershipReport<'_> {
@@ -46,12 +49,18 @@ impl MembershipReport<'_> {
     fn matches(&self, seeds: &[Member], reports: &[Self]) -> bool {
         let is_member = |seed: &&Member| {
             self.contains(&seed.name, &seed.peer)
-                || reports.iter().any(|other| other.seed == *seed && other.overlaps(self))
+                || reports
+                    .iter()
+                    .any(|other| other.seed == *seed && !other.is_empty && other.overlaps(self))
         };
         let named = seeds.iter().filter(|seed| self.members().any(|(name, _)| name == seed.name));
         let names: BTreeSet<_> = named.clone().map(|seed| &seed.name).collect();
         let members: BTreeSet<_> = named.filter(is_member).map(|seed| &seed.name).collect();
-        self.seed.name.is_empty() || 2 * members.len() > names.len()
+        let mut lists = reports.iter().filter(|it| it.is_empty).flat_map(Self::members);
+        let is_disputed = lists.any(|(name, peer)| {
+            name == self.seed.name && peer != self.seed.peer && !self.contains(name, peer)
+        });
+        self.seed.name.is_empty() || 2 * members.len() > names.len() && !is_disputed
     }
 }
 
@@ -88,9 +97,12 @@ async fn query<'a>(
         ResponseV1::Bootstrap(BootstrapResponseV1::Restored) => {
             format!("{}={}", seed.name, seed.peer)
         }
-        _ => return Err(format!("{} belongs to no cluster", seed.peer)),
+        ResponseV1::Bootstrap(BootstrapResponseV1::ListMismatch(members)) => {
+            return Ok(MembershipReport { seed, members, is_empty: true });
+        }
+        _ => return Err(format!("{} is not a member yet", seed.peer)),
     };
-    Ok(MembershipReport { seed, members })
+    Ok(MembershipReport { seed, members, is_empty: false })
 }
 
 fn select(
@@ -98,16 +110,18 @@ fn select(
     seeds: &[Member],
     reports: &[MembershipReport<'_>],
 ) -> Result<Vec<String>, String> {
-    let accepted: Vec<_> = match reports.iter().find(|it| it.contains(&own.name, &own.peer)) {
-        Some(own) => reports.iter().filter(|it| it.overlaps(own)).collect(),
-        None => reports.iter().filter(|it| it.matches(seeds, reports)).collect(),
+    let formed = || reports.iter().filter(|report| !report.is_empty);
+    let accepted: Vec<_> = match formed().find(|it| it.contains(&own.name, &own.peer)) {
+        Some(own) => formed().filter(|it| it.overlaps(own)).collect(),
+        None => formed().filter(|it| it.matches(seeds, reports)).collect(),
     };
     if accepted.iter().any(|one| accepted.iter().all(|other| one.overlaps(other))) {
         return Ok(accepted.iter().map(|report| report.seed.peer.clone()).collect());
     }
-    let found = reports
-        .iter()
-        .map(|it| format!("the node at {} belongs to a cluster of {}", it.seed.peer, it.members));
+    let found = reports.iter().map(|it| {
+        let state = if it.is_empty { "is empty and waits for" } else { "belongs to" };
+        format!("the node at {} {state} a cluster of {}", it.seed.peer, it.members)
+    });
     Err(format!(
         "{}. Correct initial_cluster, or start this node with --join and the address of one member",
         Vec::from_iter(found).join("; ")
@@ -126,7 +140,9 @@ fn joins_only_the_cluster_that_the_configuration_describes() {
         ("n6=a6", "n1=a1 n2=a2 n3=a3", &["", "", "n3=a3,n4=a4,n5=a5"], "a3"),
         // A member that was just restored.
         ("n3=a3", "n1=a1 n2=a2", &["n1=default"], "a1"),
+        ("n3=a3", "n1=a1 n2=a2", &["n1=a1", "empty:n1=a1,n2=a2,n3=a3"], "a1"),
         // One address is mistyped.
+        ("n3=a3", "n1=b1 n2=a2", &["n1=b1", "empty:n1=a1,n2=a2,n3=a3"], ""),
         ("n3=a3", "n1=b1 n2=a2", &[B], ""),
         ("n3=a3", "n1=b1 n2=a2", &[B, A], "a2"),
         ("n3=a3", "n1=b1 n2=a2", &["other=b1"], ""),
@@ -139,7 +155,11 @@ fn joins_only_the_cluster_that_the_configuration_describes() {
         let parse = |text: &str| text.split_once('=').map(|it| Member::new(it.0, it.1)).unwrap();
         let list: Vec<_> = seeds.split(' ').map(parse).collect();
         let reports = list.iter().zip(responses).filter(|(_, members)| !members.is_empty());
-        let reports = reports.map(|(seed, it)| MembershipReport { seed, members: it.to_string() });
+        let reports = reports.map(|(seed, it)| MembershipReport {
+            seed,
+            members: it.replace("empty:", ""),
+            is_empty: it.starts_with("empty:"),
+        });
         let accepted = select(&parse(own), &list, &Vec::from_iter(reports)).unwrap_or_default();
         assert_eq!(accepted.join(" "), expected, "{own} with {seeds}: {responses:?}");
     }
