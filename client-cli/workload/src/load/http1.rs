@@ -2,7 +2,6 @@
 //! response.
 
 use std::io;
-use std::time::Duration;
 
 use hearth_client::endpoint::Endpoint;
 use hearth_client::tls;
@@ -149,8 +148,6 @@ pub struct ResponseHead {
     pub status: u16,
     /// Length of the body, in bytes.
     pub body_bytes: usize,
-    /// The `Retry-After` delay, if present.
-    pub retry_after: Option<Duration>,
     /// Whether the server closes the connection after this response.
     pub closes_connection: bool,
     /// Length of the status line and headers, including the blank line, in bytes.
@@ -161,8 +158,7 @@ impl ResponseHead {
     /// Parses the headers, or returns `None` if they are incomplete. Requires a `Content-Length`
     /// unless the status is 204 or 304.
     fn parse(response: &[u8]) -> io::Result<Option<Self>> {
-        let (mut offset, mut status, mut length, mut retry_after, mut closes) =
-            (0, None, None, None, false);
+        let (mut offset, mut status, mut length, mut closes) = (0, None, None, false);
         while let Some(end) = response[offset..].iter().position(|byte| *byte == b'\n') {
             let line = &response[offset..offset + end];
             let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -184,7 +180,6 @@ impl ResponseHead {
                 return Ok(Some(Self {
                     status,
                     body_bytes,
-                    retry_after,
                     closes_connection: closes,
                     header_bytes: offset,
                 }));
@@ -198,10 +193,6 @@ impl ResponseHead {
             }
             closes |= header_value(line, b"connection:")
                 .is_some_and(|value| value.trim_ascii() == b"close");
-            if let Some(value) = header_value(line, b"retry-after:") {
-                retry_after =
-                    parse_number(value).map(|seconds| Duration::from_secs(seconds as u64));
-            }
         }
         Ok(None)
     }
@@ -242,7 +233,6 @@ mod tests {
             status: 201,
             header_bytes: RESPONSE.len(),
             body_bytes: 12,
-            retry_after: None,
             closes_connection: false,
         };
         for length in 0..RESPONSE.len() {
@@ -258,17 +248,13 @@ mod tests {
     #[test]
     fn parses_responses_without_body() {
         for (response, expected) in [
-            ("204 No Content\r\nconnection: close", (204, true, None)),
-            ("200\r\ncontent-length: 0", (200, false, None)),
-            (
-                "429 Busy\r\nretry-after: 3\r\ncontent-length: 0",
-                (429, false, Some(Duration::from_secs(3))),
-            ),
+            ("204 No Content\r\nconnection: close", (204, true)),
+            ("200\r\ncontent-length: 0", (200, false)),
         ] {
             let response = format!("HTTP/1.1 {response}\r\n\r\n");
             let head = ResponseHead::parse(response.as_bytes()).unwrap().unwrap();
             assert_eq!((head.header_bytes, head.body_bytes), (response.len(), 0));
-            assert_eq!((head.status, head.closes_connection, head.retry_after), expected);
+            assert_eq!((head.status, head.closes_connection), expected);
         }
     }
 
