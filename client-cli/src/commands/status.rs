@@ -96,7 +96,7 @@ impl Status {
             for path in &member.aside_directories {
                 let path = shell_quote(&escape_control_chars(path));
                 output.line(&format!(
-                    "{name} keeps its earlier data. To free the space, run there: rm -r {path}"
+                    "{name} keeps its earlier data. When you no longer need it, run there: rm -r {path}"
                 ))?;
             }
             if let Some(count) = member.lost_values {

@@ -35,7 +35,7 @@ pub struct BootstrapOptions {
 #[derive(Debug, clap::Args)]
 pub struct RestoreOptions {
     /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
-    /// backup. A file may also be an etcd snapshot
+    /// backup, if all are from one cluster. A file may also be an etcd snapshot
     #[arg(value_name = "BACKUP")]
     backup: BackupLocation,
     /// The node's data directory, new or empty
@@ -102,8 +102,8 @@ pub fn bootstrap(
     if *confirm {
         let Identity { cluster_id, name, .. } = hearth_raft::confirm_cluster(data_dir)?;
         return Ok(format!(
-            "Cluster {cluster_id:032x} no longer stops for an older one.\n\
-             Start {name}, and then the other members. Stop the nodes of the older cluster.\n"
+            "Confirmed cluster {cluster_id:032x}, to which {name} belongs. It will not stop for an \
+             older one.\nIf it has stopped, start {name}, and then the other members.\n"
         ));
     }
     let is_new = !data_dir.exists();

@@ -61,9 +61,9 @@ pub(crate) fn newest_backup(mut entries: Vec<Entry>) -> Result<String, String> {
             let listed = several.iter().take(CANDIDATES_MAX);
             let listed = listed.map(|entry| format!("{} ({} bytes)", entry.name, entry.bytes));
             Err(format!(
-                "it holds the backups of up to {} clusters, whose newest are {}. Compare them with \
-                 `hearth backup inspect`, and give the full path or URL of one",
-                several.len(),
+                "it may hold the backups of several clusters, whose newest are {}. A cluster that \
+                 formed after a loss is empty, so compare them with `hearth backup inspect`, and \
+                 give the full path or URL of one",
                 Vec::from_iter(listed).join(", ")
             ))
         }

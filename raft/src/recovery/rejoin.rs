@@ -73,7 +73,7 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
             }
             Ok(Some(_)) if superseded::read_marker(data_dir)?.is_some() => (
                 None,
-                format!("{}: an existing cluster supersedes this one", data_dir.display()),
+                format!("{}: an older cluster supersedes this one", data_dir.display()),
                 replace_self(),
             ),
             Ok(Some(identity)) => match find_corruption(data_dir, &identity).await? {

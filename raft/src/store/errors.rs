@@ -28,7 +28,8 @@ pub enum OpenError {
     #[error(
         "data_dir {path} belongs to cluster {cluster_id:032x}, but these peers belong to a \
          different cluster: {others}. Check that data_dir is the right directory and that \
-         initial_cluster and join list the right addresses"
+         initial_cluster and join list the right addresses. To join that cluster, move the contents \
+         of data_dir elsewhere"
     )]
     ClusterMismatch {
         /// The data directory.

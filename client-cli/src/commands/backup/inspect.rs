@@ -27,7 +27,7 @@ use crate::support::output::{Format, Output};
 )]
 pub struct Inspect {
     /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
-    /// backup. A file may also be an etcd snapshot
+    /// backup, if all are from one cluster. A file may also be an etcd snapshot
     #[arg(value_name = "BACKUP")]
     pub file: PathBuf,
     /// Accept an etcd snapshot without a valid checksum, such as a copy of member/snap/db

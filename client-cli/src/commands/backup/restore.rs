@@ -12,7 +12,7 @@ use crate::support::hearthd::exec_hearthd;
 #[derive(Debug, clap::Args)]
 pub struct Restore {
     /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
-    /// backup. A file may also be an etcd snapshot
+    /// backup, if all are from one cluster. A file may also be an etcd snapshot
     #[arg(value_name = "BACKUP")]
     pub file: PathBuf,
     /// Data directory of the new node. Must be empty or not exist yet

@@ -19,12 +19,12 @@ async fn start_second_cluster(before_bootstrap: impl FnOnce(&Cluster)) -> Cluste
     cluster.kill_all().unwrap();
     (0..3).for_each(|i| cluster.wipe_data_dir(i).unwrap());
     before_bootstrap(&cluster);
-    start_founders(&mut cluster).await;
+    start_initial_members(&mut cluster).await;
     put_eventually(&cluster.node(0).client, "new", "v").await;
     cluster
 }
 
-async fn start_founders(cluster: &mut Cluster) {
+async fn start_initial_members(cluster: &mut Cluster) {
     (0..3).for_each(|i| cluster.spawn(i).unwrap());
     cluster.wait_ready().await.unwrap();
 }
@@ -67,7 +67,7 @@ async fn retired_disk_does_not_stop_an_established_cluster() {
     let mut cluster = start_second_cluster(|_| ()).await;
     cluster.kill_all().unwrap();
     (0..3).for_each(|i| cluster.set_wall_clock_ahead(i, 3600).unwrap());
-    start_founders(&mut cluster).await;
+    start_initial_members(&mut cluster).await;
     assert_survivor_only_raises_alert(&mut cluster).await;
 }
 
@@ -94,7 +94,7 @@ async fn addresses_of_two_clusters_lead_into_neither() {
 async fn disks_are_replaced_after_all_members_have_moved() {
     let mut cluster = start_cluster(Options::default()).await;
     put_eventually(&cluster.node(0).client, "k", "v").await;
-    // In the second round, no member has a founder's ID.
+    // In the second round, no member has its initial ID.
     for _ in 0..2 {
         cluster.kill_all().unwrap();
         cluster.change_addresses(&[0, 1, 2]).unwrap();
@@ -116,7 +116,7 @@ async fn disks_are_replaced_after_all_members_have_moved() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_founder_may_form_another_cluster() {
+async fn removed_initial_member_may_form_another_cluster() {
     let mut cluster = start_cluster(Options::new(2)).await;
     remove_member(&cluster.running_nodes(), "n2", None).await.unwrap();
     // Only the log has the removal.

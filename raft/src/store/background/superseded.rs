@@ -5,8 +5,8 @@
 //!
 //! 1. A member that finds another cluster in place of a current member *claims* the node there.
 //! 2. That node is *superseded* if the caller is authenticated and its cluster is older, the claim
-//!    has the node's name, the node is a founder, and its own cluster is
-//!    [on probation](cluster_id::is_on_probation). Any other call only raises an alert, so a retired
+//!    has the node's name, the node is an initial member, and its own cluster is
+//!    [on probation](cluster_id::is_on_probation). Any other call at most raises an alert, so a retired
 //!    disk never stops an established cluster.
 //! 3. A superseded node writes a marker, tells the other members, which do the same, and stops. It
 //!    tells them again at every start, and refuses to run.
@@ -47,12 +47,12 @@ use crate::transport::rpc::single_call;
 /// Interval between claims, and between attempts to reach a node that may be starting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for which a starting node waits for others that were started together with it.
-pub(crate) const STARTUP_PATIENCE: Duration = Duration::from_secs(4);
+pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// This node's part in the protocol of the module documentation.
 pub(crate) struct ClusterPrecedence {
     identity: Identity,
-    is_founder: bool,
+    is_initial_member: bool,
     data_dir: PathBuf,
     registry: Arc<PeerRegistry>,
     /// The node of the older cluster, once this node is superseded.
@@ -81,7 +81,7 @@ impl ClusterPrecedence {
         Self {
             identity: identity.clone(),
             // The listed nodes join the one that restores `bootstrap_backup`.
-            is_founder: !identity.joined_after_bootstrap() || options.may_bootstrap(),
+            is_initial_member: !identity.joined_after_bootstrap() || options.may_bootstrap(),
             data_dir: options.data_dir.clone(),
             registry: Arc::clone(registry),
             superseded_by: watch::Sender::new(None),
@@ -115,10 +115,10 @@ impl ClusterPrecedence {
                 failure.send_replace(Some(error.to_string()));
             }
         };
-        tokio::join!(claim, stop, self.count_foreign_calls(foreign_calls));
+        tokio::join!(claim, stop, self.handle_foreign_calls(foreign_calls));
     }
 
-    async fn count_foreign_calls(&self, counter: IntCounter) {
+    async fn handle_foreign_calls(&self, counter: IntCounter) {
         let mut calls = self.registry.foreign_call.subscribe();
         while calls.changed().await.is_ok() {
             let call = calls.borrow_and_update().clone();
@@ -141,14 +141,14 @@ impl ClusterPrecedence {
         &self,
         members: &'a [(u64, Member)],
         addresses: &BTreeMap<u64, String>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Vec<&'a Member> {
         let is_member = members.iter().any(|(id, _)| *id == self.identity.node_id);
         let claims = members.iter().map(|(id, member)| async move {
             // No node has used the address of a reserved member yet, so it may be mistyped.
             let address = addresses.get(id).filter(|_| is_member && !member.reserved)?;
             let claim = RequestV1::ClaimMember { name: &member.name };
-            match self.call(address, &claim, patience).await {
+            match self.call(address, &claim, timeout).await {
                 Ok(PrecedenceV1::Yields) => None,
                 Ok(_) | Err(CallError::UnsupportedByPeer(_)) => Some(member),
                 // Another claim may have stopped the node.
@@ -161,7 +161,10 @@ impl ClusterPrecedence {
     /// Handles the claim of an authenticated `caller` that this node is a member of `cluster_id`.
     pub(crate) fn handle_claim(&self, caller: &str, cluster_id: u128, name: &str) -> PrecedenceV1 {
         let own = &self.identity;
-        if self.is_founder && name == own.name && cluster_id::is_older(cluster_id, own.cluster_id) {
+        if self.is_initial_member
+            && name == own.name
+            && cluster_id::is_older(cluster_id, own.cluster_id)
+        {
             return self.supersede(caller);
         }
         PrecedenceV1::Continues
@@ -187,12 +190,12 @@ impl ClusterPrecedence {
         &self,
         caller: String,
         members: &[(u64, Member)],
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), OpenError> {
         let request = RequestV1::Superseded { caller: &caller };
         let others = members.iter().filter(|(id, _)| *id != self.identity.node_id);
         let mut calls: FuturesUnordered<_> =
-            others.map(|(_, member)| self.call(&member.peer, &request, patience)).collect();
+            others.map(|(_, member)| self.call(&member.peer, &request, timeout)).collect();
         while let Some(response) = calls.next().await {
             if matches!(response, Ok(PrecedenceV1::Confirmed)) {
                 tracing::info!(caller, "an operator has confirmed this cluster; continuing");
@@ -203,16 +206,16 @@ impl ClusterPrecedence {
         Err(OpenError::Superseded { path, caller: caller.clone() })
     }
 
-    /// Sends `request`, and repeats it after a failure until `patience` has passed.
+    /// Sends `request`, and repeats it after a failure until `timeout` has passed.
     async fn call(
         &self,
         address: &str,
         request: &RequestV1<'_>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<PrecedenceV1, CallError> {
         let Identity { cluster_id, node_id, name, .. } = &self.identity;
         let handshake = HandshakeV1::new(Channel::Bootstrap, *cluster_id, *node_id, name, 0);
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             match single_call::call(address, &handshake, &self.registry, request).await {
                 Ok((ResponseV1::Precedence(response), _)) => return Ok(response),

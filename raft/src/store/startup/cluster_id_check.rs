@@ -9,7 +9,7 @@ use hearth_state::types::member_change::quorum;
 use hearth_storage::disk::data_dir::{DataDir, Identity, LOG_DIR};
 use hearth_storage::log::LogStore;
 
-use crate::store::background::superseded::{self, ClusterPrecedence, STARTUP_PATIENCE};
+use crate::store::background::superseded::{self, ClusterPrecedence, STARTUP_TIMEOUT};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage;
@@ -38,7 +38,7 @@ pub(crate) async fn check(
         // As a foreign node, this one would keep the members of the older cluster from starting.
         let empty = LocalIdentity { cluster_id: 0, node_id: 0, name: &identity.name };
         tokio::select! {
-            notified = precedence.notify_members(caller, &members, STARTUP_PATIENCE) => notified?,
+            notified = precedence.notify_members(caller, &members, STARTUP_TIMEOUT) => notified?,
             never = serve_handshakes(listener, &empty, registry) => match never {},
         }
     }
@@ -56,7 +56,7 @@ pub(crate) async fn check(
             foreign = probe_peers(options, identity, &members, registry).await?;
         }
         let Some(ForeignPeers { members: addresses, mut others }) = foreign else { return Ok(()) };
-        let displaced = precedence.claim_members(&members, &addresses, STARTUP_PATIENCE).await;
+        let displaced = precedence.claim_members(&members, &addresses, STARTUP_TIMEOUT).await;
         let is_voter = |member: &Member| member.role == Role::Voter && !member.reserved;
         let voters = members.iter().filter(|(_, member)| is_voter(member)).count();
         if may_start(voters, displaced.iter().filter(|it| is_voter(it)).count(), others.len()) {
@@ -99,7 +99,9 @@ async fn probe_peers(
     // cluster.
     let configured = options.initial_cluster.iter().filter(|member| !is_known(&member.name));
     let configured = configured.map(|member| (0, member.to_string(), &member.peer));
-    let to_join = options.join.iter().map(|address| (0, address.clone(), address));
+    let to_join =
+        options.join.iter().filter(|it| members.iter().all(|(_, member)| member.peer != **it));
+    let to_join = to_join.map(|address| (0, address.clone(), address));
     let others = members.iter().filter(|(id, _)| id != node_id);
     let others = others.map(|(id, member)| (*id, member.to_string(), &member.peer));
     let probes = others.chain(configured).chain(to_join).map(|(id, peer, address)| async move {

@@ -162,7 +162,7 @@ pub enum DataDirError {
     /// A bootstrap was requested for a node that has a cluster.
     #[error(
         "data_dir {path} already belongs to cluster {cluster_id:032x}. Start the node without \
-         bootstrapping"
+         bootstrapping. If it stopped for an older cluster, --confirm keeps this one"
     )]
     AlreadyBootstrapped {
         /// Path of the directory.

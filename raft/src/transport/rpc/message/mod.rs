@@ -122,7 +122,7 @@ pub(crate) enum RequestV1<'a> {
     ClaimMember {
         name: &'a str,
     },
-    /// Tells a member that `caller`, a node of an older cluster, has claimed a founder. Sent on the
+    /// Tells a member that `caller`, a node of an older cluster, has claimed a member. Sent on the
     /// bootstrap channel, since protocol version 13.
     Superseded {
         caller: &'a str,
