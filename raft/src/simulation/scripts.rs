@@ -24,6 +24,7 @@
 //! - `round_trip TIME`: sets the round-trip time between all nodes.
 //! - `fsync_delay TIME NODE…`: slows down each fsync of the nodes' logs.
 //! - `power_off NODE…`, `power_on NODE…`: cuts or restores power.
+//! - `wipe NODE`: deletes the data directory of a node that is powered off.
 //! - `failover ROUNDS LIMIT`: kills the leader in each round, and reports those in which the next
 //!   write took longer than the limit.
 //! - `wait TIME`: advances the simulated time.
@@ -264,6 +265,9 @@ impl Runner for Script {
                     _ => corrupt(&dir.join(STATE_DIR), prefix, text, keep)?,
                 }
             }
+            "wipe" => {
+                std::fs::remove_dir_all(self.cluster.data_dir(self.node(arguments.next_pos())?))?
+            }
             "spare_files" => {
                 let dir = self.cluster.data_dir(self.node(arguments.next_pos())?);
                 let files = SpareFiles::new(&dir).list()?;
@@ -418,6 +422,7 @@ fn run_each_in_a_child() {
         "../storage/src/log/salvage.txt",
         "../storage/src/spare.txt",
         "../state/src/state/idempotency.txt",
+        "membership/join/slow_replacement.txt",
         "store/background/slow_disks.txt",
         "store/background/slow_links.txt",
         "store/background/failure_detector.txt",

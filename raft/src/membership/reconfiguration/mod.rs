@@ -30,6 +30,8 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 const MAINTENANCE_FAILURE: &str = "automatic membership change failed; will retry";
 /// Timeout for a change that no client waits for. No disk that serves writes is nearly as slow.
 pub(super) const BACKGROUND_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time after which an operator is told about the change that delays the requested one.
+const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay before retrying while openraft is still completing the previous change.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -112,7 +114,8 @@ impl MembershipManager {
         deadline: Instant,
     ) -> Result<ChangeOutcome, ChangeError> {
         let lag_max = self.options.promote_lag_entries;
-        let change_guard = self.lock_changes(&request.change.to_string(), deadline).await?;
+        let lock_deadline = deadline.min(Instant::now() + CHANGE_LOCK_TIMEOUT);
+        let change_guard = self.lock_changes(&request.change.to_string(), lock_deadline).await?;
         let mut view = match request.change {
             // A new member does not vote yet, so reachability is irrelevant. The member that it
             // replaces may also never respond again.
