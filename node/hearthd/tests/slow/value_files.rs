@@ -423,7 +423,8 @@ async fn disk_usage_is_bounded_under_overwrites_and_returns_after_deletes() {
         admin.send_ok(&format!("PUT /v1/kv/{key}"), value(number)).await;
         if number % 200 == 199 {
             wait_until("the garbage is collected", async || {
-                admin.send_ok("PUT /v1/kv/small", "").await;
+                // A late checkpoint makes one large file, which stays until the history has left it.
+                admin.send_ok("PUT /v1/kv/small", "x".repeat(16 << 10)).await;
                 value_file_bytes(node) <= BYTES_MAX
             })
             .await;
