@@ -103,6 +103,31 @@ impl DiskDamage {
         self.count_copies(&(&before - &intact_values(&dir)));
     }
 
+    /// Returns the node's newest log segment and its synced size.
+    pub(super) fn log_end(&self, name: Name) -> Option<(PathBuf, u64)> {
+        let path = list_files(&self.cluster.data_dir(name), ".wal").pop()?;
+        synced_end_offset(&path).map(|offset| (path, offset))
+    }
+
+    /// Zeroes the log of a stopped node from an earlier [`DiskDamage::log_end`].
+    pub(super) fn lose_log_end(
+        &mut self,
+        name: Name,
+        (path, offset): (PathBuf, u64),
+        now: Duration,
+    ) {
+        if let Ok(mut bytes) = fs::read(&path)
+            && self.may_lose(name, Redundancy::LogEnd)
+        {
+            bytes[usize::try_from(offset).unwrap()..].fill(0);
+            fs::write(path, bytes).unwrap();
+            self.cluster.node(name).is_damaged = true;
+            self.cluster
+                .world
+                .record_event(now, format_args!("{name} loses its log from {offset}"));
+        }
+    }
+
     /// Corrupts an old value on every node but `survivor`, which independent damage rarely does.
     pub(super) fn leave_one_copy(&mut self, survivor: Name, now: Duration) {
         let key = 2 * random_below(15);

@@ -123,6 +123,12 @@ impl Nemesis {
         }
     }
 
+    /// Stops a node for `duration`, and starts no random fault meanwhile.
+    pub(super) fn stop(&mut self, name: Name, duration: Duration, sim: &mut Sim<'_>) {
+        self.begin(Fault::Stopped(name), duration, sim);
+        self.next_fault_at = self.next_fault_at.max(sim.elapsed() + duration);
+    }
+
     pub(super) fn heal(&mut self, sim: &mut Sim<'_>) {
         self.end_faults(sim, |_, _| true);
     }

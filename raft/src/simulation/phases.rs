@@ -73,6 +73,9 @@ impl Run {
         self.perform(procedure)?;
         self.heal();
 
+        if with_probability(25) {
+            self.leave_entries_to_the_leader()?;
+        }
         self.nemesis.allow_damage();
         let join_at = self.sim.elapsed() + random_ms(0, 10_000);
         let end = self.sim.elapsed() + FAULT_PHASE_DURATION;
@@ -106,6 +109,27 @@ impl Run {
             all.iter()
                 .all(|name| !cluster.is_member(name) || cluster.node(name).is_final_state_checked)
         })
+    }
+
+    /// Lets one voter miss some entries and the other followers lose them, and keeps the leader away.
+    /// Independent faults rarely do that.
+    fn leave_entries_to_the_leader(&mut self) -> Result<(), String> {
+        let Some(leader) = self.cluster.leader() else { return Ok(()) };
+        let mut followers = self.cluster.initial_members();
+        followers.remove(leader);
+        let lagging = followers.pop_first().unwrap();
+        let ends = Vec::from_iter(followers.iter().map(|it| self.nemesis.damage.log_end(it)));
+        self.wait(random_ms(50, 200))?;
+        self.nemesis.stop(lagging, Duration::ZERO, &mut self.sim);
+        self.wait(random_ms(300, 1000))?;
+        self.nemesis.stop(leader, Duration::from_secs(6), &mut self.sim);
+        for (name, end) in followers.into_iter().zip(ends) {
+            self.nemesis.stop(name, Duration::ZERO, &mut self.sim);
+            if let Some(end) = end {
+                self.nemesis.damage.lose_log_end(name, end, self.sim.elapsed());
+            }
+        }
+        Ok(())
     }
 
     /// Injects faults during the next `duration`.
