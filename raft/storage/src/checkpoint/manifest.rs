@@ -250,6 +250,10 @@ pub(super) fn is_other_version(bytes: &[u8]) -> bool {
     let Some((version, mut frame)) = bytes.strip_prefix(name).and_then(<[u8]>::split_first) else {
         return false;
     };
+    // Erased storage reads as one of these, so they are never used as versions.
+    if matches!(version, 0x00 | 0xff) {
+        return false;
+    }
     let has_checksum = frames::read(&mut frame, 0, &mut Vec::new()).is_ok() && frame.is_empty();
     let is_current_layout = ManifestV3::parse(&[MAGIC, &bytes[MAGIC.len()..]].concat()).is_ok();
     match (version ^ known).count_ones() {

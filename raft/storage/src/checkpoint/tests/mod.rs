@@ -338,6 +338,14 @@ fn collection_does_not_wait_for_disk_space() {
 }
 
 #[test]
+fn manifest_erased_from_its_version_onwards_is_corrupt() {
+    for (byte, is_other_version) in [(0x00, false), (0xff, false), (0x01, true), (0x03, true)] {
+        let bytes = [b"HEARTHM".as_slice(), &[byte; 100]].concat();
+        assert_eq!(manifest::is_other_version(&bytes), is_other_version, "{byte:#x}");
+    }
+}
+
+#[test]
 fn refuses_older_manifest_untouched() {
     let dir = TempDir::new().unwrap();
     write(&manifest::path(dir.path()), b"HEARTHM\x01\x12\0\0\0");
