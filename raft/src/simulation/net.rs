@@ -13,7 +13,7 @@ use tokio::net as real;
 use turmoil::{Sim, net as simulated};
 
 /// The first port that turmoil assigns to the calling end of a connection.
-const EPHEMERAL_PORT_MIN: u16 = 49152;
+pub(super) const EPHEMERAL_PORT_MIN: u16 = 10_000;
 
 thread_local! {
     /// The pairs of caller and callee whose connections are blocked.

@@ -86,6 +86,9 @@ pub(super) fn empty_simulation<'a>(seed: u64, tick: Duration) -> turmoil::Sim<'a
         .min_message_latency(Duration::from_millis((tick.as_millis() > 1).into()))
         .max_message_latency(Duration::from_millis(5))
         .tcp_capacity(4096)
+        // turmoil 0.7.2 never frees the port of a refused connection, and the default range lasts
+        // for less than a minute of retries.
+        .ephemeral_ports(super::net::EPHEMERAL_PORT_MIN..=u16::MAX)
         .build()
 }
 
