@@ -91,6 +91,7 @@ class Page:
         # The responses to the expected dialogs: a boolean, or the text for a prompt.
         self.replies = []
         self.requests, self.paused, self.errors = [], [], []
+        self.urls, self.failed_requests = {}, []
         for domain in "Page", "Runtime", "Network":
             self.call(f"{domain}.enable")
         self.stop_intercepting()
@@ -113,6 +114,13 @@ class Page:
             self.errors.append(params)
         elif event == "Network.requestWillBeSent":
             self.requests.append(params["request"])
+            self.urls[params["requestId"]] = params["request"]["url"]
+        elif event == "Network.loadingFinished":
+            self.urls.pop(params["requestId"], None)
+        elif event == "Network.loadingFailed":
+            self.failed_requests.append(
+                f"{self.urls.pop(params['requestId'], '?')} {params['errorText']}"
+            )
         elif event == "Fetch.requestPaused":
             self.paused.append(params)
 
@@ -140,13 +148,15 @@ class Page:
         return response["result"].get("value")
 
     def until(self, description, condition):
-        """Waits for a condition while handling events. A failure includes the page's text."""
+        """Waits for a condition while handling events. A failure describes the page."""
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while not condition():
             text = self.text()
             ensure(
                 time.monotonic() < deadline and not self.errors,
-                f"gave up waiting for {description}: {self.errors}\n{text[:2000]}",
+                f"gave up waiting for {description}: {self.errors}\n"
+                f"last failed requests: {self.failed_requests[-10:]}\n"
+                f"unfinished requests: {list(self.urls.values())[-10:]}\n{text[:2000]}",
             )
             time.sleep(0.03)
 
