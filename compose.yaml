@@ -1,5 +1,6 @@
 # `docker compose up` starts three nodes, the load balancer and Prometheus. `cluster/up` also starts
-# alerts, dashboards and logs. See docs/how-to/run-with-compose.md.
+# alerts, dashboards and logs. See docs/how-to/run-with-compose.md. For an application of your own,
+# cluster/application/compose.yaml publishes its routes instead of Hearth's API.
 #
 # The nodes get every HEARTH_* setting in cluster/settings.env from your environment or from .env.
 #
@@ -38,8 +39,8 @@ x-node: &node
   image: ${HEARTH_IMAGE:-hearth:local}
   # The service n1 builds the image for all nodes. It is not in any registry.
   pull_policy: never
-  # Must exceed the maximum shutdown time: HEARTH_SHUTDOWN_DELAY + 2 * HEARTH_SHUTDOWN_TIMEOUT + 5 s.
-  stop_grace_period: 35s
+  # Must exceed the maximum shutdown time: HEARTH_SHUTDOWN_DELAY + 3 * HEARTH_SHUTDOWN_TIMEOUT + 5 s.
+  stop_grace_period: 45s
   env_file: [cluster/settings.env]
   read_only: true
   tmpfs: ['/tmp:size=16m']

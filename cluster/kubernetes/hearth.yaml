@@ -89,7 +89,7 @@ spec:
       labels: {app.kubernetes.io/name: hearth}
     spec:
       # Must exceed the maximum shutdown time.
-      terminationGracePeriodSeconds: 3640
+      terminationGracePeriodSeconds: 3650
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:

@@ -6,6 +6,19 @@ imagePullPolicy: IfNotPresent
 # Names of secrets.
 imagePullSecrets: []
 
+# An application's own listener, behind the Service RELEASE-app. Leave it disabled for hearthd, and for
+# an application with a single address.
+app:
+  enabled: false
+  # false serves plain HTTP, for an ingress controller that terminates TLS.
+  tls: true
+  # A secret with tls.crt and tls.key. By default, the listener has the node's certificate.
+  tlsSecret: ''
+  # The Service's port, annotations and further fields, such as `type` and `sessionAffinity`.
+  port: 8000
+  annotations: {}
+  service: {}
+
 # Number of members: 1, 3, 5 or 7.
 replicas: 3
 resources:

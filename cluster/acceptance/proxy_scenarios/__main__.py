@@ -21,6 +21,8 @@ class ProxiedCluster(Cluster):
     def command(self, node):
         return [
             *super().command(node), "--http-hosts", HOST_NAME, "--http-proxies", "127.0.0.1",
+            # The bundled program would wait 3 s for its lock file.
+            "--compute-local-program-path", "/bin/true",
             # After SIGTERM, a node is unready but keeps serving.
             "--shutdown-delay", "5m",
             # Nodes end their streams after five election timeouts, which a stall must not reach.

@@ -95,7 +95,6 @@ def no_resend(proxy):
         ("DELETE", f"/v1/kv/{proxy.name}-lost", None),
         ("POST", "/v1/sessions?ttl=1s", None),
         ("PUT", "/v1/locks/lost?session=1", None),
-        # The parameter is invalid, so that the program does not run.
         ("GET", "/local_program?lost", None),
     ]):
         # Proxies resend more readily on a reused connection, so open one to each relay.

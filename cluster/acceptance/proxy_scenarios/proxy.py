@@ -36,28 +36,57 @@ def split(address):
     return host, int(port)
 
 
-class Proxy:
-    """`name` is nginx, caddy or traefik. `nodes` are three `host:port` addresses."""
+class Endpoint:
+    """The address of a node or a proxy."""
 
-    def __init__(self, sandbox, name, nodes):
-        self.name, self.address = name, sandbox.address()
+    def __init__(self, name, address):
+        self.name, self.address, self.grpc_address = name, address, address
+        self.host = f"{HOST_NAME}:{split(address)[1]}"
+
+    def open(self, method, target, body=None, headers=None, source=CLIENT_IP):
+        """Sends a request and returns its connection. Unlike requests, sends `target` unchanged."""
+        connection = http.client.HTTPConnection(self.address, timeout=TIMEOUT_SECONDS,
+                                                source_address=(source, 0))
+        defaults = {"Host": self.host, "Accept-Encoding": "gzip, zstd"}
+        connection.request(method, target, body, defaults | (headers or {}))
+        return connection
+
+    def send(self, *request):
+        """Sends a request once, and returns the response with its `body`."""
+        connection = self.open(*request)
+        response = connection.getresponse()
+        response.body = response.read()
+        connection.close()
+        return response
+
+
+class Proxy(Endpoint):
+    """`name` is the program, and `nodes` are the addresses that replace host1:8080 and so on.
+
+    `changes` are further replacements in `files`, and `variables` are HAProxy's environment.
+    """
+
+    def __init__(self, sandbox, name, nodes, files=FILES, changes=None, variables=()):
+        super().__init__(name, sandbox.address())
         host, port = split(self.address)
-        self.host = f"{HOST_NAME}:{port}"
         directory = sandbox.directory / f"{name}-{port}"
         directory.mkdir()
         addresses = {f"host{i + 1}:8080": node for i, node in enumerate(nodes)} | {
+            **(changes or {}),
+            "bind :8000": f"bind {self.address}",
             "listen 8000": f"listen {self.address}",
             ":8000 {": f":{port} {{\n\tbind {host}",
             '":8000"': f'"{self.address}"',
             "/etc/traefik": str(directory),
         }
-        for path in filter(pathlib.Path.is_file, FILES.rglob("*")):
+        for path in filter(pathlib.Path.is_file, files.rglob("*")):
             text = path.read_text()
             for old, new in addresses.items():
                 text = text.replace(old, new)
             (directory / path.name).write_text(text)
         (directory / "main.conf").write_text(NGINX_MAIN)
         command = {
+            "haproxy": ["env", *variables, "haproxy", "-db", "-f", directory / "haproxy.cfg"],
             "nginx": ["nginx", "-e", "stderr", "-p", directory, "-c", "main.conf"],
             "caddy": ["env", f"CADDY_ADMIN={sandbox.address()}", f"XDG_CONFIG_HOME={directory}",
                       f"XDG_DATA_HOME={directory}", "caddy", "run", "-c", directory / "Caddyfile"],
@@ -72,22 +101,6 @@ class Proxy:
     def serving_node(self):
         """Returns the name of the node that serves the next request, or None."""
         return self.send("GET", "/livez").getheader("Hearth-Node")
-
-    def open(self, method, target, body=None, headers=None):
-        """Sends a request and returns its connection. Unlike requests, sends `target` unchanged."""
-        connection = http.client.HTTPConnection(self.address, timeout=TIMEOUT_SECONDS,
-                                                source_address=(CLIENT_IP, 0))
-        defaults = {"Host": self.host, "Accept-Encoding": "gzip, zstd"}
-        connection.request(method, target, body, defaults | (headers or {}))
-        return connection
-
-    def send(self, *request):
-        """Sends a request once, and returns the response with its `body`."""
-        connection = self.open(*request)
-        response = connection.getresponse()
-        response.body = response.read()
-        connection.close()
-        return response
 
     def expect(self, status, method, target, body=None, headers=None):
         """Returns a node's response, which must have `status`. Retries during an election."""
@@ -115,9 +128,11 @@ class LossyRelay(socketserver.ThreadingTCPServer):
     daemon_threads = allow_reuse_address = True
     # The number of times that each such ID has reached any relay.
     received = collections.Counter()
+    # The IDs whose connection has ended.
+    closed = set()
 
-    def __init__(self, sandbox, node):
-        self.address, self.node = sandbox.address(), node
+    def __init__(self, sandbox, node, address=None):
+        self.address, self.node = address or sandbox.address(), node
         super().__init__(split(self.address), None)
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -137,3 +152,5 @@ class LossyRelay(socketserver.ThreadingTCPServer):
         except OSError:
             # Closing the connection passes the failure on to the proxy.
             pass
+        finally:
+            self.closed.add(lost)

@@ -49,6 +49,10 @@ volumes:
     emptyDir: {sizeLimit: 16Mi}
   - name: lock
     configMap: {name: {{ .Release.Name }}-lock, optional: true}
+  {{- with .Values.app.tlsSecret }}
+  - name: app-tls
+    secret: {secretName: {{ . }}, defaultMode: 288}
+  {{- end }}
 {{- end }}
 
 {{/* The fields that all containers share. Mounts may follow. */}}
@@ -63,6 +67,9 @@ volumeMounts:
   - {name: tmp, mountPath: /tmp}
   - {name: lock, mountPath: /tmp/very_important_value.lock, subPath: very-important.lock, readOnly: true}
   - {name: credentials, mountPath: /etc/hearth-credentials, readOnly: true}
+  {{- if .Values.app.tlsSecret }}
+  - {name: app-tls, mountPath: /etc/hearth-app, readOnly: true}
+  {{- end }}
 {{- end }}
 
 {{/* The variables with which the CLI needs no flags. Takes the endpoints. */}}
@@ -83,6 +90,16 @@ env:
   - {name: HEARTH_SECURITY_TLS_KEY, value: /etc/hearth-credentials/server.key}
   - {name: HEARTH_SECURITY_CLIENT_CA, value: /etc/hearth-credentials/ca.crt}
   - {name: HEARTH_SECURITY_TOKENS, value: /etc/hearth-credentials/tokens.toml}
+  {{- if .Values.app.enabled }}
+  - {name: HEARTH_APP_LISTEN, value: '0.0.0.0:8000'}
+  {{- if .Values.app.tls }}
+  {{- $files := empty .Values.app.tlsSecret | ternary "/etc/hearth-credentials/server" "/etc/hearth-app/tls" }}
+  - {name: HEARTH_APP_TLS_CERT, value: {{ $files }}.crt}
+  - {name: HEARTH_APP_TLS_KEY, value: {{ $files }}.key}
+  {{- else }}
+  - {name: HEARTH_APP_INSECURE, value: 'true'}
+  {{- end }}
+  {{- end }}
   {{- range $name, $value := .Values.env }}
   {{- /* The integers of a values file are floats, which would be printed with an exponent. */}}
   {{- if kindIs "float64" $value }}{{ $value = int64 $value }}{{ end }}

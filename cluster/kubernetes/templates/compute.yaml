@@ -9,6 +9,9 @@ spec:
   selector: {app.kubernetes.io/name: {{ $name }}}
   ports:
     - {name: http, port: 8080, targetPort: http}
+    {{- if .Values.app.enabled }}
+    - {name: app, port: 8000, targetPort: app}
+    {{- end }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -23,13 +26,16 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: {{ $name }}}
     spec:
-      terminationGracePeriodSeconds: 40
+      terminationGracePeriodSeconds: 50
       {{- include "hearth.pod" . | nindent 6 }}
       containers:
         - name: hearthd
           {{- include "hearth.container" . | nindent 10 }}
           ports:
             - {name: http, containerPort: 8080}
+            {{- if .Values.app.enabled }}
+            - {name: app, containerPort: 8000}
+            {{- end }}
           {{- include "hearth.nodeEnv" . | trim | nindent 10 }}
             - name: HEARTH_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

@@ -45,6 +45,9 @@ hash = "{{ print (repeat 64 "\\") $bytes | sha256sum }}"
 
 {{- /* The names of all seven possible members, so that scaling needs no new certificate. */}}
 {{- $services := list $name (print $name "-compute") (print $name "-nodes") }}
+{{- if .Values.app.enabled }}
+{{- $services = append $services (print $name "-app") }}
+{{- end }}
 {{- range until 7 }}
 {{- $services = append $services (printf "%s-%d.%s-nodes" $name . $name) }}
 {{- end }}

@@ -53,7 +53,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: http}, {port: etcd}]
+    - ports: [{port: http}, {port: etcd}{{ if .Values.app.enabled }}, {port: app}{{ end }}]
     - from:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: {{ $name }}}
@@ -95,7 +95,7 @@ spec:
       labels: {app.kubernetes.io/name: {{ $name }}}
     spec:
       # Must exceed the maximum shutdown time.
-      terminationGracePeriodSeconds: {{ add .Values.quorumTimeoutSeconds 40 }}
+      terminationGracePeriodSeconds: {{ add .Values.quorumTimeoutSeconds 50 }}
       {{- $term := printf "{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app.kubernetes.io/name: %s}}}" $name }}
       affinity:
         podAntiAffinity:
@@ -115,6 +115,9 @@ spec:
             {{- end }}
           ports:
             - {name: http, containerPort: 8080}
+            {{- if .Values.app.enabled }}
+            - {name: app, containerPort: 8000}
+            {{- end }}
             - {name: etcd, containerPort: 2379}
             - {name: peer, containerPort: 7080}
           {{- include "hearth.nodeEnv" . | trim | nindent 10 }}

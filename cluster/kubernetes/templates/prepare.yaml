@@ -33,6 +33,10 @@ spec:
               HEARTH_SECURITY_TOKENS HEARTH_SECURITY_PEER_SECRET HEARTH_INITIAL_CLUSTER \
               HEARTH_HTTP_LISTEN HEARTH_ETCD_LISTEN HEARTH_PEER_LISTEN \
               HEARTH_HTTP_ADVERTISE HEARTH_ETCD_ADVERTISE HEARTH_PEER_ADVERTISE
+            {{- if .Values.app.enabled }}
+            unset HEARTH_APP_TLS_CERT HEARTH_APP_TLS_KEY
+            export HEARTH_APP_LISTEN=127.0.0.1:8000
+            {{- end }}
           fi
           report=$(hearthd --check-config 2>&1) || { echo "$report"; exit 1; }
           for name in {{ keys .Values.env | sortAlpha | join " " }}; do
