@@ -155,6 +155,8 @@ services:
       <<: *node-environment
       HEARTH_COMPUTE_ONLY: 'true'
       HEARTH_INITIAL_CLUSTER: ''
+      # Only to follow the cluster's users and API tokens.
+      HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_ETCD_LISTEN: ''
     volumes: ['./cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
 

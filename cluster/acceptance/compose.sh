@@ -218,9 +218,10 @@ pass "20 of 20 reads succeed with $leader down, and HearthNodeDown fires for it"
 
 output=$("${compose[@]}" up --detach --no-deps --scale compute=2 compute 2>&1) ||
   fail "--scale compute=2: $output"
-# is_served_by PATH NODE. A node that joins or runs only compute is named after its container.
+# is_served_by PATH NODE [CURL_OPTION...]
+# A node that joins or runs only compute is named after its container.
 is_served_by() {
-  curl -fsS --max-time 10 -o /dev/null -D - "$edge/$1" | tr -d '\r' |
+  curl -fsS --max-time 10 -o /dev/null -D - "${@:3}" "$edge/$1" | tr -d '\r' |
     awk 'tolower($1) == "hearth-node:" { print $2 }' | grep -qx "$2"
 }
 for node in $(container compute); do
@@ -240,9 +241,10 @@ as_root() { etcdctl --endpoints "$HEARTH_EDGE_ETCD_ADDRESS" --command-timeout 30
   fail 'etcdctl auth enable'
 is_refused() { [ "$(curl -s --max-time 10 -o /dev/null -w '%{http_code}' "$edge/cpu")" = 401 ]; }
 until_true '/cpu requires a user' is_refused
+until_true 'a compute-only node accepts the user' is_served_by cpu "$node" --user root:secret
 as_root auth disable || fail 'etcdctl auth disable'
-until_true '/cpu reaches a compute-only node again' is_served_by cpu "$node"
-pass 'compute-only nodes are bypassed while users are enabled'
+until_true '/cpu is open again' is_served_by cpu "$node"
+pass 'compute-only nodes require and accept the users of the cluster'
 
 # Killing a second node loses the quorum.
 for node in "${nodes[@]}"; do

@@ -393,22 +393,31 @@ def check_compute_only(sandbox, balancer, client, members):
     port = members[0].http.split(":")[1]
     sandbox.start(
         "compute", beside_hearthd("hearthd"), "--compute-only",
-        f"--http-listen={COMPUTE_HOST}:{port}",
+        f"--http-listen={COMPUTE_HOST}:{port}", "--name=compute",
+        f"--join={','.join(node.peer for node in members)}",
     )  # fmt: skip
-    wait_until("/cpu without any member", lambda: client.request("GET", "/cpu").status == 200)
-    for node in members:
-        node.start()
-    wait_until("the members", lambda: balancer.servers_up("etcd_ready") == len(members))
-    for command in "user add root:secret", "user grant-role root root", "auth enable":
-        run(*balancer.etcdctl("--command-timeout=30s", *command.split()))
-    wait_until("all members to report users", lambda: balancer.servers_up("users") == len(members))
-    ensure(client.request("GET", "/cpu").status == 401, "/cpu is open although users are enabled")
-    for node in members:
-        node.kill()
-    wait_until("the members to leave HAProxy", lambda: balancer.servers_up("users") == 0)
-    response = client.request("GET", "/cpu")
-    ensure(response.status == 503, f"/cpu with users enabled and all members down: {response}")
-    sandbox.passed("without any member, compute-only nodes serve unless users are enabled")
+
+    def await_status(status):
+        def responds():
+            response = client.request("GET", "/cpu")
+            return response.status == status and response.headers["Hearth-Node"] == "compute"
+
+        wait_until(f"{status} from the compute-only node", responds)
+
+    for status, commands in [
+        (200, []), (401, ["user add root:secret", "user grant-role root root", "auth enable"]),
+    ]:
+        for node in members:
+            node.start()
+        wait_until("the members", lambda: balancer.servers_up("etcd_ready") == len(members))
+        for command in commands:
+            run(*balancer.etcdctl("--command-timeout=30s", *command.split()))
+        await_status(status)
+        for node in members:
+            node.kill()
+        wait_until("the members to leave HAProxy", lambda: balancer.servers_up("etcd_ready") == 0)
+        await_status(status)
+    sandbox.passed("a compute-only node follows the cluster's policy, and keeps it without members")
 
 
 def problem(response):

@@ -1,7 +1,7 @@
 # Generated from the Helm chart by cluster/kubernetes/generate. It needs the secret hearth-credentials.
 # See docs/how-to/deploy-on-kubernetes.md.
 ---
-# Only members can reach the peer port.
+# Only members and compute-only nodes can reach the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -15,6 +15,8 @@ spec:
     - from:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: hearth}
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: hearth-compute}
       ports: [{port: peer}]
 ---
 # Drains evict one node at a time.

@@ -43,7 +43,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
 ---
-# Only members can reach the peer port.
+# Only members and compute-only nodes can reach the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -57,6 +57,8 @@ spec:
     - from:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: {{ $name }}}
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: {{ $name }}-compute}
       ports: [{port: peer}]
 ---
 apiVersion: v1
