@@ -29,7 +29,6 @@ fn run_child(dir: &std::path::Path) -> ! {
         colour: false,
     };
     let guard = init(&config).unwrap();
-    assert!(init(&config).is_err_and(|error| error.to_string() == "the log is already set up"));
     let span = tracing::info_span!("request", request_id = "r-1");
     for number in 0..LINES {
         span.in_scope(|| tracing::info!(number, "line"));

@@ -33,16 +33,14 @@ fn main() -> ExitCode {
 }
 
 fn app() -> App {
-    let public = Router::new()
+    let router = Router::new()
         .route("/", get(Html(PAGE)))
         .route("/links", post(create))
+        .route("/links/{name}", delete(remove).route_layer(Role::Write))
         .route("/go/{name}", get(follow))
         .route("/top", get(top))
         .route("/feed", get(feed));
-    App::new("link-shortener", env!("CARGO_PKG_VERSION"))
-        .routes(Role::Public, public)
-        .routes(Role::Write, Router::new().route("/links/{name}", delete(remove)))
-        .singleton("rank", rank)
+    App::new("link-shortener", env!("CARGO_PKG_VERSION")).serve(router).singleton("rank", rank)
 }
 
 #[derive(Deserialize)]

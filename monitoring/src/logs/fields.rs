@@ -33,10 +33,13 @@ impl Fields {
     /// Adds the fields of `outer` that are not already set, so that the inner scope takes
     /// precedence.
     pub(super) fn inherit(&mut self, outer: &Fields) {
-        for (name, value) in &outer.0 {
-            if !self.0.iter().any(|(existing, _)| existing == name) {
-                self.0.push((name, value.clone()));
-            }
+        outer.iter().for_each(|(name, value)| self.set_default(name, value));
+    }
+
+    /// Adds a field unless it is already set.
+    pub(super) fn set_default(&mut self, name: &'static str, value: &Value) {
+        if !self.0.iter().any(|(existing, _)| *existing == name) {
+            self.0.push((name, value.clone()));
         }
     }
 

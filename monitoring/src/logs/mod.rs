@@ -17,7 +17,7 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{fmt, panic, thread};
@@ -25,12 +25,13 @@ use std::{fmt, panic, thread};
 use dropped::{DropCounters, DroppedLinesCollector};
 pub use fields::FIELD_BYTES_MAX;
 use files::DailyFiles;
+use http::HeaderValue;
 use line::Style;
 use prometheus::Registry;
 use recent::{RecentLogLimits, RecentLogs};
-use subscriber::{LogLayer, Sink};
-use tracing::Dispatch;
+use subscriber::{LogLayer, REQUEST_ID, Sink};
 use tracing::level_filters::LevelFilter;
+use tracing::{Dispatch, Instrument, Span};
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
@@ -121,13 +122,13 @@ pub enum LogError {
     /// Standard output cannot be duplicated.
     #[error("standard output: {0}")]
     Stdout(#[source] io::Error),
-    /// The log is already set up. [`init`] may be called only once.
-    #[error("the log is already set up")]
-    AlreadyInitialized,
 }
 
+/// Whether [`init`] has installed its subscriber.
+static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
+
 /// Sets up the process log, including the logging of panics. Call it once, before other threads
-/// log.
+/// log. If the process already has a subscriber, that stays, and `config` has no effect.
 ///
 /// Keep the guard until the process exits. Dropping it flushes the queues, and lines logged
 /// afterwards are lost.
@@ -136,9 +137,27 @@ pub fn init(config: &LogConfig) -> Result<LogGuard, LogError> {
     // thread while it held the stdout lock, every other thread that prints would block too.
     let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(LogError::Stdout)?;
     let (dispatch, guard) = build_subscriber(config, File::from(stdout))?;
-    dispatch.try_init().map_err(|_| LogError::AlreadyInitialized)?;
-    log_panics();
+    // This also fails, after installing the subscriber, if the `log` crate already has a logger.
+    if dispatch.try_init().is_ok() || tracing::dispatcher::get_default(Dispatch::is::<LogLayer>) {
+        IS_INSTALLED.store(true, Ordering::Relaxed);
+        log_panics();
+    } else {
+        tracing::warn!(
+            "the program has its own tracing subscriber, so the log settings have no effect and \
+             `hearth logs` shows nothing. Enable the target audit at info to keep the audit log"
+        );
+    }
     Ok(guard)
+}
+
+/// Adds the field `request_id` to the lines that `future` logs.
+pub fn with_request_id<F: Future>(id: HeaderValue, future: F) -> impl Future<Output = F::Output> {
+    // A span allocates even if nothing is logged, so only other subscribers get one.
+    let span = match IS_INSTALLED.load(Ordering::Relaxed) {
+        true => Span::none(),
+        false => tracing::error_span!(target: "hearth", "request", request_id = id.to_str().ok()),
+    };
+    REQUEST_ID.scope(id, future.instrument(span))
 }
 
 /// Logs each panic as one line. The default hook still prints its multi-line report to standard

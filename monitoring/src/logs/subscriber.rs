@@ -17,6 +17,11 @@ use super::fields::Fields;
 use super::line::{Line, Style};
 use super::recent::RecentLogs;
 
+tokio::task_local! {
+    /// The ID of the request that this task handles.
+    pub(super) static REQUEST_ID: http::HeaderValue;
+}
+
 /// An output queue and its line format.
 pub(super) enum Sink {
     Json(NonBlocking),
@@ -64,6 +69,9 @@ where
             if let Some(outer) = span.extensions().get::<Fields>() {
                 fields.inherit(outer);
             }
+        }
+        if let Ok(id) = REQUEST_ID.try_with(|id| id.to_str().ok().into()) {
+            fields.set_default("request_id", &id);
         }
         let timestamp = now();
         let level = *event.metadata().level();

@@ -256,7 +256,7 @@ async fn probe(
 pub fn probe_service() -> Service {
     let respond = async |mut request: Request| {
         let connection = Connection::take(&mut request).ok_or(EtcdError::Stopped)?;
-        connection.server.validate_head(&request, false)?;
+        connection.server.validate_headers(&request)?;
         let (parts, _) = request.into_parts();
         probes::respond(&connection.server.app, &parts.uri).await
     };

@@ -1,59 +1,47 @@
 //! The builder of an application, and the handle to the node that runs it.
 
 use std::any::Any;
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
+use axum::extract::Request;
+use axum::response::IntoResponse;
 use axum::{BoxError, Router};
 use futures_util::FutureExt;
-use hearth_http::application::Access;
+use futures_util::future::BoxFuture;
 use hearth_http::endpoint::Endpoint;
-use hearth_http::router::ApplicationRoutes;
 use hearth_node::request::app::App as NodeState;
-use hearth_node::request::health::unready_reason;
+use hearth_node::request::health::wait_until_ready;
 use hearth_node::request::local_store::LocalStore;
-use hearth_raft::Action;
 use hearth_store::{Code, Error, Store};
 use prometheus::Registry;
+use tower::Service;
 
-use crate::config::program::Program;
+use crate::config::program::{ApplicationSettings, Program};
 use crate::dev::DevCluster;
 use crate::embedded::Node;
 use crate::settings::Settings;
 use crate::singleton::Singleton;
 
-/// The role that a client needs for a route.
-///
-/// Roles apply once a cluster has tokens, client certificates or users. Until then, as under `dev`,
-/// every client has every role.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    /// Anyone may use the route. Hearth ignores the `Authorization` header and the origin of the
-    /// request. The handler's [`Store`] acts as the application, which may read and write every
-    /// key.
-    Public,
-    /// `read`, `write` or `admin`. For this role and the following, the handler's [`Store`] acts as
-    /// the client, within its key prefixes, and pages on other sites cannot submit forms or open
-    /// WebSockets unless `http.cors_origins` lists them.
-    Read,
-    /// `write` or `admin`. Pages on other sites cannot send any request, even a `GET`.
-    Write,
-    /// `admin`. If `http.admin_listen` is set, only that address serves these routes.
-    Admin,
-}
+type Task<T> = BoxFuture<'static, Result<T, BoxError>>;
+type Setup = Box<dyn FnOnce(App, ApplicationSettings, Context) -> Task<App> + Send>;
+pub(crate) type ShutdownHook = Box<dyn FnOnce(Store) -> Task<()> + Send>;
+type Endpoints = Box<dyn FnOnce(&dyn Any, Context) -> Result<Vec<Endpoint>, BoxError> + Send>;
 
-type Setup = Box<dyn FnOnce(App, Box<dyn Any + Send>, Context) -> Result<App, BoxError> + Send>;
+const WRONG_SETTINGS: &str = "the settings have another type";
 
-/// The routes and jobs that run on every node.
+/// The router and the jobs that run on every node.
 #[must_use = "an application does nothing until it is started"]
 pub struct App {
     pub(crate) program: Program,
-    pub(crate) routes: ApplicationRoutes,
+    pub(crate) router: Option<Router>,
     pub(crate) singletons: Vec<Singleton>,
     pub(crate) setup: Option<Setup>,
+    pub(crate) shutdown_hooks: Vec<ShutdownHook>,
+    pub(crate) endpoints: Option<Endpoints>,
     pub(crate) openapi: Option<&'static str>,
     pub(crate) dev: fn(&mut DevCluster) -> io::Result<()>,
 }
@@ -62,57 +50,62 @@ impl App {
     /// Creates an application. `name` and `version` appear in its help and its log.
     pub fn new(name: &'static str, version: &'static str) -> Self {
         Self {
-            program: Program::new::<()>(name, version),
-            routes: ApplicationRoutes::default(),
+            program: Program::new(name, version),
+            router: None,
             singletons: Vec::new(),
             setup: None,
+            shutdown_hooks: Vec::new(),
+            endpoints: None,
             openapi: None,
             dev: |_| Ok(()),
         }
     }
 
-    /// Adds routes whose handlers may take a [`Store`].
+    /// Serves a [`Router`], or a service that wraps one, as `axum::serve` does. It has every path
+    /// on `app.listen`, which is 127.0.0.1:8000 by default. Hearth's own API is on `http_listen`.
     ///
-    /// The router may have state, layers and a fallback. Handlers can extract
-    /// `ConnectInfo<SocketAddr>`, which honours `http.proxies`. As in axum, a handler is dropped if
-    /// its client disconnects, so use a [`Txn`](crate::Txn) for writes that belong together. The
-    /// node's limits on connections, headers and the time to send a body apply.
+    /// Routes are public unless they have a [`Role`](crate::Role). Handlers and layers can extract a
+    /// [`Store`], a [`RequestId`](crate::RequestId), and `ConnectInfo<SocketAddr>`, which honours
+    /// `http.proxies`. As in axum, a handler is dropped if its client disconnects, so use a
+    /// [`Txn`](crate::Txn) for writes that belong together. `docs/reference/hosting.md` lists the
+    /// differences from `axum::serve`.
     ///
-    /// A load balancer may send a `GET` twice, and any request that got a 503. A 503 from a handler
-    /// that has written therefore becomes a 504. When the node stops, a watch ends its stream, any
-    /// other streamed response has until `shutdown_timeout`, and WebSockets are cut.
+    /// ```
+    /// use axum::{Router, routing::get};
+    /// use hearth::{App, Principal, Role};
     ///
-    /// A node does not start if two routes conflict. Hearth's own are `/livez`, `/readyz`,
-    /// `/leader`,
-    /// `/metrics`, `/docs`, `/openapi.json`, `/console/…`, and those below `/v1/` in
-    /// `/openapi.json`.
-    pub fn routes(self, role: Role, router: Router) -> Self {
-        let action = match role {
-            Role::Public => Action::Public,
-            Role::Read => Action::Read,
-            Role::Write => Action::Write,
-            Role::Admin => Action::Administer,
-        };
-        self.add(Access { action, uses_store: true }, router)
+    /// let whoami = async |client: Principal| client.name().unwrap_or("anyone").to_owned();
+    /// let router = Router::new()
+    ///     .route("/whoami", get(whoami).route_layer(Role::Read))
+    ///     .route("/", get("hello"));
+    /// let app = App::new("hello", "1.0.0").serve(router);
+    /// ```
+    ///
+    /// # Panics
+    /// If the application already has a router.
+    #[track_caller]
+    pub fn serve<S>(mut self, service: S) -> Self
+    where
+        S: Service<Request, Error = Infallible> + Clone + Send + Sync + 'static,
+        S::Response: IntoResponse,
+        S::Future: Send,
+    {
+        assert!(self.router.is_none(), "App::serve was called twice. Use Router::merge");
+        // Only a router reveals its routes, for the metrics.
+        let router = <dyn Any>::downcast_ref::<Router>(&service).cloned();
+        self.router = Some(router.unwrap_or_else(|| Router::new().fallback_service(service)));
+        self.program.has_router = true;
+        self
     }
 
-    /// Adds routes that do not use the store. They work without a quorum, and on nodes that run with
-    /// `--compute-only`, which have no data and are not members.
+    /// Serves the router on `http_listen`, beside Hearth's API, console and metrics, and opens no
+    /// `app.listen`. Use it only for a service on a private network.
     ///
-    /// During an outage, roles follow the last access policy that the node knows. Unlike with
-    /// [`App::routes`], a handler keeps running if its HTTP/1 client disconnects.
-    pub fn compute(self, role: Role, router: Router) -> Self {
-        let action = match role {
-            Role::Public => Action::Public,
-            Role::Read => Action::Compute,
-            Role::Write => Action::RunProgram,
-            Role::Admin => Action::Administer,
-        };
-        self.add(Access { action, uses_store: false }, router)
-    }
-
-    fn add(mut self, access: Access, router: Router) -> Self {
-        self.routes.routers.push((access, router));
+    /// The router gets `/` and the paths that Hearth does not use, and the node does not start if a
+    /// route matches one that it does. The `http` limits apply, such as `http.body_timeout`, and a
+    /// handler that blocks its thread also delays the API and the probes.
+    pub fn single_address(mut self) -> Self {
+        self.program.is_single_address = true;
         self
     }
 
@@ -142,26 +135,72 @@ impl App {
         self
     }
 
-    /// Sets a function that runs when a node starts, before it serves requests. Use it for routes
-    /// whose state depends on [settings](crate::settings), to register metrics, and to spawn tasks
-    /// that run on every node. Without settings, `S` is `()`.
+    /// Sets a function that completes the application when a node starts. Use it for a router whose
+    /// state depends on [settings](crate::settings) or on the store, to register metrics, and to
+    /// spawn tasks that run on every node. Without settings, `S` is `()`.
     ///
-    /// `setup` runs on the application's Tokio runtime. An error stops the node. An application has
-    /// one such function, so a second call replaces it.
-    pub fn setup<S: Settings>(
+    /// `setup` runs on the application's Tokio runtime, while the node joins its cluster, votes and
+    /// serves Hearth's API. Its calls of the store wait for a quorum, however long that takes. Until
+    /// it returns, `/readyz` fails, `app.listen` refuses connections, and no job runs on this node.
+    /// An error stops the node.
+    ///
+    /// ```
+    /// use axum::{Router, routing::get};
+    /// use hearth::{App, Key};
+    ///
+    /// const MOTTO: Key<String> = Key::new("motto");
+    ///
+    /// let app = App::new("motto", "1.0.0").setup(async |app, (), node| {
+    ///     let motto = node.store().get(MOTTO).await?.map(|entry| entry.value);
+    ///     Ok(app.serve(Router::new().route("/", get(motto.unwrap_or_default()))))
+    /// });
+    /// ```
+    ///
+    /// # Panics
+    /// If the application already has a setup.
+    #[track_caller]
+    pub fn setup<S: Settings, F>(
         mut self,
-        setup: impl FnOnce(Self, S, Context) -> Result<Self, BoxError> + Send + 'static,
-    ) -> Self {
-        self.program = Program::new::<S>(self.program.name, self.program.version);
+        setup: impl FnOnce(Self, S, Context) -> F + Send + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<Self, BoxError>> + Send + 'static,
+    {
+        assert!(self.setup.is_none(), "App::setup was called twice. Combine the two functions");
+        self.program = self.program.with_settings::<S>();
+        self.program.has_router = true;
         self.setup = Some(Box::new(|app, settings, context| {
-            let settings = settings.downcast().map_err(|_| "the settings have another type")?;
-            setup(app, *settings, context)
+            Box::pin(async {
+                setup(app, *settings.downcast().map_err(|_| WRONG_SETTINGS)?, context).await
+            })
         }));
         self
     }
 
+    /// Adds a function that the node awaits when it stops, after its requests and jobs have ended
+    /// and before it closes the store. Use it to flush buffers, or to close WebSockets.
+    ///
+    /// The hooks run in order, and together have `shutdown_timeout`. An error is logged. A write
+    /// needs a quorum, so it can fail if the other nodes are stopping too.
+    ///
+    /// ```
+    /// use hearth::{App, Key};
+    ///
+    /// let app = App::new("stops", "1.0.0").on_shutdown(async |store| {
+    ///     store.add(Key::new("stops"), 1).await?;
+    ///     Ok(())
+    /// });
+    /// ```
+    pub fn on_shutdown<F>(mut self, hook: impl FnOnce(Store) -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        self.shutdown_hooks.push(Box::new(|store| Box::pin(async { hook(store).await })));
+        self
+    }
+
     /// Adds the `tags`, `paths` and `components` of an OpenAPI 3.1 document in JSON to the one that
-    /// `/openapi.json` serves and `/docs` shows.
+    /// Hearth's `/openapi.json` serves and `/docs` shows. This suits [`App::single_address`].
     pub fn openapi(self, json: &'static str) -> Self {
         Self { openapi: Some(json), ..self }
     }
@@ -174,8 +213,9 @@ impl App {
     /// Runs the program, as its command line says: one node, `dev`, `restore` and so on. Return the
     /// result from a plain `fn main`, without `#[tokio::main]`.
     ///
-    /// This takes over the process. It installs the `tracing` subscriber and signal handlers, raises
-    /// the limit of open files, and sets the umask to 077. As PID 1, it reaps orphaned processes.
+    /// This takes over the process. It installs a `tracing` subscriber, unless there is one, and signal
+    /// handlers, raises the limit of open files, and sets the umask to 077. As PID 1, it reaps
+    /// orphaned processes.
     pub fn main(self) -> ExitCode {
         crate::process::main(self)
     }
@@ -187,7 +227,8 @@ impl App {
     /// to your `tracing` subscriber, so the `log` settings have no effect.
     ///
     /// # Errors
-    /// Fails if a flag is invalid, an address is in use, `setup` fails, or two routes conflict.
+    /// Fails if a flag is invalid or an address is in use. [`Node::ready`] reports later failures,
+    /// such as that of `setup`.
     pub async fn start(
         self,
         flags: impl IntoIterator<Item = impl Into<OsString>>,
@@ -195,11 +236,17 @@ impl App {
         Node::start(self, flags.into_iter().map(Into::into).collect()).await
     }
 
-    /// Adds endpoints that use the request layer directly. `hearthd` needs this for the age lists,
-    /// which are not keys.
+    /// Adds endpoints to Hearth's own API. They run on the threads of consensus, so they must never
+    /// block. This is for `hearthd`, whose age lists are not keys.
     #[doc(hidden)]
-    pub fn endpoints(mut self, endpoints: fn() -> Vec<Endpoint>) -> Self {
-        self.routes.endpoints = Some(endpoints);
+    pub fn endpoints<S: Settings>(
+        mut self,
+        start: impl FnOnce(&S, Context) -> Result<Vec<Endpoint>, BoxError> + Send + 'static,
+    ) -> Self {
+        self.program = self.program.with_settings::<S>();
+        self.endpoints = Some(Box::new(|settings, context| {
+            start(settings.downcast_ref().ok_or(WRONG_SETTINGS)?, context)
+        }));
         self
     }
 
@@ -227,8 +274,7 @@ impl Context {
         }
     }
 
-    /// Returns a store that acts as the application. Its calls fail until the node is
-    /// [ready](Context::ready).
+    /// Returns a store that acts as the application.
     pub fn store(&self) -> Store {
         self.store.clone()
     }
@@ -238,20 +284,13 @@ impl Context {
         &self.registry
     }
 
-    /// Waits until `/readyz` succeeds: the node has joined its cluster, knows a leader, and has
-    /// caught up.
+    /// Waits until the node has joined its cluster, knows a leader, and has caught up.
     ///
     /// # Errors
     /// Fails if the node stops first.
     pub async fn ready(&self) -> Result<(), Error> {
-        let mut delay = Duration::from_millis(5);
-        while let Some(state) = self.state.upgrade().filter(|state| !state.is_stopping()) {
-            if unready_reason(&state, &[]).await.is_none() {
-                return Ok(());
-            }
-            drop(state);
-            tokio::time::sleep(delay).await;
-            delay = (delay + delay / 16).min(Duration::from_secs(1));
+        if wait_until_ready(&self.state, &[]).await {
+            return Ok(());
         }
         Err(Error::new(Code::NoLeader, "the node stopped before it was ready"))
     }

@@ -4,11 +4,13 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use axum::BoxError;
 use hearth_monitoring::logs::recent::RecentLogs;
-use hearth_node::runtime::{self, Purpose};
+use hearth_node::request::health::pending_setup;
+use hearth_node::runtime;
 use hearth_store::Store;
 use tokio::sync::{oneshot, watch};
 
@@ -22,6 +24,7 @@ use crate::process::format_error_chain;
 pub struct Node {
     context: Context,
     http_address: SocketAddr,
+    app_address: SocketAddr,
     command: watch::Sender<Command>,
     /// The result, once the node has released its data directory and its ports.
     exit: watch::Receiver<Option<Result<(), String>>>,
@@ -49,14 +52,19 @@ impl Node {
             exited.send_replace(Some(result.map_err(|error| format_error_chain(&error))));
         })?;
         match listening.await {
-            Ok((context, http_address)) => {
-                Ok(Self { context, http_address, command, exit, thread })
+            Ok((context, http_address, app_address)) => {
+                Ok(Self { context, http_address, app_address, command, exit, thread })
             }
             Err(_) => Err(wait_for_exit(exit).await.err().unwrap_or("the node stopped".into())),
         }
     }
 
-    /// Returns the address on which the node serves HTTP, which is useful with port 0.
+    /// Returns the address of the application's router, which is useful with port 0.
+    pub fn app_address(&self) -> SocketAddr {
+        self.app_address
+    }
+
+    /// Returns the address of Hearth's API, console and metrics.
     pub fn http_address(&self) -> SocketAddr {
         self.http_address
     }
@@ -66,11 +74,16 @@ impl Node {
         self.context.store()
     }
 
-    /// See [`Context::ready`].
+    /// Waits until the setup has finished, and then for [`Context::ready`].
     ///
     /// # Errors
     /// Fails if the node does, for example because another one uses its data directory.
     pub async fn ready(&self) -> Result<(), BoxError> {
+        while self.context.state().is_some_and(|it| pending_setup(&it).is_some())
+            && self.exit.borrow().is_none()
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         match self.context.ready().await {
             Ok(()) => Ok(()),
             Err(_) => Err(self.failed().await),
@@ -83,8 +96,8 @@ impl Node {
         wait_for_exit(self.exit.clone()).await.err().unwrap_or("the node stopped".into())
     }
 
-    /// Hands over leadership and the singleton jobs, finishes the requests in progress, and closes
-    /// the store. With the default settings, that takes at most about 20 seconds.
+    /// Hands over leadership and the singleton jobs, finishes the requests in progress, runs the
+    /// shutdown hooks, and closes the store. By default, that takes at most about 30 seconds.
     ///
     /// # Errors
     /// Fails if the node had failed, or its disk does not respond.
@@ -118,10 +131,9 @@ fn run(
     app: App,
     mut options: NodeOptions,
     mut commands: watch::Receiver<Command>,
-    listens: oneshot::Sender<(Context, SocketAddr)>,
+    listens: oneshot::Sender<(Context, SocketAddr, SocketAddr)>,
 ) -> anyhow::Result<()> {
-    let (runtime, application) =
-        (runtime::new(Purpose::Node)?, runtime::new(Purpose::Application)?);
+    let (runtime, application) = (runtime::new("node")?, runtime::new("application")?);
     descriptors::apply_budget(&mut options, descriptors::current_limit())?;
     let host = Host {
         application: application.handle().clone(),
@@ -135,7 +147,7 @@ fn run(
         let serving = node::serve(app, options, host).await?;
         // The data directory must stay locked until no task can write to it.
         let context = Context::new(state.insert(Arc::clone(&serving.state)));
-        drop(listens.send((context, serving.http_address)));
+        drop(listens.send((context, serving.http_address, serving.app_address)));
         // This also completes if the node is dropped.
         let stop = async { drop(commands.wait_for(|it| *it != Command::Run).await) };
         let stopping = serving.run_until(stop).await?;
@@ -153,7 +165,7 @@ fn run(
     match result? {
         Ok(failure) => {
             drop((runtime, state));
-            failure.map_or(Ok(()), |reason| Err(anyhow!("the store failed: {reason}")))
+            failure.map_or(Ok(()), |reason| Err(anyhow!(reason)))
         }
         Err(error) => {
             // Dropping them would also block on the disk.

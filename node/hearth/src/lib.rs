@@ -3,13 +3,13 @@
 //!
 //! ```no_run
 //! use axum::{Router, extract::Path, routing::post};
-//! use hearth::{App, Result, Role, Store, Table};
+//! use hearth::{App, Result, Store, Table};
 //!
 //! const VISITS: Table<i64> = Table::new("visits/");
 //!
 //! fn main() -> std::process::ExitCode {
-//!     let routes = Router::new().route("/visit/{page}", post(visit));
-//!     App::new("visits", "1.0.0").routes(Role::Public, routes).main()
+//!     let router = Router::new().route("/visit/{page}", post(visit));
+//!     App::new("visits", "1.0.0").serve(router).main()
 //! }
 //!
 //! async fn visit(store: Store, Path(page): Path<String>) -> Result<String> {
@@ -23,27 +23,28 @@
 //!
 //! | To | Use |
 //! |---|---|
-//! | add routes and jobs, and run | [`App`] |
+//! | serve a router, add jobs, and run | [`App`] |
+//! | require the cluster's credentials | [`Role`], [`Principal`] |
 //! | read, write and watch | [`Store`], [`Table`], [`Txn`] |
-//! | add settings, metrics or background tasks | [`App::setup`], [`settings`] |
+//! | add settings, metrics or background tasks | [`App::setup`], [`App::on_shutdown`], [`settings`] |
 //! | keep your own `main` | [`App::start`], [`Node`] |
 //! | test on three nodes | [`testing::Cluster`] |
 //!
 //! # Features
 //! | Feature | Adds |
 //! |---|---|
-//! | `console` (default) | the web console, at `/console/index.html`, and at `/` unless you use it |
+//! | `console` (default) | the web console, on `http_listen` |
 //! | `etcd` | the etcd v3 API |
 //! | `otlp` | the export of traces |
 //! | `s3` | backups in S3 |
 //!
 //! # Guarantees
 //! - No code of the application runs on the threads of consensus, or in the state machine. A handler
-//!   that panics gets a 500. One that blocks causes no election, but can delay the other handlers, the
-//!   jobs, and any request on a connection that has used a handler. Use `spawn_blocking`.
+//!   that panics gets a 500. One that blocks causes no election, but can delay the other handlers and
+//!   the jobs. Use `spawn_blocking`.
 //! - Only [`App::main`] changes the process. No code chooses an allocator.
-//! - Only loopback addresses are open by default. Any other requires TLS and tokens, or an explicit
-//!   opt-out, because a node also serves Hearth's own API, which can read and write every key.
+//! - The router has its own address, `app.listen`. Hearth's API, which can read and write every key,
+//!   is on `http_listen`. Both are loopback addresses by default.
 
 // Hearth's own release build does not optimise this crate. A generic or async function is compiled
 // by the crate that calls it, so enter anything that must be fast through a plain function.
@@ -53,6 +54,7 @@ mod backups;
 mod config;
 mod dev;
 mod embedded;
+mod hosting;
 mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
@@ -64,10 +66,11 @@ pub mod settings;
 mod singleton;
 pub mod testing;
 
-pub use app::{App, Context, Role};
+pub use app::{App, Context};
 pub use axum::BoxError;
 pub use dev::DevCluster;
 pub use embedded::Node;
+pub use hearth_http::application::{Principal, RequestId, RequireRole, Role, label_route};
 pub use hearth_store::{
     Code, Entry, Error, Event, Events, Key, Outcome, Result, Store, Table, Txn,
 };

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow};
 use axum::http::HeaderValue;
 use futures_util::future::join_all;
-use hearth_http::router::{self, ApplicationRoutes};
-use hearth_http::routes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use hearth_http::endpoint::Endpoint;
+use hearth_http::{router, routes};
 use hearth_monitoring::logs::LogError;
 use hearth_monitoring::logs::recent::RecentLogs;
 use hearth_monitoring::registry;
@@ -22,14 +23,13 @@ use hearth_node::limits::ADMIN_CONNECTIONS_MAX;
 use hearth_node::request::access::AccessControl;
 use hearth_node::request::admission::AdmissionGate;
 use hearth_node::request::app::{App, ETCD_LIMITS_TOPIC, Hosting, Telemetry, Timeouts};
-use hearth_node::request::buffers::Buffers;
 use hearth_node::request::diagnostics::Diagnostics;
 use hearth_node::request::streams::Streams;
 use hearth_node::security::{Security, SecurityMetrics};
 use hearth_node::server::bind::bind;
 use hearth_node::server::listener::ConnectionLimit;
 use hearth_node::server::{ApiSurface, Server, Service, listener};
-use hearth_raft::{CloseError, NAME_BYTES_MAX, Store, StoreOptions, stored_name};
+use hearth_raft::{CloseError, Store, StoreOptions, stored_name};
 use prometheus::{IntGauge, Opts, Registry};
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
@@ -43,7 +43,7 @@ use crate::backups::location::{BackupDirectory, BackupLocation};
 use crate::backups::{self, BackupMetrics, BackupSchedule};
 use crate::config::descriptors;
 use crate::config::options::NodeOptions;
-use crate::singleton::Singleton;
+use crate::hosting::Application;
 use crate::{config, quorum_guard, recovery};
 
 /// Maximum time to wait for another process to release the data directory. A killed process
@@ -80,8 +80,9 @@ pub(crate) fn check(
     let etcd = options.etcd.iter().map(|etcd| ("etcd.listen", &etcd.listen));
     let metrics = options.metrics_listen.iter().map(|address| ("etcd.metrics_listen", address));
     let peer = (!options.is_compute_only).then_some(("peer_listen", &options.peer_listen));
-    let http = [("http_listen", &options.http_listen)];
-    for (key, address) in http.into_iter().chain(peer).chain(admin).chain(etcd).chain(metrics) {
+    let app = options.app.listen.iter().map(|address| ("app.listen", address));
+    let http = app.chain([("http_listen", &options.http_listen)]);
+    for (key, address) in http.chain(peer).chain(admin).chain(etcd).chain(metrics) {
         match std::net::TcpListener::bind(address) {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 return Err(error).with_context(|| format!("{key} {address}"));
@@ -110,11 +111,13 @@ pub(crate) fn new_registry(options: &NodeOptions) -> prometheus::Result<Registry
 pub(crate) struct Serving {
     pub(crate) state: Arc<App>,
     pub(crate) http_address: SocketAddr,
+    /// The address of the application's router.
+    pub(crate) app_address: SocketAddr,
     options: NodeOptions,
     security: Arc<Security>,
     /// `None` on a compute-only node.
     peer_listener: Option<TcpListener>,
-    singletons: Vec<Singleton>,
+    application: Application,
     backups: Option<(BackupDirectory, BackupMetrics)>,
     backup_task: Option<JoinHandle<()>>,
     /// Tells `tasks` to finish.
@@ -123,12 +126,12 @@ pub(crate) struct Serving {
     notify: fn(&[NotifyState<'_>]),
 }
 
-/// Binds the ports, sets up the application, and starts serving.
+/// Binds the ports, starts the setup of the application, and starts serving.
 ///
 /// # Errors
 /// Returns a one-line error that names the setting to change.
 pub(crate) async fn serve(
-    application: crate::App,
+    mut app: crate::App,
     mut options: NodeOptions,
     mut host: Host,
 ) -> anyhow::Result<Serving> {
@@ -146,21 +149,39 @@ pub(crate) async fn serve(
 
     let (client_listeners, peer_listener) = bind_listeners(&options).await?;
     let http_address = client_listeners.http.local_addr()?;
+    let mut application = Application::bind(&app, &options).await?;
+    let app_address = application.socket.as_ref().map_or(Ok(http_address), |it| it.local_addr())?;
     let state = new_app(&options, &security, &host)?;
-    let crate::App { program, routes, singletons, .. } =
-        set_up(application, &mut options, &state).await?;
-    let (stop, stopped) = watch::channel(false);
-    let tasks = serve_clients(client_listeners, &state, &routes, &options, &security, &stopped)?;
+    let settings = std::mem::replace(&mut options.application_settings, Box::new(()));
+    let (program, mut endpoints) = (app.program, routes::all());
+    if let Some(start) = app.endpoints.take() {
+        let _runtime = host.application.enter();
+        endpoints.extend(start(&*settings, Context::new(&state)).map_err(|it| anyhow!(it))?);
+    }
+    let ((stop, stopped), mut tasks) = (watch::channel(false), Vec::new());
+    if let Some(app) = application.start_setup(app, settings, &state) {
+        tasks.extend(application.serve(app, &state, &options, &security, stopped.clone()).await?);
+    }
+    tasks.extend(serve_clients(
+        client_listeners,
+        &state,
+        &endpoints,
+        &application,
+        &options,
+        &security,
+        &stopped,
+    )?);
     tokio::spawn(Arc::clone(&security).run_reloader(security_metrics, host.hangup.take()));
     tracing::info!(version = program.version, http = %http_address, "{} is starting", program.name);
     let notify = host.notify;
     Ok(Serving {
         state,
         http_address,
+        app_address,
         options,
         security,
         peer_listener,
-        singletons,
+        application,
         backups,
         backup_task: None,
         stop,
@@ -169,44 +190,17 @@ pub(crate) async fn serve(
     })
 }
 
-/// Runs the application's `setup`, and validates the result.
-async fn set_up(
-    mut application: crate::App,
-    options: &mut NodeOptions,
-    state: &Arc<App>,
-) -> anyhow::Result<crate::App> {
-    if let Some(setup) = application.setup.take() {
-        let settings = std::mem::replace(&mut options.application_settings, Box::new(()));
-        let context = Context::new(state);
-        let task = state.application_runtime.spawn(async { setup(application, settings, context) });
-        application = task.await?.map_err(|error| anyhow!(error))?;
-        ensure!(application.setup.is_none(), "App::setup must not be called within a setup");
-    }
-    if let Some(json) = application.openapi {
-        serde_json::from_str::<serde::de::IgnoredAny>(json).context("App::openapi")?;
-        state.application_openapi.get_or_init(|| json);
-    }
-    for (index, Singleton { lock, .. }) in application.singletons.iter().enumerate() {
-        let is_unique = application.singletons[..index].iter().all(|other| other.lock != *lock);
-        ensure!(is_unique, "there are two singletons named {lock:?}. Rename one");
-        ensure!(
-            lock.len() <= NAME_BYTES_MAX && !lock.contains('\0'),
-            "the name of the singleton {lock:?} has NUL or over {NAME_BYTES_MAX} bytes. Rename it"
-        );
-    }
-    Ok(application)
-}
-
 /// A node that has been told to stop, or has failed.
 pub(crate) struct Stopping {
     node: Serving,
     store: Option<Arc<Store>>,
-    /// The reason why the store failed.
+    /// The reason why the store or the application's setup failed.
     pub(crate) failure: Option<String>,
 }
 
 impl Serving {
-    /// Opens the store, and runs until `shutdown` completes or the store fails.
+    /// Opens the store while the application sets itself up, and runs until `shutdown` completes or
+    /// either of them fails.
     ///
     /// # Errors
     /// Fails if the store cannot be opened.
@@ -214,76 +208,103 @@ impl Serving {
         mut self,
         shutdown: impl Future<Output = ()>,
     ) -> anyhow::Result<Stopping> {
-        let mut shutdown = pin!(shutdown);
-        let Some(peer_listener) = self.peer_listener.take() else {
-            (self.notify)(&[NotifyState::Ready, NotifyState::Status("compute only")]);
-            shutdown.await;
-            return Ok(Stopping { node: self, store: None, failure: None });
-        };
-        let store = tokio::select! {
-            opened = self.open_store(peer_listener) => Arc::new(opened?),
-            () = &mut shutdown => {
-                // The requests in progress are waiting for the store.
-                (self.options.shutdown_delay, self.tasks) = (Duration::ZERO, Vec::new());
-                return Ok(Stopping { node: self, store: None, failure: None });
+        let (mut shutdown, mut store) = (pin!(shutdown), None::<Arc<Store>>);
+        let (peer_listener, mut backups) = (self.peer_listener.take(), self.backups.take());
+        let mut schedule = self.options.backups.take();
+        let Self { ref state, ref options, ref security, ref stop, notify, .. } = self;
+        let application = &mut self.application;
+        if options.is_compute_only {
+            notify(&[NotifyState::Ready, NotifyState::Status("compute only")]);
+        }
+        let open = |it| open_store(options, self.http_address, security, state, notify, it);
+        let mut opening = FuturesUnordered::from_iter(peer_listener.map(open));
+        let failure = loop {
+            tokio::select! {
+                () = &mut shutdown => break None,
+                Some(opened) = opening.next() => {
+                    let store = store.insert(Arc::new(opened?));
+                    publish_store(state, store, options, notify)?;
+                    if let Some((schedule, (to, metrics))) = schedule.take().zip(backups.take()) {
+                        let task = backups::run_schedule(schedule, to, Arc::clone(store), metrics);
+                        self.backup_task = Some(tokio::spawn(task));
+                    }
+                }
+                Some(app) = application.setup.join_next() => {
+                    let served = async {
+                        let app = app?.map_err(|error| anyhow!(error))?;
+                        application.serve(app, state, options, security, stop.subscribe()).await
+                    };
+                    match served.await {
+                        Ok(task) => self.tasks.extend(task),
+                        Err(error) => break Some(format!("the setup failed: {error:#}")),
+                    }
+                    state.is_setting_up.store(false, Ordering::Relaxed);
+                }
+                Some(reason) = async { Some(store.as_ref()?.wait_for_failure().await) } => {
+                    tracing::error!(reason, "the store failed; shutting down");
+                    break Some(format!("the store failed: {reason}"));
+                }
+            }
+            if store.is_some() {
+                for job in application.singletons.drain(..) {
+                    self.tasks.push(tokio::spawn(job.run(Arc::clone(state), stop.subscribe())));
+                }
             }
         };
-        publish_store(&self.state, &store, &self.options, self.notify)?;
-        for singleton in self.singletons.drain(..) {
-            self.tasks
-                .push(tokio::spawn(singleton.run(Arc::clone(&self.state), self.stop.subscribe())));
+        application.setup.abort_all();
+        drop(opening);
+        if store.is_none() && !self.options.is_compute_only {
+            // The requests in progress are waiting for the store.
+            (self.options.shutdown_delay, self.tasks) = (Duration::ZERO, Vec::new());
         }
-        let backups = self.options.backups.take().zip(self.backups.take());
-        self.backup_task = backups.map(|(schedule, (directory, metrics))| {
-            tokio::spawn(backups::run_schedule(schedule, directory, Arc::clone(&store), metrics))
-        });
-        let failure = tokio::select! {
-            () = shutdown => None,
-            reason = store.wait_for_failure() => {
-                tracing::error!(reason, "the store failed; shutting down");
-                Some(reason)
-            }
-        };
-        Ok(Stopping { node: self, store: Some(store), failure })
-    }
-
-    /// Restores a backup or rejoins the cluster if the options say so, and opens the store.
-    async fn open_store(&self, peer_listener: TcpListener) -> anyhow::Result<Store> {
-        let options = &self.options;
-        let http_advertise = options.http_advertise.clone();
-        let store_options = StoreOptions {
-            http_advertise: http_advertise.unwrap_or_else(|| self.http_address.to_string()),
-            peer_security: self.security.peers.clone(),
-            tracer: self.state.tracer.clone(),
-            ..options.store.clone()
-        };
-        // A node without a cluster may wait indefinitely for other nodes, or for the operator's next
-        // command.
-        if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
-            let status = NotifyState::Status("waiting to bootstrap or join a cluster");
-            (self.notify)(&[NotifyState::Ready, status]);
-        }
-        if let Some(backup) = &options.bootstrap_backup
-            && Store::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
-        {
-            recovery::restore_at_startup(backup, &store_options).await?;
-        }
-        if options.rejoin {
-            hearth_raft::rejoin(&store_options).await?;
-        } else if options.rejoin_if_removed {
-            hearth_raft::rejoin_if_removed(&store_options).await?;
-        }
-        Ok(Store::open(store_options, peer_listener, &self.state.registry).await?)
+        Ok(Stopping { node: self, store, failure })
     }
 }
 
+/// Restores a backup or rejoins the cluster if the options say so, and opens the store.
+async fn open_store(
+    options: &NodeOptions,
+    http_address: SocketAddr,
+    security: &Security,
+    state: &App,
+    notify: fn(&[NotifyState<'_>]),
+    peer_listener: TcpListener,
+) -> anyhow::Result<Store> {
+    let http_advertise = options.http_advertise.clone();
+    let store_options = StoreOptions {
+        http_advertise: http_advertise.unwrap_or_else(|| http_address.to_string()),
+        peer_security: security.peers.clone(),
+        tracer: state.tracer.clone(),
+        ..options.store.clone()
+    };
+    // A node without a cluster may wait indefinitely for other nodes, or for the operator's next
+    // command.
+    if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
+        let status = NotifyState::Status("waiting to bootstrap or join a cluster");
+        notify(&[NotifyState::Ready, status]);
+    }
+    if let Some(backup) = &options.bootstrap_backup
+        && Store::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
+    {
+        recovery::restore_at_startup(backup, &store_options).await?;
+    }
+    if options.rejoin {
+        hearth_raft::rejoin(&store_options).await?;
+    } else if options.rejoin_if_removed {
+        hearth_raft::rejoin_if_removed(&store_options).await?;
+    }
+    Ok(Store::open(store_options, peer_listener, &state.registry).await?)
+}
+
 impl Stopping {
-    /// Hands over leadership, waits for the requests in progress, and closes the store.
+    /// Hands over leadership, waits for the requests in progress and the shutdown hooks, and closes
+    /// the store.
     ///
     /// # Errors
     /// Fails if the disk is stalled. Dropping the store or its runtime would then block too.
     pub(crate) async fn finish(self) -> Result<(), CloseError> {
-        let Serving { state, options, stop, tasks, backup_task, notify, .. } = self.node;
+        let Serving { state, options, stop, tasks, backup_task, application, notify, .. } =
+            self.node;
         notify(&[NotifyState::Stopping]);
         state.stopping.store(true, Ordering::Relaxed);
         tracing::info!(stop_max = ?options.shutdown_duration_max(), "stopping");
@@ -305,6 +326,7 @@ impl Stopping {
         if tokio::time::timeout(options.shutdown_timeout, join_all(tasks)).await.is_err() {
             tracing::warn!("requests are still in progress after shutdown_timeout; aborting them");
         }
+        application.shut_down(&state, options.shutdown_timeout).await;
         if let Some(store) = self.store
             && let Err(error) = store.close(options.shutdown_timeout).await
         {
@@ -351,15 +373,8 @@ async fn bind_listeners(
 /// Creates the state that all requests share. It has no store yet.
 fn new_app(options: &NodeOptions, security: &Security, host: &Host) -> anyhow::Result<Arc<App>> {
     let registry = host.registry.clone();
-    let hosting = Hosting {
-        runtime: host.application.clone(),
-        // A budget of their own, so that the clients of public routes cannot starve the others.
-        body_buffers: Buffers::new(
-            options.admission.buffer_bytes_max / 2,
-            options.admission.queue_timeout,
-        ),
-        is_compute_only: options.is_compute_only,
-    };
+    let hosting =
+        Hosting { runtime: host.application.clone(), is_compute_only: options.is_compute_only };
     let streams = Streams::register(options.stream_limits, &registry)?;
     let diagnostics = Diagnostics::new(
         Arc::clone(&host.recent_logs),
@@ -388,7 +403,8 @@ fn new_app(options: &NodeOptions, security: &Security, host: &Host) -> anyhow::R
 fn serve_clients(
     listeners: ClientListeners,
     app: &Arc<App>,
-    routes: &ApplicationRoutes,
+    endpoints: &[Endpoint],
+    application: &Application,
     options: &NodeOptions,
     security: &Security,
     stopped: &watch::Receiver<bool>,
@@ -412,9 +428,17 @@ fn serve_clients(
         Some(_) => ApiSurface::ClientOnly,
         None => ApiSurface::Full,
     };
-    let service = |surface| router::service(app, routes, surface, &options.trust.cors_origins);
-    let mut tasks = vec![serve(listeners.http, service(surface)?, client_limit.clone())?];
-    let admin_service = listeners.admin.as_ref().map(|_| service(ApiSurface::Full)).transpose()?;
+    let service = |shared, surface| {
+        router::service(app, endpoints, shared, surface, &options.trust.cors_origins)
+    };
+    let mut tasks = {
+        // The application's code must not run on the threads of consensus.
+        let shared = application.shared_router.clone();
+        let _runtime = shared.is_some().then(|| app.application_runtime.enter());
+        vec![serve(listeners.http, service(shared, surface)?, client_limit.clone())?]
+    };
+    let admin_service =
+        listeners.admin.as_ref().map(|_| service(None, ApiSurface::Full)).transpose()?;
     #[cfg(feature = "etcd")]
     let admin_service = {
         let ([listener, metrics], mut admin_service) = (listeners.etcd, admin_service);

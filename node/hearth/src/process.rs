@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use hearth_monitoring::logs;
-use hearth_node::runtime::{self, Purpose};
+use hearth_node::runtime;
 use rustix::fs::Mode;
 use sd_notify::NotifyState;
 use tokio::runtime::Handle;
@@ -48,17 +48,15 @@ pub(crate) fn main(app: App) -> ExitCode {
                 print("the configuration is valid\n")
             })
         }
-        Action::Dev(options) => run(dev::run(options, app.dev)),
+        Action::Dev(options) => run(dev::run(options, program.has_listener(), app.dev)),
         Action::Bootstrap(options) => recovery::bootstrap(&options).and_then(|text| print(&text)),
         Action::Restore(options) => run(recovery::restore(options)).and_then(|text| print(&text)),
         Action::Recover(options) => run(recovery::recover(options)).and_then(|text| print(&text)),
-        Action::Node(options) => {
-            runtime::new(Purpose::Application).map_err(Into::into).and_then(|it| {
-                let result = run(run_node(app, *options, it.handle().clone()));
-                it.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
-                result
-            })
-        }
+        Action::Node(options) => runtime::new("application").map_err(Into::into).and_then(|it| {
+            let result = run(run_node(app, *options, it.handle().clone()));
+            it.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+            result
+        }),
     };
     result.unwrap_or_else(|error| {
         print_error(&format_error_chain(&error));
@@ -73,7 +71,7 @@ fn run<T>(task: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     );
     // Make data and logs accessible only to this user, regardless of the inherited umask.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let runtime = runtime::new(Purpose::Node)?;
+    let runtime = runtime::new("node")?;
     let result = runtime.block_on(async {
         tokio::select! {
             result = task => result,
@@ -85,7 +83,7 @@ fn run<T>(task: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     result
 }
 
-/// Runs a node. Returns success after SIGTERM or SIGINT, and failure if the store fails. A SIGINT
+/// Runs a node. Returns success after SIGTERM or SIGINT, and an error if the node fails. A SIGINT
 /// during shutdown terminates the process immediately.
 async fn run_node(
     app: App,
@@ -117,7 +115,7 @@ async fn run_node(
     };
     let stopping = serving.run_until(shutdown_signal(&mut interrupt, &mut terminate)).await?;
     exit_on_interrupt();
-    let code = stopping.failure.as_ref().map_or(ExitCode::SUCCESS, |_| ExitCode::FAILURE);
+    let failure = stopping.failure.clone();
     if let Err(error) = stopping.finish().await {
         tracing::error!(
             %error,
@@ -126,7 +124,7 @@ async fn run_node(
         drop(log_guard);
         std::process::exit(1);
     }
-    Ok(code)
+    failure.map_or(Ok(ExitCode::SUCCESS), |reason| Err(anyhow::Error::msg(reason)))
 }
 
 /// Reports the node's state to systemd, if it runs under systemd.

@@ -5,7 +5,7 @@
 //!
 //! ```no_run
 //! use axum::{Router, routing::get};
-//! use hearth::{App, Role};
+//! use hearth::App;
 //!
 //! #[derive(clap::Args)]
 //! struct Settings {
@@ -17,8 +17,8 @@
 //! impl hearth::settings::Settings for Settings {}
 //!
 //! fn main() -> std::process::ExitCode {
-//!     let setup = |app: App, settings: Settings, _| {
-//!         Ok(app.compute(Role::Public, Router::new().route("/hello", get(settings.greeting))))
+//!     let setup = async |app: App, settings: Settings, _| {
+//!         Ok(app.serve(Router::new().route("/hello", get(settings.greeting))))
 //!     };
 //!     App::new("hello", "1.0.0").setup(setup).main()
 //! }

@@ -44,6 +44,8 @@ pub struct Cluster {
 struct Member {
     flags: Vec<String>,
     http: Port,
+    /// `None` unless the application has its own listener.
+    app: Option<Port>,
     _peer: Port,
     node: Option<Node>,
     /// The store of the latest start.
@@ -102,7 +104,7 @@ impl Cluster {
                 format!("--initial-cluster={initial_cluster}"),
             ];
             let flags = own.into_iter().chain(flags.iter().map(ToString::to_string)).collect();
-            Member { flags, http, _peer: peer, node: None, store: None }
+            Member { flags, http, app: None, _peer: peer, node: None, store: None }
         });
         let members = members.collect();
         let mut cluster = Self { app: Box::new(app), members, _directory: directory };
@@ -114,9 +116,15 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Returns the URL of a node, such as `http://127.0.0.1:39001`. It stays the same after a
-    /// restart.
+    /// Returns the URL of the application on a node, such as `http://127.0.0.1:39001`. It stays the
+    /// same after a restart.
     pub fn url(&self, node: usize) -> String {
+        let Member { app, http, .. } = &self.members[node];
+        format!("http://{}", app.as_ref().unwrap_or(http).address)
+    }
+
+    /// Returns the URL of Hearth's API, console and metrics on a node.
+    pub fn api_url(&self, node: usize) -> String {
         format!("http://{}", self.members[node].http.address)
     }
 
@@ -178,9 +186,12 @@ impl Cluster {
     }
 
     async fn spawn(&mut self, node: usize) -> Result<(), BoxError> {
-        let member = &mut self.members[node];
-        let started =
-            Node::start((self.app)(), member.flags.iter().map(Into::into).collect()).await?;
+        let (member, app) = (&mut self.members[node], (self.app)());
+        if app.program.has_listener() && member.app.is_none() {
+            let port = member.app.insert(Port::reserve()?);
+            member.flags.push(format!("--app-listen={}", port.address));
+        }
+        let started = Node::start(app, member.flags.iter().map(Into::into).collect()).await?;
         member.store = Some(member.node.insert(started).store());
         Ok(())
     }

@@ -9,19 +9,22 @@ use std::io;
 
 use hearth::{App, BoxError, Context, DevCluster};
 use hearth_compute::very_important_value::steps::LOCK_VARIABLE;
+use hearth_http::endpoint::Endpoint;
 
 use crate::settings::ComputeSettings;
 
 /// Returns the application.
 pub fn app() -> App {
     App::new("hearthd", env!("CARGO_PKG_VERSION"))
-        .setup(setup)
-        .endpoints(endpoints::age::endpoints)
+        .endpoints(start_endpoints)
         .openapi(include_str!("endpoints/openapi.json"))
         .dev(prepare_dev)
 }
 
-fn setup(app: App, settings: ComputeSettings, context: Context) -> Result<App, BoxError> {
+fn start_endpoints(
+    settings: &ComputeSettings,
+    context: Context,
+) -> Result<Vec<Endpoint>, BoxError> {
     if let Some(missing) = settings.lock_file().filter(|file| !file.exists()) {
         tracing::info!(
             "lock file {} does not exist; each /local_program run waits three seconds for it",
@@ -33,7 +36,9 @@ fn setup(app: App, settings: ComputeSettings, context: Context) -> Result<App, B
     tokio::spawn(
         async move { node.ready().await.map(|()| hearth_allocator::purge_after_startup()) },
     );
-    endpoints::compute::add_routes(app, &settings, context)
+    let mut endpoints = endpoints::age::endpoints();
+    endpoints.extend(endpoints::compute::endpoints(settings, context)?);
+    Ok(endpoints)
 }
 
 /// Creates the lock file that the bundled program waits for, and suggests the four endpoints.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::Request;
+use axum::handler::Handler;
 use axum::http::Method;
 use axum::response::Response;
 use futures_util::future::BoxFuture;
@@ -12,7 +13,14 @@ use crate::extract::Input;
 use crate::permissions::Permission;
 
 /// Runs the extractors of an axum handler, and then the handler.
-pub type HandlerFn = fn(Request, Arc<App>) -> BoxFuture<'static, Response>;
+pub type HandlerFn = Arc<dyn Fn(Request, Arc<App>) -> BoxFuture<'static, Response> + Send + Sync>;
+
+/// Erases the type of an axum handler.
+pub fn erase<T>(
+    handler: impl Handler<T, Arc<App>, Future = BoxFuture<'static, Response>>,
+) -> HandlerFn {
+    Arc::new(move |request, app| handler.clone().call(request, app))
+}
 
 /// The handler and the required permission of one method on one path.
 pub struct Endpoint {

@@ -4,6 +4,7 @@
 //! This is the hot path, so it allocates little: metric handles and header values are cached, IDs
 //! come from a thread-local generator, and there are no tower layers unless CORS is enabled.
 
+use axum::body::HttpBody;
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, ETAG};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
@@ -17,8 +18,8 @@ use hearth_node::server::connection::Connection;
 use hearth_node::server::parameters::first_value;
 use hearth_node::server::request_id::{HEARTH_REQUEST_ID, request_id};
 use hearth_raft::Action;
+use prometheus::IntGauge;
 
-use crate::application::ApplicationHandler;
 use crate::extract::EarliestSendTime;
 use crate::permissions::{KeySource, Permission};
 use crate::response::AuditObject;
@@ -28,7 +29,14 @@ use crate::{problem_details, request_span, revocable};
 const HEARTH_NODE: HeaderName = HeaderName::from_static("hearth-node");
 
 /// Decrements the gauge on drop, even if the client disconnects before the response.
-struct InFlightGuard<'a>(&'a prometheus::IntGauge);
+pub(super) struct InFlightGuard<'a>(&'a IntGauge);
+
+impl<'a> InFlightGuard<'a> {
+    pub(super) fn new(gauge: &'a IntGauge) -> Self {
+        gauge.inc();
+        Self(gauge)
+    }
+}
 
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
@@ -37,18 +45,13 @@ impl Drop for InFlightGuard<'_> {
 }
 
 /// Handles a routed request, records its outcome and adds the standard response headers.
-pub(super) async fn handle_request(
-    route: &Route,
-    application: Option<ApplicationHandler>,
-    mut request: Request,
-) -> Response {
+pub(super) async fn handle_request(route: &Route, mut request: Request) -> Response {
     let Some(connection) = Connection::take(&mut request) else {
         // Unreachable: only the server calls the router.
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
     let (app, metrics) = (&connection.server.app, &route.metrics);
-    app.http_metrics.in_flight.inc();
-    let _in_flight = InFlightGuard(&app.http_metrics.in_flight);
+    let _in_flight = InFlightGuard::new(&app.http_metrics.in_flight);
     let request_id = request_id(request.headers());
     let method = request.method().clone();
     let record = RequestRecord::new(
@@ -69,10 +72,10 @@ pub(super) async fn handle_request(
         .and_then(|tracer| request_span::start(tracer, &request, &metrics.template, &request_id));
     let trace = span.as_ref().map(Span::context);
     let mut response = match trace {
-        None => authorize_and_handle(&connection, &record, route, application, request).await,
+        None => authorize_and_handle(&connection, &record, route, request).await,
         // Boxed so that this branch does not enlarge the future of untraced requests.
         Some(trace) => {
-            let response = authorize_and_handle(&connection, &record, route, application, request);
+            let response = authorize_and_handle(&connection, &record, route, request);
             Box::pin(traces::with_context(trace, response)).await
         }
     };
@@ -113,16 +116,8 @@ async fn authorize_and_handle(
     connection: &Connection,
     record: &RequestRecord<'_>,
     route: &Route,
-    application: Option<ApplicationHandler>,
     mut request: Request,
 ) -> Response {
-    if let Some(handler) = application {
-        if !route.serves_operators && handler.access.action == Action::Administer {
-            return only_on_admin_address(request.uri());
-        }
-        // Boxed, so that it does not enlarge the future of the other routes.
-        return Box::pin(handler.run(connection, record, request)).await.into_response();
-    }
     let (server, app) = (&connection.server, &connection.server.app);
     let (method, uri, headers) = (request.method(), request.uri(), request.headers());
     if let Err(problem) = server.validate_headers(&request) {
@@ -133,9 +128,14 @@ async fn authorize_and_handle(
     };
     let permission = requirements.permission;
     if !route.serves_operators && matches!(permission, Permission::Operator(_)) {
-        return only_on_admin_address(uri);
+        let detail = format!("{} is served only on http.admin_listen", uri.path());
+        return Problem::new(Code::NotFound, detail).into_response();
     }
     let admitted = async {
+        if permission.action() == Action::RunProgram {
+            // It has effects, although its method is safe.
+            server.check_origin(uri, headers)?;
+        }
         let admitted = connection.admit(record, find_secret(headers), permission.action()).await?;
         permission.check(app, &admitted, uri, headers).await.map(|()| admitted)
     };
@@ -160,12 +160,11 @@ async fn authorize_and_handle(
         _ => {}
     }
     request.extensions_mut().insert(authorization.clone());
-    revocable::wrap(requirements.check_and_run(request, app).await, app, authorization)
-}
-
-fn only_on_admin_address(uri: &axum::http::Uri) -> Response {
-    let detail = format!("{} is served only on http.admin_listen", uri.path());
-    Problem::new(Code::NotFound, detail).into_response()
+    requirements.check_and_run(request, app).await.map(|body| match body.size_hint().exact() {
+        // It is fully buffered.
+        Some(_) => body,
+        None => revocable::body(body, app, &authorization),
+    })
 }
 
 /// Returns the secret in `Authorization`.

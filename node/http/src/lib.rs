@@ -3,11 +3,11 @@
 //! A request passes through these modules in order. [`router`] selects its [`route`]. [`exchange`]
 //! assigns its ID and checks its [`permissions`]. The handler is in [`api`], which has one file per
 //! resource. It parses its input with [`extract`] and makes a single call to the request layer. The
-//! routes of an [`application`] have their own handlers. [`problem_details`] renders errors.
+//! router of an [`application`] bypasses them. [`problem_details`] renders errors.
 //! [`routes`] lists all endpoints with their required permissions. A test generates `openapi.json`
 //! from it and the handlers.
 //!
-//! **Invariants.** Every response to a valid HTTP request, other than a [`cors`] preflight, carries
+//! **Invariants.** Every response of the API to a valid HTTP request, other than a [`cors`] preflight, carries
 //! `Hearth-Node` and `Hearth-Request-Id`, and every error in it is `application/problem+json` and
 //! states whether the request was applied. Limits on headers, bodies, waits and store operations
 //! are enforced before memory is allocated for them.

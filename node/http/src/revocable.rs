@@ -1,34 +1,58 @@
-//! Aborts a streamed response when its request is no longer allowed.
+//! Aborts a stream when its request is no longer allowed.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Poll, ready};
+use std::task::{Context, Poll, ready};
 
-use axum::body::{Body, HttpBody};
-use axum::response::Response;
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use axum::body::{Body, Bytes, HttpBody};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use hearth_node::request::access::authorization::Authorization;
 use hearth_node::request::app::App;
-use http_body_util::StreamBody;
+use hearth_node::request::problem::Problem;
+use hyper::body::{Frame, SizeHint};
 
-/// Checks `authorization` after each frame of `response` is produced, and while it is idle. An event
+/// Checks `authorization` after each frame of `body` is produced, and while it is idle. An event
 /// reaches a stream only after it was applied, so that check sees every revocation that precedes
-/// the event in the log. A fully buffered body is left unchanged.
-pub(super) fn wrap(response: Response, app: &Arc<App>, authorization: Authorization) -> Response {
-    if response.body().size_hint().exact().is_some() {
-        return response;
+/// the event in the log.
+pub(super) fn body(body: Body, app: &Arc<App>, authorization: &Authorization) -> Body {
+    if body.is_end_stream() {
+        return body;
     }
-    let (app, idle) = (Arc::clone(app), (authorization.clone(), Arc::clone(app)));
-    // The set polls the future only when it was woken, which saves a shared lock per frame.
-    let mut revoked = FuturesUnordered::from_iter([async move { idle.0.revoked(&idle.1).await }]);
-    response.map(|mut body| {
-        Body::new(StreamBody::new(stream::poll_fn(move |cx| {
-            let (frame, problem) = match Pin::new(&mut body).poll_frame(cx) {
-                Poll::Ready(frame) => (frame, authorization.check(&app, None).err()),
-                Poll::Pending => (None, ready!(revoked.poll_next_unpin(cx))),
-            };
-            // An error, because a regular end would make a partial body look complete.
-            Poll::Ready(problem.map(|it| Err(axum::Error::new(it.into_parts().1))).or(frame))
-        })))
-    })
+    let idle = (authorization.clone(), Arc::clone(app));
+    let revoked = FuturesUnordered::from_iter([async move { idle.0.revoked(&idle.1).await }]);
+    let (app, authorization) = (Arc::clone(app), authorization.clone());
+    Body::new(RevocableBody { body, app, authorization, revoked })
+}
+
+struct RevocableBody<F> {
+    body: Body,
+    app: Arc<App>,
+    authorization: Authorization,
+    /// The set polls the future only when it was woken, which saves a shared lock per frame.
+    revoked: FuturesUnordered<F>,
+}
+
+impl<F: Future<Output = Problem>> HttpBody for RevocableBody<F> {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let (frame, problem) = match Pin::new(&mut self.body).poll_frame(cx) {
+            Poll::Ready(frame) => (frame, self.authorization.check(&self.app, None).err()),
+            Poll::Pending => (None, ready!(self.revoked.poll_next_unpin(cx))),
+        };
+        // An error, because a regular end would make a partial body look complete.
+        Poll::Ready(problem.map(|it| Err(axum::Error::new(it.into_parts().1))).or(frame))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
 }

@@ -62,7 +62,8 @@ pub(super) struct Requirements {
 
 impl Requirements {
     pub(super) fn new(endpoint: &Endpoint) -> Self {
-        Self { handler: endpoint.handler, permission: endpoint.permission, inputs: endpoint.inputs }
+        let handler = Arc::clone(&endpoint.handler);
+        Self { handler, permission: endpoint.permission, inputs: endpoint.inputs }
     }
 
     /// Checks the body and the preconditions of an authorized request, then runs the handler.

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use axum::handler::Handler;
 use axum::http::Method;
 use bytes::Bytes;
 use hearth_node::request::app::{App, ETCD_URL_TOPIC, METRICS_TOPIC};
@@ -13,7 +12,7 @@ use crate::api::{
     backup, batch, cluster, compact, diagnose, docs, health, kv, list, locks, logs, metrics,
     sessions, tokens, txn, watch,
 };
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, erase};
 use crate::extract::Input;
 use crate::permissions::KeySource::{Key, Lock, Prefix, Range};
 use crate::permissions::Permission::{Keys, Only, Operator};
@@ -23,7 +22,7 @@ macro_rules! endpoints {
         vec![$(Endpoint {
             method: Method::$method,
             path: $path,
-            handler: |request, app| Handler::call($handler, request, app),
+            handler: erase($handler),
             permission: $permission,
             inputs: &[$(Input::$input),*],
             #[cfg(test)]

@@ -61,9 +61,7 @@ pub struct Telemetry {
 pub struct Hosting {
     /// The runtime of its handlers and jobs.
     pub runtime: Handle,
-    /// Memory for the request bodies that its handlers read.
-    pub body_buffers: Buffers,
-    /// Whether the node runs only its compute routes.
+    /// Whether the node has no store.
     pub is_compute_only: bool,
 }
 
@@ -90,7 +88,8 @@ pub struct App {
     pub public: Authorization,
     /// See [`Hosting`].
     pub application_runtime: Handle,
-    pub body_buffers: Buffers,
+    /// Whether the application's setup has yet to finish.
+    pub is_setting_up: AtomicBool,
     /// The application's part of the OpenAPI document, set at startup if it has one.
     pub application_openapi: OnceLock<&'static str>,
     /// The OpenAPI document, once it has been requested.
@@ -141,7 +140,7 @@ impl App {
             application: Authorization::application("(application)"),
             public: Authorization::application("(public)"),
             application_runtime: hosting.runtime,
-            body_buffers: hosting.body_buffers,
+            is_setting_up: AtomicBool::new(false),
             application_openapi: OnceLock::new(),
             openapi: OnceLock::new(),
             write_activity: WriteActivity::new(),

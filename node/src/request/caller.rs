@@ -90,7 +90,7 @@ impl Caller {
 
     /// Returns the name of the principal, unless it is anonymous.
     pub fn principal_name(&self) -> Option<&str> {
-        self.authorization.identity.principal.name()
+        self.authorization.principal_name()
     }
 
     /// Returns the store, or 503 if it does not open in time.

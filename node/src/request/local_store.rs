@@ -25,6 +25,7 @@ use ring::digest::{SHA256, digest};
 use crate::request::access::authorization::Authorization;
 use crate::request::app::App;
 use crate::request::caller::{Caller, Consistency, Idempotency, ResultSize};
+use crate::request::health::wait_until_ready;
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Outcome, Problem};
 use crate::request::streams::StreamPermit;
@@ -49,11 +50,20 @@ pub struct LocalStore {
     fence: Option<Fence>,
     /// Number of writes that were applied, may have been, or are in progress.
     writes: AtomicUsize,
+    /// The store that counts the writes of this one.
+    parent: Option<Arc<Self>>,
 }
 
 impl LocalStore {
     pub fn new(app: &Arc<App>, authorization: Authorization, fence: Option<Fence>) -> Arc<Self> {
-        Arc::new(Self { app: Arc::downgrade(app), authorization, fence, writes: 0.into() })
+        let app = Arc::downgrade(app);
+        Arc::new(Self { app, authorization, fence, writes: 0.into(), parent: None })
+    }
+
+    /// Returns a store for another principal, whose writes count as writes of this one.
+    pub fn acting_as(self: &Arc<Self>, authorization: Authorization) -> Store {
+        let (app, parent) = (self.app.clone(), Some(Arc::clone(self)));
+        Arc::new(Self { app, authorization, fence: None, writes: 0.into(), parent }).store()
     }
 
     /// Returns the typed interface to this backend.
@@ -71,12 +81,19 @@ impl LocalStore {
         self.writes.load(Ordering::Relaxed) > 0
     }
 
-    fn caller(&self) -> Result<Caller, Problem> {
-        new_caller(&self.app, &self.authorization)
+    async fn caller(&self) -> Result<Caller, Problem> {
+        let caller = new_caller(&self.app, &self.authorization)?;
+        // An error would end the setup and so the node, whose vote the others may be waiting for.
+        if caller.app.is_setting_up.load(Ordering::Relaxed) {
+            drop(caller);
+            Box::pin(wait_until_ready(&self.app, &["disk"])).await;
+            return new_caller(&self.app, &self.authorization);
+        }
+        Ok(caller)
     }
 
     async fn get(&self, key: String, is_local: bool) -> Result<Option<Entry<Bytes>>, Problem> {
-        let (caller, range) = (self.caller()?, KeyRange::single(&key));
+        let (caller, range) = (self.caller().await?, KeyRange::single(&key));
         let Some(record) = read_view(&caller, &range, is_local, None).await?.pin(&key) else {
             return Ok(None);
         };
@@ -95,7 +112,7 @@ impl LocalStore {
             count: page.is_count,
             ..RangeRequest::new(KeyRange::prefix(page.prefix))
         };
-        let caller = self.caller()?;
+        let caller = self.caller().await?;
         let store = caller.store().await?;
         let scan_permit = caller.admit_scan(request).await?;
         let view = read_view(&caller, &request.range, page.is_local, request.revision).await?;
@@ -120,7 +137,7 @@ impl LocalStore {
     }
 
     async fn write(&self, write: Write, once: Option<String>) -> Result<Written, Problem> {
-        let (caller, mut bytes) = (self.caller()?, 0);
+        let (caller, mut bytes) = (self.caller().await?, 0);
         let op = to_op(write, &mut bytes);
         // As in the HTTP API, a write needs both permissions, because its result reveals data.
         match &op {
@@ -144,7 +161,7 @@ impl LocalStore {
 
         // Counted first, because the handler may drop this future, or fail while it is pending.
         let handler = HANDLER_STORE.try_with(Arc::clone).ok();
-        let writes = &handler.as_deref().unwrap_or(self).writes;
+        let writes = &handler.as_deref().or(self.parent.as_deref()).unwrap_or(self).writes;
         writes.fetch_add(1, Ordering::Relaxed);
         let result = self.commit(&caller, &op, key).await;
         if result.as_ref().map_or_else(
@@ -180,7 +197,7 @@ impl LocalStore {
     }
 
     async fn watch(&self, prefix: String, after: Option<u64>) -> Result<Events<Bytes>, Problem> {
-        let (caller, range) = (self.caller()?, KeyRange::prefix(prefix));
+        let (caller, range) = (self.caller().await?, KeyRange::prefix(prefix));
         let permit = caller.app.streams.acquire(caller.principal_name())?;
         let revision = read_view(&caller, &range, false, None).await?.revision();
         let watch = LocalWatch {

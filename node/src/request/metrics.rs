@@ -1,8 +1,10 @@
 //! Request count and latency metrics.
 
-use std::sync::OnceLock;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use axum::http::{Method, StatusCode};
 use hearth_monitoring::metrics::{counter_vec, gauge, register};
 use prometheus::{
@@ -10,11 +12,12 @@ use prometheus::{
 };
 
 use crate::request::admission::AdmissionGate;
-use crate::request::rejections::RejectionCounters;
+use crate::request::rejections::{Limit, RejectionCounters};
 
 /// The values of the `method` label. Clients can invent methods, so all others share one value to
 /// limit cardinality.
-const METHODS: [&str; 8] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "other", "etcd"];
+const METHODS: [&str; 9] =
+    ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "other", "etcd", "PATCH"];
 const ETCD_METHOD: usize = 7;
 
 /// The statuses whose counters are cached, most frequent first.
@@ -33,7 +36,6 @@ const PROBE_ROUTES: [&str; 4] = ["/livez", "/readyz", "/leader", "/metrics"];
 const DURATION_SECONDS: &str = "hearth_http_request_duration_seconds";
 
 /// Request counts and latencies, labelled by route template and never by key or name.
-#[derive(Clone)]
 pub struct HttpMetrics {
     requests: IntCounterVec,
     responses: [IntCounter; CLASSES.len()],
@@ -43,6 +45,8 @@ pub struct HttpMetrics {
     pub(crate) rejections: RejectionCounters,
     queued_requests: IntGauge,
     buffer_bytes: IntGauge,
+    /// The routes of the application that have had a request. axum does not list them.
+    application_routes: ArcSwap<BTreeMap<String, Arc<RouteMetrics>>>,
 }
 
 impl HttpMetrics {
@@ -77,6 +81,7 @@ impl HttpMetrics {
         Ok(Self {
             requests,
             responses,
+            application_routes: ArcSwap::default(),
             duration_seconds: register(registry, duration_seconds)?,
             in_flight: gauge("hearth_http_in_flight", "Number of requests in flight.")?,
             connections: gauge("hearth_http_connections", "Number of open client connections.")?,
@@ -97,6 +102,32 @@ impl HttpMetrics {
     pub(crate) fn update_gauges(&self, store: &AdmissionGate) {
         self.queued_requests.set(i64::try_from(store.queue_len()).unwrap_or(i64::MAX));
         self.buffer_bytes.set(i64::try_from(store.buffers.reserved_bytes()).unwrap_or(i64::MAX));
+    }
+
+    /// Records a response of the application, and the `limit` of the node that caused it, if any.
+    /// `template` must come from the router, and never from a client.
+    pub fn record_application(
+        &self,
+        template: &str,
+        method: &Method,
+        status: StatusCode,
+        limit: Option<Limit>,
+        elapsed: Duration,
+    ) {
+        self.rejections.record(limit);
+        // The application's own 429 is no overload of the node.
+        let is_own = status.is_client_error() && limit.is_none();
+        self.responses[class_index(if is_own { StatusCode::BAD_REQUEST } else { status })].inc();
+        if let Some(route) = self.application_routes.load().get(template) {
+            return route.record(Some(method), status, elapsed);
+        }
+        let route = Arc::new(RouteMetrics { responses: None, ..self.for_route(template) });
+        route.record(Some(method), status, elapsed);
+        self.application_routes.rcu(|routes| {
+            let mut routes = BTreeMap::clone(routes);
+            routes.insert(template.to_owned(), Arc::clone(&route));
+            routes
+        });
     }
 
     /// Returns the metric handles for one route.
@@ -200,6 +231,7 @@ fn method_index(method: Option<&Method>) -> usize {
         Some(&Method::POST) => 3,
         Some(&Method::DELETE) => 4,
         Some(&Method::OPTIONS) => 5,
+        Some(&Method::PATCH) => 8,
         _ => 6,
     }
 }

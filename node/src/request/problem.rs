@@ -120,13 +120,13 @@ impl Problem {
     }
 
     /// Sets the `Retry-After` delay.
-    pub(crate) fn with_retry_after(mut self, wait: Duration) -> Self {
+    pub fn with_retry_after(mut self, wait: Duration) -> Self {
         self.retry_after = Some(wait);
         self
     }
 
     /// Records the limit that caused the problem.
-    pub(crate) fn with_limit(mut self, limit: Limit) -> Self {
+    pub fn with_limit(mut self, limit: Limit) -> Self {
         self.limit = Some(limit);
         self
     }

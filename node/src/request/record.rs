@@ -18,7 +18,7 @@ use crate::request::throttle::Throttle;
 
 /// The log target of the access log. Operators name it in `log.level`, so it must not follow the
 /// module's path.
-pub(crate) const ACCESS_LOG_TARGET: &str = "hearth_node::http";
+pub const ACCESS_LOG_TARGET: &str = "hearth_node::http";
 
 /// The fields of a request for the audit log and the access log.
 pub struct RequestRecord<'a> {
@@ -117,7 +117,7 @@ impl<'a> RequestRecord<'a> {
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         if let Some(object) = self.take_audit_object() {
             let result = match status {
-                _ if status.is_success() => "success",
+                _ if status.as_u16() < 400 => "success",
                 _ if is_denied => "denied",
                 StatusCode::GATEWAY_TIMEOUT => "unknown",
                 _ => "failure",

@@ -41,7 +41,6 @@ limits! {
 }
 
 /// Counts rejected requests by limit.
-#[derive(Clone)]
 pub(crate) struct RejectionCounters([IntCounter; Limit::ALL.len()]);
 
 impl RejectionCounters {

@@ -24,7 +24,7 @@ impl StoreCell {
     }
 
     /// Fails with 503 if this node will never have a store.
-    pub fn check_exists(&self) -> Result<(), Problem> {
+    fn check_exists(&self) -> Result<(), Problem> {
         let detail = "this node has no store, because compute.only is set. Use a cluster member";
         if self.is_compute_only { Err(Problem::new(Code::NoLeader, detail)) } else { Ok(()) }
     }

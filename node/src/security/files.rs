@@ -30,6 +30,8 @@ const SECRET_BYTES_MIN: usize = 32;
 #[derive(Debug, Clone, Default)]
 pub struct SecurityFiles {
     pub https: Option<HttpsFiles>,
+    /// For `app.listen`.
+    pub application_https: Option<HttpsFiles>,
     pub tokens: Option<PathBuf>,
     /// Whether client certificates are treated as etcd treats them.
     pub client_cert_auth: bool,
@@ -41,6 +43,9 @@ pub struct SecurityFiles {
 /// Files for serving HTTPS.
 #[derive(Debug, Clone)]
 pub struct HttpsFiles {
+    /// The names of the settings `cert` and `key`.
+    pub cert_setting: &'static str,
+    pub key_setting: &'static str,
     pub cert: PathBuf,
     pub key: PathBuf,
     /// CAs that are trusted to issue client certificates.
@@ -84,9 +89,11 @@ impl SecurityFiles {
     /// Returns each file's setting name and path, and whether it contains certificates.
     fn configured_files(&self) -> Vec<(&'static str, &PathBuf, bool)> {
         let mut files = Vec::new();
+        for https in self.https.iter().chain(&self.application_https) {
+            files.push((https.cert_setting, &https.cert, true));
+            files.push((https.key_setting, &https.key, false));
+        }
         if let Some(https) = &self.https {
-            files.push(("security.tls_cert", &https.cert, true));
-            files.push(("security.tls_key", &https.key, false));
             if let Some(path) = &https.client_ca {
                 files.push(("security.client_ca", path, true));
             }
@@ -197,10 +204,10 @@ impl SecurityFiles {
 impl HttpsFiles {
     /// Reads the node's certificates and the key that matches them.
     pub(super) fn read_identity(&self) -> anyhow::Result<CertifiedKey> {
-        let cert_file = describe("security.tls_cert", &self.cert);
-        let key_file = describe("security.tls_key", &self.key);
-        let chain = read_certificates("security.tls_cert", &self.cert)?;
-        let key = read_private_key("security.tls_key", &self.key)?;
+        let cert_file = describe(self.cert_setting, &self.cert);
+        let key_file = describe(self.key_setting, &self.key);
+        let chain = read_certificates(self.cert_setting, &self.cert)?;
+        let key = read_private_key(self.key_setting, &self.key)?;
         let key = PROVIDER.key_provider.load_private_key(key).map_err(|_| {
             anyhow!(
                 "{key_file}: the key is not RSA with 2048, 3072 or 4096 bits, P-256, P-384, P-521 \

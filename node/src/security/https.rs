@@ -50,7 +50,7 @@ struct Tls {
 impl Tls {
     fn read(files: &HttpsFiles, revocations: &Arc<ArcSwap<Revocations>>) -> anyhow::Result<Self> {
         let identity = files.read_identity()?;
-        let (chain, file) = (identity.cert.clone(), describe("security.tls_cert", &files.cert));
+        let (chain, file) = (identity.cert.clone(), describe(files.cert_setting, &files.cert));
         let defects = node_defects(&chain, Purpose::Server, &files.hosts).context(file.clone())?;
         let mut warnings = Vec::new();
         if !defects.is_empty() {
@@ -122,7 +122,7 @@ impl HttpsAcceptor {
         ensure!(
             !tls.defects.iter().any(is_refused),
             "{}: {}",
-            describe("security.tls_cert", &self.files.cert),
+            describe(self.files.cert_setting, &self.files.cert),
             Purpose::Server.explain(&tls.defects)
         );
         Ok(())

@@ -46,6 +46,8 @@ pub struct Security {
     pub files: SecurityFiles,
     /// `None` if HTTP is served in plaintext.
     pub https: Option<Arc<HttpsAcceptor>>,
+    /// The same for `app.listen`.
+    pub application_https: Option<Arc<HttpsAcceptor>>,
     /// `None` if no token file is configured.
     pub tokens: Option<Arc<ArcSwap<TokenList>>>,
     /// `None` if peers are not authenticated: anyone who can reach the peer port is trusted as a
@@ -93,7 +95,9 @@ impl Security {
     /// # Errors
     /// Returns an error that names the setting and describes the problem with its file.
     pub fn load(files: &SecurityFiles) -> anyhow::Result<Self> {
-        let https = files.https.as_ref().map(HttpsAcceptor::load).transpose()?.map(Arc::new);
+        let load = |files| HttpsAcceptor::load(files).map(Arc::new);
+        let https = files.https.as_ref().map(load).transpose()?;
+        let application_https = files.application_https.as_ref().map(load).transpose()?;
         let tokens = files.read_tokens()?.map(|list| Arc::new(ArcSwap::from_pointee(list)));
         let peers = match files.read_peer_credentials()? {
             Some(credentials) => {
@@ -103,7 +107,11 @@ impl Security {
             }
             None => None,
         };
-        Ok(Self { files: files.clone(), https, tokens, peers })
+        Ok(Self { files: files.clone(), https, application_https, tokens, peers })
+    }
+
+    fn acceptors(&self) -> impl Iterator<Item = &Arc<HttpsAcceptor>> {
+        self.https.iter().chain(&self.application_https)
     }
 
     /// Checks the node's certificate and those in `client_files`, and returns the warnings.
@@ -115,9 +123,8 @@ impl Security {
             client_files.is_empty() || self.files.has_client_ca(),
             "--check-client-cert requires security.client_ca"
         );
-        let Some(https) = &self.https else { return Ok(Vec::new()) };
-        https.check(client_files)?;
-        Ok(https.warnings())
+        self.acceptors().try_for_each(|https| https.check(client_files))?;
+        Ok(self.acceptors().flat_map(|https| https.warnings()).collect())
     }
 
     /// Returns whether clients must authenticate.
@@ -134,10 +141,10 @@ impl Security {
                 tokens.store(Arc::new(list));
             }
         });
-        let https = self
-            .https
-            .as_ref()
-            .map_or(Ok(()), |https| https.reload_revocations().and(https.reload_certificates()));
+        let mut https = Ok(());
+        for acceptor in self.acceptors() {
+            https = https.and(acceptor.reload_revocations()).and(acceptor.reload_certificates());
+        }
         let peers = files.read_peer_credentials().and_then(|credentials| {
             match (&self.peers, credentials) {
                 (Some(peers), Some(credentials)) => peers
@@ -168,7 +175,7 @@ impl Security {
             }) {
                 warned_at = Some(SystemTime::now());
                 expiries.iter().for_each(warn_if_expiring);
-                for warning in self.https.iter().flat_map(|https| https.warnings()) {
+                for warning in self.acceptors().flat_map(|https| https.warnings()) {
                     tracing::warn!("{warning}");
                 }
             }

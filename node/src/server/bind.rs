@@ -16,13 +16,23 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// kernel caps it at `net.core.somaxconn` (4,096).
 const LISTEN_BACKLOG: u32 = 4096;
 
-/// Listens on `address`, which is the value of `setting`. Retries for [`BIND_RETRY_TIMEOUT`] while
-/// the address is in use.
+/// Listens on `address`, which is the value of `setting`. See [`reserve`].
 pub async fn bind(setting: &str, address: &str) -> anyhow::Result<TcpListener> {
+    listen(reserve(setting, address).await?).with_context(|| format!("{setting} {address}"))
+}
+
+/// Listens on a socket from [`reserve`], which refuses connections until then.
+pub fn listen(socket: TcpSocket) -> io::Result<TcpListener> {
+    socket.listen(LISTEN_BACKLOG)
+}
+
+/// Binds `address`, which is the value of `setting`. Retries for [`BIND_RETRY_TIMEOUT`] while the
+/// address is in use.
+pub async fn reserve(setting: &str, address: &str) -> anyhow::Result<TcpSocket> {
     let deadline = Instant::now() + BIND_RETRY_TIMEOUT;
     let mut has_logged = false;
     loop {
-        match listen(address).await {
+        match bind_first(address).await {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
                 if !std::mem::replace(&mut has_logged, true) {
                     tracing::info!(
@@ -41,14 +51,14 @@ pub async fn bind(setting: &str, address: &str) -> anyhow::Result<TcpListener> {
     }
 }
 
-/// Resolves `address` and listens on the first result that can be bound.
-async fn listen(address: &str) -> io::Result<TcpListener> {
+/// Resolves `address` and binds the first result that is available.
+async fn bind_first(address: &str) -> io::Result<TcpSocket> {
     let mut result = Err(io::Error::new(
         io::ErrorKind::InvalidInput,
         "the host name does not resolve to any address",
     ));
     for address in tokio::net::lookup_host(address).await? {
-        result = listen_on(address);
+        result = bind_to(address);
         if result.is_ok() {
             break;
         }
@@ -56,10 +66,9 @@ async fn listen(address: &str) -> io::Result<TcpListener> {
     result
 }
 
-fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind_to(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Like the standard library, allow a quickly restarted node to rebind its previous address.
     socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(LISTEN_BACKLOG)
+    socket.bind(address).map(|()| socket)
 }

@@ -91,7 +91,7 @@ impl Connection {
         client: SocketAddr,
         read_delay: ReadDelay,
     ) -> Arc<Self> {
-        server.app.http_metrics.connections.inc();
+        server.connections.inc();
         Arc::new(Self {
             router: Mutex::new(server.service.router.clone()),
             server,
@@ -114,8 +114,7 @@ impl Connection {
     }
 
     /// Passes a request to the service.
-    pub(super) async fn dispatch(self: &Arc<Self>, mut request: Request) -> Response {
-        request.extensions_mut().insert(Arc::clone(self));
+    pub(super) async fn dispatch(self: &Arc<Self>, request: Request) -> Response {
         let Ok(mut response) = self.route(request).await;
         // axum adds `Content-Length: 0`, which RFC 9110, section 8.6, forbids for these statuses.
         if let StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED = response.status() {
@@ -125,7 +124,8 @@ impl Connection {
     }
 
     /// Routes a request. The returned future handles it.
-    fn route(&self, request: Request) -> RouteFuture<Infallible> {
+    pub(super) fn route(self: &Arc<Self>, mut request: Request) -> RouteFuture<Infallible> {
+        request.extensions_mut().insert(Arc::clone(self));
         // A router is always ready.
         self.router.lock().call(request)
     }
@@ -194,7 +194,7 @@ impl Connection {
     }
 
     /// Leaves HTTP/1. From here on, the stream enforces only the write timeout.
-    pub fn set_multiplexed(&self) {
+    pub(super) fn set_multiplexed(&self) {
         self.set_phase(Phase::Multiplexed);
         self.had_request.store(true, Ordering::Relaxed);
     }
@@ -245,7 +245,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.server.app.http_metrics.connections.dec();
+        self.server.connections.dec();
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use axum::body::Body;
 use axum::http::header::{CONNECTION, EXPECT};
-use axum::http::{HeaderValue, Request, Response};
+use axum::http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::Either;
 use hyper::body::{Body as _, Incoming};
 
@@ -45,7 +45,9 @@ pub(super) async fn handle(
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         connection.enable_linger();
     }
-    if connection.server.app.is_stopping() && !response.status().is_informational() {
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        connection.set_multiplexed();
+    } else if connection.server.app.is_stopping() {
         // Make the client send its next request elsewhere. Closing the connection later could race
         // with that request.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

@@ -395,7 +395,8 @@ impl HttpBody for ResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<ResponseChunk>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        self.guard.is_complete |= frame.is_none() || self.guard.activity.limits.allows_late_resets;
+        let is_last = frame.as_ref().is_none_or(|it| it.as_ref().is_ok_and(Frame::is_trailers));
+        self.guard.is_complete |= is_last || self.guard.activity.limits.allows_late_resets;
         let (activity, is_stream) = (&self.guard.activity, self.is_stream);
         let to_chunk = |bytes| match self.is_timed {
             true => ResponseChunk::new(bytes, Arc::clone(activity), is_stream),

@@ -19,12 +19,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::limits::RequestLimits;
-use crate::runtime::spawn_movable;
 use crate::security::https::HttpsAcceptor;
 use crate::server::connection::Connection;
 use crate::server::pause_detector::{PauseDetector, ReadDelay};
 use crate::server::timeout_stream::{ClientStream, TimeoutStream};
-use crate::server::{Server, http1, http2};
+use crate::server::{Server, application, http1, http2};
 
 /// Delay before accepting again after an error such as too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -33,7 +32,7 @@ const HYPER_INLINE_HEADERS_MAX: usize = 100;
 /// Size of a connection's buffers: large enough to read a big value in a few calls, small enough to
 /// support many connections.
 const BUFFER_BYTES: usize = 64 * 1024;
-/// Idle time before the first TCP keepalive probe on a gRPC connection, and between probes.
+/// Idle time before the first TCP keepalive probe, and between probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Limit on the number of open connections. Clones share it.
@@ -57,12 +56,12 @@ impl ConnectionLimit {
 /// and beyond that in the kernel.
 pub fn spawn(
     listener: TcpListener,
-    server: Arc<Server>,
+    server: Server,
     limit: ConnectionLimit,
     stop: watch::Receiver<bool>,
 ) -> tokio::task::JoinHandle<()> {
     // An async function is compiled by the crate that awaits it, and `hearth` is not optimised.
-    tokio::spawn(serve(listener, server, limit, stop))
+    tokio::spawn(serve(listener, Arc::new(server), limit, stop))
 }
 
 async fn serve(
@@ -86,6 +85,7 @@ async fn serve(
             if permits.available_permits() == 0 && warnings.should_log("limit") {
                 tracing::warn!(
                     connections_max,
+                    application = server.is_for_application().then_some(true),
                     "client connection limit reached; new connections are queued"
                 );
             }
@@ -126,19 +126,19 @@ async fn serve(
             handshake_and_serve(stream, connection, builder.clone(), stop.clone());
         // Shutdown waits until this watcher is dropped.
         let watcher = graceful.watcher();
-        spawn_movable(Box::pin(async move {
+        tokio::spawn(async move {
             if let Err(error) = connection_future.await {
                 tracing::debug!(%error, "client connection closed with an error");
             }
             drop(watcher);
-        }));
+        });
     }
     drop(queue);
     graceful.shutdown().await;
 }
 
 fn configure_socket(stream: &TcpStream, server: &Server) -> io::Result<()> {
-    if server.service.serves_grpc {
+    if server.service.serves_grpc || server.is_for_application() {
         // Its streams have no heartbeats, so nothing else would detect a client that vanished.
         sockopt::set_socket_keepalive(stream, true)?;
         sockopt::set_tcp_keepidle(stream, KEEPALIVE_INTERVAL)?;
@@ -199,6 +199,10 @@ async fn serve_client<S>(
 where
     S: ClientStream + Send + 'static,
 {
+    if connection.server.is_for_application() {
+        let served = Box::pin(application::serve(stream, connection, stop)).await;
+        return served.map_err(anyhow::Error::from_boxed);
+    }
     let mut stream = TimeoutStream::new(stream, Arc::clone(&connection));
     let is_http2 = tokio::select! {
         biased;

@@ -5,8 +5,10 @@
 //! the timeouts on a connection's stream. [`http1`] or [`http2`] then passes each request to the
 //! service, together with its [`connection`]. Unless the request is a gRPC call, the service first
 //! calls [`Server::validate_headers`]: [`protocol`] rejects malformed or ambiguous requests, and
-//! [`hosts`] rejects cross-site writes.
+//! [`hosts`] rejects cross-site writes. The connections of `app.listen` bypass all of that after the
+//! TLS handshake: see [`application`].
 
+mod application;
 mod authority_repair;
 pub mod bind;
 pub mod body;
@@ -34,8 +36,9 @@ use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::Uri;
+use axum::http::{HeaderMap, Uri};
 use hearth_api::headers::PROBLEM_JSON;
+use prometheus::IntGauge;
 use tokio::sync::Semaphore;
 
 use crate::addresses::TrustConfig;
@@ -66,6 +69,10 @@ pub struct Server {
     /// Ensures that the warning about a peer connecting to this port is logged only once.
     peer_warning: Once,
     grown_windows: Semaphore,
+    connections: IntGauge,
+    pub is_loopback: bool,
+    /// On `app.listen`, the permits for HTTP/2 requests beyond the first of each connection.
+    extra_streams: Option<Arc<Semaphore>>,
 }
 
 /// The endpoints that a listener serves.
@@ -98,9 +105,11 @@ impl Server {
         https: Option<Arc<HttpsAcceptor>>,
         address: IpAddr,
         service: Service,
-    ) -> Arc<Self> {
-        let checks_host = trust.always_check_host || address.to_canonical().is_loopback();
-        Arc::new(Self {
+    ) -> Self {
+        let is_loopback = address.to_canonical().is_loopback();
+        let checks_host = trust.always_check_host || is_loopback;
+        Self {
+            connections: app.http_metrics.connections.clone(),
             unknown_route_metrics: app.http_metrics.for_route(UNKNOWN_ROUTE),
             app,
             limits,
@@ -111,7 +120,19 @@ impl Server {
             https,
             peer_warning: Once::new(),
             grown_windows: Semaphore::new(flow_control::GROWN_WINDOWS_MAX),
-        })
+            is_loopback,
+            extra_streams: None,
+        }
+    }
+
+    /// Makes this the server of `app.listen`.
+    pub fn for_application(self, extra_streams_max: usize, connections: IntGauge) -> Self {
+        let permits = Semaphore::new(extra_streams_max.min(Semaphore::MAX_PERMITS));
+        Self { extra_streams: Some(Arc::new(permits)), connections, ..self }
+    }
+
+    pub fn is_for_application(&self) -> bool {
+        self.extra_streams.is_some()
     }
 
     /// Returns the maximum time to receive the body of a request.
@@ -130,16 +151,9 @@ impl Server {
         });
     }
 
-    /// Calls [`Server::validate_head`] for one of Hearth's own routes, which also accept no partial
-    /// or encoded content.
-    pub fn validate_headers(&self, request: &Request) -> Result<(), Problem> {
-        self.validate_head(request, !request.method().is_safe())?;
-        protocol::check_content(request.method(), request.headers())
-    }
-
     /// Enforces the limits that hyper does not enforce, or enforces less strictly, and validates
-    /// the headers. A request that `is_mutating` must not be cross-site.
-    pub fn validate_head(&self, request: &Request, is_mutating: bool) -> Result<(), Problem> {
+    /// the headers of a request for one of Hearth's own routes.
+    pub fn validate_headers(&self, request: &Request) -> Result<(), Problem> {
         let RequestLimits { uri_bytes_max, headers_max, .. } = self.limits;
         let uri_bytes = request.uri().path_and_query().map_or(0, |uri| uri.as_str().len());
         if uri_bytes > uri_bytes_max {
@@ -154,12 +168,21 @@ impl Server {
         }
         let (uri, headers) = (request.uri(), request.headers());
         protocol::validate_request(request.version(), uri, headers)?;
-        let host = protocol::request_host(uri, headers);
-        self.hosts.check(host)?;
-        if is_mutating {
-            hosts::check_origin(headers, host, &self.cors_origins)?;
+        self.check_host(uri, headers)?;
+        if !request.method().is_safe() {
+            self.check_origin(uri, headers)?;
         }
-        Ok(())
+        protocol::check_content(request.method(), headers)
+    }
+
+    /// Fails with 421 if the host name could belong to an attacker. See [`hosts`].
+    pub fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Problem> {
+        self.hosts.check(protocol::request_host(uri, headers))
+    }
+
+    /// Fails with 403 if a page on another site sent the request. See [`hosts`].
+    pub fn check_origin(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Problem> {
+        hosts::check_origin(headers, protocol::request_host(uri, headers), &self.cors_origins)
     }
 
     /// Returns the serialized response to a request whose headers did not arrive in time.

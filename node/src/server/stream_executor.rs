@@ -22,8 +22,6 @@ use parking_lot::Mutex;
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
-use crate::runtime::spawn_movable;
-
 /// Time after which the task yields, so that thousands of ready streams do not delay heartbeats.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
@@ -43,7 +41,7 @@ pub(super) struct StreamExecutor(Option<Arc<Wakeups>>);
 
 impl StreamExecutor {
     pub(super) fn execute(&self, stream: impl Future<Output = ()> + Send + 'static) {
-        let Some(wakeups) = &self.0 else { return spawn_movable(Box::pin(stream)) };
+        let Some(wakeups) = &self.0 else { return drop(tokio::spawn(stream)) };
         wakeups.new_streams.lock().push(Stream(Box::pin(stream)));
         wakeups.wake(STREAMS);
     }

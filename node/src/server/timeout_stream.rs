@@ -9,7 +9,6 @@
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +22,6 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::server::TlsStream;
 
-use crate::runtime;
 use crate::server::body::{LINGER_BYTES_MAX, LINGER_TIMEOUT};
 use crate::server::connection::{Connection, Phase};
 
@@ -35,7 +33,7 @@ pub(super) const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Size of the buffer for draining unwanted input.
 const SCRATCH_BYTES: usize = 8 * 1024;
 /// HTTP/2 client connection preface (RFC 9113, section 3.4).
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Size of the initial read that detects the protocol. The headers of most requests fit, which
 /// avoids a second read.
 const INITIAL_READ_BYTES: usize = 4 * 1024;
@@ -43,18 +41,18 @@ const INITIAL_READ_BYTES: usize = 4 * 1024;
 /// Transport of a client connection: plain TCP or TLS.
 pub(super) trait ClientStream: AsyncRead + AsyncWrite + Unpin {
     /// Returns the underlying socket.
-    fn socket(&mut self) -> &mut TcpStream;
+    fn socket(&self) -> &TcpStream;
 }
 
 impl ClientStream for TcpStream {
-    fn socket(&mut self) -> &mut TcpStream {
+    fn socket(&self) -> &TcpStream {
         self
     }
 }
 
 impl ClientStream for TlsStream<TcpStream> {
-    fn socket(&mut self) -> &mut TcpStream {
-        self.get_mut().0
+    fn socket(&self) -> &TcpStream {
+        self.get_ref().0
     }
 }
 
@@ -84,8 +82,6 @@ pub(super) struct TimeoutStream<S> {
     stalled_since: Option<Instant>,
     lingered_bytes: usize,
     linger_deadline: Option<Instant>,
-    /// The connection has moved to the application's runtime.
-    has_moved: bool,
 }
 
 impl<S> TimeoutStream<S> {
@@ -101,7 +97,6 @@ impl<S> TimeoutStream<S> {
             stalled_since: None,
             lingered_bytes: 0,
             linger_deadline: None,
-            has_moved: false,
         }
     }
 
@@ -169,17 +164,6 @@ impl<S: ClientStream> TimeoutStream<S> {
         }
     }
 
-    /// Registers the socket with the current runtime, so that the former one need not wake the task
-    /// for each request.
-    fn follow_task(&mut self) {
-        self.has_moved = true;
-        let socket = self.stream.socket();
-        match socket.as_fd().try_clone_to_owned().and_then(|fd| TcpStream::from_std(fd.into())) {
-            Ok(registered) => *socket = registered,
-            Err(error) => tracing::debug!(%error, "a socket stays with the node's runtime"),
-        }
-    }
-
     /// Reads from the client, enforcing the read timeouts.
     fn poll_read_with_timeout(
         &mut self,
@@ -200,7 +184,7 @@ impl<S: ClientStream> TimeoutStream<S> {
             }
             return Poll::Ready(read);
         }
-        let socket = &*self.stream.socket();
+        let socket = self.stream.socket();
         self.connection.read_delay.on_read_pending(|| !is_readable(socket));
         ready!(self.poll_read_timeout(cx));
         if self.is_reading_headers {
@@ -293,9 +277,6 @@ impl<S: ClientStream> AsyncRead for TimeoutStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if !this.has_moved && runtime::is_application() {
-            this.follow_task();
-        }
         if !this.peeked.is_empty() {
             let length = this.peeked.len().min(buffer.remaining());
             buffer.put_slice(&this.peeked.split_to(length));

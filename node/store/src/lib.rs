@@ -37,8 +37,8 @@ pub use write::{Add, Delete, Put, Txn};
 /// is therefore a lease.
 ///
 /// # As an extractor
-/// In a node, a handler receives a store that acts as the principal of its request. In any other
-/// axum server, add `Extension(client.store())` as a layer.
+/// In a node, a handler receives a store that may read and write every key or, behind a `Role`, one
+/// that acts as the client. In any other axum server, add `Extension(client.store())` as a layer.
 ///
 /// # Errors
 /// Any call may fail with [`Code::NoLeader`] if no leader is reached in time, with
@@ -65,7 +65,7 @@ impl<S: Sync> FromRequestParts<S> for Store {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
-        let detail = "this route has no store. Add it with App::routes or, outside a node, add \
+        let detail = "this route has no store. Serve it with App::serve or, outside a node, add \
             the layer Extension(client.store())";
         parts.extensions.get().cloned().ok_or_else(|| Error::new(Code::Internal, detail))
     }

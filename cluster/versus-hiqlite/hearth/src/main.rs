@@ -1,11 +1,11 @@
 use axum::{Router, extract::Path, routing::get};
-use hearth::{App, Error, Result, Role, Store, Table};
+use hearth::{App, Error, Result, Store, Table};
 
 const LINKS: Table<String> = Table::new("links/");
 
 fn main() -> std::process::ExitCode {
     let routes = Router::new().route("/links/{name}", get(read).put(write));
-    App::new("links", "0").routes(Role::Public, routes).main()
+    App::new("links", "0").serve(routes).single_address().main()
 }
 
 async fn write(store: Store, Path(name): Path<String>, url: String) -> Result<()> {

@@ -118,6 +118,7 @@ fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
         ("http.body_timeout", s.http_body_timeout),
         ("http.write_timeout", s.http_write_timeout),
         ("http.idle_timeout", s.http_idle_timeout),
+        ("app.idle_timeout", s.app_idle_timeout),
         ("http.queue_timeout", s.http_queue_timeout),
         ("storage.checkpoint_interval", s.storage_checkpoint_interval),
         ("history.retention", s.history_retention),
@@ -131,6 +132,7 @@ fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
     }
     let positive = [
         ("http.connections_max", s.http_connections_max as u64),
+        ("app.connections_max", s.app_connections_max as u64),
         ("http.writes_max", s.http_writes_max as u64),
         ("http.reads_max", s.http_reads_max as u64),
         ("http.buffer_bytes_max", s.http_buffer_bytes_max.as_u64()),
@@ -161,6 +163,7 @@ fn check_ports(s: &Settings) -> Result<(), InvalidSetting> {
         ("http.admin_listen", s.http_admin_listen.as_ref()),
         ("etcd.listen", s.etcd_listen.as_ref()),
         ("etcd.metrics_listen", s.etcd_metrics_listen.as_ref()),
+        ("app.listen", s.app_listen.as_ref()),
     ];
     // The IPv6 wildcard also accepts IPv4 connections.
     let overlap = |a: IpAddr, b: IpAddr| a == b || a.is_unspecified() || b.is_unspecified();
@@ -292,7 +295,10 @@ fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
     let peer_cert = ("security.peer_cert", &s.security_peer_cert);
     let peer_key = ("security.peer_key", &s.security_peer_key);
     let peer_ca = ("security.peer_ca", &s.security_peer_ca);
+    let (app_cert, app_key) = (("app.tls_cert", &s.app_tls_cert), ("app.tls_key", &s.app_tls_key));
     for ((key, value), (required_key, required)) in [
+        (app_cert, app_key),
+        (app_key, app_cert),
         (tls_cert, tls_key),
         (tls_key, tls_cert),
         (client_ca, tls_cert),
@@ -305,6 +311,9 @@ fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
         if value.is_some() && required.is_none() {
             return reject(key, format!("requires {required_key}"));
         }
+    }
+    if s.app_client_certs && (s.app_tls_cert.is_none() || s.security_client_ca.is_none()) {
+        return reject("app.client_certs", "requires app.tls_cert and security.client_ca");
     }
     if s.security_client_cert_auth && s.security_client_ca.is_none() {
         return reject("security.client_cert_auth", "requires security.client_ca");
@@ -358,12 +367,17 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
         "security.peer_secret for peer authentication (or insecure)"
     };
     let for_peers = [(peer_auth_ok, peer_remedy)];
+    let for_visitors = [(
+        s.insecure || s.app_insecure || s.app_tls_cert.is_some(),
+        "app.tls_cert and app.tls_key for TLS, or app.insecure behind a proxy",
+    )];
     let admin = s.http_admin_listen.as_ref();
     let addresses = [
         ("http_listen", Some(&s.http_listen), &for_clients[..]),
         ("http.admin_listen", admin, &for_clients),
         ("etcd.listen", s.etcd_listen.as_ref(), &for_clients),
         ("peer_listen", (!s.compute_only).then_some(&s.peer_listen), &for_peers),
+        ("app.listen", s.app_listen.as_ref(), &for_visitors),
     ];
     for (key, listen, requirements) in addresses {
         let Some(listen) = listen else { continue };
@@ -379,11 +393,12 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
             .map(|(_, setting)| *setting)
             .collect();
         if !missing.is_empty() {
-            let reason = format!(
-                "{listen} is reachable from outside this machine; set {}. Run hearth security \
-                 init to generate the required files",
-                missing.join(", and ")
-            );
+            let missing = missing.join(", and ");
+            let mut reason =
+                format!("{listen} is reachable from outside this machine; set {missing}");
+            if key != "app.listen" {
+                reason += ". Run hearth security init to generate the required files";
+            }
             return reject(key, reason);
         }
     }
@@ -460,7 +475,16 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
         warn("peer_listen", reason);
     }
     // PID 1 indicates that the node runs in a container.
-    if std::process::id() == 1 && AddressScope::of(&s.http_listen) == AddressScope::Loopback {
+    if let Some(listen) = &s.app_listen {
+        if std::process::id() == 1 && AddressScope::of(listen) == AddressScope::Loopback {
+            let remedy = "Use 0.0.0.0:8000, with app.tls_cert or app.insecure";
+            warn(
+                "app.listen",
+                format!("{listen} is not reachable from outside this container. {remedy}"),
+            );
+        }
+    } else if std::process::id() == 1 && AddressScope::of(&s.http_listen) == AddressScope::Loopback
+    {
         let reason = format!(
             "{} is not reachable from outside this container. Run hearth security init for a \
              configuration that is. For a trial without credentials, publish the port only on \

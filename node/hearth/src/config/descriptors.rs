@@ -25,21 +25,31 @@ pub(crate) fn available(admin_listen: Option<&str>) -> anyhow::Result<usize> {
     unreserved(limit_to_usize(hearth_sys::descriptor_limit_max()), admin_listen)
 }
 
-/// Lowers `http.connections_max` to fit `limit`, with a warning. Its default already fits what is
+/// Number of equal shares of the descriptors if there is an `app.listen`: for the connections to
+/// Hearth's APIs, the connections to the application, a file for the request on each of those, and a
+/// file for each further HTTP/2 request.
+pub(super) const SHARES: usize = 4;
+
+/// Lowers the connection limits to fit `limit`, with a warning. Their defaults already fit what is
 /// [`available`].
 ///
 /// # Errors
 /// Fails if the limit is too low for a node.
 pub(crate) fn apply_budget(options: &mut NodeOptions, limit: usize) -> anyhow::Result<()> {
     let unreserved = unreserved(limit, options.admin_listen.as_deref())?;
-    let allowed = unreserved - options.application_descriptors.min(unreserved / 2);
-    if allowed < options.connections_max {
-        tracing::warn!(
-            "http.connections_max: {}",
-            lowered_warning(options.connections_max, allowed)
-        );
-        options.connections_max = allowed;
+    let mut allowed = unreserved - options.application_descriptors.min(unreserved / 2);
+    let lower = |key, configured: &mut usize, allowed| {
+        if allowed < *configured {
+            tracing::warn!("{key}: {}", lowered_warning(*configured, allowed));
+            *configured = allowed;
+        }
+    };
+    if options.app.listen.is_some() {
+        allowed /= SHARES;
+        lower("app.connections_max", &mut options.app.connections_max, allowed);
+        options.app.extra_streams_max = allowed;
     }
+    lower("http.connections_max", &mut options.connections_max, allowed);
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 /// Written by hand, because the help texts of the settings are too long for one screen.
-pub(super) const SUMMARY: &str = "\
+const SUMMARY: &str = "\
 Run one node of a Hearth cluster. Without arguments, run a single-node cluster.
 
 Usage: hearthd [OPTIONS] | hearthd <COMMAND>
@@ -28,6 +28,16 @@ Common options:
 Run `hearthd --help` for all commands, settings and environment variables.
 ";
 
+/// Returns the summary for the program `name`, with its default `app.listen` if it has one.
+pub(super) fn summary(name: &str, app_listen: Option<&str>) -> String {
+    let summary = SUMMARY.replace("hearthd", name);
+    let Some(address) = app_listen else { return summary };
+    let line =
+        format!("--app-listen <HOST:PORT>   Address of the application [default: {address}]");
+    (summary.replace("--http-listen", &format!("{line}\n  --http-listen")))
+        .replace("Address for clients", "Address of Hearth's API")
+}
+
 /// Returns whether `args` contain `-h` and no subcommand, which would be the first argument.
 pub(super) fn requests_summary(args: &[OsString]) -> bool {
     args.get(1).is_some_and(|arg| arg.as_encoded_bytes().starts_with(b"-"))
@@ -41,6 +51,7 @@ pub(super) fn heading(key: &str) -> &'static str {
         ("cluster" | "bootstrap", _) | (_, "initial_cluster" | "join" | "replace" | "rejoin") => {
             "Membership"
         }
+        ("app", _) => "Application",
         ("http", _) => "HTTP",
         ("security", _) | (_, "insecure" | "no_auth") => "Security",
         ("log" | "trace", _) => "Logs and traces",

@@ -38,7 +38,7 @@ use clap::{Arg, ArgAction, ArgMatches, FromArgMatches, Parser, Subcommand};
 use crate::config::file::Entry;
 use crate::config::options::NodeOptions;
 use crate::config::program::Program;
-use crate::config::settings::Settings;
+use crate::config::settings::{DEFAULT_APP_LISTEN, Settings};
 use crate::config::sources::{Source, Sources, documented_name};
 use crate::dev::options::DevOptions;
 use crate::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
@@ -55,6 +55,7 @@ use crate::settings::Check;
     subcommand_negates_reqs = true,
     args = removed::flags()
 )]
+#[group(skip)]
 struct Cli {
     /// Subcommand to run instead of a node
     #[command(subcommand)]
@@ -166,24 +167,28 @@ pub(crate) fn parse_action(
         |command: clap::Command| command.mut_args(|arg| arg.env(None::<&'static str>));
     let command = without_variables(program.command()).mut_subcommands(without_variables);
     let mut sources = Sources::new(program.tables);
-    // A required setting may be in a variable or the file.
-    let matches =
-        match command.clone().mut_args(|arg| arg.required(false)).try_get_matches_from(&args) {
-            Ok(matches) => matches,
-            Err(error)
-                if error.kind() == ErrorKind::DisplayHelp && help::requests_summary(&args) =>
-            {
-                return Ok(Action::Print(help::SUMMARY.replace("hearthd", program.name)));
-            }
-            Err(error)
-                if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) =>
-            {
-                // Use the original command, so that the help lists the variables.
-                let full = program.command().try_get_matches_from(&args).err().unwrap_or(error);
-                return Ok(Action::Print(full.render().to_string()));
-            }
-            Err(error) => return Err(clap_error(&error, &sources)),
-        };
+    let parsed = command.clone().try_get_matches_from(&args).or_else(|error| match error.kind() {
+        // A required setting may be in a variable or the file.
+        ErrorKind::MissingRequiredArgument => {
+            command.clone().ignore_errors(true).try_get_matches_from(&args)
+        }
+        _ => Err(error),
+    });
+    let matches = match parsed {
+        Ok(matches) => matches,
+        Err(error) if error.kind() == ErrorKind::DisplayHelp && help::requests_summary(&args) => {
+            let app_listen = program.has_listener().then_some(DEFAULT_APP_LISTEN);
+            return Ok(Action::Print(help::summary(program.name, app_listen)));
+        }
+        Err(error)
+            if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) =>
+        {
+            // Use the original command, so that the help lists the variables.
+            let full = program.command().try_get_matches_from(&args).err().unwrap_or(error);
+            return Ok(Action::Print(full.render().to_string()));
+        }
+        Err(error) => return Err(clap_error(&error, &sources)),
+    };
 
     let env_value = |name: &OsStr| variable(name).filter(|value| !value.is_empty());
     let mut warnings = Vec::new();
@@ -217,6 +222,13 @@ pub(crate) fn parse_action(
     if let Some(subcommand) = cli.action {
         return Ok(subcommand);
     }
+    if let Some(text) = env_value("RUST_LOG".as_ref()).filter(|_| !sources.contains("log_level")) {
+        match options::level_from_rust_log(&text.to_string_lossy()) {
+            Ok(level) => cli.settings.log_level = level,
+            // Not an error, because the variable may be meant for another subscriber.
+            Err(reason) => warnings.push(format!("RUST_LOG is ignored: {reason}")),
+        }
+    }
     if cfg!(feature = "otlp") {
         let text = |name: &str| env_value(name.as_ref())?.into_string().ok();
         warnings.extend(otel::apply(&mut cli.settings, |key| sources.contains(key), text).err());
@@ -244,6 +256,14 @@ fn node_options(
     if !sources.contains("name") {
         settings.name = settings.default_name();
     }
+    if program.has_listener() {
+        settings.app_listen.get_or_insert_with(|| DEFAULT_APP_LISTEN.to_owned());
+    } else if let Some(key) = ["app_listen", "app_tls_cert"].iter().find(|it| sources.contains(it))
+    {
+        let reason =
+            format!("{} serves everything on http_listen. Remove this setting", program.name);
+        return Err(ConfigError(describe(key, &reason)));
+    }
     // Startup and --check-config report a limit that is too low for any node.
     let descriptors =
         descriptors::available(settings.http_admin_listen.as_deref()).unwrap_or(usize::MAX);
@@ -261,9 +281,14 @@ fn node_options(
     }
     let application_descriptors = descriptors / 2 - check.descriptors_left;
     // An explicit value is kept, so that the node can warn about it at startup.
-    if !sources.contains("http_connections_max") {
-        settings.http_connections_max =
-            settings.http_connections_max.min(descriptors - application_descriptors);
+    let shares = if program.has_listener() { descriptors::SHARES } else { 1 };
+    for (key, limit) in [
+        ("http_connections_max", &mut settings.http_connections_max),
+        ("app_connections_max", &mut settings.app_connections_max),
+    ] {
+        if !sources.contains(key) {
+            *limit = ((descriptors - application_descriptors) / shares).min(*limit);
+        }
     }
     let memory_warning = hearth_sys::memory_limit_bytes()
         .and_then(|limit| memory::fit_defaults(&mut settings, |key| sources.contains(key), limit));

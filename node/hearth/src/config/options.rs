@@ -10,6 +10,7 @@ use hearth_node::audit;
 use hearth_node::limits::{AdmissionLimits, EtcdLimits, RequestLimits, StreamLimits};
 use hearth_node::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
 use hearth_raft::{BootstrapPolicy, Member, MembershipOptions, StoreOptions, TRANSFER_TIMEOUT};
+use tracing::level_filters::LevelFilter;
 
 use crate::backups::BackupSchedule;
 use crate::backups::location::BackupLocation;
@@ -36,6 +37,7 @@ pub struct NodeOptions {
     pub(crate) name: String,
     pub(crate) http_listen: String,
     pub(crate) peer_listen: String,
+    pub(crate) app: AppOptions,
     /// `None` to advertise the listen address, whose port may be known only after binding.
     pub(crate) http_advertise: Option<String>,
     /// Time for load balancers to notice that this node is shutting down.
@@ -77,6 +79,18 @@ pub struct NodeOptions {
     pub(super) warnings: Vec<String>,
 }
 
+/// The options of the application's listener.
+#[derive(Debug)]
+pub(crate) struct AppOptions {
+    /// `None` if the application has no listener of its own.
+    pub(crate) listen: Option<String>,
+    pub(crate) connections_max: usize,
+    /// Maximum number of HTTP/2 requests beyond the first of each connection. It follows from the
+    /// file descriptor limit.
+    pub(crate) extra_streams_max: usize,
+    pub(crate) idle_timeout: Duration,
+}
+
 /// The options of the etcd API.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "the settings are ignored"))]
@@ -97,7 +111,7 @@ impl NodeOptions {
     /// Returns the maximum duration of a graceful shutdown, measured from the signal. It covers the
     /// delays for load balancers and the quorum, leadership transfer, draining requests, closing the
     /// store, and flushing traces and logs. A supervisor must wait longer than this before killing
-    /// the process.
+    /// the process, and `shutdown_timeout` longer again if the application has shutdown hooks.
     pub fn shutdown_duration_max(&self) -> Duration {
         let traces = self.traces.as_ref().map_or(Duration::ZERO, |_| traces::SHUTDOWN_TIMEOUT);
         let parts = [
@@ -129,6 +143,12 @@ impl NodeOptions {
             name: s.name.clone(),
             http_listen: s.http_listen.clone(),
             peer_listen: s.peer_listen.clone(),
+            app: AppOptions {
+                listen: s.app_listen.clone(),
+                connections_max: s.app_connections_max,
+                extra_streams_max: usize::MAX,
+                idle_timeout: s.app_idle_timeout,
+            },
             security: security_files(s, http_address),
             http_advertise,
             shutdown_delay: s.shutdown_delay,
@@ -258,7 +278,20 @@ fn security_files(s: &Settings, http_address: &str) -> SecurityFiles {
     let certificate = certificate.zip(s.security_peer_ca.clone());
     let secret = s.security_peer_secret.clone().map(PeerFiles::Secret);
     SecurityFiles {
+        application_https: s.app_tls_cert.clone().zip(s.app_tls_key.clone()).map(|(cert, key)| {
+            HttpsFiles {
+                cert_setting: "app.tls_cert",
+                key_setting: "app.tls_key",
+                cert,
+                key,
+                client_ca: s.security_client_ca.clone().filter(|_| s.app_client_certs),
+                client_crl: s.security_client_crl.clone().filter(|_| s.app_client_certs),
+                hosts: Vec::new(),
+            }
+        }),
         https: https.map(|(cert, key)| HttpsFiles {
+            cert_setting: "security.tls_cert",
+            key_setting: "security.tls_key",
             cert,
             key,
             client_ca: s.security_client_ca.clone(),
@@ -335,11 +368,28 @@ fn log_directives(level: &str) -> String {
     if level.parse::<tracing::Level>().is_err() {
         return level.to_owned();
     }
-    let quiet = "axum h2 hyper mio object_store opentelemetry reqwest rustls sled tonic tower want";
+    // A target is a prefix, and an application may be called `axum_shop`.
+    let quiet = "axum:: h2:: hyper:: hyper_rustls hyper_util mio:: object_store opentelemetry \
+                 reqwest:: rustls sled:: tonic:: tower:: want";
     let off = ["raft_inner", "stream_append", "api::management"];
     let directives = (quiet.split(' ').map(|target| format!(",{target}=warn")))
         .chain(off.map(|module| format!(",openraft::raft::{module}=off")));
     format!("{level},openraft=error{}", String::from_iter(directives))
+}
+
+/// Converts `RUST_LOG` to a value of `log.level`. It modifies the default, so that `shop=debug` does
+/// not silence the node's errors.
+pub(super) fn level_from_rust_log(text: &str) -> Result<String, String> {
+    let (mut level, mut targets) = ("info", String::new());
+    for directive in text.split(',').map(str::trim).filter(|it| !it.is_empty()) {
+        match directive.parse::<LevelFilter>() {
+            Ok(_) => level = directive,
+            Err(_) if directive.contains('=') => targets += &format!(",{directive}"),
+            Err(_) => targets += &format!(",{directive}=trace"),
+        }
+    }
+    let level = log_directives(level) + &targets;
+    logs::check_level(&level).map(|()| level)
 }
 
 /// Returns the members that an empty node bootstraps a cluster with. The list is empty if none are

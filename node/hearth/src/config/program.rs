@@ -15,6 +15,9 @@ pub(crate) type ApplicationSettings = Box<dyn Any + Send>;
 pub(crate) struct Program {
     pub(crate) name: &'static str,
     pub(crate) version: &'static str,
+    /// Whether the application has a router, or a setup that may add one.
+    pub(crate) has_router: bool,
+    pub(crate) is_single_address: bool,
     pub(super) secrets: &'static [&'static str],
     pub(super) tables: &'static [&'static str],
     augment: fn(Command) -> Command,
@@ -22,10 +25,26 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    pub(crate) fn new<S: settings::Settings>(name: &'static str, version: &'static str) -> Self {
+    pub(crate) fn new(name: &'static str, version: &'static str) -> Self {
         Self {
             name,
             version,
+            has_router: false,
+            is_single_address: false,
+            secrets: &[],
+            tables: &[],
+            augment: |command| command,
+            parse: |_, _| Ok(Box::new(())),
+        }
+    }
+
+    /// Returns whether the application listens on `app.listen`.
+    pub(crate) fn has_listener(&self) -> bool {
+        self.has_router && !self.is_single_address
+    }
+
+    pub(crate) fn with_settings<S: settings::Settings>(self) -> Self {
+        Self {
             secrets: S::SECRETS,
             tables: S::TABLES,
             augment: S::augment_args,
@@ -34,6 +53,7 @@ impl Program {
                 settings.check(check);
                 Ok(Box::new(settings))
             },
+            ..self
         }
     }
 
@@ -71,7 +91,9 @@ impl Program {
 
     /// Returns the whole command line.
     pub(super) fn command(&self) -> Command {
-        Cli::command().name(self.name).version(self.version).args(self.application_keys())
+        let command = Cli::command().name(self.name).version(self.version);
+        let application = (self.augment)(Command::new("keys"));
+        command.args(self.application_keys()).groups(application.get_groups())
     }
 
     /// Returns all settings.

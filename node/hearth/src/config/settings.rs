@@ -23,7 +23,8 @@ use crate::config::values::{
 use crate::settings::parse_duration;
 
 /// The sections of the file, in order. All other keys are at the top level.
-pub(super) const SECTIONS: [&str; 13] = [
+pub(super) const SECTIONS: [&str; 14] = [
+    "app",
     "http",
     "security",
     "log",
@@ -39,6 +40,8 @@ pub(super) const SECTIONS: [&str; 13] = [
     "compute",
 ];
 
+/// The default of `app.listen`.
+pub(super) const DEFAULT_APP_LISTEN: &str = "127.0.0.1:8000";
 /// The default name of a node that bootstraps a cluster.
 const DEFAULT_NAME: &str = "n1";
 
@@ -84,6 +87,8 @@ keys! {
     ///
     /// Durations are written as `500ms` or `5s`, and sizes as `64MiB` or a number of bytes.
     #[derive(Debug, Clone, clap::Args)]
+    // A group has the name of its struct, and the application's may have the same.
+    #[group(skip)]
     pub struct Settings {
         /// Unique name of this node [default: the name stored in data_dir; otherwise the host name
         /// if joining or compute-only, or n1]
@@ -92,7 +97,7 @@ keys! {
         /// Directory for this node's persistent data
         #[arg(default_value = "./hearth-data", value_name = "DIR")]
         pub data_dir: PathBuf,
-        /// Address to listen on for client requests
+        /// Address to listen on for clients of Hearth's API, console, probes and metrics
         #[arg(
             default_value = "127.0.0.1:8080",
             value_name = "HOST:PORT",
@@ -152,7 +157,7 @@ keys! {
         #[arg(default_value = "0s", value_name = "TIME", value_parser = parse_duration)]
         pub shutdown_quorum_timeout: Duration,
         /// Maximum time to wait at shutdown for in-flight requests. The same limit then applies to
-        /// closing the storage
+        /// an application's shutdown hooks, and again to closing the storage
         #[arg(default_value = "10s", value_name = "TIME", value_parser = parse_duration)]
         pub shutdown_timeout: Duration,
         /// Maximum number of open client connections, including those to etcd.listen. Further
@@ -217,8 +222,8 @@ keys! {
         #[arg(value_name = "NAME", value_parser = parse_host_name, value_delimiter = ',')]
         pub http_hosts: Vec<String>,
         /// Comma-separated addresses or CIDR blocks (10.0.0.0/8) of proxies whose X-Forwarded-For
-        /// header is trusted to identify the client in logs and when counting failed
-        /// authentications. The etcd API ignores it [default: none]
+        /// header is trusted to identify the client in logs, in an application's handlers and when
+        /// counting failed authentications. The etcd API ignores it [default: none]
         #[arg(value_name = "ADDRESS", value_parser = parse_network, value_delimiter = ',')]
         pub http_proxies: Vec<IpNet>,
         /// Separate address for /metrics and the endpoints that require the admin role. It serves
@@ -230,6 +235,31 @@ keys! {
         pub insecure: bool,
         /// Allow serving clients on non-loopback addresses without authentication
         pub no_auth: bool,
+
+        /// Address on which an application serves its own router. Programs that serve everything on
+        /// http_listen, such as hearthd, have no app settings [default: 127.0.0.1:8000]
+        #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
+        pub app_listen: Option<String>,
+        /// Maximum number of open connections to app.listen, including WebSockets. Further
+        /// connections wait to be accepted. It is lowered to a quarter of the file
+        /// descriptor limit (ulimit -Hn), so that handlers can open files
+        #[arg(default_value_t = 20_000, value_name = "N")]
+        pub app_connections_max: usize,
+        /// Close a connection to app.listen that waits only for its client, and moves no data for
+        /// this long. Near app.connections_max, the timeout drops to at most 5s
+        #[arg(default_value = "5m", value_name = "TIME", value_parser = parse_duration)]
+        pub app_idle_timeout: Duration,
+        /// PEM certificate chain for app.listen. It is reloaded when it changes [default: no TLS]
+        #[arg(value_name = "FILE")]
+        pub app_tls_cert: Option<PathBuf>,
+        /// PEM private key for app.tls_cert
+        #[arg(value_name = "FILE")]
+        pub app_tls_key: Option<PathBuf>,
+        /// Ask the clients of app.listen for a certificate from security.client_ca, for the routes
+        /// with a role. Browsers may then prompt every visitor
+        pub app_client_certs: bool,
+        /// Allow a non-loopback app.listen without TLS, as behind a proxy that terminates TLS
+        pub app_insecure: bool,
 
         /// PEM certificate chain for HTTPS. All security files are reloaded when they change and on
         /// SIGHUP [default: no TLS]
@@ -274,7 +304,7 @@ keys! {
         pub security_peer_allow_plaintext: bool,
 
         /// Minimum log level (error, warn, info, debug or trace), or per-target filter directives.
-        /// A release build has no lines below debug
+        /// A release build has no lines below debug. If this is not set, RUST_LOG modifies the default
         #[arg(default_value = "info", value_name = "LEVEL", value_parser = parse_log_level)]
         pub log_level: String,
         /// Format of the log on standard output: text or json

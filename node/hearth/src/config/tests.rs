@@ -4,7 +4,7 @@ use std::time::Duration;
 use super::*;
 
 fn program() -> Program {
-    Program::new::<()>("hearthd", "0")
+    Program::new("hearthd", "0")
 }
 
 /// Parses `hearthd ARGS` with the given environment variables.
@@ -622,4 +622,71 @@ fn every_limit_is_a_configuration_key() {
             "{section}.{name} is not a configuration key"
         );
     }
+}
+
+#[test]
+fn rust_log_modifies_the_default_level() {
+    let options = |text, args| node_options(&[("RUST_LOG", text)], args);
+    let level = options("shop, warn,hyper::proto=debug", &[]).log.level;
+    assert!(level.starts_with("warn,openraft=error"), "{level}");
+    assert!(level.ends_with(",shop=trace,hyper::proto=debug,audit=info"), "{level}");
+    assert!(options("shop=debug", &[]).log.level.starts_with("info,"));
+    assert!(options("debug", &["--log-level=error"]).log.level.starts_with("error,"));
+    assert!(
+        options("[span]=debug", &[]).warnings().any(|it| it.starts_with("RUST_LOG is ignored"))
+    );
+}
+
+#[test]
+fn application_has_its_argument_groups_and_its_listener() {
+    #[derive(Debug, clap::Args)]
+    struct Settings {
+        #[command(flatten)]
+        mail: Option<Mail>,
+        #[command(flatten)]
+        source: Source,
+    }
+    #[derive(Debug, clap::Args)]
+    struct Mail {
+        #[arg(long, required = false, requires = "user")]
+        relay: String,
+        #[arg(long, required = false)]
+        user: String,
+    }
+    #[derive(Debug, clap::Args)]
+    #[group(required = true, multiple = false)]
+    struct Source {
+        #[arg(long)]
+        file: Option<String>,
+        #[arg(long)]
+        url: Option<String>,
+    }
+    impl crate::settings::Settings for Settings {}
+
+    let mut program = program().with_settings::<Settings>();
+    program.has_router = true;
+    for (line, variable, expected) in [
+        ("--file=a", "", "mail: None"),
+        ("", "HEARTH_URL", r#"url: Some("v")"#),
+        ("--file=a --relay=r", "HEARTH_USER", r#"Some(Mail { relay: "r", user: "v" })"#),
+        ("--file=a --relay=r", "", "--user <USER> is required"),
+        ("", "", "<--file <FILE>|--url <URL>> is required"),
+        ("--file=a", "HEARTH_URL", "HEARTH_URL cannot be used with --file"),
+        ("dev", "", "Dev("),
+        ("--file=a --http-listen=127.0.0.1:8000", "", "app.listen: 127.0.0.1:8000 conflicts"),
+        ("--file=a --app-listen=0.0.0.0:1", "", "or app.insecure behind a proxy"),
+        ("--file=a --app-tls-cert=c", "", "--app-tls-cert: requires app.tls_key"),
+    ] {
+        let args = ["shop"].into_iter().chain(words(line)).map(Into::into).collect();
+        let text = match parse_action(&program, args, |name| (name == variable).then(|| "v".into()))
+        {
+            Ok(Action::Node(it)) => format!("{:?}", it.application_settings.downcast::<Settings>()),
+            other => format!("{other:?}"),
+        };
+        assert!(text.contains(expected), "{line} {variable}: {text}");
+    }
+    assert!(
+        parse_error(&[], &["--app-listen=127.0.0.1:1"])
+            .contains("serves everything on http_listen")
+    );
 }

@@ -77,10 +77,7 @@ mod tests {
             "HEARTH_LOG_LINES_MAX",
         ];
         assert_eq!(
-            unknown_warnings(
-                &Program::new::<()>("hearthd", "0"),
-                names.into_iter().map(str::to_owned)
-            ),
+            unknown_warnings(&Program::new("hearthd", "0"), names.into_iter().map(str::to_owned)),
             [
                 "HEARTH_RAFT_LOG_KEEP_ENTRIES: unknown variable, ignored; did you mean \
                  HEARTH_RAFT_LOG_KEEP_BYTES?",

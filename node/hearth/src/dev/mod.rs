@@ -42,7 +42,7 @@ use crate::dev::welcome::WelcomeMessage;
 pub struct DevCluster {
     /// The absolute path of the directory that has the data of all nodes. It exists.
     pub data_dir: PathBuf,
-    /// The HTTP addresses of the nodes. There is at least one.
+    /// The address of the application on each node. There is at least one.
     pub addresses: Vec<SocketAddr>,
     /// Additional flags for every node.
     pub flags: Vec<String>,
@@ -57,9 +57,15 @@ pub struct DevCluster {
 /// nodes are not all ready within 30 s, a node exits with code 2, or a node exits five times within
 /// 10 s. The error is a single line that the caller must print.
 pub(crate) async fn run(
-    options: DevOptions,
+    mut options: DevOptions,
+    has_app_listener: bool,
     prepare: fn(&mut DevCluster) -> io::Result<()>,
 ) -> anyhow::Result<ExitCode> {
+    if has_app_listener {
+        options.app_base_port.get_or_insert(options.base_port.wrapping_sub(8080 - 8000));
+    } else if options.app_base_port.is_some() {
+        anyhow::bail!("--app-base-port: this program has a single address. Use --base-port");
+    }
     let options = options.validated()?;
     let executable =
         std::env::current_exe().context("cannot determine the path of the current executable")?;
@@ -70,7 +76,9 @@ pub(crate) async fn run(
     data_dir::prepare(&options)?;
     let mut application = DevCluster {
         data_dir: options.data_dir.clone(),
-        addresses: (0..options.nodes).map(|index| options.http_address(index)).collect(),
+        addresses: (0..options.nodes)
+            .map(|index| options.app_address(index).unwrap_or(options.http_address(index)))
+            .collect(),
         flags: Vec::new(),
         examples: Vec::new(),
     };

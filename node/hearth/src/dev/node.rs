@@ -20,7 +20,8 @@ use crate::dev::output::{LineSender, MergedOutput};
 const EXIT_USAGE: i32 = 2;
 /// Node-specific environment variables, which are removed so that the nodes do not share them. All
 /// other variables are inherited.
-const PER_NODE_VARIABLES: [&str; 15] = [
+const PER_NODE_VARIABLES: [&str; 16] = [
+    "HEARTH_APP_LISTEN",
     "HEARTH_CONFIG",
     "HEARTH_NAME",
     "HEARTH_DATA_DIR",
@@ -74,7 +75,8 @@ impl Default for SupervisorLimits {
             restart_delay_max: Duration::from_secs(5),
             failures_max: 5,
             failures_window: Duration::from_secs(10),
-            shutdown_timeout: Duration::from_secs(10),
+            // Requests, shutdown hooks and the store each have 10 s.
+            shutdown_timeout: Duration::from_secs(35),
             ready_timeout: Duration::from_secs(30),
             ready_poll_interval: Duration::from_millis(20),
         }
@@ -86,6 +88,7 @@ impl Default for SupervisorLimits {
 pub(super) struct Node {
     pub(super) name: String,
     pub(super) http_address: SocketAddr,
+    pub(super) app_address: Option<SocketAddr>,
     program: NodeProgram,
     args: Vec<String>,
     node_output: LineSender,
@@ -105,6 +108,7 @@ impl Node {
         let name = node_name(index);
         Self {
             http_address: options.http_address(index),
+            app_address: options.app_address(index),
             program,
             args: node_args(options, index),
             node_output: output.line_sender(&name, Some(index)),
@@ -182,6 +186,7 @@ pub(super) fn node_args(options: &DevOptions, index: u16) -> Vec<String> {
     flags
         .into_iter()
         .chain(etcd.map(|address| ("--etcd-listen", address.to_string())))
+        .chain(options.app_address(index).map(|address| ("--app-listen", address.to_string())))
         .flat_map(|(flag, value)| [flag.to_owned(), value])
         .collect()
 }

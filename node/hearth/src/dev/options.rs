@@ -11,9 +11,13 @@ pub struct DevOptions {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
-    /// HTTP port of the first node. The other nodes use consecutive ports
+    /// Port of Hearth's API on the first node. The other nodes use consecutive ports
     #[arg(long, default_value_t = 8080, value_name = "PORT")]
     pub base_port: u16,
+    /// Port of the application on the first node, if it has its own listener. The other nodes use
+    /// consecutive ports [default: 8000, shifted like --base-port]
+    #[arg(long, value_name = "PORT")]
+    pub app_base_port: Option<u16>,
     /// Peer port of the first node. The other nodes use consecutive ports
     #[arg(long, default_value_t = 7080, value_name = "PORT")]
     pub peer_base_port: u16,
@@ -37,6 +41,7 @@ impl DevOptions {
         let mut bases =
             vec![("--base-port", self.base_port), ("--peer-base-port", self.peer_base_port)];
         bases.extend(self.etcd_base_port.map(|base| ("--etcd-base-port", base)));
+        bases.extend(self.app_base_port.map(|base| ("--app-base-port", base)));
         for (index, &(flag, base)) in bases.iter().enumerate() {
             ensure!(base > 0, "{flag} must be at least 1");
             ensure!(
@@ -67,6 +72,11 @@ impl DevOptions {
     /// Returns the address of a node's etcd API, if it is enabled.
     pub(super) fn etcd_address(&self, index: u16) -> Option<SocketAddr> {
         Some((Ipv4Addr::LOCALHOST, self.etcd_base_port?.saturating_add(index)).into())
+    }
+
+    /// Returns the address of the application on a node, if it has its own listener.
+    pub(super) fn app_address(&self, index: u16) -> Option<SocketAddr> {
+        Some((Ipv4Addr::LOCALHOST, self.app_base_port?.saturating_add(index)).into())
     }
 
     /// Returns a node's peer address.

@@ -77,6 +77,7 @@ fn find_busy_port(options: &DevOptions) -> anyhow::Result<Option<BusyPort>> {
         for (address, purpose, flag) in [
             (Some(options.http_address(index)), "HTTP", "--base-port"),
             (Some(options.peer_address(index)), "peers", "--peer-base-port"),
+            (options.app_address(index), "application", "--app-base-port"),
             (options.etcd_address(index), "etcd API", "--etcd-base-port"),
         ] {
             let Some(address) = address else { continue };

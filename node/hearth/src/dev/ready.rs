@@ -60,7 +60,9 @@ async fn wait_for_node(
                 Err(reason) => reason,
             },
         };
-        if Instant::now() >= deadline || reason.starts_with(MEMBER_FAILED_PREFIX) {
+        // The setup is the last check, and may take any time.
+        let is_late = Instant::now() >= deadline && !reason.starts_with("setup failed");
+        if is_late || reason.starts_with(MEMBER_FAILED_PREFIX) {
             return Err(reason);
         }
         sleep(poll_interval).await;

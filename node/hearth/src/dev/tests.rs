@@ -33,6 +33,7 @@ fn options(nodes: u16) -> DevOptions {
         nodes,
         base_port: 8080,
         peer_base_port: 7080,
+        app_base_port: None,
         etcd_base_port: None,
         data_dir: "/d".into(),
     }

@@ -46,7 +46,10 @@ impl WelcomeMessage {
         let mut lines = vec![format!("{} {plural} ready after {seconds:.2} s", nodes.len())];
         for node in nodes {
             let pid = node.pid.load(Ordering::Relaxed);
-            lines.push(format!("  {}  http://{}  pid {pid}", node.name, node.http_address));
+            let app =
+                node.app_address.map(|it| format!("application http://{it}  console and API "));
+            let (name, app, api) = (&node.name, app.unwrap_or_default(), node.http_address);
+            lines.push(format!("  {name}  {app}http://{api}  pid {pid}"));
         }
         let first = nodes.first().map(|node| node.http_address.to_string()).unwrap_or_default();
         lines.push("try:".to_owned());

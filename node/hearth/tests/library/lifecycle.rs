@@ -1,15 +1,19 @@
 //! Starting and stopping nodes, and the settings of an application.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::Router;
 use axum::routing::get;
 use futures_util::StreamExt;
 use hearth::prometheus::IntCounter;
 use hearth::settings::{Check, Settings};
 use hearth::testing::Cluster;
-use hearth::{App, Code, Context, Event, Key, Role, Table};
+use hearth::{App, Code, Context, Event, Key, Store, Table};
 use hearth_testing::http::Client;
+use tokio::sync::Notify;
 
-use crate::{client, empty_app, start, within_timeout};
+use crate::{api, client, empty_app, start, wait_until, within_timeout};
 
 const GREETING: Key<String> = Key::new("greeting");
 
@@ -24,16 +28,16 @@ async fn start_error(app: App, flags: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn conflicts_fail_at_startup_with_both_names() {
-    let with = |app: App, path| app.routes(Role::Public, Router::new().route(path, get("")));
+async fn conflicts_fail_at_startup() {
+    let with = |app: App, path| app.serve(Router::new().route(path, get(""))).single_address();
+    let nested = Router::new().nest_service("/v1", Router::new());
     let job = async |_| hearth::Result::<()>::Ok(());
     for (app, names) in [
-        (with(empty_app(), "/v1/kv/{id}"), ["/v1/kv/{id}", "Hearth's /v1/kv/{*key}"]),
-        (with(empty_app(), "/metrics"), ["route /metrics", "Hearth's /metrics"]),
-        (with(empty_app(), "/v1/kv/special"), ["/v1/kv/special", "Hearth's /v1/kv/{*key}"]),
-        (with(with(empty_app(), "/a/{x}"), "/a/{y}"), ["/a/{x}", "/a/{y}"]),
+        (with(empty_app(), "/v1/kv/{id}"), ["single_address", "Hearth's /v1/kv/{*key}"]),
+        (with(empty_app(), "/metrics"), ["single_address", "Hearth's /metrics"]),
+        (with(empty_app(), "/{slug}"), ["single_address", "Hearth's /livez"]),
+        (empty_app().serve(nested).single_address(), ["single_address", "Hearth's /v1/kv"]),
         (empty_app().singleton("a", job).singleton("a", job), ["two singletons", "test/a"]),
-        (empty_app().setup(|_, (), _| Err("no luck".into())), ["no luck", ""]),
     ] {
         let error = start_error(app, &[]).await;
         assert!(names.iter().all(|name| error.contains(name)), "{error}");
@@ -68,24 +72,26 @@ impl Settings for Taken {}
 
 #[tokio::test]
 async fn setup_gets_settings_and_the_registry() {
-    let setup = |app: App, mail: Mail, context: Context| {
+    let setup = async |app: App, mail: Mail, context: Context| {
         context.registry().register(Box::new(IntCounter::new("mails_total", "Mails.")?))?;
         let text = format!("{} {}", mail.password, mail.port);
         let document = r#"{"paths": {"/mail": {"get": {"responses": {}}}}}"#;
-        Ok(app.compute(Role::Public, Router::new().route("/mail", get(text))).openapi(document))
+        Ok(app.serve(Router::new().route("/mail", get(text))).openapi(document))
     };
     let app = move || empty_app().setup(setup);
     assert_eq!(start_error(app(), &[]).await, "--password <PASSWORD> is required");
     assert_eq!(start_error(app(), &["--password=a", "--port=0"]).await, "--port: must not be 0");
     assert!(
-        start_error(empty_app().setup(|app, _: Taken, _| Ok(app)), &[]).await.contains("Rename")
+        start_error(empty_app().setup(async |app, _: Taken, _| Ok(app)), &[])
+            .await
+            .contains("Rename")
     );
 
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "password = 's3cret'").unwrap();
     let cluster = start(1, app, &[&format!("--config={}", file.path().display())]).await;
-    let client = client(&cluster, 0);
-    assert_eq!(client.get("mail").await.unwrap().text(), "s3cret 25");
+    assert_eq!(client(&cluster, 0).get("mail").await.unwrap().text(), "s3cret 25");
+    let client = api(&cluster, 0);
     assert_eq!(client.metric("mails_total").await.unwrap(), 0);
     let paths = client.get_json("openapi.json").await.unwrap()["paths"].take();
     assert!(paths["/mail"].is_object() && paths["/v1/txn"].is_object() && paths["/cpu"].is_null());
@@ -94,12 +100,77 @@ async fn setup_gets_settings_and_the_registry() {
 }
 
 #[tokio::test]
-async fn compute_only_node_refuses_the_routes_with_a_store() {
-    let route = |path| Router::new().route(path, get("served"));
-    let app = empty_app().compute(Role::Read, route("/a")).routes(Role::Public, route("/b"));
-    let node = app.start(["--compute-only", "--http-listen=127.0.0.1:0"]).await.unwrap();
+async fn setup_holds_back_readiness_but_not_consensus() {
+    let gate = Arc::new(Notify::new());
+    let opened = Arc::clone(&gate);
+    let app = move || {
+        let opened = Arc::clone(&opened);
+        empty_app().setup(async move |app, (), node| {
+            let greeting = node.store().get(GREETING).await?.map(|entry| entry.value);
+            if greeting.is_some() {
+                opened.notified().await;
+            }
+            Ok(app.serve(Router::new().route("/", get(greeting.unwrap_or_default()))))
+        })
+    };
+    let mut cluster = Cluster::start(2, app).await.unwrap();
+    cluster.store(0).put(GREETING, "hello").once("hello").await.unwrap();
+    cluster.kill(0);
+    cluster.kill(1);
+    cluster.restart(0).await.unwrap();
+    // There is no quorum for longer than the request timeout.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    let (api, visitor) = (api(&cluster, 0), client(&cluster, 0));
+    let observe = async {
+        wait_until("a write", async || api.request_ok("PUT /v1/kv/a", "").await.is_ok()).await;
+        assert!(api.get("readyz").await.unwrap().text().contains("[-]setup failed"));
+        visitor.get("/").await.unwrap_err();
+        loop {
+            gate.notify_waiters();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        ready = cluster.restart(1) => ready.unwrap(),
+        () = observe => {}
+    }
+    assert_eq!(visitor.get("/").await.unwrap().text(), "hello");
+}
+
+#[tokio::test]
+async fn failed_setup_stops_the_node() {
+    let app = || empty_app().setup(async |_, (), _| Err("no luck".into()));
+    let error = Cluster::start(1, app).await.err().unwrap();
+    assert_eq!(error.to_string(), "the setup failed: no luck");
+}
+
+#[tokio::test]
+async fn shutdown_awaits_hooks_that_use_the_store() {
+    let app = || {
+        empty_app().on_shutdown(async |_| panic!("a panic that this test expects")).on_shutdown(
+            async |store| {
+                tokio::time::sleep(Duration::from_millis(1500)).await;
+                store.put(GREETING, "goodbye").await?;
+                Ok(())
+            },
+        )
+    };
+    for nodes in [1, 3] {
+        let mut cluster = start(nodes, app, &["--shutdown-timeout=50s"]).await;
+        let leader = cluster.leader().await.unwrap();
+        cluster.restart(leader).await.unwrap();
+        assert_eq!(cluster.store(leader).get(GREETING).await.unwrap().unwrap().value, "goodbye");
+    }
+}
+
+#[tokio::test]
+async fn compute_only_node_refuses_calls_of_the_store() {
+    let read = async |store: Store| store.get(GREETING).await.map(drop);
+    let app = empty_app().serve(Router::new().route("/a", get("served")).route("/b", get(read)));
+    let flags = "--compute-only --no-auth --http-listen=127.0.0.1:0 --app-listen=127.0.0.1:0";
+    let node = app.start(flags.split(' ')).await.unwrap();
     node.ready().await.unwrap();
-    let client = Client::new(node.http_address());
+    let client = Client::new(node.app_address());
     assert_eq!(client.get("a").await.unwrap().text(), "served");
     assert_eq!(client.get("b").await.unwrap().status, 503);
     assert!(node.store().get(GREETING).await.unwrap_err().detail().contains("compute.only"));

@@ -2,7 +2,12 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
+mod differential;
+mod handlers;
+mod http;
 mod lifecycle;
+mod listener;
+mod roles;
 mod routes;
 mod singleton;
 mod store;
@@ -10,6 +15,7 @@ mod store;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use axum::Router;
 use hearth::App;
 use hearth::testing::Cluster;
 use hearth_testing::http::Client;
@@ -28,6 +34,10 @@ fn empty_app() -> App {
     App::new("test", "0")
 }
 
+fn serving(router: Router) -> impl Fn() -> App + Send + Sync {
+    move || empty_app().serve(router.clone())
+}
+
 async fn start(
     nodes: usize,
     app: impl Fn() -> App + Send + Sync + 'static,
@@ -38,6 +48,11 @@ async fn start(
 
 fn address(cluster: &Cluster, node: usize) -> SocketAddr {
     cluster.url(node).strip_prefix("http://").unwrap().parse().unwrap()
+}
+
+/// Returns a client of Hearth's own API.
+fn api(cluster: &Cluster, node: usize) -> Client {
+    Client::new(cluster.api_url(node).strip_prefix("http://").unwrap().parse().unwrap()).patient()
 }
 
 fn client(cluster: &Cluster, node: usize) -> Client {

@@ -11,14 +11,13 @@ use std::ops::Bound;
 
 use axum::Json;
 use axum::body::Body;
-use axum::handler::Handler;
 use axum::http::header::{CONTENT_TYPE, ETAG};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use hearth_api::age::{AppendResponse, NameItem, NamePage};
 use hearth_api::kv::PAGE_KEYS_MAX;
-use hearth_http::endpoint::{Endpoint, HandlerFn};
+use hearth_http::endpoint::{Endpoint, erase};
 use hearth_http::extract::Input::{EntityTags, JsonBody, WriteHeaders};
 use hearth_http::extract::body::{
     JSON_BYTES_MAX, JsonInteger, ReceivedBody, invalid_body, receive, strip_bom,
@@ -40,7 +39,7 @@ use serde_json::Value;
 
 /// Returns the routes, with the permissions that they require and the inputs that they accept.
 pub fn endpoints() -> Vec<Endpoint> {
-    let endpoint = |method, path, handler: HandlerFn, permission, inputs| Endpoint {
+    let endpoint = |method, path, handler, permission, inputs| Endpoint {
         method,
         path,
         handler,
@@ -49,25 +48,13 @@ pub fn endpoints() -> Vec<Endpoint> {
     };
     let (list_path, read, write) = ("/age/{*name}", Action::Read, Action::Write);
     vec![
-        endpoint(Method::GET, "/age", |it, app| names.call(it, app), Keys(read, Prefix), &[]),
-        endpoint(
-            Method::PUT,
-            "/age",
-            |it, app| append.call(it, app),
-            Only(write),
-            &[JsonBody, WriteHeaders],
-        ),
-        endpoint(
-            Method::GET,
-            list_path,
-            |it, app| list.call(it, app),
-            Keys(read, Name),
-            &[EntityTags],
-        ),
+        endpoint(Method::GET, "/age", erase(names), Keys(read, Prefix), &[]),
+        endpoint(Method::PUT, "/age", erase(append), Only(write), &[JsonBody, WriteHeaders]),
+        endpoint(Method::GET, list_path, erase(list), Keys(read, Name), &[EntityTags]),
         endpoint(
             Method::DELETE,
             list_path,
-            |it, app| delete.call(it, app),
+            erase(delete),
             Keys(write, Name),
             &[EntityTags, WriteHeaders],
         ),

@@ -3,18 +3,20 @@
 
 use std::sync::Arc;
 
-use axum::body::HttpBody;
-use axum::extract::{Request, State};
-use axum::http::header::{ALLOW, IF_MATCH};
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
+use axum::Json;
+use axum::http::{HeaderName, HeaderValue, Method, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{any, get};
-use axum::{Json, Router};
-use hearth::{App, BoxError, Code, Context, Error, Result, Role};
+use hearth::{BoxError, Context};
 use hearth_compute::cpu::{Cpu, CpuError, CpuPriority};
 use hearth_compute::local_program::LocalProgram;
 use hearth_compute::local_program::error::LocalProgramError;
 use hearth_compute::pool::{ComputeMetrics, ComputeResult};
+use hearth_http::endpoint::{Endpoint, erase};
+use hearth_http::extract::RequestHead;
+use hearth_http::permissions::Permission;
+use hearth_node::request::problem::{Code, Problem};
+use hearth_node::request::rejections::Limit;
+use hearth_raft::Action;
 use serde::Serialize;
 
 use crate::settings::ComputeSettings;
@@ -24,28 +26,32 @@ const HEARTH_SOURCE: HeaderName = HeaderName::from_static("hearth-source");
 /// Maximum number of sums per request, which is about 7 ms of work.
 const COUNT_MAX: usize = 1000;
 
-/// Starts the workers of both endpoints, and adds their routes.
-pub(crate) fn add_routes(
-    app: App,
+type Result<T, E = Problem> = std::result::Result<T, E>;
+
+/// Starts the workers of both endpoints, and returns their routes.
+pub(crate) fn endpoints(
     settings: &ComputeSettings,
     context: Context,
-) -> Result<App, BoxError> {
+) -> Result<[Endpoint; 2], BoxError> {
     let metrics = ComputeMetrics::register(context.registry())?;
     let program = LocalProgram::new(settings.local_program()?, context.registry(), &metrics)?;
     let sums = Arc::new((Cpu::new(&settings.cpu(), &metrics)?, context));
-    let others = Router::new().route("/cpu", any(allow)).route("/local_program", any(allow));
-    Ok(app
-        .compute(Role::Read, Router::new().route("/cpu", get(cpu)).with_state(sums))
-        .compute(
-            Role::Write,
-            Router::new().route("/local_program", get(local_program)).with_state(program),
-        )
-        .compute(Role::Public, others))
+    let routes = [
+        ("/cpu", Action::Compute, erase(move |head| cpu(sums, head))),
+        ("/local_program", Action::RunProgram, erase(move || local_program(program))),
+    ];
+    Ok(routes.map(|(path, action, handler)| Endpoint {
+        method: Method::GET,
+        path,
+        handler,
+        permission: Permission::Only(action),
+        inputs: &[],
+    }))
 }
 
 /// Returns the sum of 100,000 random integers, or an array of `count` such sums.
-async fn cpu(State(state): State<Arc<(Cpu, Context)>>, request: Request) -> Result<Response> {
-    let count = parse_count(&check_input(request).await?)?;
+async fn cpu(state: Arc<(Cpu, Context)>, head: RequestHead) -> Result<Response> {
+    let count = parse_count(&head.uri)?;
     let (cpu, node) = &*state;
     let priority = if node.is_writing() { CpuPriority::Background } else { CpuPriority::Immediate };
     let response = match count {
@@ -54,20 +60,19 @@ async fn cpu(State(state): State<Arc<(Cpu, Context)>>, request: Request) -> Resu
     };
     response.map_err(|error| match error {
         CpuError::Overloaded { .. } => {
-            Error::new(Code::Overloaded, error.to_string()).with_limit("compute.cpu.queue_max")
+            Problem::new(Code::Overloaded, error.to_string()).with_limit(Limit::CpuWaiting)
         }
-        CpuError::WorkerExited => Error::new(Code::Internal, error.to_string()),
+        CpuError::WorkerExited => Problem::new(Code::Internal, error.to_string()),
     })
 }
 
 /// Runs the configured program, and returns its exit status.
-async fn local_program(State(program): State<LocalProgram>, request: Request) -> Result<Response> {
-    check_input(request).await?;
+async fn local_program(program: LocalProgram) -> Result<Response> {
     program.run().await.map(json_response).map_err(|error| {
         let code = match error {
             LocalProgramError::Overloaded { retry_after } => {
-                return Error::new(Code::Overloaded, error.to_string())
-                    .with_limit("compute.local_program.queue_max")
+                return Problem::new(Code::Overloaded, error.to_string())
+                    .with_limit(Limit::ProgramsWaiting)
                     .with_retry_after(retry_after);
             }
             LocalProgramError::ExecutableNotFound { .. }
@@ -79,18 +84,8 @@ async fn local_program(State(program): State<LocalProgram>, request: Request) ->
             | LocalProgramError::OutputLimit { .. }
             | LocalProgramError::ExitStatusLost(_) => Code::ProgramFailed,
         };
-        Error::new(code, error.to_string())
+        Problem::new(code, error.to_string())
     })
-}
-
-/// Responds to the other methods as Hearth's own routes do.
-async fn allow(method: Method, uri: Uri) -> impl IntoResponse {
-    let detail = format!("{} does not support {method}", uri.path());
-    let result = match method {
-        Method::OPTIONS => Ok(StatusCode::NO_CONTENT),
-        _ => Err(Error::new(Code::MethodNotAllowed, detail)),
-    };
-    ([(ALLOW, "GET, HEAD, OPTIONS")], result)
 }
 
 fn json_response<T: Serialize>(result: ComputeResult<T>) -> Response {
@@ -98,30 +93,9 @@ fn json_response<T: Serialize>(result: ComputeResult<T>) -> Response {
     ([(HEARTH_SOURCE, source)], Json(result.value)).into_response()
 }
 
-/// Rejects a body or a condition, which would otherwise be ignored. Returns the URI.
-async fn check_input(request: Request) -> Result<Uri> {
-    let (head, body) = request.into_parts();
-    // Some clients always send `{}`.
-    let is_empty = |bytes: axum::body::Bytes| matches!(bytes.trim_ascii(), b"" | b"{}");
-    if !body.is_end_stream() && !axum::body::to_bytes(body, 16).await.is_ok_and(is_empty) {
-        let detail = "body: this route takes no body. Pass its options as query parameters";
-        return Err(Error::new(Code::InvalidBody, detail));
-    }
-    for (header, name) in
-        [(IF_MATCH, "If-Match"), (HeaderName::from_static("if-fence"), "If-Fence")]
-    {
-        if head.headers.contains_key(header) {
-            let detail =
-                format!("{name}: not supported by this route. The request was not applied");
-            return Err(Error::new(Code::InvalidHeader, detail));
-        }
-    }
-    Ok(head.uri)
-}
-
 /// Parses the optional `count` parameter. Others are ignored, as by the service that Hearth replaces.
 fn parse_count(uri: &Uri) -> Result<Option<usize>> {
-    let reject = |detail: String| Err(Error::new(Code::InvalidParameter, detail));
+    let reject = |detail: String| Err(Problem::new(Code::InvalidParameter, detail));
     let mut count = None;
     let pairs = uri.query().unwrap_or_default().split('&');
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));

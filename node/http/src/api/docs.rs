@@ -7,6 +7,7 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_O
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use hearth_node::request::app::App;
+use hearth_node::request::health::pending_setup;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::reject_query;
 
@@ -35,7 +36,12 @@ pub(crate) async fn document(State(app): State<Arc<App>>, uri: Uri) -> Result<Re
             let application = app.application_openapi.get().copied();
             let json = openapi::document(application, app.access.is_configured);
             let json = json.map_err(|error| Problem::serialization_failed(&error))?;
-            app.openapi.get_or_init(|| json.into())
+            // The setup may still add to it.
+            if pending_setup(&app).is_some() {
+                &json.into()
+            } else {
+                app.openapi.get_or_init(|| json.into())
+            }
         }
     };
     Ok(([(CONTENT_TYPE, "application/json")], json.clone()).into_response())

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use hearth_api::headers::{HEARTH_BUILD, HEARTH_USERS};
 use hearth_node::request::app::App;
 use hearth_node::request::health::{
-    CHECK_NAMES, Check, format_check, leader_contact_error, ready_checks,
+    CHECK_NAMES, Check, format_check, leader_contact_error, pending_setup, ready_checks,
 };
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{Parameters, invalid_parameter, reject_query};
@@ -33,7 +33,7 @@ struct ReportQuery {
 struct ExcludeQuery {
     /// A check to skip. May be repeated. Load balancers should exclude `disk`, because reads and
     /// deletes still work when the disk is full.
-    #[param(pattern = "^(running|store|member|leader|caught_up|fsync|state|disk)$")]
+    #[param(pattern = "^(running|store|member|leader|caught_up|fsync|state|disk|setup)$")]
     exclude: Option<String>,
 }
 
@@ -106,6 +106,7 @@ pub async fn ready(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Pr
         )));
     }
     let mut checks = ready_checks(&app).await;
+    checks.extend(pending_setup(&app));
     checks.retain(|(name, _)| !excluded.contains(name));
     Ok(health_response(is_verbose, &checks))
 }

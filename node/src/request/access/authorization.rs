@@ -39,6 +39,11 @@ impl Authorization {
         Self::new(Arc::new(Identity { principal, credential: Credential::None }), Action::Write)
     }
 
+    /// Returns the name of the principal, unless it is anonymous.
+    pub fn principal_name(&self) -> Option<&str> {
+        self.identity.principal.name()
+    }
+
     /// Checks an access to keys, and makes it a part of every later [`Authorization::check`].
     pub async fn set_scope(
         &self,

@@ -1,0 +1,141 @@
+//! The life cycle of the application within a node: its setup, its listener and its shutdown hooks.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use axum::{BoxError, Router};
+use hearth_http::{application, router};
+use hearth_monitoring::metrics::gauge;
+use hearth_node::limits::RequestLimits;
+use hearth_node::request::app::App as NodeState;
+use hearth_node::security::Security;
+use hearth_node::server::listener::{self, ConnectionLimit};
+use hearth_node::server::{Server, Service, bind};
+use hearth_raft::NAME_BYTES_MAX;
+use tokio::net::TcpSocket;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+
+use crate::app::{App, Context, ShutdownHook};
+use crate::config::options::NodeOptions;
+use crate::config::program::ApplicationSettings;
+use crate::singleton::Singleton;
+
+/// The parts of an application that a node runs.
+#[derive(Default)]
+pub(crate) struct Application {
+    /// The socket of `app.listen`, until it listens.
+    pub(crate) socket: Option<TcpSocket>,
+    /// The router for `http_listen`, if the application has a single address.
+    pub(crate) shared_router: Option<Arc<OnceLock<Router>>>,
+    /// The setup, while it runs.
+    pub(crate) setup: JoinSet<Result<App, BoxError>>,
+    /// The jobs that have not been started.
+    pub(crate) singletons: Vec<Singleton>,
+    shutdown_hooks: Vec<ShutdownHook>,
+}
+
+impl Application {
+    pub(crate) async fn bind(app: &App, options: &NodeOptions) -> anyhow::Result<Self> {
+        let socket = match &options.app.listen {
+            Some(address) => Some(bind::reserve("app.listen", address).await?),
+            None => None,
+        };
+        let shared_router = (app.program.has_router && socket.is_none()).then(Arc::default);
+        Ok(Self { socket, shared_router, ..Self::default() })
+    }
+
+    /// Starts the setup of `app`. If it has none, it is complete, and is returned.
+    pub(crate) fn start_setup(
+        &mut self,
+        mut app: App,
+        settings: ApplicationSettings,
+        state: &Arc<NodeState>,
+    ) -> Option<App> {
+        let Some(setup) = app.setup.take() else { return Some(app) };
+        state.is_setting_up.store(true, Ordering::Relaxed);
+        // These run even if the setup does not finish.
+        self.shutdown_hooks.append(&mut app.shutdown_hooks);
+        self.setup.spawn_on(setup(app, settings, Context::new(state)), &state.application_runtime);
+        None
+    }
+
+    /// Validates a complete application, and serves its router until `stopped` becomes true. Returns
+    /// the task of its listener, if it has one.
+    pub(crate) async fn serve(
+        &mut self,
+        mut app: App,
+        state: &Arc<NodeState>,
+        options: &NodeOptions,
+        security: &Security,
+        stopped: watch::Receiver<bool>,
+    ) -> anyhow::Result<Option<JoinHandle<()>>> {
+        self.shutdown_hooks.append(&mut app.shutdown_hooks);
+        ensure!(
+            app.setup.is_none() && app.program.has_listener() == self.socket.is_some(),
+            "App::setup and App::single_address must not be called within a setup"
+        );
+        check_singletons(&app.singletons)?;
+        self.singletons = app.singletons;
+        if let Some(json) = app.openapi {
+            serde_json::from_str::<serde::de::IgnoredAny>(json).context("App::openapi")?;
+            state.application_openapi.get_or_init(|| json);
+        }
+        let router = {
+            // This builds the application's layers, which may spawn tasks.
+            let _runtime = state.application_runtime.enter();
+            application::layer(app.router.unwrap_or_default())
+        };
+        if let Some(shared) = &self.shared_router {
+            router::check_conflicts(&router).await?;
+            shared.get_or_init(|| router.clone());
+        }
+        let Some(socket) = self.socket.take() else { return Ok(None) };
+        let _runtime = state.application_runtime.enter();
+        let address = socket.local_addr()?;
+        let listener = bind::listen(socket).with_context(|| format!("app.listen {address}"))?;
+        let server = Server::new(
+            Arc::clone(state),
+            RequestLimits { idle_timeout: options.app.idle_timeout, ..options.request_limits },
+            options.trust.clone(),
+            security.application_https.clone(),
+            address.ip(),
+            Service { router, serves_grpc: false, is_long_poll: |_| false },
+        );
+        let help = "Number of open connections to app.listen. Limited by app.connections_max.";
+        let connections = gauge(&state.registry, "hearth_app_connections", help)?;
+        let server = server.for_application(options.app.extra_streams_max, connections);
+        tracing::info!(%address, "the application is listening");
+        let limit = ConnectionLimit::new(options.app.connections_max);
+        Ok(Some(listener::spawn(listener, server, limit, stopped)))
+    }
+
+    /// Runs the shutdown hooks, for at most `timeout` together.
+    pub(crate) async fn shut_down(self, state: &Arc<NodeState>, timeout: Duration) {
+        let hooks = async {
+            for hook in self.shutdown_hooks {
+                let task = state.application_runtime.spawn(hook(Context::new(state).store()));
+                if let Err(error) = task.await.unwrap_or_else(|panic| Err(panic.into())) {
+                    tracing::error!("a shutdown hook failed: {:#}", anyhow!(error));
+                }
+            }
+        };
+        if tokio::time::timeout(timeout, hooks).await.is_err() {
+            tracing::error!(?timeout, "a shutdown hook did not finish. Raise shutdown_timeout");
+        }
+    }
+}
+
+fn check_singletons(singletons: &[Singleton]) -> anyhow::Result<()> {
+    for (index, Singleton { lock, .. }) in singletons.iter().enumerate() {
+        let is_unique = singletons[..index].iter().all(|other| other.lock != *lock);
+        ensure!(is_unique, "there are two singletons named {lock:?}. Rename one");
+        ensure!(
+            lock.len() <= NAME_BYTES_MAX && !lock.contains('\0'),
+            "the name of the singleton {lock:?} has NUL or over {NAME_BYTES_MAX} bytes. Rename it"
+        );
+    }
+    Ok(())
+}

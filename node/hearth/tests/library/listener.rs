@@ -1,0 +1,105 @@
+//! The timeouts and the connection limit of `app.listen`.
+
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::routing::{any, get, post};
+use axum::{BoxError, Router};
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use hearth_testing::http::raw;
+use http_body_util::BodyExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+
+use crate::handlers::{echo, tunnel};
+use crate::http::{Connection, VERSIONS, request};
+use crate::{address, api, client, serving, start, wait_until, within_timeout};
+
+const TIMEOUTS: [&str; 4] = [
+    "--http-header-timeout=2s",
+    "--app-idle-timeout=2s",
+    "--http-body-timeout=1s",
+    "--http-write-timeout=1s",
+];
+/// Longer than any connection takes to time out.
+const SILENCE: Duration = Duration::from_secs(6);
+
+/// Returns `count` bytes that arrive within [`SILENCE`].
+fn slow_body(count: u32) -> Body {
+    Body::from_stream(stream::iter(0..count).then(move |_| async move {
+        sleep(SILENCE / count).await;
+        Ok::<_, BoxError>("x")
+    }))
+}
+
+fn router() -> Router {
+    let chunks = || stream::repeat_with(|| Ok::<_, BoxError>(vec![0; 1 << 16]));
+    Router::new()
+        .route("/upload", post(async |body: Bytes| body.len().to_string()))
+        .route("/slow", get(async || sleep(SILENCE).await))
+        .route("/quiet", get(async || slow_body(1)))
+        .route("/endless", get(async move || Body::from_stream(chunks())))
+        .route("/echo", post(echo))
+        .route("/tunnel", any(tunnel))
+}
+
+#[tokio::test]
+async fn timeouts_spare_progress_and_a_quiet_application() {
+    let cluster = start(1, serving(router()), &TIMEOUTS).await;
+    let connect = |version| Connection::open(address(&cluster, 0), version);
+    let expect = async |version, line, body: Body, text: &str| {
+        let response = connect(version).await.send(request(line, &[], body)).await.unwrap();
+        assert_eq!(response.collect().await.unwrap().to_bytes(), text, "{line} {version:?}");
+    };
+    let both = VERSIONS.map(async |version| {
+        let mut tunnel = connect(version).await.tunnel(&[]).await;
+        tokio::join!(
+            expect(version, "POST /upload", slow_body(60), "60"),
+            expect(version, "GET /slow", Body::empty(), ""),
+            expect(version, "GET /quiet", Body::empty(), "x"),
+        );
+        assert!(tunnel.echoes().await, "{version:?}");
+    });
+    // Like a gRPC stream on which both sides are silent.
+    tokio::join!(join_all(both), expect(VERSIONS[1], "POST /echo", slow_body(1), "x"));
+}
+
+#[tokio::test]
+async fn inactive_clients_are_disconnected() {
+    let cluster = start(1, serving(router()), &TIMEOUTS).await;
+    let address = address(&cluster, 0);
+    let _streams = [
+        "",
+        "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        "GET / HTTP/1.1\r\n\r\n",
+        "GET /endless HTTP/1.1\r\n\r\n",
+        "POST /upload HTTP/1.1\r\ncontent-length: 9\r\n\r\nx",
+    ]
+    .map(|text| raw::send(address, text).unwrap());
+    let mut http2 = Connection::open(address, VERSIONS[1]).await;
+    let _unread = http2.send(request("GET /endless", &[], ())).await.unwrap();
+    // Headers have a deadline, even if they make progress.
+    let mut trickle = TcpStream::connect(address).await.unwrap();
+    trickle.write_all(b"GET /").await.unwrap();
+    wait_until("the headers time out", async || trickle.write_all(b"a").await.is_err()).await;
+    let open = async || api(&cluster, 0).metric("hearth_app_connections").await.unwrap();
+    wait_until("all connections are closed", async || open().await == 0).await;
+}
+
+#[tokio::test]
+async fn full_listener_blocks_neither_probes_nor_the_api() {
+    let flags = ["--app-connections-max=2", "--http-connections-max=2"];
+    let cluster = start(1, serving(router()), &flags).await;
+    let open = async || Connection::open(address(&cluster, 0), VERSIONS[0]).await.tunnel(&[]).await;
+    let (mut first, second) = (open().await, open().await);
+    let visitor = client(&cluster, 0);
+    let queued = tokio::spawn(async move { visitor.get("/").await });
+    for line in ["GET /livez", "GET /readyz", "PUT /v1/kv/a"] {
+        api(&cluster, 0).request_ok(line, "").await.unwrap();
+    }
+    assert!(first.echoes().await && !queued.is_finished());
+    drop(second);
+    assert_eq!(within_timeout(queued).await.unwrap().unwrap().status, 404);
+}

@@ -1,0 +1,195 @@
+//! The layers and extractors of an application's router.
+//!
+//! [`layer`] is the only one that every route has. It adds extensions to a request, and changes a
+//! response only if it is a [`hearth_store::Error`] or a panic. The application adds a [`Role`]
+//! wherever it wants one.
+
+mod role;
+mod tunnel;
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{ConnectInfo, FromRequestParts, MatchedPath, Request};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::request::Parts;
+use axum::http::{Extensions, HeaderValue, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::Route;
+use axum::routing::future::RouteFuture;
+use futures_util::FutureExt;
+use hearth_api::headers::PROBLEM_JSON;
+use hearth_monitoring::logs::with_request_id;
+use hearth_monitoring::traces::{self, Span};
+use hearth_node::request::local_store::LocalStore;
+use hearth_node::request::problem::Problem;
+use hearth_node::request::record::ACCESS_LOG_TARGET;
+use hearth_node::server::connection::Connection;
+use hearth_node::server::request_id::request_id;
+use hearth_store::{Code, Error};
+use parking_lot::Mutex;
+pub use role::{Principal, RequireRole, Role};
+use tower::Service;
+use tower::layer::layer_fn;
+
+use crate::exchange::InFlightGuard;
+use crate::{problem_details, request_span};
+
+/// Adds the store, the client's address, request IDs, metrics and the handling of panics to all
+/// routes and fallbacks of `router`.
+pub fn layer(router: Router) -> Router {
+    // Without a state, axum would apply the layer again for each request.
+    router.with_state(()).layer(layer_fn(|mut route: Route| {
+        tower::service_fn(move |mut request: Request| {
+            let exchange = Exchange::begin(&mut request);
+            // A route is always ready, and does nothing until its future is polled.
+            let handler = route.call(request);
+            match exchange {
+                Some((exchange, span)) => exchange.run(span, handler).left_future(),
+                None => handler.right_future(),
+            }
+        })
+    }))
+}
+
+/// One request to the application. It is an extension of that request.
+struct Exchange {
+    connection: Arc<Connection>,
+    id: HeaderValue,
+    client: IpAddr,
+    method: Method,
+    /// `None` in a fallback or a nested service, unless it has [`label_route`].
+    route: Mutex<Option<MatchedPath>>,
+    store: Arc<LocalStore>,
+}
+
+impl Exchange {
+    /// Returns `None` if the request does not come from the node's server.
+    fn begin(request: &mut Request) -> Option<(Arc<Self>, Option<Box<Span>>)> {
+        let connection = Connection::take(request)?;
+        connection.cancel_on_disconnect();
+        let (app, id) = (&connection.server.app, request_id(request.headers()));
+        let route = request.extensions().get().cloned();
+        let span = (app.tracer.as_ref()).and_then(|it| {
+            request_span::start(it, request, label(route.as_ref()), &id).map(Box::new)
+        });
+        let (client, method) =
+            (connection.client_address(request.headers()), request.method().clone());
+        let store = LocalStore::new(app, app.public.clone(), None);
+        let extensions = request.extensions_mut();
+        extensions.insert(ConnectInfo(connection.socket_address(client)));
+        extensions.insert(Arc::clone(&store).store());
+        let exchange =
+            Arc::new(Self { connection, id, client, method, route: route.into(), store });
+        extensions.insert(Arc::clone(&exchange));
+        Some((exchange, span))
+    }
+
+    fn of(extensions: &Extensions) -> Result<&Arc<Self>, Error> {
+        let detail = "this route works only within a node. Serve it with App::serve";
+        extensions.get().ok_or_else(|| Error::new(Code::Internal, detail))
+    }
+
+    fn request_id(&self) -> &str {
+        // An ID is visible ASCII.
+        self.id.to_str().unwrap_or_default()
+    }
+
+    async fn run(
+        self: Arc<Self>,
+        span: Option<Box<Span>>,
+        handler: RouteFuture<Infallible>,
+    ) -> Result<Response, Infallible> {
+        let (app, started) = (&self.connection.server.app, Instant::now());
+        let _in_flight = InFlightGuard::new(&app.http_metrics.in_flight);
+        let handler = pin!(handler);
+        let handler = AssertUnwindSafe(handler).catch_unwind();
+        let handler = with_request_id(self.id.clone(), Arc::clone(&self.store).scope(handler));
+        let handled = match &span {
+            None => handler.await,
+            Some(span) => Box::pin(traces::with_context(span.context(), handler)).await,
+        };
+        let Ok(mut response) =
+            handled.unwrap_or_else(|_| Ok(Error::internal("it panicked").into_response()));
+
+        let route = self.route.lock().take();
+        let route = label(route.as_ref());
+        let problem = response.extensions_mut().remove().map(|error: Error| {
+            if error.code().status() == StatusCode::INTERNAL_SERVER_ERROR {
+                tracing::error!(request_id = self.request_id(), route, %error, "a handler failed");
+            }
+            Problem::from(error)
+        });
+        let limit = problem.as_ref().and_then(Problem::limit);
+        if let Some(problem) = problem {
+            self.render(problem, &mut response);
+        }
+        let (status, elapsed) = (response.status(), started.elapsed());
+        app.http_metrics.record_application(route, &self.method, status, limit, elapsed);
+        tracing::debug!(
+            target: ACCESS_LOG_TARGET,
+            request_id = self.request_id(), client = %self.client, method = %self.method, route,
+            status = status.as_u16(), duration_ms = elapsed.as_secs_f64() * 1000.0,
+            "request"
+        );
+        if let (Some(tracer), Some(span)) = (&app.tracer, span) {
+            request_span::end(tracer, *span, &mut response);
+        }
+        Ok(response)
+    }
+
+    /// Renders an error again, with the ID and the outcome of the request.
+    fn render(&self, mut problem: Problem, response: &mut Response) {
+        // The application may have given the error another status or body.
+        if response.status() != problem.code().status()
+            || response.headers().get(CONTENT_TYPE).is_none_or(|it| it != PROBLEM_JSON)
+        {
+            return;
+        }
+        if self.store.has_written() {
+            problem = problem.with_unknown_outcome();
+        }
+        *response.status_mut() = problem.code().status();
+        response.extensions_mut().insert(problem);
+        problem_details::render_body(response, &self.id);
+        if self.method == Method::HEAD {
+            *response.body_mut() = Body::empty();
+        }
+    }
+}
+
+/// Returns the name of a route in metrics and logs.
+fn label(route: Option<&MatchedPath>) -> &str {
+    route.map_or("fallback", MatchedPath::as_str)
+}
+
+/// Names the routes of an inner router in the metrics. Add it to that router as
+/// `.layer(axum::middleware::map_request(hearth::label_route))`.
+///
+/// Only a router behind `nest_service`, or within a wrapper such as `NormalizePath`, needs this.
+/// Its requests otherwise count under the route `fallback`.
+pub async fn label_route(request: Request) -> Request {
+    if let Ok(exchange) = Exchange::of(request.extensions()) {
+        *exchange.route.lock() = request.extensions().get().cloned();
+    }
+    request
+}
+
+/// Extracts the ID that a request has in the log and in errors: its `X-Request-Id` header if that has
+/// 1 to 128 visible ASCII characters, or else 16 random hexadecimal digits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestId(pub String);
+
+impl<S: Sync> FromRequestParts<S> for RequestId {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Error> {
+        Ok(Self(Exchange::of(&parts.extensions)?.request_id().to_owned()))
+    }
+}

@@ -1,0 +1,252 @@
+//! A connection to `app.listen`. hyper-util serves it with the settings of `axum::serve`.
+//!
+//! There are two timeouts, and neither limits the application. The headers of an HTTP/1 request must
+//! arrive within the header timeout. And a connection that waits only for its client must move some
+//! data within the idle timeout. Both count the ticks of one timer, so a request sets no timer.
+
+use std::convert::Infallible;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI32, AtomicU32};
+use std::task::{Context, Poll, ready};
+
+use axum::BoxError;
+use axum::body::Body;
+use axum::http::header::CONNECTION;
+use axum::http::{HeaderValue, Method, Request, Response, Version};
+use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto::Builder;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+use crate::server::connection::Connection;
+use crate::server::timeout_stream::HTTP2_PREFACE;
+
+/// Number of ticks in the shorter timeout. A timeout takes effect up to one tick late.
+const TICKS_PER_TIMEOUT: u32 = 4;
+
+/// The state of a connection from which its timeouts follow.
+struct Activity {
+    connection: Arc<Connection>,
+    /// Number of handlers and bodies that exist.
+    parts: AtomicU32,
+    /// Number of handlers and response bodies that are awaited, less the request bodies that they
+    /// await in turn. Unless it is positive, the connection waits only for its client.
+    awaited: AtomicI32,
+    /// Ticks since data last moved, or the application was last awaited.
+    idle_ticks: AtomicU32,
+    /// Ticks since the first byte of incomplete headers, plus one. 0 if there are none.
+    header_ticks: AtomicU32,
+    /// The permit for one HTTP/2 request, so that no other client can block this connection.
+    first_stream: Arc<Semaphore>,
+}
+
+/// Serves a connection until it ends, is upgraded or times out, or until `stop` becomes true and its
+/// requests have completed.
+pub(super) async fn serve(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    connection: Arc<Connection>,
+    mut stop: watch::Receiver<bool>,
+) -> Result<(), BoxError> {
+    let limits = connection.server.limits;
+    let tick = limits.header_timeout.min(limits.idle_timeout) / TICKS_PER_TIMEOUT;
+    let activity = Arc::new(Activity {
+        connection,
+        parts: 0.into(),
+        awaited: 0.into(),
+        idle_ticks: 0.into(),
+        header_ticks: 0.into(),
+        first_stream: Arc::new(Semaphore::new(1)),
+    });
+    let stream = TrackedStream { stream, activity: Arc::clone(&activity), is_http2: None };
+    let service = service_fn(|request| handle(Part::new(&activity), request));
+    let mut builder = Builder::new(TokioExecutor::new());
+    // For WebSockets (RFC 8441).
+    builder.http2().enable_connect_protocol();
+    let mut served = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    let mut is_closing = false;
+    loop {
+        let is_stopping = tokio::select! {
+            biased;
+            result = served.as_mut() => return result,
+            _ = stop.wait_for(|stop| *stop), if !is_closing => true,
+            () = tokio::time::sleep(tick) => false,
+        };
+        let ticks =
+            activity.header_ticks.fetch_update(Relaxed, Relaxed, |n| (n > 0).then_some(n + 1));
+        if ticks.is_ok_and(|ticks| tick * ticks > limits.header_timeout) {
+            return Err("the headers were not received within http.header_timeout".into());
+        }
+        if activity.awaited.load(Relaxed) > 0 {
+            activity.idle_ticks.store(0, Relaxed);
+        }
+        let idle = tick * activity.idle_ticks.fetch_add(1, Relaxed);
+        if is_stopping || idle >= activity.connection.idle_timeout() {
+            if std::mem::replace(&mut is_closing, true) {
+                return Err("the client was inactive for app.idle_timeout".into());
+            }
+            served.as_mut().graceful_shutdown();
+        }
+    }
+}
+
+async fn handle(
+    mut part: Part,
+    request: Request<Incoming>,
+) -> Result<Response<TrackedBody<Body>>, Infallible> {
+    let is_http2 = request.version() == Version::HTTP_2;
+    let is_connect = request.method() == Method::CONNECT;
+    part.activity.connection.begin_request();
+    // A handler may open a file, and one connection carries 200 requests.
+    if is_http2 && let Some(extra_streams) = &part.activity.connection.server.extra_streams {
+        part._permit = tokio::select! {
+            biased;
+            permit = Arc::clone(&part.activity.first_stream).acquire_owned() => permit.ok(),
+            permit = Arc::clone(extra_streams).acquire_owned() => permit.ok(),
+        };
+    }
+    part.set_weight(1);
+    let (activity, connection) = (&part.activity, &part.activity.connection);
+    let request = request.map(|body| match body.size_hint().exact() {
+        Some(0) if body.is_end_stream() => Body::empty(),
+        // The client of a gRPC stream may have nothing to send.
+        None if is_http2 => Body::new(body),
+        _ => Body::new(TrackedBody { body, part: Part::new(activity), pending_weight: -1 }),
+    });
+    let Ok(mut response) = connection.route(request).await;
+    if is_connect && response.status().is_success() {
+        // hyper does not report the end of a tunnel, so the connection is never idle again.
+        activity.awaited.fetch_add(1, Relaxed);
+    } else if connection.server.app.is_stopping()
+        && !is_http2
+        && !response.status().is_informational()
+    {
+        // Closing the connection later could race with the client's next request.
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    part.set_weight(0);
+    Ok(response.map(|body| TrackedBody { body, part, pending_weight: 1 }))
+}
+
+/// A handler or a body, as [`Activity`] counts it.
+struct Part {
+    activity: Arc<Activity>,
+    /// Its share of [`Activity::awaited`].
+    weight: i32,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Part {
+    fn new(activity: &Arc<Activity>) -> Self {
+        activity.parts.fetch_add(1, Relaxed);
+        activity.header_ticks.store(0, Relaxed);
+        Self { activity: Arc::clone(activity), weight: 0, _permit: None }
+    }
+
+    fn set_weight(&mut self, weight: i32) {
+        if weight != self.weight {
+            self.activity.awaited.fetch_add(weight - self.weight, Relaxed);
+            self.weight = weight;
+        }
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        self.set_weight(0);
+        self.activity.parts.fetch_sub(1, Relaxed);
+    }
+}
+
+/// A body that has `pending_weight` while its next frame is awaited.
+struct TrackedBody<B> {
+    body: B,
+    part: Part,
+    pending_weight: i32,
+}
+
+impl<B: HttpBody + Unpin> HttpBody for TrackedBody<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        let Self { body, part, pending_weight } = self.get_mut();
+        let frame = Pin::new(body).poll_frame(cx);
+        part.set_weight(if frame.is_pending() { *pending_weight } else { 0 });
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A stream that reports its progress. It keeps the connection's permit after an upgrade.
+struct TrackedStream<S> {
+    stream: S,
+    activity: Arc<Activity>,
+    /// `None` before the first read.
+    is_http2: Option<bool>,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { stream, activity, is_http2 } = self.get_mut();
+        ready!(Pin::new(stream).poll_read(cx, buffer))?;
+        activity.idle_ticks.store(0, Relaxed);
+        let is_http2 = *is_http2.get_or_insert_with(|| buffer.filled().starts_with(HTTP2_PREFACE));
+        if !is_http2 && activity.parts.load(Relaxed) == 0 {
+            activity.header_ticks.fetch_max(1, Relaxed);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        // Pipelined headers may have arrived, but the previous response is not complete.
+        self.activity.header_ticks.store(0, Relaxed);
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices));
+        self.activity.idle_ticks.store(0, Relaxed);
+        Poll::Ready(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
