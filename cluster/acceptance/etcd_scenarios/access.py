@@ -45,7 +45,7 @@ Each column has these principals, from left to right. The requests are about app
 """
 PRINCIPALS = "axRwroAtvnPCcszbF"
 # These actions involve no data, and follow the stored policy while the current one is unknown.
-STORED = {"Public", "Discover", "Probe", "Monitor", "Compute", "RunProgram"}
+STORED = {"Public", "Discover", "Probe", "Monitor", "Compute"}
 # For a node that cannot serve, so that thousands of requests fail soon.
 IMPATIENT = "--request-timeout=500ms"
 PATIENT = "--request-timeout=60s"

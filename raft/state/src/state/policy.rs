@@ -29,6 +29,9 @@ pub enum Action {
     RunProgram,
     /// Reading keys, age lists and locks.
     Read,
+    /// An application's route with the role `read`. It names no keys, so unlike [`Action::Read`],
+    /// it is refused to a user who may read none.
+    ReadRoute,
     /// Changing keys, age lists and locks.
     Write,
     /// Opening, renewing and closing sessions.
@@ -41,17 +44,10 @@ pub enum Action {
 
 impl Action {
     /// Returns whether the action must wait until a node knows that its policy is recent. The others
-    /// involve no data, and are needed during an outage, so they follow the stored policy.
+    /// involve no data, have no effects and are needed during an outage, so they follow the stored
+    /// policy.
     pub fn needs_known_policy(self) -> bool {
-        !matches!(
-            self,
-            Self::Public
-                | Self::Discover
-                | Self::Probe
-                | Self::Monitor
-                | Self::Compute
-                | Self::RunProgram
-        )
+        !matches!(self, Self::Public | Self::Discover | Self::Probe | Self::Monitor | Self::Compute)
     }
 
     /// Returns the built-in roles that include this action, the least privileged first.
@@ -64,7 +60,8 @@ impl Action {
             | Self::Probe
             | Self::Monitor
             | Self::Compute
-            | Self::Read => &["read", "write", "admin"],
+            | Self::Read
+            | Self::ReadRoute => &["read", "write", "admin"],
         }
     }
 }
@@ -106,6 +103,9 @@ impl Policy {
             (.., Binding::Grant(grant)) => action.roles().contains(&&*grant.role),
             (Action::Write | Action::RunProgram, _, Binding::User(user)) => {
                 self.accounts.permissions(user).any(|permission| permission.can_write)
+            }
+            (Action::ReadRoute, _, Binding::User(user)) => {
+                self.accounts.permissions(user).any(|permission| permission.can_read)
             }
             (.., Binding::User(_)) => action.roles().contains(&"write"),
         };
