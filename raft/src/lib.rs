@@ -114,6 +114,7 @@ pub use hearth_storage::disk::data_dir::{
 };
 pub use hearth_storage::log::lost_entries::LostEntries;
 pub use hearth_storage::quarantine::Divergence;
+pub use membership::application::Application;
 pub use membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
 pub use membership::cluster_id::ClusterOrigin;
 pub use membership::reconfiguration::MembershipOptions;

@@ -207,6 +207,7 @@ impl Model {
             | Op::RevokeToken { .. }
             | Op::SetAccounts(_)
             | Op::CreateLogin { .. }
+            | Op::SetApplication { .. }
             | Op::Import { .. } => {
                 unreachable!("not generated")
             }

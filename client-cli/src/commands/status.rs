@@ -1,5 +1,6 @@
 //! `hearth status`: lists the members and summarizes the cluster.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hearth_client::client::Client;
@@ -116,6 +117,9 @@ impl Status {
         let quorum_warning =
             if is_quorum_lost { output.paint(Colour::Red, "QUORUM LOST: ") } else { String::new() };
         output.line(&(quorum_warning + &summary(cluster)))?;
+        if let Some(line) = describe_applications(cluster) {
+            output.line(&escape_control_chars(&line))?;
+        }
         if let Some(quota) = cluster.quota {
             let data = format_usage(quota.data_bytes, quota.data_bytes_max);
             let memory = format_usage(quota.memory_bytes, quota.memory_bytes_max);
@@ -126,6 +130,26 @@ impl Status {
         }
         Ok(())
     }
+}
+
+/// Formats a line such as `application notes: 1.0.0 on n1, n2; 1.1.0 on n3`. Returns `None` for
+/// `hearthd`, whose version is that of Hearth.
+fn describe_applications(cluster: &ClusterStatus) -> Option<String> {
+    let running = cluster.members.iter().flat_map(|member| &member.application);
+    let mut names = cluster.application.iter().chain(running).peekable();
+    let name = *names.peek()?;
+    if names.all(|name| name == "hearthd") {
+        return None;
+    }
+    let mut groups = BTreeMap::<_, Vec<&str>>::new();
+    for member in &cluster.members {
+        if let (Some(own), Some(version)) = (&member.application, &member.application_version) {
+            let label = if own == name { version.clone() } else { format!("{own} {version}") };
+            groups.entry(label).or_default().push(&member.name);
+        }
+    }
+    let groups = groups.iter().map(|(label, nodes)| format!("{label} on {}", nodes.join(", ")));
+    Some(format!("application {name}: {}", Vec::from_iter(groups).join("; ")))
 }
 
 fn is_quarantined(member: &Member) -> bool {

@@ -367,12 +367,16 @@ async fn status_matches_transcript() {
         {"role": "learner", "awaited": true, "state": "unreachable", "error": "refused"},
         {"role": "learner", "replaces": "n1", "state": "learner"}]});
     let removed = json!({"leader": null, "removed": "removed at log index 7", "members": []});
+    let runs = |name, version| json!({"application": name, "application_version": version});
+    let renaming = json!({"application": "notes",
+        "members": [runs("notes", "1.0"), runs("memos", "2.0"), runs("notes", "1.0")]});
     let cases = [
         ("status", degraded.clone()),
         ("status --wide", degraded.clone()),
         ("status", alone),
         ("cluster status", joining),
         ("status", removed),
+        ("status", renaming),
     ];
     let cases = cases.map(|(line, status)| (line, vec![cluster_reply(status)]));
     Transcript::check("transcripts/status.txt", cases).await;

@@ -12,6 +12,9 @@ use crate::open_enum::open_enum;
 pub struct ClusterStatus {
     /// The cluster ID, as 32 hexadecimal digits.
     pub cluster_id: String,
+    /// Name of the application that the cluster has recorded. Absent below feature level 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub application: Option<String>,
     /// Name of the responding node.
     pub node: String,
     /// The leader's name. Null if no leader is known, and always null on a removed node.
@@ -82,6 +85,12 @@ pub struct Member {
     pub http: Option<String>,
     /// The server version.
     pub version: Option<String>,
+    /// Name of the member's application. Absent if it did not respond, or runs 0.4.0 or earlier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub application: Option<String>,
+    /// Version of that application.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub application_version: Option<String>,
     /// The highest feature level that the member's binary supports, or null if unknown.
     pub level_max: Option<u16>,
     /// The Raft term.

@@ -104,7 +104,15 @@ pub(crate) fn check(
 
 /// Returns the registry of a node, with the metrics of the process.
 pub(crate) fn new_registry(options: &NodeOptions) -> prometheus::Result<Registry> {
-    registry::registry(env!("CARGO_PKG_VERSION"), &options.name)
+    let registry = registry::registry(env!("CARGO_PKG_VERSION"), &options.name)?;
+    if let Some(hearth_raft::Application { name, version, .. }) = &options.store.application {
+        let help = "Always 1. The labels are the name and the version of this node's application.";
+        let info = Opts::new("hearth_application_info", help).const_label("name", name);
+        let info = IntGauge::with_opts(info.const_label("version", version))?;
+        info.set(1);
+        registry.register(Box::new(info))?;
+    }
+    Ok(registry)
 }
 
 /// A node that serves requests, which wait until its store is open.

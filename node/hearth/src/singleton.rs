@@ -29,6 +29,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before a node queues again. It doubles while the job keeps failing.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+const OTHER_APPLICATION: &str = "the cluster has the name of another application";
 
 type Start =
     dyn Fn(hearth_store::Store) -> BoxFuture<'static, hearth_store::Result<()>> + Send + Sync;
@@ -70,7 +71,7 @@ impl Singleton {
                     tracing::warn!(job, "this node stopped running or awaiting the job: {error:#}");
                     RETRY_DELAY_MIN
                 }
-                // There is no leader, which is logged elsewhere.
+                // There is no leader, or a rename is in progress. Both are logged elsewhere.
                 Some(Err(_)) => RENEWAL_INTERVAL,
             };
             drop(timeout(pause, stopped.wait_for(|stopped| *stopped)).await);
@@ -85,11 +86,15 @@ impl Singleton {
     ) -> anyhow::Result<JobFailure> {
         let store = caller.app.store.get().context("the store is not open")?;
         store.wait_for_leader().await?;
+        // During a rename, the nodes with the old name run the job under another lock.
+        ensure!(!store.has_other_application(), OTHER_APPLICATION);
         let (metadata, opened_at) = (caller.app.name.clone().into(), Instant::now());
         let open = Op::OpenSession { id: None, ttl_ms: SESSION_TTL_MS, metadata };
         let session = *session.insert(write(caller, open).await?.revision);
         let job = async {
             let fence = self.acquire(caller, store, session).await?;
+            // Only now is this node certain to have applied the name.
+            ensure!(!store.has_other_application(), OTHER_APPLICATION);
             tracing::info!(job = self.lock, token = fence.token, "the job runs on this node");
             let (app, start) = (&caller.app, Arc::clone(&self.start));
             let fenced = LocalStore::new(app, app.application.clone(), Some(fence)).store();

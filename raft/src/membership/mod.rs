@@ -31,6 +31,7 @@
 //! | `reconfiguration` | executes changes on the leader |
 //! | `autopilot` | decides which changes the leader makes automatically |
 
+pub(crate) mod application;
 mod autopilot;
 pub(crate) mod bootstrap;
 pub(crate) mod cluster_id;

@@ -10,7 +10,7 @@ use hearth_state::command::level::LEVEL_LATEST;
 use hearth_state::command::reply::Reply;
 use hearth_state::fs;
 use hearth_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
-use hearth_state::state::contents::{LOGIN_PREFIX, State};
+use hearth_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State};
 use hearth_state::state::history::History;
 use hearth_state::state::locks::lock_name_of_key;
 use hearth_state::sys::free_disk_bytes;
@@ -253,6 +253,9 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
         } else if *key == ACCOUNTS_KEY || key.starts_with(LOGIN_PREFIX.as_bytes()) {
             // Without them, the new cluster would admit anonymous clients. A login lasts as long as
             // its password.
+            continue;
+        } else if *key == APPLICATION_KEY {
+            // The data still belongs to its application, whichever program restores it.
             continue;
         } else if key.is_internal() {
             locks.extend(lock_name_of_key(key));

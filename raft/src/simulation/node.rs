@@ -149,6 +149,7 @@ fn configure(name: Name, cluster: &Cluster) -> StoreOptions {
 
 pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
     StoreOptions {
+        application: None,
         name: name.to_owned(),
         data_dir: disk.to_owned(),
         initial_cluster: NODES

@@ -39,6 +39,14 @@ pub enum OpenError {
         /// The peers that belong to a different cluster.
         others: String,
     },
+    /// The data belongs to another application.
+    #[error("data_dir {path}: {reason}")]
+    ApplicationMismatch {
+        /// The data directory.
+        path: String,
+        /// Names both applications and the remedy.
+        reason: String,
+    },
     /// This node's cluster formed unattended, in place of members of an older one.
     #[error(
         "data_dir {path}: this cluster formed from empty disks, but {caller} belongs to an older \

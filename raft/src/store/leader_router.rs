@@ -27,7 +27,7 @@ use crate::store::status::MemberReport;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
 use crate::transport::rpc::link::CallError;
-use crate::transport::rpc::message::{RequestV1, ResponseV1};
+use crate::transport::rpc::message::{ApplicationV1, RequestV1, ResponseV1};
 
 /// Timeout for a member's status report.
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -190,6 +190,19 @@ impl LeaderRouter {
         match link.call(&RequestV1::AsideDirectories, self.peers.timeout(REPORT_TIMEOUT)).await {
             Ok(ResponseV1::AsideDirectories(paths)) => paths,
             _ => Vec::new(),
+        }
+    }
+
+    /// Returns the application of a member, if it responds in time and its release reports one.
+    pub(super) async fn fetch_application(
+        &self,
+        id: u64,
+        member: &Member,
+    ) -> Option<ApplicationV1> {
+        let link = self.peers.link(Channel::Control, id, &member.peer);
+        match link.call(&RequestV1::Application, self.peers.timeout(REPORT_TIMEOUT)).await {
+            Ok(ResponseV1::Application(application)) => Some(application),
+            _ => None,
         }
     }
 

@@ -35,6 +35,7 @@ pub(crate) mod status;
 pub(crate) mod verification;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -160,6 +161,8 @@ pub struct Store {
     gauges: RaftGauges,
     repair_metrics: RepairMetrics,
     caught_up: watch::Receiver<bool>,
+    /// Whether the cluster is known to accept this node's application. Writes wait for it.
+    is_application_checked: Arc<AtomicBool>,
     failure: watch::Receiver<Option<String>>,
     tasks: Vec<JoinHandle<()>>,
     /// Declared last, so that the directory lock is released after everything else is closed.
@@ -198,6 +201,11 @@ impl Store {
     /// Returns this node's identity and cluster ID.
     pub fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    /// Returns whether the name of another application is recorded, as during a rename.
+    pub fn has_other_application(&self) -> bool {
+        self.reporter.application().is_some_and(|it| it.required_name() != it.name)
     }
 
     /// Returns this node's latest view without waiting, together with an upper bound on its
@@ -367,7 +375,12 @@ impl Store {
         let mut unknown_outcome_reason = None;
         let error = loop {
             let command = encode().map_err(|error| WriteError::Invalid(error.to_string()))?;
-            match Attempt::from(self.router.try_write(command, deadline).await) {
+            let attempt = if self.is_application_checked.load(Ordering::Relaxed) {
+                Attempt::from(self.router.try_write(command, deadline).await)
+            } else {
+                Attempt::NotProposed
+            };
+            match attempt {
                 Attempt::Applied(written) => return Ok(written),
                 Attempt::Refused(error) => break error,
                 Attempt::NotProposed => {}
@@ -452,7 +465,9 @@ impl Store {
             leader: leadership.leader.map(|(id, member)| (id, member.name.clone())),
             is_leader: leadership.is_leader,
             is_running: metrics.running_state.is_ok(),
-            is_caught_up: *self.caught_up.borrow() && !self.state.is_discarded(),
+            is_caught_up: *self.caught_up.borrow()
+                && self.is_application_checked.load(Ordering::Relaxed)
+                && !self.state.is_discarded(),
             apply_lag: committed.saturating_sub(self.state.applied_index()),
             is_disk_low: self.disk.is_low(),
             fsync_stall: self.stall_detector.stalled_for(),
@@ -477,17 +492,21 @@ impl Store {
             let membership = metrics.membership_config.membership().clone();
             let voters: Vec<u64> = membership.voter_ids().collect();
             let reports = membership.nodes().map(|(id, member)| async {
-                let (report, repairs, aside_directories) = if *id == self.identity.node_id {
+                let (report, repairs, aside_directories, application) = if *id
+                    == self.identity.node_id
+                {
                     let repairs = self.repair_metrics.report();
                     (
                         Ok(self.reporter.report().into()),
                         Some(repairs),
                         self.reporter.aside_directories(),
+                        self.reporter.application(),
                     )
                 } else {
                     let repairs = replicas::fetch_report(&self.router.peers, *id, member);
                     let aside = self.router.fetch_aside_directories(*id, member);
-                    tokio::join!(self.router.fetch_report(*id, member), repairs, aside)
+                    let application = self.router.fetch_application(*id, member);
+                    tokio::join!(self.router.fetch_report(*id, member), repairs, aside, application)
                 };
                 let last_contact = metrics
                     .heartbeat
@@ -509,6 +528,7 @@ impl Store {
                     report,
                     repairs,
                     aside_directories,
+                    application: application.map(|it| (it.name, it.version)),
                     last_contact,
                 }
             });

@@ -7,6 +7,7 @@ use std::time::Duration;
 use hearth_monitoring::traces::Tracer;
 use hearth_state::types::member::Member;
 
+use crate::membership::application::Application;
 use crate::membership::bootstrap::policy::BootstrapPolicy;
 use crate::membership::reconfiguration::MembershipOptions;
 use crate::transport::socket::tls::PeerSecurity;
@@ -16,6 +17,8 @@ use crate::transport::socket::tls::PeerSecurity;
 pub struct StoreOptions {
     /// This node's unique name.
     pub name: String,
+    /// The program that uses the store. Without one, no name is recorded or checked.
+    pub application: Option<Application>,
     /// Directory for all of this node's persistent data.
     pub data_dir: PathBuf,
     /// The members, including this node, with which an empty node bootstraps a cluster. After

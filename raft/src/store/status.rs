@@ -13,7 +13,8 @@ use hearth_storage::quarantine::Divergence;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::transport::rpc::message::{CapacityV1, StatusV1};
+use crate::membership::application::Application;
+use crate::transport::rpc::message::{ApplicationV1, CapacityV1, StatusV1};
 
 /// The cluster status as seen by one node.
 #[derive(Debug, Clone)]
@@ -48,6 +49,8 @@ pub struct MemberStatus {
     pub repairs: Option<RepairReport>,
     /// The paths at which the member keeps its data from before a rejoin or recovery.
     pub aside_directories: Vec<String>,
+    /// The name and version of the member's application, if it reported them.
+    pub application: Option<(String, String)>,
     /// Time since the member last responded to the leader. Available only on the leader.
     pub last_contact: Option<Duration>,
 }
@@ -169,9 +172,16 @@ pub(super) struct StatusReporter {
     pub(super) http_advertise: String,
     /// The `aside-*` directories at startup. A running node creates none.
     pub(super) aside_directories: Vec<PathBuf>,
+    pub(super) application: Option<Application>,
 }
 
 impl StatusReporter {
+    pub(super) fn application(&self) -> Option<ApplicationV1> {
+        let Application { name, version, .. } = self.application.clone()?;
+        let recorded = self.state.with_state(|state| state.application().map(str::to_owned));
+        Some(ApplicationV1 { name, version, recorded })
+    }
+
     /// Returns the `aside-*` directories that the operator has not removed yet.
     pub(super) fn aside_directories(&self) -> Vec<String> {
         let remaining = self.aside_directories.iter().filter(|path| path.exists());

@@ -13,6 +13,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Options for `n1`, the only member of a new cluster, with peer address `peer`.
 pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
     StoreOptions {
+        application: None,
         name: "n1".into(),
         data_dir: data_dir.to_owned(),
         initial_cluster: vec![Member::new("n1", peer)],

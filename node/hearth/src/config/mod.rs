@@ -295,6 +295,11 @@ fn node_options(
     check.warnings.extend(memory_warning.map(|reason| ("storage.memory_bytes_max", reason)));
     let mut options = NodeOptions::new(&settings, |key| sources.name_of(key))
         .map_err(|invalid| ConfigError(describe(invalid.key, &invalid.reason)))?;
+    options.store.application = Some(hearth_raft::Application {
+        name: program.name.to_owned(),
+        version: program.version.to_owned(),
+        accepted: settings.accept_application.clone(),
+    });
     options.warnings.extend(check.warnings.iter().map(|(key, reason)| describe(key, reason)));
 
     let value = |arg: &Arg| match check.lowered.iter().find(|(key, _)| arg.get_id() == key) {

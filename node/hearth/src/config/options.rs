@@ -407,6 +407,8 @@ fn bootstrap_members(s: &Settings) -> Vec<Member> {
 fn store_options(s: &Settings) -> StoreOptions {
     StoreOptions {
         name: s.name.clone(),
+        // Depends on the program.
+        application: None,
         data_dir: s.data_dir.clone(),
         initial_cluster: bootstrap_members(s),
         bootstrap: BootstrapPolicy {

@@ -145,6 +145,10 @@ keys! {
         /// files aside and rejoin the cluster under the same name, replacing the old member. Remove
         /// this setting after the node has rejoined
         pub rejoin: bool,
+        /// Also accept a cluster or data directory of the application with this name. The cluster
+        /// takes this program's name once all members run it. Remove this setting afterwards
+        #[arg(value_name = "NAME")]
+        pub accept_application: Option<String>,
         /// Maximum time a request may wait for the store before it fails
         #[arg(default_value = "5s", value_name = "TIME", value_parser = parse_duration)]
         pub request_timeout: Duration,

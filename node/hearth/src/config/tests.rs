@@ -443,6 +443,7 @@ fn printed_config_round_trips() {
         "--peer-advertise=[2001:db8::1]:2",
         "--join=h:1,i:1",
         "--replace=n1",
+        "--accept-application=old",
         "--cluster-remove-dead-after=1h",
         "--cluster-auto-promote=false",
         "--http-advertise=h:3",

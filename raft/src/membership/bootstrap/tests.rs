@@ -96,7 +96,8 @@ impl TestNode {
         };
         let seeds = list.iter().filter(|member| member.name != self.name).cloned().collect();
         let registry = Arc::default();
-        let client = JoinClient { dir, request, seeds, reservation: None, registry };
+        let client =
+            JoinClient { dir, request, seeds, reservation: None, registry, application: None };
         let (fence, policy) = (Mutex::default(), BootstrapPolicy::default());
         EmptyNode { client, members, invited_to, fence, policy }
     }

@@ -12,6 +12,7 @@ use hearth_state::types::member_change_error::ChangeError;
 use hearth_storage::disk::data_dir::{DataDir, Identity};
 use tokio::time::Instant;
 
+use crate::membership::application::Application;
 use crate::membership::bootstrap::policy::{BootstrapError, WAIT_LOG_INTERVAL, warn_periodically};
 use crate::membership::join::discovery;
 use crate::transport::handshake::client::is_same_cluster;
@@ -53,6 +54,7 @@ pub(crate) struct JoinClient {
     /// The reservation persisted before the last restart, if any.
     pub(crate) reservation: Option<Identity>,
     pub(crate) registry: Arc<PeerRegistry>,
+    pub(crate) application: Option<Application>,
 }
 
 impl JoinClient {
@@ -153,6 +155,9 @@ impl JoinClient {
         let cluster_id = known.map_or(0, |identity| identity.cluster_id);
         let (mut is_redirected, mut last_warning) = (false, Instant::now());
         loop {
+            if let Some(mismatch) = self.find_application_mismatch(&address, cluster_id).await? {
+                return Ok(Err(ChangeError::Impossible(mismatch)));
+            }
             let response = self.send_request(&address, cluster_id, request.clone()).await;
             match response.map_err(|error| error.to_string())? {
                 // Before protocol version 13, the leader does not check the cluster ID.
@@ -181,6 +186,22 @@ impl JoinClient {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
+        }
+    }
+
+    /// Returns the reason why this node's application must not join the cluster at `address`.
+    async fn find_application_mismatch(
+        &self,
+        address: &str,
+        cluster_id: u128,
+    ) -> Result<Option<String>, String> {
+        let Some(own) = &self.application else { return Ok(None) };
+        let handshake = HandshakeV1::new(Channel::Bootstrap, cluster_id, 0, &self.request.name, 0);
+        match single_call::call(address, &handshake, &self.registry, &RequestV1::Application).await
+        {
+            Ok((ResponseV1::Application(it), _)) => Ok(own.check(Some(it.required_name())).err()),
+            Ok(_) | Err(CallError::UnsupportedByPeer(_)) => Ok(None),
+            Err(error) => Err(error.to_string()),
         }
     }
 

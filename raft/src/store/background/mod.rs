@@ -1,5 +1,6 @@
 //! Background tasks that run while a store is open.
 
+pub(crate) mod application;
 pub(crate) mod capacity;
 pub(crate) mod clock_sync;
 pub(crate) mod disk_stall;

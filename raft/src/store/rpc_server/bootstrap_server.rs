@@ -47,6 +47,8 @@ impl RpcServer {
                 let response = self.membership.handle_join(own_id, join, deadline).await;
                 ResponseV1::Join(response.for_version(handshake.negotiated_version()))
             }
+            RequestV1::Application if is_foreign => ResponseV1::Failed(OTHER_CLUSTER.to_owned()),
+            RequestV1::Application => self.report_application(),
             RequestV1::ClaimMember { name } if is_authenticated && is_foreign => {
                 let caller = format!("{} ({})", handshake.from_name, writer.peer_address.ip());
                 ResponseV1::Precedence(self.precedence.handle_claim(&caller, caller_id, name))

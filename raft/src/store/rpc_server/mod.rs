@@ -486,6 +486,11 @@ impl RpcServer {
         }
     }
 
+    fn report_application(&self) -> ResponseV1 {
+        let failed = || ResponseV1::Failed("this node has no application".to_owned());
+        self.status.application().map_or_else(failed, ResponseV1::Application)
+    }
+
     async fn handle_request(&self, from: u64, frame: Frame) -> io::Result<ResponseV1> {
         let raft = &self.raft;
         Ok(match codec::decode::<RequestV1<'_>>("request", &frame.body)? {
@@ -554,6 +559,7 @@ impl RpcServer {
             RequestV1::AsideDirectories => {
                 ResponseV1::AsideDirectories(self.status.aside_directories())
             }
+            RequestV1::Application => self.report_application(),
             RequestV1::Clock => ResponseV1::Clock(self.clock.report(self.state.clock_ms())),
             RequestV1::Change(request) => ResponseV1::Change(
                 self.membership.execute(&request, Instant::now() + self.change_timeout).await,

@@ -169,6 +169,7 @@ impl Store {
             storage::remove_leftovers(node.data_dir.path(), Arc::clone(&checkpoints)).await?;
         }
         let replica = start_raft(config, &node, log, checkpoints, view, &metrics).await?;
+        check_application(&options, &replica).await?;
         let replica_calls = replica.checkpoints.value_directory().replicas.connect();
         let elections = create_election_gate(&replica, divergence);
         replica.state.mark_started();
@@ -259,6 +260,7 @@ impl Store {
             memory_bytes_max: options.memory_bytes_max,
             http_advertise: options.http_advertise.clone(),
             aside_directories: node.aside_directories,
+            application: options.application.clone(),
         });
         let (leadership, leadership_task) =
             leader_router::watch_leadership(&raft, &metrics.gauges, replica.last_term);
@@ -290,6 +292,7 @@ impl Store {
         Self {
             read_barrier: Arc::new(ReadBarrier::new(Arc::clone(&router), state.clone())),
             renewals: RenewalBatcher::new(Arc::clone(&router), Arc::clone(&sessions)),
+            is_application_checked: Arc::new(options.application.is_none().into()),
             identity: node.identity,
             options,
             raft,
@@ -490,6 +493,18 @@ async fn start_raft(
     Ok(Replica { raft, state, log, peers, watches, checkpoints, last_term })
 }
 
+/// Stops Raft if the data belongs to another application. The checkpoint alone may predate the name.
+async fn check_application(options: &StoreOptions, replica: &Replica) -> Result<(), OpenError> {
+    if let Some(own) = &options.application
+        && let Err(reason) = replica.state.with_state(|state| own.check(state.application()))
+    {
+        replica.raft.shutdown().await.map_err(|error| OpenError::Raft(error.to_string()))?;
+        let path = options.data_dir.display().to_string();
+        return Err(OpenError::ApplicationMismatch { path, reason });
+    }
+    Ok(())
+}
+
 /// Creates the election gate, and quarantines the node if it was quarantined before the restart.
 fn create_election_gate(
     replica: &Replica,
@@ -613,6 +628,13 @@ impl StoreOptions {
             level: LEVEL_LATEST,
         };
         let (seeds, registry) = (self.seeds(), Arc::clone(registry));
-        JoinClient { dir, request, seeds, reservation: None, registry }
+        JoinClient {
+            dir,
+            request,
+            seeds,
+            reservation: None,
+            registry,
+            application: self.application.clone(),
+        }
     }
 }

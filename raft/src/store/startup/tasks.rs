@@ -14,6 +14,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::election_gate::ElectionGate;
 use crate::membership::bootstrap::admission::BootstrapAdmission;
+use crate::store::background::application::ApplicationMonitor;
 use crate::store::background::capacity::CapacityMonitor;
 use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
@@ -203,8 +204,18 @@ impl Store {
         }));
     }
 
-    /// Stops the node if its log lost acknowledged entries.
+    /// Stops the node if its log lost acknowledged entries, or the cluster is another application's.
     fn spawn_cluster_checks(&mut self, context: &TaskContext) {
+        if let Some(own) = self.options.application.clone() {
+            let monitor = ApplicationMonitor {
+                own,
+                node_id: self.identity.node_id,
+                router: Arc::clone(&self.router),
+                reads: Arc::clone(&self.read_barrier),
+                is_checked: Arc::clone(&self.is_application_checked),
+            };
+            self.spawn(monitor.run(context.failure.clone()));
+        }
         self.spawn(log_regression::run(
             Arc::clone(&self.router.peers.registry),
             self.options.data_dir.clone(),

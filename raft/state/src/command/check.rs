@@ -12,7 +12,7 @@ use crate::command::Command;
 use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts, USER_MARKER};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
-use crate::command::level::{LEVEL_8, LEVEL_9, LEVEL_OLDEST};
+use crate::command::level::{LEVEL_8, LEVEL_9, LEVEL_10, LEVEL_OLDEST};
 use crate::command::op::{
     AGE_YEARS_MAX, Attachment, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX,
     IDEMPOTENCY_KEY_BYTES_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey,
@@ -170,6 +170,7 @@ impl OpV1<'_> {
             | Self::Compact { .. } => LEVEL_OLDEST,
             Self::CompactWithDeletions { .. } | Self::SetAccounts(_) => LEVEL_8,
             Self::CreateLogin { .. } => LEVEL_9,
+            Self::SetApplication { .. } => LEVEL_10,
             Self::Txn(txn) => txn.required_level(),
         }
     }
@@ -239,6 +240,7 @@ impl Op {
                     |error: CodecError| InvalidCommand::new("accounts", error.to_string());
                 Accounts::decode(data).map(drop).map_err(invalid)
             }
+            Self::SetApplication { name, .. } => check_max("name", name.len(), limits.key_bytes),
             Self::CreateLogin { data, .. } => check_max("data", data.len(), NAME_BYTES_MAX),
             Self::RevokeToken { name_or_id } => check_text("token", name_or_id, NAME_BYTES_MAX),
         }

@@ -15,7 +15,7 @@ pub const LEVEL_8: u16 = 8;
 /// bounds, the renewal of a TTL, and watches that resume after a migration.
 pub const LEVEL_9: u16 = 9;
 
-/// Adds manifests that name their cluster.
+/// Adds manifests that name their cluster, and the name of the application.
 pub const LEVEL_10: u16 = 10;
 
 /// The newest level that this build supports.

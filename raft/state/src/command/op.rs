@@ -229,6 +229,14 @@ pub enum Op {
         /// Up to [`NAME_BYTES_MAX`] bytes, which the store does not interpret.
         data: Bytes,
     },
+    /// Records the name of the cluster's application. Does not advance the store's revision. Only
+    /// the leader submits this operation.
+    SetApplication {
+        /// The new name.
+        name: String,
+        /// The operation has no effect unless this is the recorded name.
+        previous: Option<String>,
+    },
     /// Discards the history before a revision. Does not advance the revision.
     Compact {
         /// The oldest revision that stays readable.
@@ -353,6 +361,7 @@ impl Op {
             | Self::RevokeToken { .. }
             | Self::SetAccounts(_)
             | Self::CreateLogin { .. }
+            | Self::SetApplication { .. }
             | Self::Compact { .. } => Vec::new(),
         }
     }

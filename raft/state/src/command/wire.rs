@@ -147,6 +147,10 @@ pub(super) enum OpV1<'a> {
         #[serde(with = "serde_bytes")]
         data: &'a [u8],
     },
+    SetApplication {
+        name: &'a str,
+        previous: Option<&'a str>,
+    },
 }
 
 impl<'a> From<&'a Op> for OpV1<'a> {
@@ -191,6 +195,9 @@ impl<'a> From<&'a Op> for OpV1<'a> {
                 Self::CreateToken { id, name, ttl_ms: *ttl_ms, data }
             }
             Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
+            Op::SetApplication { name, previous } => {
+                Self::SetApplication { name, previous: previous.as_deref() }
+            }
             Op::SetAccounts(data) => Self::SetAccounts(data),
             Op::CreateLogin { user, password_id, data } => {
                 Self::CreateLogin { user, password_id: *password_id, data }
@@ -287,6 +294,9 @@ impl<'a> OpV1<'a> {
             },
             Self::RevokeToken { name_or_id } => {
                 Op::RevokeToken { name_or_id: name_or_id.to_owned() }
+            }
+            Self::SetApplication { name, previous } => {
+                Op::SetApplication { name: name.to_owned(), previous: previous.map(str::to_owned) }
             }
             Self::SetAccounts(data) => Op::SetAccounts(command.slice_ref(data)),
             Self::CreateLogin { user, password_id, data } => Op::CreateLogin {

@@ -21,6 +21,8 @@ use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
 
 /// The internal key that holds the [deletion summary](crate::state::deletion_summary).
 pub(super) const SUMMARY_KEY: &str = "\u{0}hearth/deletions";
+/// The internal key that holds [`State::application`].
+pub const APPLICATION_KEY: &str = "\u{0}hearth/application";
 /// The prefix of the internal keys that hold login tokens, by user.
 pub const LOGIN_PREFIX: &str = "\u{0}hearth/logins/";
 
@@ -104,12 +106,20 @@ impl State {
         }
     }
 
+    /// Returns the name of the application that the data belongs to, if one is recorded.
+    pub fn application(&self) -> Option<&str> {
+        str::from_utf8(self.get(APPLICATION_KEY)?.inline_value()?).ok()
+    }
+
     /// Returns the number of keys, sessions, lock entries and tokens.
     pub fn key_count(&self) -> u64 {
         let has_summary = self.get(SUMMARY_KEY).is_some();
         let has_accounts = self.policy.accounts.revision > 0;
         let logins = self.keys.count_created(&KeyRange::prefix(LOGIN_PREFIX), u64::MAX);
-        (self.keys.len() - logins) as u64 - u64::from(has_summary) - u64::from(has_accounts)
+        (self.keys.len() - logins) as u64
+            - u64::from(has_summary)
+            - u64::from(has_accounts)
+            - u64::from(self.application().is_some())
     }
 
     /// Returns the log index of the last applied entry, or 0 if there is none.

@@ -135,6 +135,7 @@ pub(super) fn internal_value_bytes(op: &Op, state: Option<&State>) -> Option<usi
         // Bounded, and a full store must still be able to revoke access.
         | Op::SetAccounts(_)
         | Op::CreateLogin { .. }
+        | Op::SetApplication { .. }
         | Op::Compact { .. }
         | Op::Expire { .. }
         | Op::HashCheck => None,

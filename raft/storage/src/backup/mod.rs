@@ -190,7 +190,7 @@ impl Backup {
             revision: view.revision(),
             term: view.last_applied.map_or(0, |id| LogIdV1::from(id).term),
             clock_ms,
-            keys: view.keys.len() as u64,
+            keys: view.keys.len() as u64 - u64::from(view.application().is_some()),
             names: view.ages.len() as u64,
             answers: view.cached_responses.len() as u64,
             data_bytes: view.data_bytes,
@@ -232,7 +232,7 @@ impl Backup {
             listed_bytes <= OMITTED_LIST_BYTES_MAX
         });
         let header = BackupHeader {
-            keys: state.keys.len() as u64,
+            keys: self.header.keys - damaged.len() as u64,
             data_bytes: state.data_bytes,
             state_hash: format!("{:016x}", state.hash),
             omitted_keys: damaged.len() as u64,

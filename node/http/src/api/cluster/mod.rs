@@ -57,6 +57,7 @@ pub async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Cluste
     let quota = store.quota_usage();
     Ok(Json(ClusterStatus {
         cluster_id: format!("{:032x}", store.identity().cluster_id),
+        application: store.unchecked_view().application().map(str::to_owned),
         node: app.name.clone(),
         leader: node.leader.map(|(_, name)| name),
         term: node.term,
@@ -89,6 +90,7 @@ fn to_member_json(
     let name = |id: u64| names.get(&id).cloned().unwrap_or_else(|| id.to_string());
     let role = |is_voter| if is_voter { MemberRole::Voter } else { MemberRole::Learner };
     let report = status.report.as_ref().ok();
+    let (application, application_version) = status.application.unzip();
     Member {
         id: status.id,
         name: status.member.name,
@@ -108,6 +110,8 @@ fn to_member_json(
         peer: status.member.peer,
         http: report.map(|report| report.http.clone()),
         version: report.map(|report| report.version.clone()),
+        application,
+        application_version,
         level_max: status.feature_level_max,
         term: report.map(|report| report.term),
         last_log_index: report.map(|report| report.last_log_index),

@@ -131,6 +131,24 @@ pub(crate) enum RequestV1<'a> {
     CompareLog(LogSampleV1),
     /// Requests the paths of the node's `aside-*` directories. Since protocol version 13.
     AsideDirectories,
+    /// Requests the node's application, also on the bootstrap channel. Since protocol version 13.
+    Application,
+}
+
+/// The application of a node. See [`crate::membership::application`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ApplicationV1 {
+    pub(crate) name: String,
+    pub(crate) version: String,
+    /// The name in the node's replicated state.
+    pub(crate) recorded: Option<String>,
+}
+
+impl ApplicationV1 {
+    /// Returns the name that a new node must accept.
+    pub(crate) fn required_name(&self) -> &str {
+        self.recorded.as_ref().unwrap_or(&self.name)
+    }
 }
 
 /// Entries that identify the history of a log. See [`crate::consensus::history_check`].
@@ -186,6 +204,7 @@ pub(crate) enum ResponseV1 {
     /// A log index at which the logs differ, if any.
     CompareLog(Option<u64>),
     AsideDirectories(Vec<String>),
+    Application(ApplicationV1),
 }
 
 /// A node's reaction to an older cluster. See [`crate::store::background::superseded`].
@@ -599,7 +618,8 @@ impl RequestV1<'_> {
             Self::ClaimMember { .. }
             | Self::Superseded { .. }
             | Self::CompareLog(_)
-            | Self::AsideDirectories => 13,
+            | Self::AsideDirectories
+            | Self::Application => 13,
         }
     }
 

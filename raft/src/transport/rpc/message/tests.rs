@@ -164,6 +164,7 @@ fn requests() -> Samples<RequestV1<'static>> {
             }),
         ),
         ("aside directories", RequestV1::AsideDirectories),
+        ("application", RequestV1::Application),
         ("write, traced", RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 }),
     ];
     requests.extend(change_requests());
@@ -390,6 +391,14 @@ fn responses() -> Samples<ResponseV1> {
         ("precedence, confirmed", ResponseV1::Precedence(PrecedenceV1::Confirmed)),
         ("compare log", ResponseV1::CompareLog(Some(258))),
         ("aside directories", ResponseV1::AsideDirectories(vec!["/a".into()])),
+        (
+            "application",
+            ResponseV1::Application(ApplicationV1 {
+                name: "b".into(),
+                version: "1".into(),
+                recorded: Some("a".into()),
+            }),
+        ),
         (
             "connectivity",
             ResponseV1::Connectivity(ConnectivityV1 {

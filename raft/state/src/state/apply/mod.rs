@@ -14,7 +14,7 @@ use crate::command::op::{
 use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::command::{Command, DecodedCommand};
 use crate::state::ages::AgeList;
-use crate::state::contents::{SUMMARY_KEY, State};
+use crate::state::contents::{APPLICATION_KEY, SUMMARY_KEY, State};
 use crate::state::history::{Changes, Removal};
 use crate::state::locks::LockRequest;
 use crate::state::memory_growth::internal_value_bytes;
@@ -248,6 +248,9 @@ impl State {
                 self.create_token(changes, &id, &name, ttl_ms, &data)
             }
             Op::RevokeToken { name_or_id } => self.revoke_token(changes, &name_or_id),
+            Op::SetApplication { name, previous } => {
+                self.set_application(&name, previous.as_deref())
+            }
             Op::SetAccounts(data) => self.set_accounts(&data),
             Op::CreateLogin { user, password_id, data } => {
                 self.create_login(&user, password_id, &data)
@@ -298,6 +301,14 @@ impl State {
         let revision = revision.max(self.compacted_revision());
         self.history.compacted_revision = revision;
         Reply::Compacted { revision }
+    }
+
+    fn set_application(&mut self, name: &str, previous: Option<&str>) -> Reply {
+        if self.application() != previous {
+            return Reply::PreconditionFailed { current: None };
+        }
+        self.set_internal(APPLICATION_KEY.into(), Some(name.as_bytes()));
+        Reply::Written { created: previous.is_none() }
     }
 
     /// Sets or removes an internal key without advancing the revision.

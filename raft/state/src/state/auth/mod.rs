@@ -116,6 +116,7 @@ impl State {
                 | Op::ExpireSession { .. }
                 | Op::EndSession { expired: true, .. }
                 | Op::CancelWait { .. }
+                | Op::SetApplication { .. }
                 | Op::Compact { .. } => Ok(()),
                 _ => Err(Rejection::AccessChanged),
             },

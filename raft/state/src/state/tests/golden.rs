@@ -143,6 +143,7 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
         ("revoke token", Op::RevokeToken { name_or_id: "t".into() }),
         ("set accounts", Op::SetAccounts(sample_accounts().encode().unwrap())),
         ("create login", Op::CreateLogin { user: "u".into(), password_id: 258, data: "d".into() }),
+        ("set application", Op::SetApplication { name: "b".into(), previous: Some("a".into()) }),
         ("compact", Op::compact(258)),
         ("compact with deletions", Op::Compact { revision: 258, deletions: "d".into() }),
         ("put keeping expiry", typed_put(Expiry::Keep, vec![Precondition::Exists])),
@@ -203,6 +204,7 @@ fn golden_bytes_on_disk() {
             Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
             Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
             Op::Expire { .. } | Op::HashCheck | Op::SetAccounts(_) | Op::CreateLogin { .. } => {}
+            Op::SetApplication { .. } => {}
         }
         add_case(&format!("command {name}"), plain(&op).with_clock(258).bytes().to_vec());
     }
