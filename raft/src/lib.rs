@@ -14,6 +14,7 @@
 //! | `transport` | peer connections: TLS, handshake, framing and RPC messages |
 //! | `consensus` | the openraft adapters, proposal batching and the read index |
 //! | `membership` | bootstrap, join, reconfiguration and autopilot |
+//! | `policy_follower` | the access policy on a node that is not a member |
 //! | `store` | the [`Store`] facade, its RPC server and its background tasks |
 //! | `recovery` | offline restore, recovery from a survivor, and rejoin |
 //!
@@ -53,6 +54,7 @@
 mod clock;
 mod consensus;
 mod membership;
+mod policy_follower;
 mod recovery;
 #[cfg(test)]
 mod simulation;
@@ -118,6 +120,7 @@ pub use membership::application::Application;
 pub use membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
 pub use membership::cluster_id::ClusterOrigin;
 pub use membership::reconfiguration::MembershipOptions;
+pub use policy_follower::PolicyFollower;
 pub use recovery::error::RecoveryError;
 pub use recovery::foreign::{ForeignState, restore_foreign};
 pub use recovery::new_cluster::{NewCluster, RestoreCounts, RevisionPolicy, TokenPolicy};

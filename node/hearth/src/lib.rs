@@ -51,6 +51,7 @@
 
 mod app;
 mod backups;
+mod compute_only;
 mod config;
 mod dev;
 mod embedded;

@@ -44,7 +44,7 @@ use crate::backups::{self, BackupMetrics, BackupSchedule};
 use crate::config::descriptors;
 use crate::config::options::NodeOptions;
 use crate::hosting::Application;
-use crate::{config, quorum_guard, recovery};
+use crate::{compute_only, config, quorum_guard, recovery};
 
 /// Maximum time to wait for another process to release the data directory. A killed process
 /// releases it only after freeing its memory, which may be many GiB.
@@ -229,6 +229,7 @@ impl Serving {
         let failure = loop {
             tokio::select! {
                 () = &mut shutdown => break None,
+                Some(reason) = compute_only::wait_for_failure(state) => break Some(reason),
                 Some(opened) = opening.next() => {
                     let store = store.insert(Arc::new(opened?));
                     publish_store(state, store, options, notify)?;
@@ -392,7 +393,9 @@ fn new_app(options: &NodeOptions, security: &Security, host: &Host) -> anyhow::R
     );
     let is_new =
         options.is_compute_only || matches!(stored_name(&options.store.data_dir), Ok(None));
-    let access = AccessControl::new(security, !is_new || options.bootstrap_backup.is_some());
+    let follower = compute_only::follow_policy(options, security);
+    let access =
+        AccessControl::new(security, !is_new || options.bootstrap_backup.is_some(), follower);
     let timeouts = Timeouts {
         request_timeout: options.store.request_timeout,
         slow_request_threshold: options.slow_request_threshold,

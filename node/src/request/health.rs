@@ -36,6 +36,9 @@ pub async fn wait_until_ready(app: &Weak<App>, excluded: &[&str]) -> bool {
 pub async fn ready_checks(app: &App) -> Vec<Check> {
     let running = if app.is_stopping() { Err("the node is stopping".to_owned()) } else { Ok(()) };
     let mut checks = vec![("running", running)];
+    if let Some(follower) = &app.access.follower {
+        checks.push(("caught_up", follower.unready_reason().map_or(Ok(()), |it| Err(it.into()))));
+    }
     if app.store.is_compute_only {
         return checks;
     }

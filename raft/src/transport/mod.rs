@@ -12,7 +12,7 @@
 //! | append | pipelined log entries; one replication session per connection | in order |
 //! | forward | writes that a follower forwards to the leader | unordered |
 //! | snapshot | one snapshot per connection | in order |
-//! | bootstrap | bootstrap, joining, and claims between clusters | a single request |
+//! | bootstrap | bootstrap, joining, claims between clusters, and the access policy | in order |
 //! | admin | requests unrelated to Raft, such as diagnostics | unordered |
 //!
 //! **Invariants.**

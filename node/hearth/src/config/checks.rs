@@ -93,11 +93,11 @@ pub(super) fn validate(s: &Settings) -> Result<(), InvalidSetting> {
     check_ports(s)
 }
 
-/// Rejects the settings of a member on a compute-only node.
+/// Rejects the settings of a member on a compute-only node, and one that is open by accident.
 fn check_compute_only(s: &Settings) -> Result<(), InvalidSetting> {
     for (key, is_set) in [
         ("initial_cluster", s.initial_cluster.is_some()),
-        ("join", !s.join.is_empty()),
+        ("replace", s.replace.is_some()),
         ("rejoin", s.rejoin),
         ("bootstrap_backup", s.bootstrap_backup.is_some()),
         ("etcd.listen", s.etcd_listen.is_some()),
@@ -106,6 +106,11 @@ fn check_compute_only(s: &Settings) -> Result<(), InvalidSetting> {
         if is_set && s.compute_only {
             return reject(key, "needs a store, but compute.only is set. Remove one of them");
         }
+    }
+    if s.compute_only && s.join.is_empty() && !s.no_auth {
+        let reason = "the node cannot check the cluster's users and API tokens. Set join to the \
+                      members' peer addresses, or no_auth to serve anyone";
+        return reject("compute.only", reason);
     }
     Ok(())
 }
@@ -422,7 +427,7 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
             );
         }
     }
-    let members = s.initial_members();
+    let members = if s.compute_only { Vec::new() } else { s.initial_members() };
     let others = members.iter().filter(|member| member.name != s.name).map(|member| &member.peer);
     let is_on_several_machines =
         others.chain(&s.join).any(|peer| AddressScope::of(peer) == AddressScope::Remote);
@@ -435,7 +440,10 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
         );
         warn(key, reason);
     }
-    if is_on_several_machines && AddressScope::of(&s.peer_listen) == AddressScope::Loopback {
+    if is_on_several_machines
+        && !s.compute_only
+        && AddressScope::of(&s.peer_listen) == AddressScope::Loopback
+    {
         let reason = format!(
             "{} accepts only local connections, but {} lists members on other machines",
             s.peer_listen,
@@ -464,6 +472,7 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
     }
     if requires_client_auth(s)
         && !has_peer_auth(s)
+        && !s.compute_only
         && AddressScope::of(&s.peer_listen) != AddressScope::Loopback
     {
         let reason = format!(

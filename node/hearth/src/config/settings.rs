@@ -134,7 +134,8 @@ keys! {
         #[arg(value_name = "PATH|URL")]
         pub bootstrap_backup: Option<BackupLocation>,
         /// Comma-separated peer addresses of an existing cluster for an empty node to join. At
-        /// least one must be reachable. Ignored once the node has joined
+        /// least one must be reachable. Ignored once the node has joined. A compute-only node only
+        /// follows that cluster's access policy
         #[arg(value_name = "HOST:PORT,…", value_parser = parse_peer_address, value_delimiter = ',')]
         pub join: Vec<String>,
         /// Name or ID of a member that this joining node atomically replaces once it has caught up.
@@ -517,7 +518,8 @@ keys! {
         pub backup_keep: usize,
 
         /// Serve only the compute endpoints, health checks and metrics. The node has no data directory
-        /// and no peer port, is not a member, and accepts only the credentials in its own files
+        /// and no peer port, and is not a member. Requires join, to follow the cluster's users and API
+        /// tokens, or no_auth
         pub compute_only: bool,
     }
 }

@@ -51,8 +51,8 @@ struct ExcludeQuery {
                 ("hearth-build" = String, description = "`unoptimised` in a debug build, \
                     otherwise absent"),
                 ("hearth-users" = String, description = "`enabled` if the cluster authenticates \
-                    users, which compute-only nodes cannot, or `disabled`. Absent if this node does \
-                    not know"),
+                    users, or `disabled`. Absent if this node does not know. Only for the HAProxy \
+                    file of 0.4.0"),
             )
         ),
         HealthErrors,
@@ -61,6 +61,8 @@ struct ExcludeQuery {
 pub(crate) async fn live(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
     let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
     let build = cfg!(debug_assertions).then_some([(HEARTH_BUILD, "unoptimised")]);
+    // The HAProxy file of 0.4.0 remembers the last value. Without the header, it would keep using
+    // open compute-only nodes after users are enabled.
     let users = app.store.get().and_then(|store| {
         // Read first, because the policy may be replaced in between.
         let is_known = store.is_policy_known();

@@ -73,7 +73,7 @@ impl Claimant<'_> {
             Secret::Basic(text) => Some((text, &cache.password)),
             Secret::None | Secret::Malformed(_) => None,
         };
-        let level = self.app.store.get().map_or(0, |store| store.feature_level());
+        let level = self.app.policy_source().feature_level();
         let known = match cached {
             // In constant time, because a proxy sends the requests of many clients on a connection.
             Some((text, slot)) => slot.lock().as_ref().and_then(|(last, at, identity)| {
@@ -116,14 +116,17 @@ impl Claimant<'_> {
             let identity = named.map_or_else(|| self.without_secret(self.certificate), Arc::new);
             Ok::<_, Problem>((self.authorize(identity, action)?, is_by_secret))
         };
-        let is_local = self.app.store.is_compute_only || self.is_decided_by_configuration(secret);
+        let is_follower = self.app.access.follower.is_some();
+        let has_no_cluster = self.app.store.is_compute_only && !is_follower;
+        let is_local = has_no_cluster || self.is_decided_by_configuration(secret);
         if !is_local && self.app.access.has_stored_policy {
             self.app.store().await?;
         }
         let (is_known, has_secret) = (self.is_policy_known(), !matches!(secret, Secret::None));
         let mut result = attempt().await;
         let is_final = match &result {
-            Ok(_) if !action.needs_known_policy() => true,
+            // Unlike a member, a follower has no stored policy to fall back on.
+            Ok(_) if !action.needs_known_policy() => is_known || !is_follower,
             // A secret that was ignored may belong to users that have just been enabled.
             Ok((_, is_by_secret)) => is_known && *is_by_secret == has_secret,
             // The token, the password or the role may be new.
@@ -131,9 +134,9 @@ impl Claimant<'_> {
             Err(_) => is_known && !action.needs_known_policy(),
         };
         if !is_final && !is_local {
-            let read = self.app.store().await?.linearizable_view(UNAUTHENTICATED).await;
+            let read = self.app.refresh_policy(UNAUTHENTICATED).await;
             read.map_err(|problem| match problem.code() {
-                Code::NoLeader if !is_known => {
+                Code::NoLeader if !is_known && self.app.store.get().is_some() => {
                     Problem::new(Code::NoLeader, format!("{}. {UNKNOWN_POLICY}", problem.detail()))
                 }
                 _ => problem,
@@ -157,11 +160,11 @@ impl Claimant<'_> {
     }
 
     fn is_policy_known(&self) -> bool {
-        self.app.store.get().is_some_and(|store| store.is_policy_known())
+        self.app.policy_source().is_known()
     }
 
     fn policy(&self) -> Arc<Policy> {
-        self.app.store.get().map(|store| Arc::clone(&store.policy())).unwrap_or_default()
+        Arc::clone(&self.app.policy_source().policy())
     }
 
     /// Returns whether the configuration gives this client open access while the users are disabled.
@@ -254,7 +257,7 @@ impl Claimant<'_> {
         let is_listed = listed.is_some();
         // A token that cannot be decoded was written by a later release.
         let record: TokenRecord = listed.or_else(|| {
-            serde_json::from_slice(self.app.store.get()?.unchecked_view().token(&id)?.data).ok()
+            serde_json::from_slice(self.app.policy_source().view()?.token(&id)?.data).ok()
         })?;
         self.record.claimed_name.get_or_init(|| record.grant.name.clone());
         let TokenRecord { grant, hash, .. } = Some(record).filter(|it| it.verify(token))?;
@@ -307,7 +310,7 @@ impl Claimant<'_> {
         let (claim, hash) = ((Some(name), self.record.address), policy.password_hash(name));
         // Counted first, because a client may disconnect as soon as the response is slow.
         hash.map_or(&access.unknown_names, |_| &access.failures).record(claim, password)?;
-        let buffers = &self.app.store().await?.buffers;
+        let buffers = self.app.store.get().map_or(&self.app.diagnostic_buffers, |it| &it.buffers);
         let enqueue = || buffers.join_backlog(UNAUTHENTICATED.principal, 0);
         let key = access.passwords.verify((name, password, hash), Some(claim.1), enqueue).await?;
         let key = key.ok_or_else(|| unauthenticated("the user or the password is wrong"))?;
@@ -316,9 +319,9 @@ impl Claimant<'_> {
     }
 
     async fn verify_login(&self, policy: &Policy, token: &LoginToken) -> Option<()> {
-        let (store, name) = (self.app.store.get()?, &token.user);
-        if store.feature_level() >= LEVEL_9 {
-            let view = store.unchecked_view();
+        let (source, name) = (self.app.policy_source(), &token.user);
+        if source.feature_level() >= LEVEL_9 {
+            let view = source.view()?;
             return token
                 .matches(view.login(name, policy.user(name)?.password_id()?)?)
                 .then_some(());

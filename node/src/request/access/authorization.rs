@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt};
-use hearth_raft::{Action, Binding, Grant, KeyRange, LEVEL_9, Policy, Principal};
+use hearth_raft::{Action, Binding, Grant, KeyRange, Policy, Principal};
 
 use crate::request::access::{Credential, Identity, unauthenticated};
 use crate::request::app::App;
@@ -79,7 +79,7 @@ impl Authorization {
         let principal = self.check(app, None)?;
         if !matches!(*principal, Principal::Configured(_)) {
             let requester = Requester { principal: principal.name(), connection: None };
-            app.store().await?.linearizable_view(requester).await?;
+            app.refresh_policy(requester).await?;
         }
         self.check(app, None).map(drop)
     }
@@ -91,17 +91,10 @@ impl Authorization {
         app: &App,
         keys: Option<(Action, &str, &KeyRange)>,
     ) -> Result<Cow<'_, Principal>, Problem> {
-        let store = app.store.get();
-        let applied = store.map(|store| store.policy());
-        let policy: &Policy = match &applied {
-            Some(policy) => policy,
-            None => &Policy::default(),
-        };
-        // Without a stored membership, the level would be the oldest, which grants more.
-        let level =
-            store.filter(|it| it.applied_index() > 0).map_or(LEVEL_9, |it| it.feature_level());
-        let principal = app.access.principal(&self.identity, policy, level)?;
-        policy.check_credential(&principal, || store.map_or(0, |store| store.now_ms()))?;
+        let source = app.policy_source();
+        let policy: &Policy = &source.policy();
+        let principal = app.access.principal(&self.identity, policy, source.feature_level())?;
+        policy.check_credential(&principal, || source.now_ms())?;
         if !policy.allowed(&principal, self.action, None) {
             return Err(denial(policy, &principal, self.action, None));
         }
@@ -119,7 +112,7 @@ impl Authorization {
     /// Yields at once, and then whenever the result of a check may have changed.
     pub fn changes(&self, app: &App) -> impl Stream<Item = ()> + use<> {
         let has_credentials = self.identity.principal.name().is_some();
-        let mut policy = app.store.get().map(|store| store.policy_changes());
+        let mut policy = app.policy_source().changes();
         policy.iter_mut().for_each(|receiver| receiver.mark_changed());
         stream::unfold(policy, move |mut policy| async move {
             tokio::select! {

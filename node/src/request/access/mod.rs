@@ -7,6 +7,7 @@
 pub mod authentication;
 pub mod authorization;
 mod failures;
+mod source;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use hearth_api::tokens::Role;
-use hearth_raft::{Grant, LEVEL_9, Policy, Principal, Rejection};
+use hearth_raft::{Grant, LEVEL_9, Policy, PolicyFollower, Principal, Rejection};
 use parking_lot::Mutex;
 
 use crate::request::access::failures::FailureLimiter;
@@ -57,6 +58,8 @@ pub struct AccessControl {
     client_cert_auth: bool,
     /// Whether the node started with data, whose policy it cannot know until the store is open.
     has_stored_policy: bool,
+    /// The cluster's policy, on a compute-only node with `join`.
+    pub follower: Option<Arc<PolicyFollower>>,
     /// The contents of `security.tokens`.
     pub file: Arc<ArcSwap<TokenList>>,
     /// The certificates seen so far whose role came from their organisational unit, by name.
@@ -72,11 +75,16 @@ fn unauthenticated(detail: impl Into<Cow<'static, str>>) -> Problem {
 }
 
 impl AccessControl {
-    pub fn new(security: &Security, has_stored_policy: bool) -> Self {
+    pub fn new(
+        security: &Security,
+        has_stored_policy: bool,
+        follower: Option<Arc<PolicyFollower>>,
+    ) -> Self {
         Self {
             is_configured: security.requires_client_auth(),
             client_cert_auth: security.files.client_cert_auth,
             has_stored_policy,
+            follower,
             file: security.tokens.clone().unwrap_or_default(),
             unit_roles: Mutex::default(),
             passwords: PasswordHasher::default(),

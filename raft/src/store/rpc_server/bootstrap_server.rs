@@ -20,7 +20,7 @@ use crate::transport::rpc::message::{BootstrapRequestV1, PrecedenceV1, RequestV1
 const JOIN_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl RpcServer {
-    /// Serves one request.
+    /// Serves one request, or a series of requests for the policy.
     pub(super) async fn serve_bootstrap(
         self: Arc<Self>,
         caller: InboundConnection,
@@ -47,6 +47,7 @@ impl RpcServer {
                 let response = self.membership.handle_join(own_id, join, deadline).await;
                 ResponseV1::Join(response.for_version(handshake.negotiated_version()))
             }
+            RequestV1::Policy { .. } => return self.serve_policy(frame, reader, writer).await,
             RequestV1::Application if is_foreign => ResponseV1::Failed(OTHER_CLUSTER.to_owned()),
             RequestV1::Application => self.report_application(),
             RequestV1::ClaimMember { name } if is_authenticated && is_foreign => {

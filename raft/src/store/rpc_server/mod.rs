@@ -9,6 +9,7 @@
 
 mod bootstrap_server;
 mod checkpoint_server;
+mod policy_server;
 mod snapshot_receiver;
 pub(crate) mod snapshot_slot;
 
@@ -48,6 +49,7 @@ use crate::consensus::state_machine::{Raft, StateHandle, committed_membership, l
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::background::superseded::ClusterPrecedence;
+use crate::store::read_barrier::ReadBarrier;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::status::StatusReporter;
@@ -144,6 +146,7 @@ pub(crate) struct RpcServer {
     pub(super) state: StateHandle,
     pub(super) proposer: Arc<Proposer>,
     pub(super) read_index: Arc<ReadIndex>,
+    pub(super) reads: Arc<ReadBarrier>,
     pub(super) history: Arc<HistoryCheck>,
     pub(super) sessions: Arc<SessionManager>,
     pub(super) clock: Arc<Clock>,
@@ -582,6 +585,7 @@ impl RpcServer {
             | RequestV1::Write { .. }
             | RequestV1::WriteTraced { .. }
             | RequestV1::Join(_)
+            | RequestV1::Policy { .. }
             | RequestV1::ClaimMember { .. }
             | RequestV1::Superseded { .. }
             | RequestV1::FetchCheckpoint { .. }

@@ -134,6 +134,7 @@ impl Store {
             state: self.state.clone(),
             proposer: Arc::clone(&self.router.proposer),
             read_index: Arc::clone(&self.router.read_index),
+            reads: Arc::clone(&self.read_barrier),
             sessions: Arc::clone(&self.sessions),
             clock: Arc::clone(&self.clock),
             status: Arc::clone(&self.reporter),

@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use hearth_testing::Options;
 use hearth_testing::cluster::options::local_program_lock_flag;
 use hearth_testing::http::{Outcome, Reply};
+use rustix::process::Signal;
 use tokio::task::JoinSet;
 
 use crate::fixture::{
     leader_and_followers, start_cluster, wait_for_count, wait_unready, wait_until,
 };
-use crate::test_node::{TOKENS_FLAG, TestNode, assert_response, bearer, token};
+use crate::test_node::{TOKENS_FLAG, TestNode, assert_response, assert_status, bearer, token};
 
 /// Number of times to kill a node while it is spawning programs.
 const KILLS: usize = 20;
@@ -68,10 +69,74 @@ async fn restarts_after_kill_while_spawning_programs() {
     }
 }
 
+/// Prepares a compute-only node that is told only about the first node of `members`.
+fn compute_only_node(members: &TestNode, flags: &[&str]) -> TestNode {
+    let join = format!("--join={}", members.cluster.node(0).peer);
+    let own = ["--compute-only", "--compute-local-program-path=/bin/true", TOKENS_FLAG, &join];
+    TestNode::new(&[&own, flags].concat())
+}
+
+/// Returns the header with a new API token.
+fn create_token(member: &TestNode, name: &str) -> String {
+    let body = format!(r#"{{"name":"{name}","role":"read"}}"#);
+    let headers = [&*bearer(&token('3')), "content-type: application/json"];
+    let response = member.request("POST /v1/tokens", &headers, &body);
+    let (_, rest) = response.split_once(r#""token":""#).expect(&response);
+    bearer(rest.split('"').next().unwrap())
+}
+
+fn await_cpu(node: &TestNode, credentials: &str, status: &str) {
+    node.wait_until(status, || {
+        node.request("GET /cpu", &[credentials], "").starts_with(&format!("HTTP/1.1 {status}"))
+    });
+}
+
+#[test]
+fn compute_only_node_follows_tokens_past_a_frozen_member() {
+    let leader = TestNode::start_ready(&[TOKENS_FLAG]);
+    let join = format!("--join={}", leader.cluster.node(0).peer);
+    let learner = TestNode::start_ready(&[TOKENS_FLAG, "--name=n2", &join]);
+    let mut node = compute_only_node(&learner, &["--request-timeout=50s"]);
+    node.spawn();
+    node.await_ok("/readyz");
+    let reader = create_token(&leader, "guest");
+    assert_status(&node.request("GET /cpu", &[&reader], ""), 200);
+    assert_status(&node.request("GET /local_program", &[&reader], ""), 403);
+
+    learner.signal(Signal::STOP);
+    leader.request("DELETE /v1/tokens/guest", &[&bearer(&token('3'))], "");
+    await_cpu(&node, &reader, "401");
+}
+
+#[test]
+fn compute_only_node_waits_for_the_policy_and_keeps_it() {
+    let mut member = TestNode::new(&[TOKENS_FLAG]);
+    let mut node = compute_only_node(&member, &["--request-timeout=300ms"]);
+    node.spawn();
+    node.await_ok("/livez");
+    assert_response(&node.get("/readyz"), 503, "waiting for the access policy");
+    assert_response(&node.request("GET /cpu", &[&bearer(&token('9'))], ""), 503, "compute-only");
+    await_cpu(&node, &bearer(&token('3')), "200");
+
+    member.spawn();
+    member.await_ok("/readyz");
+    let reader = create_token(&member, "guest");
+    await_cpu(&node, &reader, "200");
+    member.terminate();
+    node.await_log("cannot refresh the access policy");
+    assert_status(&node.get("/readyz"), 200);
+
+    std::fs::remove_dir_all(member.data_dir()).unwrap();
+    member.spawn();
+    node.await_log("another cluster responded");
+    assert_response(&node.get("/readyz"), 503, "restart this node");
+    assert_status(&node.request("GET /cpu", &[&reader], ""), 200);
+}
+
 #[test]
 fn compute_only_node_has_no_data_and_no_peer_port() {
-    let mut node =
-        TestNode::new(&["--compute-only", "--compute-local-program-path=/bin/true", TOKENS_FLAG]);
+    let member = TestNode::start_ready(&[TOKENS_FLAG]);
+    let mut node = compute_only_node(&member, &[]);
     let _taken = std::net::TcpListener::bind(node.cluster.node(0).peer).unwrap();
     node.spawn();
     node.await_ok("/readyz");

@@ -5,6 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 use hearth_state::codec::CodecError;
+use hearth_state::command::key::Key;
 use hearth_state::command::reply::Reply;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
 use hearth_state::types::join_message::{JoinRequest, JoinResponse};
@@ -133,6 +134,27 @@ pub(crate) enum RequestV1<'a> {
     AsideDirectories,
     /// Requests the node's application, also on the bootstrap channel. Since protocol version 13.
     Application,
+    /// Requests the current access policy, unless it has this digest. Sent on the bootstrap channel,
+    /// any number of times, since protocol version 13.
+    Policy {
+        known_digest: u64,
+    },
+}
+
+/// The access policy after a linearizable read. See [`crate::policy_follower`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PolicyV1 {
+    pub(crate) cluster_id: u128,
+    /// See [`ApplicationV1::required_name`].
+    pub(crate) application: Option<String>,
+    pub(crate) feature_level: u16,
+    pub(crate) clock_ms: u64,
+    /// The peer addresses of the members.
+    pub(crate) peers: Vec<String>,
+    /// The sum of the hashes of the records, so 0 for an empty policy.
+    pub(crate) digest: u64,
+    /// The internal keys and their values, or `None` if the caller has them.
+    pub(crate) records: Option<Vec<(Key, Bytes)>>,
 }
 
 /// The application of a node. See [`crate::membership::application`].
@@ -205,6 +227,7 @@ pub(crate) enum ResponseV1 {
     CompareLog(Option<u64>),
     AsideDirectories(Vec<String>),
     Application(ApplicationV1),
+    Policy(Box<PolicyV1>),
 }
 
 /// A node's reaction to an older cluster. See [`crate::store::background::superseded`].
@@ -619,7 +642,8 @@ impl RequestV1<'_> {
             | Self::Superseded { .. }
             | Self::CompareLog(_)
             | Self::AsideDirectories
-            | Self::Application => 13,
+            | Self::Application
+            | Self::Policy { .. } => 13,
         }
     }
 

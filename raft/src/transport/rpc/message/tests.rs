@@ -165,6 +165,7 @@ fn requests() -> Samples<RequestV1<'static>> {
         ),
         ("aside directories", RequestV1::AsideDirectories),
         ("application", RequestV1::Application),
+        ("policy", RequestV1::Policy { known_digest: 258 }),
         ("write, traced", RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 }),
     ];
     requests.extend(change_requests());
@@ -389,6 +390,18 @@ fn responses() -> Samples<ResponseV1> {
         ("precedence, yields", ResponseV1::Precedence(PrecedenceV1::Yields)),
         ("precedence, continues", ResponseV1::Precedence(PrecedenceV1::Continues)),
         ("precedence, confirmed", ResponseV1::Precedence(PrecedenceV1::Confirmed)),
+        (
+            "policy",
+            ResponseV1::Policy(Box::new(PolicyV1 {
+                cluster_id: 258,
+                application: Some("a".into()),
+                feature_level: 10,
+                clock_ms: 3,
+                peers: vec!["p".into()],
+                digest: 4,
+                records: Some(vec![("k".into(), "v".into())]),
+            })),
+        ),
         ("compare log", ResponseV1::CompareLog(Some(258))),
         ("aside directories", ResponseV1::AsideDirectories(vec!["/a".into()])),
         (

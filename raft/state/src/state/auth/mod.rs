@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::command::accounts::{Accounts, USER_MARKER, User};
 use crate::command::context::WriteContext;
 use crate::command::key::{Key, KeyRange};
@@ -87,6 +89,20 @@ impl State {
     pub fn login(&self, user: &str, password_id: u64) -> Option<&[u8]> {
         let row = Row::decode(self.get([LOGIN_PREFIX, user].concat())?);
         (row.number == password_id).then_some(row.data)
+    }
+
+    /// Returns the internal keys that hold the tokens, users and logins.
+    pub fn policy_records(&self) -> impl Iterator<Item = (&Key, &Record)> {
+        [TOKEN_PREFIX, ACCOUNTS_KEY, LOGIN_PREFIX].into_iter().flat_map(|it| self.scan_prefix(it))
+    }
+
+    /// Creates a state that has only the keys and values of another's [`State::policy_records`].
+    pub fn from_policy_records(records: Vec<(Key, Bytes)>) -> Self {
+        let mut state = Self::default();
+        for (key, value) in records {
+            state.set_internal(key, Some(&value));
+        }
+        state
     }
 
     /// Checks that the token or user with this ID is valid.
