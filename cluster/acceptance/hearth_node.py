@@ -26,7 +26,8 @@ class Node:
         self.process = self.sandbox.start(
             self.log.stem, hearthd or beside_hearthd("hearthd"), f"--name={self.name}",
             f"--data-dir={self.data_dir}", f"--http-listen={self.http}",
-            f"--etcd-listen={self.etcd}", f"--peer-listen={self.peer}", *self.flags, *flags,
+            *([f"--etcd-listen={self.etcd}"] if self.etcd else []),
+            f"--peer-listen={self.peer}", *self.flags, *flags,
         )
 
     def is_ready(self):

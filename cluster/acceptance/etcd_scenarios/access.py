@@ -2,7 +2,8 @@
 
 The outcomes are compared with access.txt, which HEARTH_TRANSCRIPTS=write regenerates, and with etcd.
 One voter has two learners, which get the requests: one relies on the users alone, and the other has
-TLS, `security.client_cert_auth` and a token file.
+TLS, `security.client_cert_auth` and a token file. Two compute-only nodes have the same settings. All
+four run the example `hosted`, which adds the routes of an application.
 """
 
 import base64
@@ -29,7 +30,7 @@ USERS = {"root": None, "app": (2, b"app"), "reader": (0, b"app"), "other": (2, b
 TOKENS = {"admin": [], "write": ["app/"], "read": []}
 LEGEND = """\
 Outcomes: + passes authorization, u unauthenticated, f forbidden, - unavailable,
-~ passes authorization, but the handler may then need a quorum.
+~ passes authorization, but the handler may then need a quorum, . needs a store.
 Each column has these principals, from left to right. The requests are about app/.
 
   Node without settings                        Node with client_cert_auth and a token file
@@ -46,6 +47,8 @@ Each column has these principals, from left to right. The requests are about app
 PRINCIPALS = "axRwroAtvnPCcszbF"
 # These actions involve no data, and follow the stored policy while the current one is unknown.
 STORED = {"Public", "Discover", "Probe", "Monitor", "Compute"}
+# The routes that a compute-only node serves.
+STORELESS = "GET /cpu", "GET /local_program", "GET /metrics", "GET /livez", "GET /roles/"
 # For a node that cannot serve, so that thousands of requests fail soon.
 IMPATIENT = "--request-timeout=500ms"
 PATIENT = "--request-timeout=60s"
@@ -129,6 +132,19 @@ class RelayedNode(Node):
         self.wait_until(f"to answer {path}", lambda: self.anonymous.send("GET", path)[0] == 200)
 
 
+class HostingNode(RelayedNode):
+    """It serves an application at `app`."""
+
+    def __init__(self, sandbox, name, *flags, files=()):
+        self.app = sandbox.address()
+        super().__init__(sandbox, name, f"--app-listen={self.app}", *flags, files=files)
+        if "--compute-only" in flags:
+            self.etcd = None
+
+    def start(self, *flags, hearthd=None):
+        super().start(*flags, hearthd=hearthd or beside_hearthd("examples") / "hosted")
+
+
 class Survey:
     def __init__(self, sandbox):
         self.sandbox, self.routes, self.columns = sandbox, all_routes(), {}
@@ -139,11 +155,18 @@ class Survey:
         for name in "root", "app", "stranger", "bound":
             self.hearth("security", "client", name, "--role=admin", "--dir", files)
         self.voter = RelayedNode(sandbox, "n1")
-        join = f"--join={self.voter.advertised}", "--cluster-role=learner"
-        self.learners = RelayedNode(sandbox, "n2", *join), RelayedNode(
-            sandbox, "n3", *join, f"--security-tls-cert={files}/n3/server.crt",
-            f"--security-tls-key={files}/n3/server.key", f"--security-client-ca={files}/ca.crt",
-            "--security-client-cert-auth", "--security-tokens=tokens.toml", files=[files / "ca.crt"])
+        secure = (
+            *(f"--{listener}-tls-{flag}={files}/n3/server.{kind}" for listener in ("security", "app")
+              for flag, kind in (("cert", "crt"), ("key", "key"))),
+            f"--security-client-ca={files}/ca.crt", "--security-client-cert-auth",
+            "--app-client-certs", "--security-tokens=tokens.toml")
+
+        def pair(prefix, flag):
+            flags = f"--join={self.voter.advertised}", flag
+            return (HostingNode(sandbox, f"{prefix}2", *flags),
+                    HostingNode(sandbox, f"{prefix}3", *flags, *secure, files=[files / "ca.crt"]))
+
+        self.learners, self.compute = pair("n", "--cluster-role=learner"), pair("c", "--compute-only")
         self.tokens = dict.fromkeys([*USERS, *TOKENS], "login.cm9vdA.AAAA")
 
     def hearth(self, *arguments):
@@ -170,23 +193,23 @@ class Survey:
             self.tokens[role] = call(self.root, "/v1/tokens", name=f"{role}-token", role=role,
                                      prefixes=prefixes)["token"]
 
-    def clients(self):
+    def clients(self, nodes):
         def client(node, name=None, has_password=False, files=()):
             basic = has_password and base64.b64encode(f"{name}:password-of-{name}".encode()).decode()
-            return Client(node.http, node.etcd, self.tokens.get(name, name), basic, files)
+            return Client(node.http, node.etcd, self.tokens.get(name, name), basic, files, node.app)
 
         def secure(certificate, *secret):
             pair = [self.files / f"{certificate}.{kind}" for kind in ("crt", "key") if certificate]
-            return client(self.learners[1], *secret, files=[self.files / "ca.crt", *pair])
+            return client(nodes[1], *secret, files=[self.files / "ca.crt", *pair])
 
         names = None, f"hearth_{'1' * 16}_{'1' * 64}", *USERS, *TOKENS
-        return [*(client(self.learners[0], name, name == "app") for name in names),
+        return [*(client(nodes[0], name, name == "app") for name in names),
                 secure(None), secure(None, "root", True), secure("root"), secure("app"),
                 secure("root", "other", True), secure("stranger"), secure("bound"),
                 secure(None, (self.files / "admin.token").read_text().strip())]
 
     def record(self, state, is_serving=True):
-        clients = self.clients()
+        clients = self.clients(self.learners)
         for client in clients:
             client.idle = {}
         if is_serving:
@@ -216,6 +239,28 @@ class Survey:
         self.columns[state] = rows
         self.sandbox.passed(f"{len(rows) * len(clients)} requests while {state}")
 
+    def record_compute_only(self, state, timeout):
+        for node in self.compute:
+            node.restart(timeout)
+        clients = self.clients(self.compute)
+        with concurrent.futures.ThreadPoolExecutor(8 if timeout == PATIENT else 200) as pool:
+            rows = [[pool.submit(it.outcome, route) for it in clients if route.name.startswith(STORELESS)]
+                    for route in self.routes]
+        rows = ["".join(cell.result() for cell in row) for row in rows]
+        for route, row, decided in zip(self.routes, rows, self.columns["serving"]):
+            for principal, outcome, right in zip(PRINCIPALS, row, decided):
+                ensure(outcome == right or outcome == UNAVAILABLE and timeout == IMPATIENT,
+                       f"{route.name} for {principal} while {state}: {outcome}, not {right}")
+        for node in self.compute:
+            node.kill()
+        self.columns[state] = [row or "." for row in rows]
+        self.sandbox.passed(f"{sum(map(len, rows))} requests while {state}")
+
+    def check_user_without_permissions(self):
+        call(self.root, "/v3/auth/user/add", name="idle", password="password")
+        client = Client(None, None, "-", base64.b64encode(b"idle:password").decode(), app=self.learners[0].app)
+        ensure_equal("a user without permissions", 403, client.send("GET", "/roles/read")[0])
+
     def render(self):
         """States with the same outcomes share a column."""
         states = {}
@@ -243,10 +288,13 @@ def enable_and_crash(survey):
     survey.issue_credentials()
     survey.start_learners(PATIENT)
     survey.record("serving")
+    survey.check_user_without_permissions()
+    survey.record_compute_only("compute-only, following the policy", PATIENT)
     call(survey.root, "/v3/kv/put", key=b"large", value=os.urandom(200_000))
     backup = requests.get(f"http://{voter.http}/v1/backup", auth=("root", "password-of-root"))
     (survey.sandbox.directory / "backup").write_bytes(backup.content)
     voter.kill()
+    survey.record_compute_only("compute-only, without a policy", IMPATIENT)
     for state in "restarted without a quorum", "restarted without a quorum, from before auth enable":
         survey.start_learners(IMPATIENT)
         for node in survey.learners:

@@ -77,18 +77,24 @@ class Route(typing.NamedTuple):
         return re.sub(r"^/grpc.health.v1.|^/.*/", "", self.path)
 
 
+# The routes of node/hearthd/examples/hosted.rs, which have their own listener.
+APPLICATION_ROUTES = [Route(f"GET /roles/{role}", "", action) for role, action in
+                      (("read", "ReadRoute"), ("write", "Write"), ("admin", "Administer"))]
+
+
 def all_routes():
     """A unit test generates the page from the server's route tables."""
     page = (ROOT / "docs/reference/actions.md").read_text()
     routes = [Route(*row) for row in re.findall(r"\| `(.*?)` \| (?:`(.*)` )?\| (\w+) \|", page)]
     ensure_equal("the number of routes", page.count("\n| `"), len(routes))
-    return routes
+    return routes + APPLICATION_ROUTES
 
 
 class Client:
     """`files` are the CA and, optionally, a certificate and its key."""
 
-    def __init__(self, http_address, etcd_address, token=None, basic=None, files=()):
+    def __init__(self, http_address, etcd_address, token=None, basic=None, files=(), app=None):
+        self.app = app
         self.http, self.etcd, self.token, self.basic = http_address, etcd_address, token, basic
         self.files, self.tls = files, files and ssl.create_default_context(cafile=files[0])
         # If this is a dictionary, it keeps connections by address, to save TLS handshakes.
@@ -99,7 +105,7 @@ class Client:
     def send(self, method, target, body=None):
         """Returns the status and the first line of the body, which may never end."""
         is_etcd = target.startswith("/v3/")
-        address = self.etcd if is_etcd else self.http
+        address = self.etcd if is_etcd else self.app if target.startswith("/roles/") else self.http
         headers = {"content-type": "application/json"}
         if self.token:
             scheme = f"Basic {self.basic}" if self.basic else f"Bearer {self.token}"
@@ -150,6 +156,7 @@ class Client:
             request = REQUESTS.get(route.path) or (template.format(**PARAMETERS), None)
             status, text = self.send(method, *request)
             ensure("no endpoint" not in text[:200], f"{request}: {text}")
+            ensure(status != 404 or route not in APPLICATION_ROUTES, f"{request} is not served")
             # A successful response may quote other denials, as the logs do.
             text = text if status >= 400 else ""
         if status == 401 or re.search("user name is empty|invalid auth token|authentication f", text):

@@ -147,7 +147,7 @@ impl Role {
     ) -> Result<Authorization, Problem> {
         let (server, secret) = (&connection.server, find_secret(headers));
         let action = match self {
-            Self::Read => Action::Read,
+            Self::Read => Action::ReadRoute,
             Self::Write => Action::Write,
             Self::Admin => Action::Administer,
         };
