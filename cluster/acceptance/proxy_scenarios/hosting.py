@@ -19,6 +19,7 @@ from etcd_scenarios.sandbox import (
 )
 from hearth_node import Node
 
+from . import hosted_process
 from .proxy import CLIENT_IP, FILES, Endpoint, LossyRelay, Proxy, split
 
 PROXIES = ["haproxy", "nginx", "caddy", "traefik"]
@@ -270,6 +271,8 @@ def main():
         # The clients disagree on the syntax of no_proxy.
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             del os.environ[name]
+        hosted_process.logs(sandbox)
+        hosted_process.flood(sandbox)
         check(sandbox, names, has_tls=False)
         if options.all:
             check(sandbox, names, has_tls=True)
