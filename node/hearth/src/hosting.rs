@@ -34,7 +34,7 @@ pub(crate) struct Application {
     pub(crate) setup: JoinSet<Result<App, BoxError>>,
     /// The jobs that have not been started.
     pub(crate) singletons: Vec<Singleton>,
-    shutdown_hooks: Vec<ShutdownHook>,
+    pub(crate) shutdown_hooks: Vec<ShutdownHook>,
 }
 
 impl Application {

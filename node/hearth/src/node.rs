@@ -316,7 +316,9 @@ impl Stopping {
             self.node;
         notify(&[NotifyState::Stopping]);
         state.stopping.store(true, Ordering::Relaxed);
-        tracing::info!(stop_max = ?options.shutdown_duration_max(), "stopping");
+        let hooks = options.shutdown_timeout * u32::from(!application.shutdown_hooks.is_empty());
+        let stop_max = options.shutdown_duration_max().saturating_add(hooks);
+        tracing::info!(?stop_max, "stopping");
         if self.failure.is_none() {
             // Before the delay, so that voters that stop together still see each other.
             quorum_guard::wait(&state, options.shutdown_quorum_timeout).await;
