@@ -23,7 +23,7 @@ impl Application {
                 Err(format!(
                     "the cluster belongs to the application {other:?}, but this program is {:?}. Correct \
                  data_dir, join or initial_cluster or, to take over the cluster and its data, start \
-                 with --accept-application {other:?}",
+                 with --accept-application {other:?} (HEARTH_ACCEPT_APPLICATION for dev)",
                     self.name
                 ))
             }

@@ -50,7 +50,12 @@ async fn another_application_is_refused_unless_it_renames_the_cluster() {
     let old = start_ready("old", &first, &[]).await;
     wait_until("the old job", async || last_job(&old).await == "old").await;
     assert_refused("new", "old", &second).await;
-    assert_refused("new", "old", &[&second[..], &["--compute-only".into()]].concat()).await;
+    assert_refused(
+        "new",
+        "old",
+        &[&second[..], &["--compute-only".into(), "--no-auth".into()]].concat(),
+    )
+    .await;
     assert_eq!(status().await["members"].as_array().unwrap().len(), 1);
 
     let joined = start_ready("new", &second, &["--accept-application=old"]).await;
@@ -70,4 +75,25 @@ async fn another_application_is_refused_unless_it_renames_the_cluster() {
     renamed.shutdown().await.unwrap();
     assert_refused("old", "new", &first).await;
     start_ready("new", &first, &[]).await.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn one_wrong_program_does_not_name_a_new_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let peers = [(); 3].map(|()| free_address().unwrap());
+    let flags = [0, 1, 2].map(|index| {
+        vec![
+            format!("--name=n{index}"),
+            format!("--data-dir={}/{index}", directory.path().display()),
+            format!("--peer-listen={}", peers[index]),
+            format!("--initial-cluster=n0={},n1={},n2={}", peers[0], peers[1], peers[2]),
+            "--http-listen=127.0.0.1:0".to_owned(),
+        ]
+    });
+    let right = [start("right", &flags[1], &[]).await, start("right", &flags[2], &[]).await];
+    assert_refused("wrong", "right", &flags[0]).await;
+    within_timeout(right[0].ready()).await.unwrap();
+    for node in right {
+        node.shutdown().await.unwrap();
+    }
 }

@@ -1,6 +1,6 @@
 //! Records the name of the cluster's application, and stops a node that runs another.
 //!
-//! The leader of a new cluster records its own name at once. A cluster that has data gets a name, or
+//! A new cluster gets the name that most of its voters have. A cluster that has data gets a name, or
 //! another one, only when all members run that application. Neither an upgrade nor a rolling rename
 //! therefore stops a member.
 
@@ -74,8 +74,8 @@ impl ApplicationMonitor {
         let is_new = previous.is_none() && view.revision() <= 1;
         drop(view);
         let is_leader = self.router.leadership.borrow().is_leader;
-        if is_leader && (is_new || self.is_run_by_all_members().await) {
-            return self.record(previous).await;
+        if is_leader && let Some(name) = self.agreed_name(is_new).await {
+            return self.record(name, previous).await;
         }
         if previous.is_some() && self.router.peers.registry.log_throttle.should_log("rename") {
             tracing::warn!(
@@ -88,15 +88,31 @@ impl ApplicationMonitor {
         Ok(())
     }
 
-    async fn is_run_by_all_members(&self) -> bool {
+    /// Returns the name to record, if enough members have reported it.
+    async fn agreed_name(&self, is_new: bool) -> Option<String> {
         let membership = latest_membership(&self.router.raft);
-        let others = membership.nodes().filter(|(id, it)| **id != self.node_id && !it.reserved);
+        let counts =
+            |id: u64| id != self.node_id && (!is_new || membership.voter_ids().any(|it| it == id));
+        let others = membership.nodes().filter(|(id, it)| counts(**id) && !it.reserved);
         let reports = join_all(others.map(|(id, it)| self.router.fetch_application(*id, it))).await;
-        reports.into_iter().all(|report| report.is_some_and(|it| it.name == self.own.name))
+        let members = reports.len() + 1;
+        let names =
+            Vec::from_iter(reports.iter().flatten().map(|it| &it.name).chain([&self.own.name]));
+        let count = |name: &&&String| names.iter().filter(|it| it == name).count();
+        // In a tie, this is the last one, which is the leader's.
+        let name = names.iter().max_by_key(count)?;
+        let is_agreed = match is_new {
+            true => 2 * count(&name) > members || names.len() == members,
+            false => count(&name) == members,
+        };
+        is_agreed.then(|| (*name).clone())
     }
 
-    async fn record(&self, previous: Option<String>) -> Result<(), String> {
-        let op = Op::SetApplication { name: self.own.name.clone(), previous };
+    async fn record(&self, name: String, previous: Option<String>) -> Result<(), String> {
+        if previous.is_some() {
+            tracing::info!(name, previous, "renaming the cluster's application");
+        }
+        let op = Op::SetApplication { name, previous };
         let command = Command::encode(&op).map_err(|error| error.to_string())?;
         // The next check sees the result, and tries again if necessary.
         if let Err(error) = self.router.try_write(command, Instant::now() + WRITE_TIMEOUT).await {
