@@ -142,7 +142,7 @@ impl Buffers {
     }
 
     /// Adds `bytes` to the reservation of a write by the same principal.
-    pub async fn grow(
+    pub(super) async fn grow(
         &self,
         principal: Option<&str>,
         reservation: &mut Reservation,

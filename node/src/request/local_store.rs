@@ -35,6 +35,7 @@ use crate::request::streams::StreamPermit;
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 /// Maximum number of events read from the history at once. They keep inline values in memory.
 const EVENT_BATCH_MAX: usize = 64;
+const SETUP_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
     /// The store of the request that this task handles.
@@ -83,8 +84,7 @@ impl LocalStore {
 
     async fn caller(&self) -> Result<Caller, Problem> {
         let caller = new_caller(&self.app, &self.authorization)?;
-        // An error would end the setup and so the node, whose vote the others may be waiting for.
-        if caller.app.is_setting_up.load(Ordering::Relaxed) {
+        if is_setting_up(&caller.app) && caller.app.store.get().is_none() {
             drop(caller);
             Box::pin(wait_until_ready(&self.app, &["disk"])).await;
             return new_caller(&self.app, &self.authorization);
@@ -181,9 +181,21 @@ impl LocalStore {
     ) -> Result<Written, Problem> {
         let (fences, sent_at) = (Vec::from_iter(self.fence.clone()), Instant::now());
         let mut context = WriteContext { fences, are_fences_implicit: true, ..Default::default() };
+        if key.is_none() && is_setting_up(&caller.app) {
+            key = Some(parse_key(&rand::random::<u128>().to_string())?);
+        }
         loop {
             let once = key.as_ref().map(|key| Idempotency { key, age: Duration::ZERO, sent_at });
-            let written = caller.write(op, &mut context, once).await?;
+            let mut is_unknown = false;
+            let written = loop {
+                match caller.write(op, &mut context, once).await {
+                    Err(problem) if should_retry(&caller.app, &problem).await => {
+                        is_unknown |= problem.outcome() == Outcome::Unknown;
+                    }
+                    Err(problem) if is_unknown => return Err(problem.with_unknown_outcome()),
+                    written => break written?,
+                }
+            };
             match (key, &written.reply) {
                 // A former instance of the job has spent the key on a refusal. All instances then
                 // derive the same successor, so the write is still applied once.
@@ -286,6 +298,22 @@ fn new_caller(app: &Weak<App>, authorization: &Authorization) -> Result<Caller, 
     Ok(Caller::new(app.upgrade().ok_or_else(stopped)?, authorization.clone()))
 }
 
+/// Returns whether calls must outlast an outage. An error would end the application's setup and so
+/// the node, whose vote the others need.
+fn is_setting_up(app: &App) -> bool {
+    app.is_setting_up.load(Ordering::Relaxed) && !app.is_stopping() && !app.store.is_compute_only
+}
+
+/// Returns true, after a delay, if a call of the setup has failed for lack of a leader.
+async fn should_retry(app: &App, problem: &Problem) -> bool {
+    let is_outage = matches!(problem.code(), Code::NoLeader | Code::OutcomeUnknown);
+    let should_retry = is_outage && problem.is_retryable() && is_setting_up(app);
+    if should_retry {
+        Box::pin(tokio::time::sleep(SETUP_RETRY_DELAY)).await;
+    }
+    should_retry
+}
+
 fn parse_key(key: &str) -> Result<IdempotencyKey, Problem> {
     key.parse().map_err(|reason: String| Problem::new(Code::InvalidRequest, reason))
 }
@@ -304,7 +332,12 @@ async fn read_view(
     // Any view that includes a past revision has the same contents for it.
     let is_local = is_local || revision.is_some();
     let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
-    let (view, _) = caller.read(consistency, revision).await?;
+    let (view, _) = loop {
+        match caller.read(consistency, revision).await {
+            Err(problem) if should_retry(&caller.app, &problem).await => {}
+            read => break read?,
+        }
+    };
     caller.authorization.require(&caller.app, Action::Read, "key", range).await?;
     Ok(view)
 }

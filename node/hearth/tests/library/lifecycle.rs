@@ -10,6 +10,7 @@ use hearth::prometheus::IntCounter;
 use hearth::settings::{Check, Settings};
 use hearth::testing::Cluster;
 use hearth::{App, Code, Context, Event, Key, Store, Table};
+use hearth_testing::address::free_address;
 use hearth_testing::http::Client;
 use tokio::sync::Notify;
 
@@ -135,6 +136,39 @@ async fn setup_holds_back_readiness_but_not_consensus() {
         () = observe => {}
     }
     assert_eq!(visitor.get("/").await.unwrap().text(), "hello");
+}
+
+#[tokio::test]
+async fn writes_of_a_setup_outlast_an_outage_and_apply_once() {
+    const COUNT: Key<i64> = Key::new("count");
+    let directory = tempfile::tempdir().unwrap();
+    let peers = [(); 2].map(|()| free_address().unwrap());
+    let start = async |app: App, index: usize| {
+        let flags = format!(
+            "--name=n{index} --data-dir={}/{index} --peer-listen={} --initial-cluster=n0={},n1={} \
+             --http-listen=127.0.0.1:0 --request-timeout=500ms",
+            directory.path().display(),
+            peers[index],
+            peers[0],
+            peers[1]
+        );
+        app.single_address().start(flags.split(' ')).await.unwrap()
+    };
+    let (is_over, outage) = tokio::sync::watch::channel(false);
+    let setup = async move |app, (), node: Context| {
+        for expected in (1..).take_while(|_| !*outage.borrow()) {
+            assert_eq!(node.store().add(COUNT, 1).await?, expected);
+        }
+        Ok(app)
+    };
+    let (writer, other) = (start(empty_app().setup(setup), 0).await, start(empty_app(), 1).await);
+    wait_until("a write", async || matches!(other.store().get(COUNT).await, Ok(Some(_)))).await;
+    other.shutdown().await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    is_over.send_replace(true);
+    let other = start(empty_app(), 1).await;
+    within_timeout(writer.ready()).await.unwrap();
+    tokio::try_join!(writer.shutdown(), other.shutdown()).unwrap();
 }
 
 #[tokio::test]
