@@ -392,7 +392,7 @@ def check_compute_only(sandbox, balancer, client, members):
     """Starts with all members down."""
     port = members[0].http.split(":")[1]
     sandbox.start(
-        "compute", beside_hearthd("hearthd"), "--compute-only",
+        "compute", beside_hearthd("hearthd"), "--compute-only", "--no-auth",
         f"--http-listen={COMPUTE_HOST}:{port}", "--name=compute",
         f"--join={','.join(node.peer for node in members)}",
     )  # fmt: skip

@@ -167,6 +167,7 @@ class Survey:
                     HostingNode(sandbox, f"{prefix}3", *flags, *secure, files=[files / "ca.crt"]))
 
         self.learners, self.compute = pair("n", "--cluster-role=learner"), pair("c", "--compute-only")
+        self.compute[0].flags.append("--no-auth")
         self.tokens = dict.fromkeys([*USERS, *TOKENS], "login.cm9vdA.AAAA")
 
     def hearth(self, *arguments):

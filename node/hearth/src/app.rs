@@ -47,7 +47,9 @@ pub struct App {
 }
 
 impl App {
-    /// Creates an application. `name` and `version` appear in its help and its log.
+    /// Creates an application. `name` and `version` appear in its help, its log, its metrics and
+    /// `hearth status`. A cluster records `name`, and refuses a node with another unless that has
+    /// `--accept-application`.
     pub fn new(name: &'static str, version: &'static str) -> Self {
         Self {
             program: Program::new(name, version),
@@ -142,7 +144,7 @@ impl App {
     /// `setup` runs on the application's Tokio runtime, while the node joins its cluster, votes and
     /// serves Hearth's API. Its calls of the store wait for a quorum, however long that takes. Until
     /// it returns, `/readyz` fails, `app.listen` refuses connections, and no job runs on this node.
-    /// An error stops the node.
+    /// An error stops the node. On a compute-only node, every call of the store is one.
     ///
     /// ```
     /// use axum::{Router, routing::get};
@@ -181,7 +183,8 @@ impl App {
     /// and before it closes the store. Use it to flush buffers, or to close WebSockets.
     ///
     /// The hooks run in order, and together have `shutdown_timeout`. An error is logged. A write
-    /// needs a quorum, so it can fail if the other nodes are stopping too.
+    /// needs a quorum, so it can fail if the other nodes are stopping too, or this one has not
+    /// finished starting. No hook runs if the data directory cannot be opened.
     ///
     /// ```
     /// use hearth::{App, Key};

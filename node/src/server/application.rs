@@ -9,13 +9,16 @@ use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI32, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::BoxError;
 use axum::body::Body;
-use axum::http::header::CONNECTION;
+use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method, Request, Response, Version};
+use axum::response::IntoResponse;
+use hearth_store::{Code, Error};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -28,19 +31,23 @@ use crate::server::timeout_stream::HTTP2_PREFACE;
 
 /// Number of ticks in the shorter timeout. A timeout takes effect up to one tick late.
 const TICKS_PER_TIMEOUT: u32 = 4;
+/// Time for which a request may stall near the connection limit. A slow download shows progress only
+/// when a large part of the kernel's send buffer has drained.
+const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 /// The state of a connection from which its timeouts follow.
 struct Activity {
     connection: Arc<Connection>,
     /// Number of handlers and bodies that exist.
     parts: AtomicU32,
-    /// Number of handlers and response bodies that are awaited, less the request bodies that they
-    /// await in turn. Unless it is positive, the connection waits only for its client.
+    /// Number of requests that wait for the application. If there is none, the connection waits only
+    /// for its client.
     awaited: AtomicI32,
     /// Ticks since data last moved, or the application was last awaited.
     idle_ticks: AtomicU32,
     /// Ticks since the first byte of incomplete headers, plus one. 0 if there are none.
     header_ticks: AtomicU32,
+    is_http2: AtomicBool,
     /// The permit for one HTTP/2 request, so that no other client can block this connection.
     first_stream: Arc<Semaphore>,
 }
@@ -60,9 +67,10 @@ pub(super) async fn serve(
         awaited: 0.into(),
         idle_ticks: 0.into(),
         header_ticks: 0.into(),
+        is_http2: false.into(),
         first_stream: Arc::new(Semaphore::new(1)),
     });
-    let stream = TrackedStream { stream, activity: Arc::clone(&activity), is_http2: None };
+    let stream = TrackedStream { stream, activity: Arc::clone(&activity), has_read: false };
     let service = service_fn(|request| handle(Part::new(&activity), request));
     let mut builder = Builder::new(TokioExecutor::new());
     // For WebSockets (RFC 8441).
@@ -85,11 +93,12 @@ pub(super) async fn serve(
             activity.idle_ticks.store(0, Relaxed);
         }
         let idle = tick * activity.idle_ticks.fetch_add(1, Relaxed);
-        if is_stopping || idle >= activity.connection.idle_timeout() {
-            if std::mem::replace(&mut is_closing, true) {
-                return Err("the client was inactive for app.idle_timeout".into());
-            }
+        let is_idle = idle >= activity.connection.idle_timeout();
+        if !is_closing && (is_stopping || is_idle) {
+            is_closing = true;
             served.as_mut().graceful_shutdown();
+        } else if is_idle && idle >= limits.idle_timeout.min(STALL_TIMEOUT_MIN) {
+            return Err("the client was inactive for too long".into());
         }
     }
 }
@@ -101,22 +110,27 @@ async fn handle(
     let is_http2 = request.version() == Version::HTTP_2;
     let is_connect = request.method() == Method::CONNECT;
     part.activity.connection.begin_request();
-    // A handler may open a file, and one connection carries 200 requests.
-    if is_http2 && let Some(extra_streams) = &part.activity.connection.server.extra_streams {
-        part._permit = tokio::select! {
-            biased;
-            permit = Arc::clone(&part.activity.first_stream).acquire_owned() => permit.ok(),
-            permit = Arc::clone(extra_streams).acquire_owned() => permit.ok(),
-        };
+    if is_http2 {
+        // The first read may have had only a part of the preface.
+        part.activity.is_http2.store(true, Relaxed);
+        // Boxed, so that it does not enlarge the future of HTTP/1 requests.
+        part.permit = Box::pin(stream_permit(&part.activity)).await;
+        if part.permit.is_none() {
+            let detail =
+                "the node has no file descriptors for further HTTP/2 requests. Retry later";
+            let response = Error::new(Code::Overloaded, detail).into_response();
+            return Ok(response.map(|body| TrackedBody { body, part, pending_weight: 1 }));
+        }
     }
+    // The client of a gRPC stream may have nothing to send.
+    let is_grpc = |it: &HeaderValue| it.as_bytes().starts_with(b"application/grpc");
+    let may_pause = is_http2 && request.headers().get(CONTENT_TYPE).is_some_and(is_grpc);
+    let request = request.map(|body| match body.is_end_stream() || may_pause {
+        true => Body::new(body),
+        false => Body::new(TrackedBody { body, part: part.split(), pending_weight: -1 }),
+    });
     part.set_weight(1);
     let (activity, connection) = (&part.activity, &part.activity.connection);
-    let request = request.map(|body| match body.size_hint().exact() {
-        Some(0) if body.is_end_stream() => Body::empty(),
-        // The client of a gRPC stream may have nothing to send.
-        None if is_http2 => Body::new(body),
-        _ => Body::new(TrackedBody { body, part: Part::new(activity), pending_weight: -1 }),
-    });
     let Ok(mut response) = connection.route(request).await;
     if is_connect && response.status().is_success() {
         // hyper does not report the end of a tunnel, so the connection is never idle again.
@@ -132,24 +146,49 @@ async fn handle(
     Ok(response.map(|body| TrackedBody { body, part, pending_weight: 1 }))
 }
 
+/// Waits until an HTTP/2 request may run. Its handler may open a file, and one connection carries 200
+/// requests.
+async fn stream_permit(activity: &Activity) -> Option<OwnedSemaphorePermit> {
+    let server = &activity.connection.server;
+    tokio::select! {
+        biased;
+        permit = Arc::clone(&activity.first_stream).acquire_owned() => permit.ok(),
+        permit = server.extra_streams.clone()?.acquire_owned() => permit.ok(),
+        () = tokio::time::sleep(server.app.timeouts.request_timeout) => None,
+    }
+}
+
 /// A handler or a body, as [`Activity`] counts it.
 struct Part {
     activity: Arc<Activity>,
-    /// Its share of [`Activity::awaited`].
+    /// 1 while the application is awaited, and -1 while it awaits the client in turn.
     weight: i32,
-    _permit: Option<OwnedSemaphorePermit>,
+    /// The sum of the weights of its request, if that has two parts.
+    total: Option<Arc<AtomicI32>>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Part {
     fn new(activity: &Arc<Activity>) -> Self {
         activity.parts.fetch_add(1, Relaxed);
         activity.header_ticks.store(0, Relaxed);
-        Self { activity: Arc::clone(activity), weight: 0, _permit: None }
+        Self { activity: Arc::clone(activity), weight: 0, total: None, permit: None }
+    }
+
+    /// Returns the second part of this request.
+    fn split(&mut self) -> Self {
+        let mut other = Self::new(&self.activity);
+        self.total = Some(Arc::new(self.weight.into()));
+        other.total.clone_from(&self.total);
+        other
     }
 
     fn set_weight(&mut self, weight: i32) {
-        if weight != self.weight {
-            self.activity.awaited.fetch_add(weight - self.weight, Relaxed);
+        let change = weight - self.weight;
+        if change != 0 {
+            let before =
+                self.total.as_ref().map_or(self.weight, |it| it.fetch_add(change, Relaxed));
+            self.activity.awaited.fetch_add((before + change).max(0) - before.max(0), Relaxed);
             self.weight = weight;
         }
     }
@@ -196,8 +235,7 @@ impl<B: HttpBody + Unpin> HttpBody for TrackedBody<B> {
 struct TrackedStream<S> {
     stream: S,
     activity: Arc<Activity>,
-    /// `None` before the first read.
-    is_http2: Option<bool>,
+    has_read: bool,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
@@ -206,11 +244,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, activity, is_http2 } = self.get_mut();
+        let Self { stream, activity, has_read } = self.get_mut();
         ready!(Pin::new(stream).poll_read(cx, buffer))?;
         activity.idle_ticks.store(0, Relaxed);
-        let is_http2 = *is_http2.get_or_insert_with(|| buffer.filled().starts_with(HTTP2_PREFACE));
-        if !is_http2 && activity.parts.load(Relaxed) == 0 {
+        if !std::mem::replace(has_read, true) {
+            activity.is_http2.store(buffer.filled().starts_with(HTTP2_PREFACE), Relaxed);
+        }
+        if !activity.is_http2.load(Relaxed) && activity.parts.load(Relaxed) == 0 {
             activity.header_ticks.fetch_max(1, Relaxed);
         }
         Poll::Ready(Ok(()))

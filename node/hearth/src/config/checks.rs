@@ -112,6 +112,12 @@ fn check_compute_only(s: &Settings) -> Result<(), InvalidSetting> {
                       members' peer addresses, or no_auth to serve anyone";
         return reject("compute.only", reason);
     }
+    // Whether credentials are required is a setting of each node, and no part of the policy.
+    if s.compute_only && !s.no_auth && !requires_client_auth(s) {
+        let reason = "the node would serve anyone while the users are disabled. Set security.tokens \
+                      as on the members, or no_auth if they have none";
+        return reject("compute.only", reason);
+    }
     Ok(())
 }
 

@@ -251,7 +251,7 @@ keys! {
         #[arg(default_value_t = 20_000, value_name = "N")]
         pub app_connections_max: usize,
         /// Close a connection to app.listen that waits only for its client, and moves no data for
-        /// this long. Near app.connections_max, the timeout drops to at most 5s
+        /// this long. Near app.connections_max, it drops to 5s between requests, and 30s within one
         #[arg(default_value = "5m", value_name = "TIME", value_parser = parse_duration)]
         pub app_idle_timeout: Duration,
         /// PEM certificate chain for app.listen. It is reloaded when it changes [default: no TLS]
@@ -517,9 +517,9 @@ keys! {
         #[arg(default_value_t = 7, value_name = "N")]
         pub backup_keep: usize,
 
-        /// Serve only the compute endpoints, health checks and metrics. The node has no data directory
-        /// and no peer port, and is not a member. Requires join, to follow the cluster's users and API
-        /// tokens, or no_auth
+        /// Serve only the routes that do not use the store. The node has no data directory and no peer
+        /// port, and is not a member. Requires join and the members' security settings, to follow the
+        /// cluster's users and API tokens, or no_auth
         pub compute_only: bool,
     }
 }

@@ -168,6 +168,7 @@ fn errors_name_the_flag() {
         ("--backup-interval 1h", "backup.directory: is required when backup.interval is set"),
         ("--compute-only --rejoin", "--rejoin: needs a store, but compute.only is set"),
         ("--compute-only", "Set join to the members' peer addresses, or no_auth"),
+        ("--compute-only --join h:1", "Set security.tokens as on the members"),
         ("--trace-percent 101", "must be a number from 0 to 100"),
         ("--trace-endpoint https://h", "must begin with http://"),
         ("--nmae x", "unexpected argument --nmae; did you mean --name?"),

@@ -98,6 +98,7 @@ async fn per_node_variables_are_not_inherited() {
 fn rejects_inconsistent_options() {
     let validate = |nodes, base_port, peer_base_port| {
         DevOptions {
+            app_base_port: None,
             nodes,
             base_port,
             peer_base_port,

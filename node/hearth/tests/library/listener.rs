@@ -34,10 +34,15 @@ fn slow_body(count: u32) -> Body {
     }))
 }
 
+fn stalled_body() -> Body {
+    Body::from_stream(stream::pending::<Result<Bytes, BoxError>>())
+}
+
 fn router() -> Router {
     let chunks = || stream::repeat_with(|| Ok::<_, BoxError>(vec![0; 1 << 16]));
     Router::new()
         .route("/upload", post(async |body: Bytes| body.len().to_string()))
+        .route("/background", post(async |body: Body| drop(tokio::spawn(body.collect()))))
         .route("/slow", get(async || sleep(SILENCE).await))
         .route("/quiet", get(async || slow_body(1)))
         .route("/endless", get(async move || Body::from_stream(chunks())))
@@ -62,8 +67,16 @@ async fn timeouts_spare_progress_and_a_quiet_application() {
         );
         assert!(tunnel.echoes().await, "{version:?}");
     });
-    // Like a gRPC stream on which both sides are silent.
-    tokio::join!(join_all(both), expect(VERSIONS[1], "POST /echo", slow_body(1), "x"));
+    let silent_grpc_stream = async {
+        let call = request("POST /echo", &[("content-type", "application/grpc")], slow_body(1));
+        connect(VERSIONS[1]).await.send(call).await.unwrap().collect().await.unwrap();
+    };
+    let beside_a_stalled_upload = async {
+        let mut connection = connect(VERSIONS[1]).await;
+        let _upload = connection.send(request("POST /background", &[], stalled_body())).await;
+        connection.send(request("GET /slow", &[], ())).await.unwrap();
+    };
+    tokio::join!(join_all(both), silent_grpc_stream, beside_a_stalled_upload);
 }
 
 #[tokio::test]
@@ -80,6 +93,7 @@ async fn inactive_clients_are_disconnected() {
     .map(|text| raw::send(address, text).unwrap());
     let mut http2 = Connection::open(address, VERSIONS[1]).await;
     let _unread = http2.send(request("GET /endless", &[], ())).await.unwrap();
+    let _stalled = http2.send(request("POST /echo", &[], stalled_body())).await.unwrap();
     // Headers have a deadline, even if they make progress.
     let mut trickle = TcpStream::connect(address).await.unwrap();
     trickle.write_all(b"GET /").await.unwrap();

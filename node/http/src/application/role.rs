@@ -30,8 +30,8 @@ use crate::revocable;
 /// the client's key prefixes. Denials are audited. A revocation ends the handler, its streams and its
 /// WebSocket.
 ///
-/// While a cluster has no tokens, client certificates or users, as under `dev`, every client of a
-/// loopback `app.listen` has every role. No other client of `app.listen` has any.
+/// While a cluster has no tokens, client certificates or users, as under `dev`, every direct client
+/// of a loopback `app.listen` has every role. Those behind a proxy or on another address have none.
 ///
 /// # Responses
 /// 401 without valid credentials, 403 without the role, and 503 while the node does not know the
@@ -157,7 +157,8 @@ impl Role {
             let is_proxied =
                 headers.contains_key("x-forwarded-for") || headers.contains_key(FORWARDED);
             if server.is_for_application() && (is_proxied || !server.is_loopback) {
-                let detail = "this route requires a role, but the cluster has no credentials. Set \
+                let detail = "this route requires a role, but the cluster has no credentials, so it \
+                    admits only direct clients of a loopback app.listen. Set \
                     security.tokens with `hearth security init`";
                 return Err(Problem::new(Code::Unauthenticated, detail));
             }
