@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import http.client
 import os
 import signal
 import socket
@@ -154,6 +155,14 @@ def uploads(application, endpoint):
             ensure_equal("the echo", start[:100], connection.getresponse().read(100))
 
 
+def early_responses(endpoint):
+    """A client that makes its own requests fail does not take the nodes out of service."""
+    for method in ["POST", "PUT"] * 6:
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            endpoint.send(method, "/unknown", bytes(5_000_000))
+        ensure(is_serving(endpoint), f"{endpoint.name} does not serve after a refused {method}")
+
+
 def quiet_streams(endpoint, seconds):
     with socket.create_connection(split(endpoint.address), TIMEOUT_SECONDS) as tunnel:
         tunnel.sendall(
@@ -242,6 +251,8 @@ def check(sandbox, names, has_tls):
         for step in only_the_application, client_address, grpc_calls, socket_io:
             step(endpoint)
         uploads(application, endpoint)
+        if endpoint.name == "nginx":
+            early_responses(endpoint)
         sandbox.passed(f"{endpoint.name}{' to TLS nodes' * has_tls}: gRPC, Socket.IO, streams, "
                        "uploads and client addresses work, and Hearth's API is unreachable")
     # The relays cannot read TLS.
