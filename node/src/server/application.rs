@@ -18,6 +18,8 @@ use axum::body::Body;
 use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method, Request, Response, Version};
 use axum::response::IntoResponse;
+use futures_util::future::{Either, select};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use hearth_store::{Code, Error};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
@@ -78,12 +80,19 @@ pub(super) async fn serve(
     let mut served = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
     let mut is_closing = false;
     loop {
-        let is_stopping = tokio::select! {
-            biased;
-            result = served.as_mut() => return result,
-            _ = stop.wait_for(|stop| *stop), if !is_closing => true,
-            () = tokio::time::sleep(tick) => false,
+        let event = async {
+            tokio::select! {
+                _ = stop.wait_for(|stop| *stop), if !is_closing => true,
+                () = tokio::time::sleep(tick) => false,
+            }
         };
+        // The set polls the event only when it was woken, which saves a shared lock per request.
+        let mut event = FuturesUnordered::from_iter([event]);
+        let is_stopping = match select(served.as_mut(), event.next()).await {
+            Either::Left((result, _)) => return result,
+            Either::Right((is_stopping, _)) => is_stopping == Some(true),
+        };
+        drop(event);
         let ticks =
             activity.header_ticks.fetch_update(Relaxed, Relaxed, |n| (n > 0).then_some(n + 1));
         if ticks.is_ok_and(|ticks| tick * ticks > limits.header_timeout) {
@@ -125,9 +134,10 @@ async fn handle(
     // The client of a gRPC stream may have nothing to send.
     let is_grpc = |it: &HeaderValue| it.as_bytes().starts_with(b"application/grpc");
     let may_pause = is_http2 && request.headers().get(CONTENT_TYPE).is_some_and(is_grpc);
-    let request = request.map(|body| match body.is_end_stream() || may_pause {
-        true => Body::new(body),
-        false => Body::new(TrackedBody { body, part: part.split(), pending_weight: -1 }),
+    let request = request.map(|body| match body.is_end_stream() {
+        true if body.size_hint().exact() == Some(0) => Body::empty(),
+        _ if may_pause => Body::new(body),
+        _ => Body::new(TrackedBody { body, part: part.split(), pending_weight: -1 }),
     });
     part.set_weight(1);
     let (activity, connection) = (&part.activity, &part.activity.connection);
@@ -273,7 +283,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     ) -> Poll<io::Result<usize>> {
         // Pipelined headers may have arrived, but the previous response is not complete.
         self.activity.header_ticks.store(0, Relaxed);
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices));
+        let written = ready!(match slices {
+            // send(2) is cheaper than writev(2).
+            [bytes] => Pin::new(&mut self.stream).poll_write(cx, bytes),
+            _ => Pin::new(&mut self.stream).poll_write_vectored(cx, slices),
+        });
         self.activity.idle_ticks.store(0, Relaxed);
         Poll::Ready(written)
     }

@@ -21,6 +21,7 @@ use tower::Service;
 use crate::request::access::authentication::{Claimant, Secret, SecretCache};
 use crate::request::access::authorization::Authorization;
 use crate::request::buffers::ConnectionShare;
+use crate::request::local_store::LocalStore;
 use crate::request::problem::Problem;
 use crate::request::record::{Completion, RequestRecord};
 use crate::request::throttle::Throttle;
@@ -76,6 +77,8 @@ pub struct Connection {
     pub(super) is_long_poll: AtomicBool,
     pub throttle: Throttle,
     secrets: SecretCache,
+    /// The store of the last request to the application.
+    public_store: Mutex<Option<Arc<LocalStore>>>,
     pub buffer_share: Arc<ConnectionShare>,
     /// Upper bound on how long the next request has waited to be read.
     pub(super) read_delay: ReadDelay,
@@ -107,6 +110,7 @@ impl Connection {
             is_long_poll: AtomicBool::default(),
             throttle: Throttle::new(),
             secrets: SecretCache::default(),
+            public_store: Mutex::default(),
             buffer_share: Arc::default(),
             read_delay,
             certificate: OnceLock::new(),
@@ -144,6 +148,14 @@ impl Connection {
     ) -> Result<Authorization, Problem> {
         let claimant = Claimant { app: &self.server.app, certificate: self.certificate(), record };
         claimant.admit(secret, action, &self.secrets).await
+    }
+
+    /// Returns the store for a request to the application. It reuses the last one if possible, because
+    /// a new one updates reference counts that all threads share.
+    pub fn public_store(&self) -> Arc<LocalStore> {
+        let (app, mut last) = (&self.server.app, self.public_store.lock());
+        last.take_if(|store| Arc::strong_count(store) > 1 || store.has_written());
+        Arc::clone(last.get_or_insert_with(|| LocalStore::new(app, app.public.clone(), None)))
     }
 
     /// Returns the client's address, which a trusted proxy may have put in `headers`.

@@ -10,7 +10,6 @@ mod tunnel;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -49,10 +48,12 @@ pub fn layer(router: Router) -> Router {
         tower::service_fn(move |mut request: Request| {
             let exchange = Exchange::begin(&mut request);
             // A route is always ready, and does nothing until its future is polled.
-            let handler = route.call(request);
-            match exchange {
-                Some((exchange, span)) => exchange.run(span, handler).left_future(),
-                None => handler.right_future(),
+            let mut handler = route.call(request);
+            async move {
+                match exchange {
+                    Some((exchange, span)) => Ok(exchange.run(span, &mut handler).await),
+                    None => (&mut handler).await,
+                }
             }
         })
     }))
@@ -81,7 +82,7 @@ impl Exchange {
         });
         let (client, method) =
             (connection.client_address(request.headers()), request.method().clone());
-        let store = LocalStore::new(app, app.public.clone(), None);
+        let store = connection.public_store();
         let extensions = request.extensions_mut();
         extensions.insert(ConnectInfo(connection.socket_address(client)));
         extensions.insert(Arc::clone(&store).store());
@@ -102,18 +103,19 @@ impl Exchange {
     }
 
     async fn run(
-        self: Arc<Self>,
+        &self,
         span: Option<Box<Span>>,
-        handler: RouteFuture<Infallible>,
-    ) -> Result<Response, Infallible> {
+        handler: &mut RouteFuture<Infallible>,
+    ) -> Response {
         let (app, started) = (&self.connection.server.app, Instant::now());
         let _in_flight = InFlightGuard::new(&app.http_metrics.in_flight);
-        let handler = pin!(handler);
-        let handler = AssertUnwindSafe(handler).catch_unwind();
-        let handler = with_request_id(self.id.clone(), Arc::clone(&self.store).scope(handler));
+        let handler = Arc::clone(&self.store).scope(AssertUnwindSafe(handler).catch_unwind());
         let handled = match &span {
-            None => handler.await,
-            Some(span) => Box::pin(traces::with_context(span.context(), handler)).await,
+            None => with_request_id(self.id.clone(), handler).await,
+            Some(span) => {
+                let handler = with_request_id(self.id.clone(), handler);
+                Box::pin(traces::with_context(span.context(), handler)).await
+            }
         };
         let Ok(mut response) =
             handled.unwrap_or_else(|_| Ok(Error::internal("it panicked").into_response()));
@@ -141,7 +143,7 @@ impl Exchange {
         if let (Some(tracer), Some(span)) = (&app.tracer, span) {
             request_span::end(tracer, *span, &mut response);
         }
-        Ok(response)
+        response
     }
 
     /// Renders an error again, with the ID and the outcome of the request.
