@@ -3,7 +3,7 @@
 //!
 //! **Design.** openraft implements consensus. This crate provides it with a log that uses group
 //! commit, a state machine built on immutable maps, and a transport with one connection per
-//! purpose. [`Store`] is the interface to the rest of the node.
+//! purpose. [`RaftStore`] is the interface to the rest of the node.
 //!
 //! **Layers.** [`hearth_state`] is the state machine, and [`hearth_storage`] stores it. In this
 //! crate, each module imports only those listed above it.
@@ -15,19 +15,19 @@
 //! | `consensus` | the openraft adapters, proposal batching and the read index |
 //! | `membership` | bootstrap, join, reconfiguration and autopilot |
 //! | `policy_follower` | the access policy on a node that is not a member |
-//! | `store` | the [`Store`] facade, its RPC server and its background tasks |
+//! | `store` | the [`RaftStore`] facade, its RPC server and its background tasks |
 //! | `recovery` | offline restore, recovery from a survivor, and rejoin |
 //!
-//! **Write path.** [`Store::write`] encodes the command once and passes it to the leader, either
+//! **Write path.** [`RaftStore::write`] encodes the command once and passes it to the leader, either
 //! locally or over the forwarding connection. The leader timestamps it and proposes it, in one entry
 //! with all concurrent commands. openraft appends the entry to the log, and the leader's fdatasync
 //! overlaps with those of the followers. Once a majority has the entry on disk, every node applies
 //! it and publishes a new view, and the leader responds.
 //!
-//! **Read path.** [`Store::linearizable_view`] requests a read index from the leader, batched with
+//! **Read path.** [`RaftStore::linearizable_view`] requests a read index from the leader, batched with
 //! all concurrent reads. It waits until this node has applied that index and then returns the
-//! published view, without locking or copying. [`Store::read_value`] fetches a large value, and
-//! [`Store::range`] reads the past.
+//! published view, without locking or copying. [`RaftStore::read_value`] fetches a large value, and
+//! [`RaftStore::range`] reads the past.
 //!
 //! **Watch path.** Every change is appended to the value log. Once it is visible in the published
 //! view, it wakes the watchers of its key. Each [`Watcher`] reads the history from its own
@@ -102,7 +102,7 @@ pub use hearth_state::state::record::{
 };
 pub use hearth_state::state::sessions::Session;
 pub use hearth_state::threads::yielding::yield_to_others;
-pub use hearth_state::types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
+pub use hearth_state::types::member::{Member, MemberRole, UNNAMED_MEMBER_PREFIX};
 pub use hearth_state::types::member_change::{
     Change as MemberChange, ChangeMode, ChangeOutcome, ChangeRequest, MemberSummary, quorum,
 };
@@ -127,7 +127,7 @@ pub use recovery::new_cluster::{NewCluster, RestoreCounts, RevisionPolicy, Token
 pub use recovery::rejoin::{rejoin, rejoin_if_removed};
 pub use recovery::restore::restore;
 pub use recovery::survivor::{SurvivingNode, SurvivingState};
-pub use store::Store;
+pub use store::RaftStore;
 pub use store::errors::{CloseError, OpenError, ReadError, WatchError, WriteError};
 pub use store::leadership_transfer::TRANSFER_TIMEOUT;
 pub use store::options::StoreOptions;

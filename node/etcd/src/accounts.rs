@@ -131,7 +131,7 @@ async fn password_hash(call: &Call, password: String, encoded_hash: &str) -> Res
         return checked_hash(&String::from_utf8_lossy(&hash));
     }
     let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
-    let hash = call.app.access.passwords.hash(password).await;
+    let hash = call.node.access.passwords.hash(password).await;
     hash.map_err(|error| Error::new(Code::Internal, format!("cannot hash the password: {error}")))
 }
 

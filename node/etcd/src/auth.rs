@@ -54,7 +54,7 @@ pub(super) async fn authenticate(
     AuthenticateRequest { name, password }: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Error> {
     let claimant =
-        Claimant { app: &call.app, certificate: call.certificate.as_ref(), record: &call.record };
+        Claimant { node: &call.node, certificate: call.certificate.as_ref(), record: &call.record };
     let token = claimant.log_in(&name, &password).await;
     let token = token.map_err(|it| Error::from_authentication(it, EtcdError::AuthFailed))?;
     let header = call.header(call.store().await?.revision());

@@ -126,7 +126,7 @@ impl Call {
     pub(super) fn header(&self, revision: u64) -> Option<ResponseHeader> {
         let mut header =
             ResponseHeader { revision: revision.cast_signed(), ..ResponseHeader::default() };
-        if let Some(store) = self.app.store.get() {
+        if let Some(store) = self.node.store.get() {
             let identity = store.identity();
             // The upper 64 bits, which are the first 16 hexadecimal digits of the cluster ID.
             header.cluster_id = u64::try_from(identity.cluster_id >> 64).unwrap_or_default();
@@ -138,7 +138,7 @@ impl Call {
 
     /// Fails unless the client may perform `action` on `range`, now and in every later check.
     pub(super) async fn set_scope(&self, action: Action, range: KeyRange) -> Result<(), Error> {
-        Ok(self.authorization.set_scope(&self.app, action, "key", range).await?)
+        Ok(self.authorization.set_scope(&self.node, action, "key", range).await?)
     }
 
     /// Returns whether a client without a role may make this call.
@@ -196,7 +196,7 @@ impl Call {
         }
         // All unauthenticated clients use a single share.
         let principal = if self.is_public() { Some("") } else { self.principal_name() };
-        let store = self.app.store.get();
+        let store = self.node.store.get();
         let _waiting = store.map(|it| it.buffers.join_backlog(principal, 0)).transpose()?;
         let timeout = self.listener.body_timeout;
         let part = Box::pin(tokio::time::timeout(timeout.saturating_sub(started.elapsed()), part));

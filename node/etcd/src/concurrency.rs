@@ -95,7 +95,7 @@ pub(super) async fn observe(
     call: Arc<Call>,
     mut requests: BoxStream<'static, Result<LeaderRequest, Error>>,
 ) -> Result<BoxStream<'static, Result<LeaderResponse, Error>>, Error> {
-    let permit = call.app.streams.acquire(call.principal_name())?;
+    let permit = call.node.streams.acquire(call.principal_name())?;
     let leaders = stream::once(async move {
         let range = contenders(&call, &requests.try_next().await?.unwrap_or_default().name).await?;
         let start = (call, range, None, permit);
@@ -139,7 +139,7 @@ async fn acquire(
     value: Option<Bytes>,
 ) -> Result<(LeaderKey, u64), Error> {
     let (range, call) = (contenders(call, &name).await?, Arc::clone(call));
-    let permit = call.app.streams.acquire(call.principal_name())?;
+    let permit = call.node.streams.acquire(call.principal_name())?;
     let (mut sender, receiver) = oneshot::channel();
     // In its own task, so that a call that is cancelled at any point still deletes its key.
     tokio::spawn(async move {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use hearth_node::limits::EtcdLimits;
-use hearth_node::request::app::{App, ETCD_LIMITS_TOPIC};
-use hearth_raft::Store;
+use hearth_node::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
+use hearth_raft::RaftStore;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -65,16 +65,16 @@ impl LeaderMonitor {
     }
 
     /// Probes the leader until the future is dropped.
-    pub(super) async fn run(&self, app: &App) {
+    pub(super) async fn run(&self, node: &NodeState) {
         let store = loop {
-            match app.store().await {
+            match node.store().await {
                 Ok(store) => break store,
                 Err(_) => self.set(LeaderContact::Lost),
             }
         };
         // Replacing a silent leader takes two election timeouts, and a split vote two more.
         let step =
-            (2 * self.election_timeout).min(app.timeouts.request_timeout / 2) + PROBE_INTERVAL;
+            (2 * self.election_timeout).min(node.timeouts.request_timeout / 2) + PROBE_INTERVAL;
         let (own_limits, mut limits_term) = (self.limits(), None);
         loop {
             let mut probe = pin!(store.wait_for_leader());
@@ -111,7 +111,7 @@ impl LeaderMonitor {
 }
 
 /// Returns the leader's limits, unless it is unreachable or of an earlier release.
-async fn fetch_limits(store: &Store) -> Option<EtcdLimits> {
+async fn fetch_limits(store: &RaftStore) -> Option<EtcdLimits> {
     let (id, _) = store.status().leader?;
     let response =
         store.query_member(id, ETCD_LIMITS_TOPIC, Bytes::new(), 4 * PROBE_INTERVAL).await;

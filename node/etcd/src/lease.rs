@@ -99,7 +99,7 @@ pub(super) async fn keep_alive(
     call: Arc<Call>,
     requests: BoxStream<'static, Result<LeaseKeepAliveRequest, Error>>,
 ) -> Result<BoxStream<'static, Result<LeaseKeepAliveResponse, Error>>, Error> {
-    let permit = call.app.streams.acquire(call.principal_name())?;
+    let permit = call.node.streams.acquire(call.principal_name())?;
     let mut has_renewed = false;
     let renewals = requests.map(move |request| {
         let _held_until_the_stream_ends = &permit;
@@ -116,7 +116,7 @@ pub(super) async fn keep_alive(
                 (Err(error), id, call)
                     if has_renewed && error.status().code() == Code::PermissionDenied =>
                 {
-                    call.record.audit_outcome(&call.app, error.completion());
+                    call.record.audit_outcome(&call.node, error.completion());
                     Ok(LeaseKeepAliveResponse { header: call.header(0), id, ttl: 0 })
                 }
                 (result, ..) => result.inspect(|_| has_renewed = true),

@@ -7,7 +7,7 @@ use hearth_etcd_api::proto::{
     HashKvRequest, HashResponse, StatusRequest, StatusResponse,
 };
 use hearth_node::request::admission::Work;
-use hearth_raft::Store;
+use hearth_raft::RaftStore;
 use serde_json::json;
 use tonic::Code;
 
@@ -43,7 +43,7 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
 }
 
 /// Returns the conditions of this node that etcd reports as alarms, each with a description.
-fn active_alarms(store: &Store) -> impl Iterator<Item = (AlarmType, String)> {
+fn active_alarms(store: &RaftStore) -> impl Iterator<Item = (AlarmType, String)> {
     let no_space = store.is_out_of_space().then(|| {
         let text = "alarm:NOSPACE. Free up disk space, delete keys or raise storage.data_bytes_max";
         (AlarmType::NoSpace, text.to_owned())

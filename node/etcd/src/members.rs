@@ -11,10 +11,10 @@ use hearth_etcd_api::proto::{
     MemberListResponse, MemberRequest, MemberUpdateRequest, MoveLeaderRequest,
 };
 use hearth_node::addresses::parse_address;
-use hearth_node::request::app::{App, ETCD_URL_TOPIC};
+use hearth_node::request::node_state::{ETCD_URL_TOPIC, NodeState};
 use hearth_node::request::problem::Problem;
 use hearth_raft::{
-    ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, Risk, Role,
+    ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, MemberRole, Risk,
     UNNAMED_MEMBER_PREFIX,
 };
 use tonic::Code;
@@ -45,7 +45,7 @@ pub(super) async fn list(
             name: if member.is_unnamed() { String::new() } else { member.name },
             peer_urls: vec![format!("{}://{}", call.listener.peer_scheme, member.peer)],
             client_urls: member_url(call, id).await.into_iter().collect(),
-            is_learner: !is_voter && (member.role == Role::Learner || !member.reserved),
+            is_learner: !is_voter && (member.role == MemberRole::Learner || !member.reserved),
         }
     });
     Ok(MemberListResponse {
@@ -57,7 +57,7 @@ pub(super) async fn list(
 /// Returns the URL of a member's etcd API. A known URL is refreshed in the background, so that a
 /// dead member does not delay the call.
 async fn member_url(call: &Call, id: u64) -> Option<String> {
-    let refresh = request_member_url(Arc::clone(&call.app), call.listener, id);
+    let refresh = request_member_url(Arc::clone(&call.node), call.listener, id);
     let known = {
         let mut urls = call.listener.member_urls.lock();
         urls.get_mut(&id).map(|known| {
@@ -79,8 +79,12 @@ async fn member_url(call: &Call, id: u64) -> Option<String> {
 }
 
 /// Requests a member's URL, and returns the latest one that is known.
-async fn request_member_url(app: Arc<App>, listener: &ListenerState, id: u64) -> Option<String> {
-    let store = app.store.get()?;
+async fn request_member_url(
+    node: Arc<NodeState>,
+    listener: &ListenerState,
+    id: u64,
+) -> Option<String> {
+    let store = node.store.get()?;
     let response = store.query_member(id, ETCD_URL_TOPIC, Bytes::new(), MEMBER_URL_TIMEOUT);
     let response = response.await;
     let mut urls = listener.member_urls.lock();
@@ -103,12 +107,12 @@ pub(super) async fn add(
     let peer = peer_address(&request.peer_urls)?;
     let members = current_members(call).await?;
     if request.is_learner
-        && members.iter().any(|(_, it, _)| it.role == Role::Learner && it.peer != peer)
+        && members.iter().any(|(_, it, _)| it.role == MemberRole::Learner && it.peer != peer)
     {
         return Err(EtcdError::TooManyLearners.into());
     }
     let name = format!("{UNNAMED_MEMBER_PREFIX}{:08x}", rand::random::<u32>());
-    let role = if request.is_learner { Role::Learner } else { Role::Voter };
+    let role = if request.is_learner { MemberRole::Learner } else { MemberRole::Voter };
     let added = apply(call, MemberChange::Add { name: name.clone(), peer, role, replaces: None });
     let id =
         added.await?.into_iter().flat_map(|it| it.after).find(|it| it.name == name).map(|it| it.id);

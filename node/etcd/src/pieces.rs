@@ -40,7 +40,7 @@ pub(super) fn split(call: &Call, parts: Pieces, is_stream: bool) -> Pieces {
         Remainder { current: Bytes::new(), rest: parts, stalled_for: Some(Duration::ZERO) };
     let remainder = Arc::new(Mutex::new(remainder));
     let (watched, write_timeout) = (Arc::downgrade(&remainder), call.listener.write_timeout);
-    let (app, connection) = (Arc::clone(&call.app), call.connection.clone());
+    let (node, connection) = (Arc::clone(&call.node), call.connection.clone());
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -49,14 +49,14 @@ pub(super) fn split(call: &Call, parts: Pieces, is_stream: bool) -> Pieces {
             let Some(stalled_for) = remainder.stalled_for else { continue };
             remainder.stalled_for = Some(stalled_for + CHECK_INTERVAL);
             let delays_others =
-                || app.store.get().is_some_and(|it| it.buffers.is_short_for_reads());
+                || node.store.get().is_some_and(|it| it.buffers.is_short_for_reads());
             let delays_itself = || connection.as_ref().is_some_and(|it| it.is_exhausted());
             if stalled_for >= CONTENDED_STALL_MAX && delays_others()
                 || stalled_for >= write_timeout && delays_itself()
                 || stalled_for >= UNARY_STALL_MAX && !is_stream
             {
                 if is_stream {
-                    app.streams.record_write_timeout();
+                    node.streams.record_write_timeout();
                 }
                 let message = format!(
                     "the response was not read for {stalled_for:?}, and its memory is needed. Read \

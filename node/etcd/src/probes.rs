@@ -10,8 +10,8 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use hearth_etcd_api::proto::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
 use hearth_node::request::access::UNAUTHENTICATED;
-use hearth_node::request::app::App;
 use hearth_node::request::health::{Check, format_check, ready_checks, unready_reason};
+use hearth_node::request::node_state::NodeState;
 use hearth_node::server::parameters::Parameters;
 use serde_json::json;
 use tonic::Code;
@@ -35,12 +35,12 @@ const CHECKS: [(&str, &str, &[&str]); 4] = [
 ];
 
 /// Returns the health of `service`. The empty name stands for the whole node, and is the only one.
-async fn serving_status(app: &App, service: &str) -> ServingStatus {
+async fn serving_status(node: &NodeState, service: &str) -> ServingStatus {
     if !service.is_empty() {
         return ServingStatus::ServiceUnknown;
     }
     // Reads and deletes still work on a full disk.
-    match unready_reason(app, &["disk"]).await {
+    match unready_reason(node, &["disk"]).await {
         None => ServingStatus::Serving,
         Some(_) => ServingStatus::NotServing,
     }
@@ -51,7 +51,7 @@ pub(super) async fn health_check(
     call: &Call,
     request: HealthCheckRequest,
 ) -> Result<HealthCheckResponse, Error> {
-    match serving_status(&call.app, &request.service).await {
+    match serving_status(&call.node, &request.service).await {
         ServingStatus::ServiceUnknown => Err(Error::new(Code::NotFound, "unknown service")),
         status => Ok(HealthCheckResponse { status: status as i32 }),
     }
@@ -72,7 +72,7 @@ pub(super) async fn health_watch(
         let start = (call, service, permit, None);
         Ok::<_, Error>(stream::unfold(start, |(call, service, permit, reported)| async move {
             loop {
-                let status = serving_status(&call.app, &service).await as i32;
+                let status = serving_status(&call.node, &service).await as i32;
                 if reported != Some(status) {
                     let response = Ok(HealthCheckResponse { status });
                     return Some((response, (call, service, permit, Some(status))));
@@ -90,18 +90,18 @@ pub(super) fn is_probe(path: &str) -> bool {
 }
 
 /// Responds to the `GET` of a probe.
-pub(super) async fn respond(app: &App, uri: &Uri) -> Result<Response, Error> {
+pub(super) async fn respond(node: &NodeState, uri: &Uri) -> Result<Response, Error> {
     match uri.path() {
         "/version" => Ok(maintenance::version()),
-        "/health" => health(app, uri).await,
-        "/metrics" => Ok(app.scrape(UNAUTHENTICATED.principal, None).await?),
-        _ => check(app, uri).await,
+        "/health" => health(node, uri).await,
+        "/metrics" => Ok(node.scrape(UNAUTHENTICATED.principal, None).await?),
+        _ => check(node, uri).await,
     }
 }
 
 /// `GET /health`: the checks of `/readyz`. As in etcd, `serializable=true` skips those that need a
 /// leader, and `exclude` skips an alarm.
-async fn health(app: &App, uri: &Uri) -> Result<Response, Error> {
+async fn health(node: &NodeState, uri: &Uri) -> Result<Response, Error> {
     let query = Parameters::parse_with_repeated(uri, &["serializable", "exclude"], &["exclude"])?;
     let mut excluded = Vec::new();
     if query.flag("serializable")? {
@@ -117,7 +117,7 @@ async fn health(app: &App, uri: &Uri) -> Result<Response, Error> {
             }
         });
     }
-    let (status, health, reason) = match unready_reason(app, &excluded).await {
+    let (status, health, reason) = match unready_reason(node, &excluded).await {
         None => (StatusCode::OK, "true", String::new()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, "false", reason),
     };
@@ -125,7 +125,7 @@ async fn health(app: &App, uri: &Uri) -> Result<Response, Error> {
 }
 
 /// `GET /livez` and `/readyz`, or one of their checks, such as `/readyz/linearizable_read`.
-async fn check(app: &App, uri: &Uri) -> Result<Response, Error> {
+async fn check(node: &NodeState, uri: &Uri) -> Result<Response, Error> {
     let query = Parameters::parse_with_repeated(uri, &["verbose", "exclude"], &["exclude"])?;
     let path = uri.path().trim_matches('/');
     let mut selected = CHECKS.to_vec();
@@ -135,7 +135,7 @@ async fn check(app: &App, uri: &Uri) -> Result<Response, Error> {
         return Err(Error::new(Code::NotFound, "no such check. /readyz?verbose lists them"));
     }
     selected.retain(|(_, name, _)| query.get_all("exclude").all(|excluded| excluded != *name));
-    let results = if path.starts_with("readyz") { ready_checks(app).await } else { Vec::new() };
+    let results = if path.starts_with("readyz") { ready_checks(node).await } else { Vec::new() };
     let combine = |(_, name, parts): (_, _, &[&str])| -> Check {
         (name, results.iter().filter(|it| parts.contains(&it.0)).try_for_each(|it| it.1.clone()))
     };

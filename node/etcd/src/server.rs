@@ -11,9 +11,9 @@ use axum::http::{HeaderName, HeaderValue, Method as HttpMethod, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
 use hearth_monitoring::traces::{self, Span, Tracer};
-use hearth_node::request::app::App;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::record::{Completion, RequestRecord};
 use hearth_node::server::connection::Connection;
 use hearth_node::server::parameters::has_wait;
@@ -45,21 +45,21 @@ pub struct Server {
 }
 
 /// Starts the etcd API.
-pub fn start(app: &Arc<App>, state: ListenerState) -> &'static Server {
+pub fn start(node: &Arc<NodeState>, state: ListenerState) -> &'static Server {
     // Leaked, because all threads would contend for a reference count.
     let server: &'static Server = Box::leak(Box::new(Server {
         state,
-        metrics: METHODS.iter().map(|method| app.http_metrics.for_route(method.name())).collect(),
-        other_metrics: app.http_metrics.for_route(UNKNOWN_ROUTE),
-        probe_metrics: app.http_metrics.for_route(PROBE_ROUTE),
-        tracer: app.tracer.clone(),
+        metrics: METHODS.iter().map(|method| node.http_metrics.for_route(method.name())).collect(),
+        other_metrics: node.http_metrics.for_route(UNKNOWN_ROUTE),
+        probe_metrics: node.http_metrics.for_route(PROBE_ROUTE),
+        tracer: node.tracer.clone(),
     }));
     let has_alert = |it: &&RouteMetrics| LATENCY_ALERT_METHODS.contains(&&*it.template);
     server.metrics.iter().filter(has_alert).for_each(RouteMetrics::initialize_calls);
-    let (app, mut stopped) = (Arc::clone(app), server.state.stopped.clone());
+    let (node, mut stopped) = (Arc::clone(node), server.state.stopped.clone());
     tokio::spawn(async move {
         tokio::select! {
-            () = server.state.leader.run(&app) => {}
+            () = server.state.leader.run(&node) => {}
             _ = stopped.wait_for(|stopped| *stopped) => {}
         }
     });
@@ -114,7 +114,7 @@ impl Server {
             // Unreachable: only the server calls the router.
             return StatusCode::INTERNAL_SERVER_ERROR.into_response();
         };
-        let app = &connection.server.app;
+        let node = &connection.server.node;
         let (transport, validated) = if grpc::is_grpc(&request) {
             (Transport::Grpc, Ok(()))
         } else {
@@ -154,7 +154,7 @@ impl Server {
                 return finish(&record, &connection, method, metrics, transport, Err(error)).await;
             }
         };
-        let caller = Caller::new(Arc::clone(app), authorization);
+        let caller = Caller::new(Arc::clone(node), authorization);
         let mut call = Call::new(caller, &self.state, record, requires_leader(parts));
         call.caller.connection = Some(Arc::clone(&connection.buffer_share));
         call.certificate =
@@ -211,7 +211,7 @@ async fn finish(
     if method.is_some_and(Method::waits_for_turn) {
         completion.requested_wait.0 = record.started.elapsed();
     }
-    let elapsed = record.finish(&connection.server.app, &connection.throttle, completion);
+    let elapsed = record.finish(&connection.server.node, &connection.throttle, completion);
     let status = completion.status;
     metrics.record_call(status, elapsed.await);
     let mut response = result.unwrap_or_else(|error| transport.error_response(&error));
@@ -249,7 +249,7 @@ async fn probe(
         }
         auth::admit(connection, record, &parts.headers, Action::Discover).await?;
     }
-    probes::respond(&connection.server.app, &parts.uri).await
+    probes::respond(&connection.server.node, &parts.uri).await
 }
 
 /// Returns the service of `etcd.metrics_listen`: only the probes, without authentication.
@@ -258,7 +258,7 @@ pub fn probe_service() -> Service {
         let connection = Connection::take(&mut request).ok_or(EtcdError::Stopped)?;
         connection.server.validate_headers(&request)?;
         let (parts, _) = request.into_parts();
-        probes::respond(&connection.server.app, &parts.uri).await
+        probes::respond(&connection.server.node, &parts.uri).await
     };
     let handler = move |request: Request| async move {
         respond(request).await.unwrap_or_else(|error| Transport::Gateway.error_response(&error))

@@ -131,7 +131,7 @@ fn until_interrupted<M: Message>(
             }
         };
         if let Some(Err(error)) = &response {
-            call.record.audit_outcome(&call.app, error.completion());
+            call.record.audit_outcome(&call.node, error.completion());
             interrupted = None;
         }
         Poll::Ready(response)
@@ -151,6 +151,6 @@ pub(super) async fn interruption(call: Arc<Call>) -> Error {
         // Also completes if the sender is dropped.
         _ = stopped.wait_for(|stopped| *stopped) => EtcdError::Stopped.into(),
         _ = call.listener.leader.wait_for(|it| it >= contact) => error.into(),
-        problem = call.authorization.revoked(&call.app) => problem.into(),
+        problem = call.authorization.revoked(&call.node) => problem.into(),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hearth_node::request::app::App;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::security::Security;
 use hearth_raft::{PolicyFollower, StoreOptions};
 
@@ -21,6 +21,6 @@ pub(crate) fn follow_policy(
 
 /// Waits until the followed cluster turns out to belong to another application, and returns the
 /// error. Returns `None` if this node follows none.
-pub(crate) async fn wait_for_failure(app: &App) -> Option<String> {
-    Some(app.access.follower.as_ref()?.wait_for_failure().await.to_owned())
+pub(crate) async fn wait_for_failure(node: &NodeState) -> Option<String> {
+    Some(node.access.follower.as_ref()?.wait_for_failure().await.to_owned())
 }

@@ -9,7 +9,7 @@ use axum::{BoxError, Router};
 use hearth_http::{application, router};
 use hearth_monitoring::metrics::gauge;
 use hearth_node::limits::RequestLimits;
-use hearth_node::request::app::App as NodeState;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::security::Security;
 use hearth_node::server::listener::{self, ConnectionLimit};
 use hearth_node::server::{Server, Service, bind};

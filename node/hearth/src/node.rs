@@ -22,14 +22,16 @@ use hearth_monitoring::registry;
 use hearth_node::limits::ADMIN_CONNECTIONS_MAX;
 use hearth_node::request::access::AccessControl;
 use hearth_node::request::admission::AdmissionGate;
-use hearth_node::request::app::{App, ETCD_LIMITS_TOPIC, Hosting, Telemetry, Timeouts};
 use hearth_node::request::diagnostics::Diagnostics;
+use hearth_node::request::node_state::{
+    ETCD_LIMITS_TOPIC, Hosting, NodeState, Telemetry, Timeouts,
+};
 use hearth_node::request::streams::Streams;
 use hearth_node::security::{Security, SecurityMetrics};
 use hearth_node::server::bind::bind;
 use hearth_node::server::listener::ConnectionLimit;
 use hearth_node::server::{ApiSurface, Server, Service, listener};
-use hearth_raft::{CloseError, Store, StoreOptions, stored_name};
+use hearth_raft::{CloseError, RaftStore, StoreOptions, stored_name};
 use prometheus::{IntGauge, Opts, Registry};
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
@@ -97,7 +99,7 @@ pub(crate) fn check(
     backup_directory(options)?;
     let warnings = Security::load(&options.security)?.check(client_certs)?;
     if !options.is_compute_only {
-        Store::validate_options(&options.store)?;
+        RaftStore::validate_options(&options.store)?;
     }
     Ok(warnings)
 }
@@ -117,7 +119,7 @@ pub(crate) fn new_registry(options: &NodeOptions) -> prometheus::Result<Registry
 
 /// A node that serves requests, which wait until its store is open.
 pub(crate) struct Serving {
-    pub(crate) state: Arc<App>,
+    pub(crate) state: Arc<NodeState>,
     pub(crate) http_address: SocketAddr,
     /// The address of the application's router.
     pub(crate) app_address: SocketAddr,
@@ -201,7 +203,7 @@ pub(crate) async fn serve(
 /// A node that has been told to stop, or has failed.
 pub(crate) struct Stopping {
     node: Serving,
-    store: Option<Arc<Store>>,
+    store: Option<Arc<RaftStore>>,
     /// The reason why the store or the application's setup failed.
     pub(crate) failure: Option<String>,
 }
@@ -216,7 +218,7 @@ impl Serving {
         mut self,
         shutdown: impl Future<Output = ()>,
     ) -> anyhow::Result<Stopping> {
-        let (mut shutdown, mut store) = (pin!(shutdown), None::<Arc<Store>>);
+        let (mut shutdown, mut store) = (pin!(shutdown), None::<Arc<RaftStore>>);
         let (peer_listener, mut backups) = (self.peer_listener.take(), self.backups.take());
         let mut schedule = self.options.backups.take();
         let Self { ref state, ref options, ref security, ref stop, notify, .. } = self;
@@ -275,10 +277,10 @@ async fn open_store(
     options: &NodeOptions,
     http_address: SocketAddr,
     security: &Security,
-    state: &App,
+    state: &NodeState,
     notify: fn(&[NotifyState<'_>]),
     peer_listener: TcpListener,
-) -> anyhow::Result<Store> {
+) -> anyhow::Result<RaftStore> {
     let http_advertise = options.http_advertise.clone();
     let store_options = StoreOptions {
         http_advertise: http_advertise.unwrap_or_else(|| http_address.to_string()),
@@ -293,7 +295,7 @@ async fn open_store(
         notify(&[NotifyState::Ready, status]);
     }
     if let Some(backup) = &options.bootstrap_backup
-        && Store::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
+        && RaftStore::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
     {
         recovery::restore_at_startup(backup, &store_options).await?;
     }
@@ -302,7 +304,7 @@ async fn open_store(
     } else if options.rejoin_if_removed {
         hearth_raft::rejoin_if_removed(&store_options).await?;
     }
-    Ok(Store::open(store_options, peer_listener, &state.registry).await?)
+    Ok(RaftStore::open(store_options, peer_listener, &state.registry).await?)
 }
 
 impl Stopping {
@@ -382,7 +384,11 @@ async fn bind_listeners(
 }
 
 /// Creates the state that all requests share. It has no store yet.
-fn new_app(options: &NodeOptions, security: &Security, host: &Host) -> anyhow::Result<Arc<App>> {
+fn new_app(
+    options: &NodeOptions,
+    security: &Security,
+    host: &Host,
+) -> anyhow::Result<Arc<NodeState>> {
     let registry = host.registry.clone();
     let hosting =
         Hosting { runtime: host.application.clone(), is_compute_only: options.is_compute_only };
@@ -409,13 +415,13 @@ fn new_app(options: &NodeOptions, security: &Security, host: &Host) -> anyhow::R
     };
     let telemetry = Telemetry { registry, tracer };
     let name = options.name.clone();
-    Ok(App::new(name, access, hosting, streams, diagnostics, telemetry, timeouts)?)
+    Ok(NodeState::new(name, access, hosting, streams, diagnostics, telemetry, timeouts)?)
 }
 
 /// Serves each API on its listener until `stopped` becomes true, and returns the listeners' tasks.
 fn serve_clients(
     listeners: ClientListeners,
-    app: &Arc<App>,
+    app: &Arc<NodeState>,
     endpoints: &[Endpoint],
     application: &Application,
     options: &NodeOptions,
@@ -478,7 +484,7 @@ fn serve_clients(
 
 #[cfg(feature = "etcd")]
 fn start_etcd(
-    app: &Arc<App>,
+    app: &Arc<NodeState>,
     listener: &TcpListener,
     options: &NodeOptions,
     security: &Security,
@@ -508,8 +514,8 @@ fn start_etcd(
 
 /// Makes the open store available to requests and to the other members, and reports readiness.
 fn publish_store(
-    app: &Arc<App>,
-    store: &Arc<Store>,
+    app: &Arc<NodeState>,
+    store: &Arc<RaftStore>,
     options: &NodeOptions,
     notify: fn(&[NotifyState<'_>]),
 ) -> anyhow::Result<()> {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use hearth_node::request::app::App;
 use hearth_node::request::health;
+use hearth_node::request::node_state::NodeState;
 use tokio::time::{Instant, sleep};
 
 /// The topic of the query that [`local_state`] responds to.
@@ -22,18 +22,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const UNREADY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns this node's state, for a voter that is about to stop.
-pub(crate) async fn local_state(app: &App) -> &'static str {
-    match health::unready_reason(app, &["running", "disk"]).await {
+pub(crate) async fn local_state(node: &NodeState) -> &'static str {
+    match health::unready_reason(node, &["running", "disk"]).await {
         // An operator who restarts a broken node does not mean to stop the cluster.
         Some(_) => UNREADY,
-        None if app.is_stopping() => STOPPING,
+        None if node.is_stopping() => STOPPING,
         None => READY,
     }
 }
 
 /// Waits for at most `timeout` until the quorum does not depend on this node.
-pub(crate) async fn wait(app: &App, timeout: Duration) {
-    let Some(store) = app.store.get() else { return };
+pub(crate) async fn wait(node: &NodeState, timeout: Duration) {
+    let Some(store) = node.store.get() else { return };
     let (started, mut last_ready, mut has_waited) = (Instant::now(), Instant::now(), false);
     while started.elapsed() < timeout && last_ready.elapsed() < UNREADY_TIMEOUT {
         let members = store.local_members().into_iter().filter(|(_, _, is_voter)| *is_voter);
@@ -56,7 +56,7 @@ pub(crate) async fn wait(app: &App, timeout: Duration) {
                 "the quorum depends on this node; waiting for the other voters"
             );
         }
-        if local_state(app).await != UNREADY {
+        if local_state(node).await != UNREADY {
             last_ready = Instant::now();
         }
         sleep(POLL_INTERVAL).await;

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::future::BoxFuture;
-use hearth_node::request::app::App;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::local_store::LocalStore;
+use hearth_node::request::node_state::NodeState;
 use hearth_raft::{
-    CommittedWrite, Fence, KeyRange, Op, Reply, Store, WriteContext, lock_entry_key,
+    CommittedWrite, Fence, KeyRange, Op, RaftStore, Reply, WriteContext, lock_entry_key,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -45,8 +45,8 @@ pub(crate) struct Singleton {
 
 impl Singleton {
     /// Competes for the job and runs it, until `stopped` becomes true.
-    pub(crate) async fn run(self, app: Arc<App>, mut stopped: watch::Receiver<bool>) {
-        let (caller, job) = (Caller::new(Arc::clone(&app), app.application.clone()), &self.lock);
+    pub(crate) async fn run(self, node: Arc<NodeState>, mut stopped: watch::Receiver<bool>) {
+        let (caller, job) = (Caller::new(Arc::clone(&node), node.application.clone()), &self.lock);
         let mut delay = RETRY_DELAY_MIN;
         while !*stopped.borrow() {
             let (mut session, started) = (None, Instant::now());
@@ -84,11 +84,11 @@ impl Singleton {
         caller: &Caller,
         session: &mut Option<u64>,
     ) -> anyhow::Result<JobFailure> {
-        let store = caller.app.store.get().context("the store is not open")?;
+        let store = caller.node.store.get().context("the store is not open")?;
         store.wait_for_leader().await?;
         // During a rename, the nodes with the old name run the job under another lock.
         ensure!(!store.has_other_application(), OTHER_APPLICATION);
-        let (metadata, opened_at) = (caller.app.name.clone().into(), Instant::now());
+        let (metadata, opened_at) = (caller.node.name.clone().into(), Instant::now());
         let open = Op::OpenSession { id: None, ttl_ms: SESSION_TTL_MS, metadata };
         let session = *session.insert(write(caller, open).await?.revision);
         let job = async {
@@ -96,11 +96,11 @@ impl Singleton {
             // Only now is this node certain to have applied the name.
             ensure!(!store.has_other_application(), OTHER_APPLICATION);
             tracing::info!(job = self.lock, token = fence.token, "the job runs on this node");
-            let (app, start) = (&caller.app, Arc::clone(&self.start));
-            let fenced = LocalStore::new(app, app.application.clone(), Some(fence)).store();
+            let (node, start) = (&caller.node, Arc::clone(&self.start));
+            let fenced = LocalStore::new(node, node.application.clone(), Some(fence)).store();
             // Dropping the set aborts the job.
             let mut task = JoinSet::new();
-            task.spawn_on(async move { start(fenced).await }, &app.application_runtime);
+            task.spawn_on(async move { start(fenced).await }, &node.application_runtime);
             match task.join_next().await {
                 Some(Ok(Err(error))) => Ok(JobFailure(error.to_string())),
                 Some(Err(panic)) => Ok(JobFailure(panic.to_string())),
@@ -115,8 +115,13 @@ impl Singleton {
     }
 
     /// Queues for the lock, and waits until it is granted.
-    async fn acquire(&self, caller: &Caller, store: &Store, session: u64) -> anyhow::Result<Fence> {
-        let (lock, value) = (self.lock.clone(), caller.app.name.clone().into());
+    async fn acquire(
+        &self,
+        caller: &Caller,
+        store: &RaftStore,
+        session: u64,
+    ) -> anyhow::Result<Fence> {
+        let (lock, value) = (self.lock.clone(), caller.node.name.clone().into());
         let op = Op::AcquireLock { lock: lock.clone(), session, permits: 1, value, wait: true };
         let written = write(caller, op).await?;
         let Reply::Lock { token, .. } = written.reply else {
@@ -135,7 +140,7 @@ impl Singleton {
 }
 
 /// Renews a session that was `renewed_at`, and returns the reason once it may have ended.
-async fn keep_alive(store: &Store, session: u64, mut renewed_at: Instant) -> anyhow::Error {
+async fn keep_alive(store: &RaftStore, session: u64, mut renewed_at: Instant) -> anyhow::Error {
     loop {
         let renew = async {
             sleep(RENEWAL_INTERVAL).await;

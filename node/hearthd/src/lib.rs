@@ -1,6 +1,7 @@
 //! `hearthd`, the first application of the [`hearth`] library: the four endpoints of the Python
 //! service that it replaces. They are in [`endpoints`].
 
+mod allocator;
 pub mod endpoints;
 mod settings;
 
@@ -31,11 +32,9 @@ fn start_endpoints(
             missing.display()
         );
     }
-    hearth_allocator::register_metrics(context.registry())?;
+    allocator::register_metrics(context.registry())?;
     let node = context.clone();
-    tokio::spawn(
-        async move { node.ready().await.map(|()| hearth_allocator::purge_after_startup()) },
-    );
+    tokio::spawn(async move { node.ready().await.map(|()| allocator::purge_after_startup()) });
     let mut endpoints = endpoints::age::endpoints();
     endpoints.extend(endpoints::compute::endpoints(settings, context)?);
     Ok(endpoints)

@@ -7,19 +7,20 @@ use axum::handler::Handler;
 use axum::http::Method;
 use axum::response::Response;
 use futures_util::future::BoxFuture;
-use hearth_node::request::app::App;
+use hearth_node::request::node_state::NodeState;
 
 use crate::extract::Input;
 use crate::permissions::Permission;
 
 /// Runs the extractors of an axum handler, and then the handler.
-pub type HandlerFn = Arc<dyn Fn(Request, Arc<App>) -> BoxFuture<'static, Response> + Send + Sync>;
+pub type HandlerFn =
+    Arc<dyn Fn(Request, Arc<NodeState>) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// Erases the type of an axum handler.
 pub fn erase<T>(
-    handler: impl Handler<T, Arc<App>, Future = BoxFuture<'static, Response>>,
+    handler: impl Handler<T, Arc<NodeState>, Future = BoxFuture<'static, Response>>,
 ) -> HandlerFn {
-    Arc::new(move |request, app| handler.clone().call(request, app))
+    Arc::new(move |request, node| handler.clone().call(request, node))
 }
 
 /// The handler and the required permission of one method on one path.
@@ -32,7 +33,7 @@ pub struct Endpoint {
     pub inputs: &'static [Input],
     /// The handler's OpenAPI operation, and the schemas that it references.
     #[cfg(test)]
-    pub(crate) annotation: utoipa_axum::router::UtoipaMethodRouter<Arc<App>>,
+    pub(crate) annotation: utoipa_axum::router::UtoipaMethodRouter<Arc<NodeState>>,
 }
 
 impl Endpoint {

@@ -50,8 +50,8 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
         // Unreachable: only the server calls the router.
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
-    let (app, metrics) = (&connection.server.app, &route.metrics);
-    let _in_flight = InFlightGuard::new(&app.http_metrics.in_flight);
+    let (node, metrics) = (&connection.server.node, &route.metrics);
+    let _in_flight = InFlightGuard::new(&node.http_metrics.in_flight);
     let request_id = request_id(request.headers());
     let method = request.method().clone();
     let record = RequestRecord::new(
@@ -67,7 +67,7 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
         request.extensions_mut().insert(sent_at);
     }
 
-    let tracer = app.tracer.as_ref();
+    let tracer = node.tracer.as_ref();
     let span = tracer
         .and_then(|tracer| request_span::start(tracer, &request, &metrics.template, &request_id));
     let trace = span.as_ref().map(Span::context);
@@ -91,7 +91,7 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
         limit: problem.and_then(Problem::limit),
         requested_wait: response.extensions().get().copied().unwrap_or_default(),
     };
-    let elapsed = record.finish(app, &connection.throttle, completion).await;
+    let elapsed = record.finish(node, &connection.throttle, completion).await;
     drop(record);
     metrics.record(Some(&method), status, elapsed);
     problem_details::render_body(&mut response, &request_id);
@@ -101,7 +101,7 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
 
     let headers = response.headers_mut();
     headers.insert(HEARTH_NODE, route.node_name.clone());
-    if let Some(cluster_id) = app.cluster_id.get() {
+    if let Some(cluster_id) = node.cluster_id.get() {
         headers.insert(HEARTH_CLUSTER_ID, cluster_id.clone());
     }
     headers.insert(HEARTH_REQUEST_ID, request_id);
@@ -118,7 +118,7 @@ async fn authorize_and_handle(
     route: &Route,
     mut request: Request,
 ) -> Response {
-    let (server, app) = (&connection.server, &connection.server.app);
+    let (server, node) = (&connection.server, &connection.server.node);
     let (method, uri, headers) = (request.method(), request.uri(), request.headers());
     if let Err(problem) = server.validate_headers(&request) {
         return problem.into_response();
@@ -137,7 +137,7 @@ async fn authorize_and_handle(
             server.check_origin(uri, headers)?;
         }
         let admitted = connection.admit(record, find_secret(headers), permission.action()).await?;
-        permission.check(app, &admitted, uri, headers).await.map(|()| admitted)
+        permission.check(node, &admitted, uri, headers).await.map(|()| admitted)
     };
     let authorization = match admitted.await {
         Ok(authorization) => authorization,
@@ -147,7 +147,7 @@ async fn authorize_and_handle(
     match permission {
         Permission::Operator(Action::Administer | Action::IssueToken) => {
             let mut parts = uri.path().split('/');
-            let member = parts.find(|part| app.member_names().iter().any(|name| name == part));
+            let member = parts.find(|part| node.member_names().iter().any(|name| name == part));
             record.audit(
                 member.map_or_else(|| "cluster".to_owned(), |name| format!("member {name}")),
             );
@@ -160,10 +160,10 @@ async fn authorize_and_handle(
         _ => {}
     }
     request.extensions_mut().insert(authorization.clone());
-    requirements.check_and_run(request, app).await.map(|body| match body.size_hint().exact() {
+    requirements.check_and_run(request, node).await.map(|body| match body.size_hint().exact() {
         // It is fully buffered.
         Some(_) => body,
-        None => revocable::body(body, app, &authorization),
+        None => revocable::body(body, node, &authorization),
     })
 }
 

@@ -3,8 +3,8 @@
 
 use axum::http::{HeaderMap, Uri};
 use hearth_node::request::access::authorization::Authorization;
-use hearth_node::request::app::App;
 use hearth_node::request::caller::Caller;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::first_value;
 use hearth_raft::{Action, KeyRange};
@@ -51,7 +51,7 @@ impl Permission {
     /// Returns 403 if permission is denied, or 400 if the request cannot be parsed.
     pub async fn check(
         self,
-        app: &App,
+        node: &NodeState,
         authorization: &Authorization,
         uri: &Uri,
         headers: &HeaderMap,
@@ -60,7 +60,7 @@ impl Permission {
         if matches!(self.action(), Action::Write | Action::Lease) {
             for fence in parse_fences(headers)? {
                 let lock = KeyRange::single(fence.lock);
-                authorization.require(app, Action::Read, "If-Fence", &lock).await?;
+                authorization.require(node, Action::Read, "If-Fence", &lock).await?;
             }
         }
         let Self::Keys(action, source) = self else { return Ok(()) };
@@ -74,10 +74,10 @@ impl Permission {
             KeySource::Range => Selection::from_query(uri).map(|it| (it.field, it.range))?,
         };
         if action == Action::Write {
-            authorization.set_scope(app, action, field, range.clone()).await?;
+            authorization.set_scope(node, action, field, range.clone()).await?;
         }
         // Even the response to a write can reveal data, such as the value of a counter.
-        authorization.set_scope(app, Action::Read, field, range).await
+        authorization.set_scope(node, Action::Read, field, range).await
     }
 }
 

@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use hearth_api::headers::{HEARTH_LEADER, HEARTH_REVISION};
-use hearth_raft::{Record, Store};
+use hearth_raft::{RaftStore, Record};
 use serde::Serialize;
 
 /// Set to `no` on streaming responses, which nginx and similar proxies would otherwise buffer.
@@ -24,7 +24,7 @@ pub(crate) const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) struct AuditObject(pub(crate) String);
 
 /// Returns the headers of a data response: the store revision it reflects and the current leader.
-pub(crate) fn data_headers(store: &Store, revision: u64) -> HeaderMap {
+pub(crate) fn data_headers(store: &RaftStore, revision: u64) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(HEADER_CAPACITY);
     headers.insert(HEARTH_REVISION, HeaderValue::from(revision));
     if let Some(leader) = store.leader()

@@ -7,26 +7,26 @@ use std::task::{Context, Poll, ready};
 use axum::body::{Body, Bytes, HttpBody};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hearth_node::request::access::authorization::Authorization;
-use hearth_node::request::app::App;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hyper::body::{Frame, SizeHint};
 
 /// Checks `authorization` after each frame of `body` is produced, and while it is idle. An event
 /// reaches a stream only after it was applied, so that check sees every revocation that precedes
 /// the event in the log.
-pub(super) fn body(body: Body, app: &Arc<App>, authorization: &Authorization) -> Body {
+pub(super) fn body(body: Body, node: &Arc<NodeState>, authorization: &Authorization) -> Body {
     if body.is_end_stream() {
         return body;
     }
-    let idle = (authorization.clone(), Arc::clone(app));
+    let idle = (authorization.clone(), Arc::clone(node));
     let revoked = FuturesUnordered::from_iter([async move { idle.0.revoked(&idle.1).await }]);
-    let (app, authorization) = (Arc::clone(app), authorization.clone());
-    Body::new(RevocableBody { body, app, authorization, revoked })
+    let (node, authorization) = (Arc::clone(node), authorization.clone());
+    Body::new(RevocableBody { body, node, authorization, revoked })
 }
 
 struct RevocableBody<F> {
     body: Body,
-    app: Arc<App>,
+    node: Arc<NodeState>,
     authorization: Authorization,
     /// The set polls the future only when it was woken, which saves a shared lock per frame.
     revoked: FuturesUnordered<F>,
@@ -41,7 +41,7 @@ impl<F: Future<Output = Problem>> HttpBody for RevocableBody<F> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let (frame, problem) = match Pin::new(&mut self.body).poll_frame(cx) {
-            Poll::Ready(frame) => (frame, self.authorization.check(&self.app, None).err()),
+            Poll::Ready(frame) => (frame, self.authorization.check(&self.node, None).err()),
             Poll::Pending => (None, ready!(self.revoked.poll_next_unpin(cx))),
         };
         // An error, because a regular end would make a partial body look complete.

@@ -7,8 +7,8 @@ use axum::extract::Request;
 use axum::http::header::ALLOW;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use hearth_node::request::app::App;
 use hearth_node::request::metrics::RouteMetrics;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::{Code, Problem};
 
 use crate::endpoint::{Endpoint, HandlerFn};
@@ -67,7 +67,11 @@ impl Requirements {
     }
 
     /// Checks the body and the preconditions of an authorized request, then runs the handler.
-    pub(super) async fn check_and_run(&self, mut request: Request, app: &Arc<App>) -> Response {
+    pub(super) async fn check_and_run(
+        &self,
+        mut request: Request,
+        node: &Arc<NodeState>,
+    ) -> Response {
         let takes = |input| self.inputs.contains(&input);
         if !takes(Input::RawBody)
             && !takes(Input::JsonBody)
@@ -80,7 +84,7 @@ impl Requirements {
         let checked = reject_unsupported(self.inputs, request.method(), headers)
             .and_then(|()| if takes(Input::JsonBody) { check_json_type(headers) } else { Ok(()) });
         match checked {
-            Ok(()) => (self.handler)(request, Arc::clone(app)).await,
+            Ok(()) => (self.handler)(request, Arc::clone(node)).await,
             Err(problem) => problem.into_response(),
         }
     }

@@ -16,8 +16,8 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, any, any_service};
 use futures_util::FutureExt;
-use hearth_node::request::app::App;
 use hearth_node::request::metrics::UNKNOWN_ROUTE;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::server::parameters::has_wait;
 use hearth_node::server::{self, ApiSurface};
 use hearth_store::{Code, Error};
@@ -38,13 +38,13 @@ const LATENCY_ALERT_PREFIXES: [&str; 3] = ["/age", "/v1/kv", "/v1/txn"];
 /// # Errors
 /// Fails if an origin is not a valid header value.
 pub fn service(
-    app: &Arc<App>,
+    node: &Arc<NodeState>,
     endpoints: &[Endpoint],
     application: Option<Arc<OnceLock<Router>>>,
     surface: ApiSurface,
     cors_origins: &[String],
 ) -> anyhow::Result<server::Service> {
-    let node_name = HeaderValue::from_str(&app.name)?;
+    let node_name = HeaderValue::from_str(&node.name)?;
     let new_route = |metrics, allow, requirements| {
         route_service(Route {
             metrics,
@@ -54,14 +54,14 @@ pub fn service(
             node_name: node_name.clone(),
         })
     };
-    let unknown = Arc::new(app.http_metrics.for_route(UNKNOWN_ROUTE));
+    let unknown = Arc::new(node.http_metrics.for_route(UNKNOWN_ROUTE));
     let mut router = Router::new().fallback_service(any_service(new_route(unknown, None, None)));
     let mut endpoints = Vec::from_iter(endpoints);
     endpoints.retain(|endpoint| endpoint.path != "/" || application.is_none());
     endpoints.sort_by_key(|endpoint| endpoint.path);
     for endpoints in endpoints.chunk_by(|a, b| a.path == b.path) {
         let template = endpoints[0].path;
-        let metrics = Arc::new(app.http_metrics.for_route(template));
+        let metrics = Arc::new(node.http_metrics.for_route(template));
         let allow = HeaderValue::try_from(allowed_methods(endpoints.iter().copied()))?;
         let route =
             |requirements| new_route(Arc::clone(&metrics), Some(allow.clone()), requirements);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::http::Method;
 use bytes::Bytes;
-use hearth_node::request::app::{App, ETCD_URL_TOPIC, METRICS_TOPIC};
+use hearth_node::request::node_state::{ETCD_URL_TOPIC, METRICS_TOPIC, NodeState};
 use hearth_raft::Action::{Administer, IssueToken, Lease, Monitor, Public, Read, Write};
 
 use crate::api::logs::rpc;
@@ -105,18 +105,18 @@ fn console() -> Vec<Endpoint> {
 /// # Errors
 /// Returns a message that describes the failure.
 pub async fn handle_member_request(
-    app: &Arc<App>,
+    node: &Arc<NodeState>,
     topic: &str,
     request: &Bytes,
 ) -> Result<Bytes, String> {
     match topic {
-        rpc::TOPIC => rpc::handle_request(&app.diagnostics.recent_logs, request),
-        METRICS_TOPIC => app.encode_metrics().map(Into::into).map_err(|error| error.to_string()),
-        diagnose::TOPIC => diagnose::collect_local(app).await,
+        rpc::TOPIC => rpc::handle_request(&node.diagnostics.recent_logs, request),
+        METRICS_TOPIC => node.encode_metrics().map(Into::into).map_err(|error| error.to_string()),
+        diagnose::TOPIC => diagnose::collect_local(node).await,
         tokens::UNIT_ROLES_TOPIC => {
-            Ok(serde_json::json!(*app.access.unit_roles.lock()).to_string().into())
+            Ok(serde_json::json!(*node.access.unit_roles.lock()).to_string().into())
         }
-        ETCD_URL_TOPIC => Ok(app.etcd_url.get().cloned().unwrap_or_default().into()),
+        ETCD_URL_TOPIC => Ok(node.etcd_url.get().cloned().unwrap_or_default().into()),
         _ => Err(format!("the node does not support RPC topic {topic:?}. Upgrade it")),
     }
 }

@@ -40,7 +40,7 @@ const RESERVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// assumes that it is still a member.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Prepares a node to rejoin its cluster. Call it before [`crate::store::Store::open`], with the
+/// Prepares a node to rejoin its cluster. Call it before [`crate::store::RaftStore::open`], with the
 /// same options.
 ///
 /// Does nothing if the data is intact and the node has not been removed. Otherwise, moves the

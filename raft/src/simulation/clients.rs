@@ -20,7 +20,7 @@ use crate::simulation::history::{
 };
 use crate::simulation::rng::{random_below, random_ms, with_probability};
 use crate::simulation::world::World;
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::errors::{ReadError, WriteError};
 use crate::testing::fixtures::{txn_add, txn_of};
 
@@ -33,7 +33,7 @@ const KEYS: u64 = 5;
 pub(super) async fn run(
     node: Name,
     pause_ms_max: u64,
-    store: &Store,
+    store: &RaftStore,
     cluster: &Cluster,
 ) -> Infallible {
     let clients =
@@ -47,7 +47,7 @@ pub(super) async fn run(
 }
 
 /// Records whether the node serves.
-async fn probe_service(name: Name, store: &Store, cluster: &Cluster) -> Infallible {
+async fn probe_service(name: Name, store: &RaftStore, cluster: &Cluster) -> Infallible {
     loop {
         tokio::time::sleep(random_ms(1, 800)).await;
         let started = now();
@@ -66,7 +66,7 @@ async fn probe_service(name: Name, store: &Store, cluster: &Cluster) -> Infallib
 /// Writes a new key and finds all earlier ones. After the faults, also reads their values.
 async fn write_and_read(
     name: Name,
-    store: &Store,
+    store: &RaftStore,
     cluster: &Cluster,
 ) -> Result<(), Box<dyn Error>> {
     let key = cluster.next_key.replace(cluster.next_key.get() + 1);
@@ -95,7 +95,7 @@ async fn write_and_read(
 
 async fn check_final_state(
     name: Name,
-    store: &Store,
+    store: &RaftStore,
     cluster: &Cluster,
 ) -> Result<(), Box<dyn Error>> {
     let world = &cluster.world;
@@ -114,7 +114,7 @@ async fn check_final_state(
     Ok(())
 }
 
-async fn client(name: String, pause_ms_max: u64, store: &Store, cluster: &Cluster) {
+async fn client(name: String, pause_ms_max: u64, store: &RaftStore, cluster: &Cluster) {
     let world = &cluster.world;
     while !world.has_workload_ended.get() {
         tokio::time::sleep(random_ms(0, pause_ms_max)).await;
@@ -169,7 +169,7 @@ fn classify(written: Result<CommittedWrite, WriteError>) -> Result<CommittedWrit
     })
 }
 
-async fn put(name: &str, started: Duration, store: &Store) -> ClientOp {
+async fn put(name: &str, started: Duration, store: &RaftStore) -> ClientOp {
     let (key, value) =
         (format!("k{}", random_below(KEYS)), format!("{name}@{}", started.as_nanos()));
     // Half of the values are too large to be stored inline.
@@ -182,7 +182,7 @@ async fn put(name: &str, started: Duration, store: &Store) -> ClientOp {
     }
 }
 
-async fn put_with_ttl(name: &str, started: Duration, store: &Store, world: &World) -> ClientOp {
+async fn put_with_ttl(name: &str, started: Duration, store: &RaftStore, world: &World) -> ClientOp {
     let (key, ttl) = (
         format!("short/{name}@{}", started.as_nanos()),
         Duration::from_millis(50 + random_below(5000)),
@@ -194,7 +194,12 @@ async fn put_with_ttl(name: &str, started: Duration, store: &Store, world: &Worl
 }
 
 /// Renews this client's session, or opens one.
-async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> Option<ClientOp> {
+async fn renew(
+    name: &str,
+    started: Duration,
+    store: &RaftStore,
+    world: &World,
+) -> Option<ClientOp> {
     let lease = world.leases.borrow().get(name).copied();
     let Some(lease) = lease else {
         let ttl_ms = 1000 + random_below(2000);
@@ -217,7 +222,7 @@ async fn renew(name: &str, started: Duration, store: &Store, world: &World) -> O
     })
 }
 
-async fn add_atomically(store: &Store) -> ClientOp {
+async fn add_atomically(store: &RaftStore) -> ClientOp {
     let op = txn_of(LINKED_COUNTERS.map(|key| txn_add(key, 1)));
     let result = classify(store.write(&op).await).map(|written| {
         let Reply::Txn(reply) = written.reply else { panic!("{:?}", written.reply) };
@@ -230,11 +235,16 @@ async fn add_atomically(store: &Store) -> ClientOp {
     ClientOp::LinkedAdd { result }
 }
 
-async fn read(key: String, store: &Store, cluster: &Cluster) -> Option<ClientOp> {
+async fn read(key: String, store: &RaftStore, cluster: &Cluster) -> Option<ClientOp> {
     read_from(&store.linearizable_view().await.ok()?, key, store, cluster).await
 }
 
-async fn read_from(view: &View, key: String, store: &Store, cluster: &Cluster) -> Option<ClientOp> {
+async fn read_from(
+    view: &View,
+    key: String,
+    store: &RaftStore,
+    cluster: &Cluster,
+) -> Option<ClientOp> {
     let found = match view.pin(&key) {
         Some(record) => {
             let value = unless_damaged(store.read_value(&record).await, cluster)?;
@@ -256,7 +266,7 @@ fn unless_damaged<T>(read: Result<T, ReadError>, cluster: &Cluster) -> Option<T>
 }
 
 /// Reads a key at a random revision that has not been compacted.
-async fn read_past(store: &Store, cluster: &Cluster) -> Option<ClientOp> {
+async fn read_past(store: &RaftStore, cluster: &Cluster) -> Option<ClientOp> {
     let key = format!("k{}", random_below(KEYS));
     let view = store.linearizable_view().await.ok()?;
     let oldest = view.compacted_revision();
@@ -274,7 +284,7 @@ async fn read_past(store: &Store, cluster: &Cluster) -> Option<ClientOp> {
 }
 
 /// Occasionally compacts all but the most recent history.
-async fn compact(store: &Store) -> Option<ClientOp> {
+async fn compact(store: &RaftStore) -> Option<ClientOp> {
     if with_probability(3) {
         let revision = store.revision().saturating_sub(random_below(300));
         store.write(&Op::compact(revision)).await.ok()?;
@@ -287,7 +297,7 @@ async fn compact(store: &Store) -> Option<ClientOp> {
 async fn increment(
     name: &str,
     started: Duration,
-    store: &Store,
+    store: &RaftStore,
     world: &World,
 ) -> Option<ClientOp> {
     let counter = format!("count/{name}");

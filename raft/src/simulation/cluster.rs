@@ -15,7 +15,7 @@ use crate::simulation::damage::read_files;
 use crate::simulation::history::{Files, Observation};
 use crate::simulation::node::{self, PORT};
 use crate::simulation::world::World;
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::api::introspection::NodeInternals;
 
 pub(super) type Name = &'static str;
@@ -167,7 +167,7 @@ impl Cluster {
         RefMut::map(self.nodes.borrow_mut(), |nodes| nodes.get_mut(name).unwrap())
     }
 
-    pub(super) fn store(&self, name: Name) -> Option<Arc<Store>> {
+    pub(super) fn store(&self, name: Name) -> Option<Arc<RaftStore>> {
         self.world.stores.borrow().get(name)?.upgrade()
     }
 

@@ -13,14 +13,14 @@ use crate::simulation::clients::now;
 use crate::simulation::history::{ClientOp, HistoryEntry};
 use crate::simulation::rng::{random_below, with_probability};
 use crate::simulation::world::World;
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::errors::WriteError;
 use crate::testing::fixtures::{acquire, create_token, principal_context, put};
 
 const LOCK: &str = "job";
 
 /// Runs one client of each kind until the workload ends.
-pub(super) async fn run(node: &str, pause_ms_max: u64, store: &Store, world: &World) {
+pub(super) async fn run(node: &str, pause_ms_max: u64, store: &RaftStore, world: &World) {
     let report = |op| {
         world.record_operation(
             node,
@@ -53,7 +53,7 @@ async fn repeat(world: &World, pause_ms_max: u64, step: impl AsyncFn() -> Option
 }
 
 /// Requests the lock, sometimes twice, and cancels the first request whether or not it was granted.
-async fn abandon_wait(store: &Store) -> Option<ClientOp> {
+async fn abandon_wait(store: &RaftStore) -> Option<ClientOp> {
     let session = store.write(&Op::open_session(None, 1000)).await.ok()?.revision;
     let acquire = acquire(LOCK, session, 1);
     let Reply::Lock { token, .. } = store.write(&acquire).await.ok()?.reply else {
@@ -78,7 +78,7 @@ async fn abandon_wait(store: &Store) -> Option<ClientOp> {
 }
 
 /// Replaces, revokes or uses the token that the clients of all nodes share.
-async fn share_token(node: &str, store: &Store, world: &World) -> Option<ClientOp> {
+async fn share_token(node: &str, store: &RaftStore, world: &World) -> Option<ClientOp> {
     let id = world.token_id.borrow().clone();
     match random_below(4) {
         0 => {

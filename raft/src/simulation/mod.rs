@@ -6,7 +6,7 @@
 //! [`nemesis`] and the [`operator`] inject faults, in the order of the [`phases`]. The
 //! [`invariants`] check everything that happens, and a set of seeds fails if one checked nothing.
 //!
-//! **Real components:** the entire store, starting from [`Store::open`](crate::store::Store::open):
+//! **Real components:** the entire store, starting from [`RaftStore::open`](crate::store::RaftStore::open):
 //! bootstrap, peer connections, openraft, the log, the state machine, read index, clocks and
 //! sessions.
 //!

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_state::command::op::Op;
-use hearth_state::types::member::{Member, Role};
+use hearth_state::types::member::{Member, MemberRole};
 use prometheus::Registry;
 use tokio::time::sleep;
 
@@ -17,7 +17,7 @@ use crate::simulation::cluster::{Cluster, Name, Workload};
 use crate::simulation::operator;
 use crate::simulation::rng::random_ms;
 use crate::simulation::world::{NODES, run_script_tasks};
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::transport::socket::tcp::TcpListener;
@@ -73,7 +73,7 @@ async fn open_and_serve(name: Name, cluster: &Cluster) -> Result<(), Failure> {
     let (address, registry) = (format!("0.0.0.0:{}", cluster.node(name).port), Registry::new());
     let listener = TcpListener::bind(&address).await.unwrap();
     let opened = tokio::select! {
-        opened = Store::open(configure(name, cluster), listener, &registry) => opened,
+        opened = RaftStore::open(configure(name, cluster), listener, &registry) => opened,
         () = shutdown() => return Ok(()),
     };
     cluster.node(name).is_superseded = matches!(opened, Err(OpenError::Superseded { .. }));
@@ -99,7 +99,7 @@ async fn wait_until(condition: impl Fn() -> bool) {
 }
 
 /// Runs the checks of `/readyz` while the operator waits for the node.
-async fn probe_readiness(name: Name, store: &Store, cluster: &Cluster) -> Infallible {
+async fn probe_readiness(name: Name, store: &RaftStore, cluster: &Cluster) -> Infallible {
     loop {
         wait_until(|| cluster.node(name).is_awaited).await;
         match store.ready_checks().await.into_iter().find_map(|(_, result)| result.err()) {
@@ -110,7 +110,7 @@ async fn probe_readiness(name: Name, store: &Store, cluster: &Cluster) -> Infall
     }
 }
 
-async fn run_workload(name: Name, store: &Arc<Store>, cluster: &Cluster) -> Infallible {
+async fn run_workload(name: Name, store: &Arc<RaftStore>, cluster: &Cluster) -> Infallible {
     let is_foreign = store.identity().cluster_id != cluster.node(name).internals.cluster_id;
     if is_foreign && cluster.node(name).has_wrong_disk {
         // A second cluster shares no history with the first. It only needs data to checkpoint.
@@ -162,7 +162,7 @@ pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
         join: Vec::new(),
         replace: None,
         members: MembershipOptions {
-            role: Role::Voter,
+            role: MemberRole::Voter,
             auto_promote: true,
             promote_lag_entries: 100,
             remove_dead_after: None,

@@ -23,7 +23,7 @@ use crate::simulation::net::set_blocked;
 use crate::simulation::node::SECOND_CLUSTER_KEY;
 use crate::simulation::phases::Run;
 use crate::simulation::rng::{choose, random_ms, shuffled, with_probability};
-use crate::store::Store;
+use crate::store::RaftStore;
 
 /// Time within which a second cluster must stop once a member of the first can reach it.
 const SUPERSEDE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -357,7 +357,7 @@ fn has_second_cluster_data(dir: &Path) -> bool {
 }
 
 /// Requests random membership changes, and keeps at least three voters.
-pub(super) async fn reconfigure(name: Name, store: &Store, cluster: &Cluster) -> Infallible {
+pub(super) async fn reconfigure(name: Name, store: &RaftStore, cluster: &Cluster) -> Infallible {
     loop {
         sleep(random_ms(1, 5000)).await;
         if !cluster.may_reconfigure.get() || cluster.is_change_in_flight() {

@@ -53,7 +53,7 @@ use crate::simulation::cluster::{Cluster, Workload};
 use crate::simulation::history::read_label;
 use crate::simulation::world::{NODES, StoreTask};
 use crate::simulation::{net, new_simulation};
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::errors::WriteError;
 
 /// Timeout for a command. It exceeds the request timeout.
@@ -117,7 +117,7 @@ impl Script {
             }
         }
         self.wait(SETTLE_TIME)?;
-        self.term = self.inspect(self.roles[0], Store::internals)?.term;
+        self.term = self.inspect(self.roles[0], RaftStore::internals)?.term;
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl Script {
     fn run_on_node<T: 'static, F: Future<Output = T> + 'static>(
         &mut self,
         node: &'static str,
-        task: impl FnOnce(Arc<Store>) -> F + 'static,
+        task: impl FnOnce(Arc<RaftStore>) -> F + 'static,
     ) -> ScriptResult<T> {
         let result = Rc::new(RefCell::new(None));
         let slot = Rc::clone(&result);
@@ -155,7 +155,11 @@ impl Script {
         result.take().ok_or_else(|| "the node did not respond. Check that it is powered on".into())
     }
 
-    fn inspect<T>(&self, node: &'static str, read: impl FnOnce(&Store) -> T) -> ScriptResult<T> {
+    fn inspect<T>(
+        &self,
+        node: &'static str,
+        read: impl FnOnce(&RaftStore) -> T,
+    ) -> ScriptResult<T> {
         let store = self.cluster.store(node);
         Ok(read(&*store.ok_or("the node is powered off")?))
     }
@@ -214,7 +218,7 @@ impl Runner for Script {
                 // A write is acknowledged without waiting for the slowest node's fsync.
                 let settle = |_| tokio::time::sleep(Duration::from_secs(1));
                 self.run_on_node(node, settle)?;
-                let before = self.inspect(node, Store::log_sync_count)?;
+                let before = self.inspect(node, RaftStore::log_sync_count)?;
                 let written = self.run_on_node(node, move |store| async move {
                     let ops: Vec<Op> =
                         (0..count).map(|number| Op::put(format!("many/{number}"), "x")).collect();
@@ -225,7 +229,7 @@ impl Runner for Script {
                         .count()
                 })?;
                 self.run_on_node(node, settle)?;
-                let groups = self.inspect(node, Store::log_sync_count)? - before;
+                let groups = self.inspect(node, RaftStore::log_sync_count)? - before;
                 output.push(format!("{written} written, log fsyncs: {groups}"));
             }
             "get" => {
@@ -285,13 +289,13 @@ impl Runner for Script {
                 for _ in 0..20 {
                     let op = Op::put("flood", vec![1; 900_000]);
                     self.run_on_node(node, async move |store| store.write(&op).await)??;
-                    frames_max = frames_max.max(self.inspect(node, Store::log_backlog_frames)?);
+                    frames_max = frames_max.max(self.inspect(node, RaftStore::log_backlog_frames)?);
                 }
                 output.push(format!("unwritten frames: {frames_max}"));
             }
             "log_status" => {
                 let node = self.node(arguments.next_pos())?;
-                output.push(match self.inspect(node, Store::internals)?.purged_index {
+                output.push(match self.inspect(node, RaftStore::internals)?.purged_index {
                     0 => "not purged".to_owned(),
                     _ => "purged".to_owned(),
                 });
@@ -311,11 +315,11 @@ impl Runner for Script {
             "claim" => {
                 let (node, member) =
                     (self.node(arguments.next_pos())?, self.node(arguments.next_pos())?);
-                let claim = async move |store: Arc<Store>| store.repeat_claim(member).await;
+                let claim = async move |store: Arc<RaftStore>| store.repeat_claim(member).await;
                 output.push(format!("{:?}", self.run_on_node(node, claim)?));
             }
             "term" => {
-                let term = self.inspect(self.roles[1], Store::internals)?.term;
+                let term = self.inspect(self.roles[1], RaftStore::internals)?.term;
                 output.push(if term == self.term { "unchanged" } else { "changed" }.to_owned());
             }
             "hold" | "release" => {

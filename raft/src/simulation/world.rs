@@ -11,17 +11,17 @@ use futures_util::future::LocalBoxFuture;
 use crate::simulation::history::{CounterProgress, HistoryEntry, Lease};
 use crate::simulation::invariants;
 use crate::simulation::invariants::{Invariant, Outcome, Verdict};
-use crate::store::Store;
+use crate::store::RaftStore;
 
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// A task that a script runs against a node's store.
-pub(super) type StoreTask = Box<dyn FnOnce(Arc<Store>) -> LocalBoxFuture<'static, ()>>;
+pub(super) type StoreTask = Box<dyn FnOnce(Arc<RaftStore>) -> LocalBoxFuture<'static, ()>>;
 
 /// State shared by the nodes, their clients and the invariants.
 #[derive(Default)]
 pub(super) struct World {
-    pub(super) stores: RefCell<BTreeMap<&'static str, Weak<Store>>>,
+    pub(super) stores: RefCell<BTreeMap<&'static str, Weak<RaftStore>>>,
     pub(super) invariants: RefCell<Vec<(&'static str, Box<dyn Invariant>)>>,
     /// Number of times that each invariant could have been violated.
     pub(super) check_counts: RefCell<BTreeMap<&'static str, u64>>,
@@ -95,7 +95,7 @@ pub(super) fn empty_simulation<'a>(seed: u64, tick: Duration) -> turmoil::Sim<'a
 /// Runs the tasks that a script submits to this node.
 pub(super) async fn run_script_tasks(
     name: &'static str,
-    store: &Arc<Store>,
+    store: &Arc<RaftStore>,
     world: &World,
 ) -> Infallible {
     loop {

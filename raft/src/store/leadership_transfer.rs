@@ -12,7 +12,7 @@ use crate::store::leader_router::{LeaderRouter, Leadership};
 use crate::transport::peers::Peers;
 
 /// Maximum time that a leader waits for its successor at shutdown. This is the timeout of
-/// [`Store::transfer_leadership`](crate::store::Store::transfer_leadership).
+/// [`RaftStore::transfer_leadership`](crate::store::RaftStore::transfer_leadership).
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for a voter to report whether it is quarantined.

@@ -135,7 +135,7 @@ impl From<ProposeResult> for Attempt {
 }
 
 /// The replicated store of one node.
-pub struct Store {
+pub struct RaftStore {
     identity: Identity,
     options: StoreOptions,
     raft: Raft,
@@ -174,7 +174,7 @@ fn readable(view: View) -> Result<View, ReadError> {
     if view.is_discarded { Err(ReadError::AwaitingSnapshot) } else { Ok(view) }
 }
 
-impl Drop for Store {
+impl Drop for RaftStore {
     fn drop(&mut self) {
         self.data_dir.stop_waiting();
         for task in &self.tasks {
@@ -183,12 +183,12 @@ impl Drop for Store {
     }
 }
 
-impl Store {
-    /// Runs the initial checks of [`Store::open`] without changing anything. A data directory that
+impl RaftStore {
+    /// Runs the initial checks of [`RaftStore::open`] without changing anything. A data directory that
     /// is in use is not an error.
     ///
     /// # Errors
-    /// See [`Store::open`].
+    /// See [`RaftStore::open`].
     pub fn validate_options(options: &StoreOptions) -> Result<(), OpenError> {
         options::raft_config(options)?;
         if DataDir::inspect(&options.data_dir, &options.name)?.is_none() && options.join.is_empty()
@@ -238,10 +238,10 @@ impl Store {
     }
 
     /// Returns a view that is stale by at most `age_max`. Uses the local view if it is provably
-    /// that fresh, and falls back to [`Store::linearizable_view`] otherwise.
+    /// that fresh, and falls back to [`RaftStore::linearizable_view`] otherwise.
     ///
     /// # Errors
-    /// See [`Store::linearizable_view`].
+    /// See [`RaftStore::linearizable_view`].
     pub async fn bounded_staleness_view(&self, age_max: Duration) -> Result<View, ReadError> {
         self.check_not_quarantined()?;
         match self.read_barrier.freshness.staleness_max() {
@@ -302,7 +302,7 @@ impl Store {
         })
     }
 
-    /// Waits until this node has applied `revision`. Fails like [`Store::view_at_least`], but is
+    /// Waits until this node has applied `revision`. Fails like [`RaftStore::view_at_least`], but is
     /// cheaper because it takes no view.
     pub async fn wait_for_revision(&self, revision: u64) -> Result<(), ReadError> {
         if self.revision() >= revision {
@@ -341,7 +341,7 @@ impl Store {
     /// Performs a write with a [`WriteContext`], which may carry a principal and fences.
     ///
     /// # Errors
-    /// The errors of [`Store::write`].
+    /// The errors of [`RaftStore::write`].
     pub async fn write_with_context(
         &self,
         context: &WriteContext,
@@ -542,13 +542,13 @@ impl Store {
         })
     }
 
-    /// Returns only the members from [`Store::cluster_status`].
+    /// Returns only the members from [`RaftStore::cluster_status`].
     pub async fn members(&self) -> Vec<MemberStatus> {
         self.cluster_status().await.members
     }
 
     /// Waits until the local Raft instance fails, for example because of a disk failure, and
-    /// returns the reason. The node must then stop. Never resolves after [`Store::close`].
+    /// returns the reason. The node must then stop. Never resolves after [`RaftStore::close`].
     pub async fn wait_for_failure(&self) -> String {
         match self.failure.clone().wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
@@ -583,7 +583,7 @@ impl Store {
 
     /// Shuts the store down within `timeout`. Writes a final checkpoint, so that the next startup
     /// is fast and sled holds all of a small index, and closes everything. Call this after
-    /// [`Store::transfer_leadership`] and after the last request has completed.
+    /// [`RaftStore::transfer_leadership`] and after the last request has completed.
     ///
     /// # Errors
     /// Returns [`CloseError`] if the disk is stalled or too slow. The process should then exit

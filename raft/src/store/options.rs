@@ -12,7 +12,7 @@ use crate::membership::bootstrap::policy::BootstrapPolicy;
 use crate::membership::reconfiguration::MembershipOptions;
 use crate::transport::socket::tls::PeerSecurity;
 
-/// The store's configuration. Durations and sizes are validated by [`crate::store::Store::open`].
+/// The store's configuration. Durations and sizes are validated by [`crate::store::RaftStore::open`].
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
     /// This node's unique name.

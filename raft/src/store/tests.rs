@@ -11,7 +11,9 @@ use prometheus::Registry;
 use crate::recovery::new_cluster::{StagedCluster, TokenPolicy};
 use crate::simulation;
 use crate::transport::socket::tcp::TcpListener;
-use crate::{ChangeMode, ChangeRequest, Member, MemberChange, Risk, State, Store, StoreOptions};
+use crate::{
+    ChangeMode, ChangeRequest, Member, MemberChange, RaftStore, Risk, State, StoreOptions,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,7 +50,7 @@ async fn upgrade_raises_feature_level_durably() {
             ..simulation::node::options("n1", dir.path())
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let store = Store::open(options, listener, &Registry::new()).await.unwrap();
+        let store = RaftStore::open(options, listener, &Registry::new()).await.unwrap();
         store.linearizable_view().await.unwrap();
         store
     };

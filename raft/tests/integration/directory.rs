@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use hearth_raft::{Member, Op, OpenError, Store};
+use hearth_raft::{Member, Op, OpenError, RaftStore};
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -14,12 +14,12 @@ use crate::setup::{TIMEOUT, close, listen, metric, single_node_options, wait_unt
 
 const DISPLACED: &str = "is no longer the directory that this node locked";
 
-async fn open(dir: &Path) -> Result<Store, OpenError> {
+async fn open(dir: &Path) -> Result<RaftStore, OpenError> {
     let (listener, address) = listen().await;
-    Store::open(single_node_options(dir, address), listener, &Registry::new()).await
+    RaftStore::open(single_node_options(dir, address), listener, &Registry::new()).await
 }
 
-async fn open_and_write(dir: &Path) -> Store {
+async fn open_and_write(dir: &Path) -> RaftStore {
     let store = open(dir).await.unwrap();
     store.write(&Op::put("key", vec![b'x'; 1000])).await.unwrap();
     store
@@ -101,7 +101,7 @@ async fn late_mount_stops_a_node_that_waits_for_its_cluster() {
         fs::create_dir(&dir).unwrap();
     };
     let registry = Registry::new();
-    let opening = timeout(TIMEOUT, Store::open(options, listener, &registry));
+    let opening = timeout(TIMEOUT, RaftStore::open(options, listener, &registry));
     let error = tokio::join!(opening, mount).0.unwrap().err().unwrap();
     assert!(error.to_string().contains(DISPLACED), "{error}");
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
@@ -144,7 +144,8 @@ async fn refused_start_keeps_the_files_that_a_wrong_manifest_does_not_list() {
     let temp = TempDir::new().unwrap();
     let [dir, empty] = ["data", "empty"].map(|name| temp.path().join(name));
     let ((listener, address), registry) = (listen().await, Registry::new());
-    let store = Store::open(single_node_options(&dir, address), listener, &registry).await.unwrap();
+    let store =
+        RaftStore::open(single_node_options(&dir, address), listener, &registry).await.unwrap();
     wait_until("a purge", async || {
         store.write(&Op::put("key", vec![b'x'; 1000])).await.unwrap();
         metric(&store, &registry, "hearth_raft_purged_index") > 0.0

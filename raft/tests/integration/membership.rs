@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hearth_raft::{
-    ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, Member, MemberChange, Op, Risk, Role,
-    Store, StoreOptions,
+    ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, Member, MemberChange, MemberRole, Op,
+    RaftStore, Risk, StoreOptions,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -34,7 +34,7 @@ impl NodeDir {
     }
 
     /// Opens the store at a new address. `configure` adjusts its options.
-    async fn open(&self, configure: impl FnOnce(&mut StoreOptions)) -> (Store, String) {
+    async fn open(&self, configure: impl FnOnce(&mut StoreOptions)) -> (RaftStore, String) {
         self.open_at(listen().await.0, configure).await
     }
 
@@ -42,11 +42,11 @@ impl NodeDir {
         &self,
         listener: TcpListener,
         configure: impl FnOnce(&mut StoreOptions),
-    ) -> (Store, String) {
+    ) -> (RaftStore, String) {
         let address = listener.local_addr().unwrap().to_string();
         let mut options = self.options(&address);
         configure(&mut options);
-        (Store::open(options, listener, &Registry::new()).await.unwrap(), address)
+        (RaftStore::open(options, listener, &Registry::new()).await.unwrap(), address)
     }
 
     fn options(&self, address: &str) -> StoreOptions {
@@ -66,28 +66,28 @@ impl NodeDir {
     }
 
     /// Starts the node as with `--rejoin`.
-    async fn rejoin(&self) -> Store {
+    async fn rejoin(&self) -> RaftStore {
         let (listener, address) = listen().await;
         let options = self.options(&address);
         hearth_raft::rejoin(&options).await.unwrap();
-        Store::open(options, listener, &Registry::new()).await.unwrap()
+        RaftStore::open(options, listener, &Registry::new()).await.unwrap()
     }
 
     /// Bootstraps a new single-member cluster.
-    async fn bootstrap(&self) -> (Store, String) {
+    async fn bootstrap(&self) -> (RaftStore, String) {
         self.open(|options| {
             options.initial_cluster = vec![Member::new(self.name, &options.peer_advertise)];
         })
         .await
     }
 
-    async fn join(&self, address: &str) -> (Store, String) {
+    async fn join(&self, address: &str) -> (RaftStore, String) {
         self.open(|options| options.join = vec![address.to_owned()]).await
     }
 }
 
 async fn apply_change(
-    store: &Store,
+    store: &RaftStore,
     change: MemberChange,
     accepted_risk: Option<Risk>,
 ) -> Result<ChangeOutcome, ChangeError> {
@@ -104,29 +104,29 @@ fn remove(member: &str) -> MemberChange {
     MemberChange::Remove { member: member.to_owned() }
 }
 
-async fn put(store: &Store, key: &str) {
+async fn put(store: &RaftStore, key: &str) {
     let op = Op::put(key, b"value".as_slice());
     store.write(&op).await.unwrap();
 }
 
-async fn has_key(store: &Store, key: &str) -> bool {
+async fn has_key(store: &RaftStore, key: &str) -> bool {
     store.linearizable_view().await.unwrap().get(key).is_some()
 }
 
 /// Returns the names of the voters according to `store`.
-async fn voters(store: &Store) -> Vec<String> {
+async fn voters(store: &RaftStore) -> Vec<String> {
     let members = store.members().await;
     members.into_iter().filter(|member| member.is_voter).map(|member| member.member.name).collect()
 }
 
 /// Waits until `store` reports exactly the expected voters.
-async fn wait_for_voters(store: &Store, expected: &[&str]) {
+async fn wait_for_voters(store: &RaftStore, expected: &[&str]) {
     let description = format!("the voters are {expected:?}");
     wait_until(&description, async || voters(store).await == expected).await;
 }
 
 /// Starts a cluster of three voters, and returns their stores and addresses.
-async fn three_voters(disks: &[NodeDir; 3]) -> ([Store; 3], [String; 3]) {
+async fn three_voters(disks: &[NodeDir; 3]) -> ([RaftStore; 3], [String; 3]) {
     let (n1, n1_address) = disks[0].bootstrap().await;
     let (n2, n2_address) = disks[1].join(&n1_address).await;
     let (n3, n3_address) = disks[2].join(&n1_address).await;
@@ -285,7 +285,7 @@ async fn node_joins_as_reserved_member_without_address() {
     let reservation = MemberChange::Add {
         name: "n2".to_owned(),
         peer: String::new(),
-        role: Role::Learner,
+        role: MemberRole::Learner,
         replaces: None,
     };
     apply_change(&n1, reservation, None).await.unwrap();
@@ -294,7 +294,7 @@ async fn node_joins_as_reserved_member_without_address() {
     let member = n1.members().await.pop().unwrap().member;
     assert_eq!(
         (member.name.as_str(), member.role),
-        ("n2", Role::Learner),
+        ("n2", MemberRole::Learner),
         "the member must keep the name and role of its reservation"
     );
     for store in [n1, n2] {
@@ -352,10 +352,11 @@ fn change_is_visible_when_it_completes() {
         let disks = ["n1", "n2"].map(NodeDir::new);
         let (n1, address) = disks[0].bootstrap().await;
         put(&n1, "before").await;
-        let add_and_remove = async |reader: &Store, before: usize| {
+        let add_and_remove = async |reader: &RaftStore, before: usize| {
             for _ in 0..5 {
                 let (name, peer) = ("n3".to_owned(), String::new());
-                let add = MemberChange::Add { name, peer, role: Role::Learner, replaces: None };
+                let add =
+                    MemberChange::Add { name, peer, role: MemberRole::Learner, replaces: None };
                 for (change, members) in [(add, before + 1), (remove("n3"), before)] {
                     apply_change(&n1, change, None).await.unwrap();
                     assert_eq!(n1.member_names().len(), members);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_raft::{
-    BackupReader, ClusterOrigin, Member, NewCluster, Op, OpenError, Store, StoreOptions,
+    BackupReader, ClusterOrigin, Member, NewCluster, Op, OpenError, RaftStore, StoreOptions,
     SurvivingNode, TokenPolicy, Txn, TxnOp, rejoin, restore,
 };
 use prometheus::Registry;
@@ -14,14 +14,14 @@ use tempfile::TempDir;
 
 use crate::setup::{close, listen, metric, single_node_options};
 
-async fn open(data_dir: &Path) -> Result<Store, OpenError> {
+async fn open(data_dir: &Path) -> Result<RaftStore, OpenError> {
     open_with(data_dir, &Registry::new()).await
 }
 
-async fn open_with(data_dir: &Path, registry: &Registry) -> Result<Store, OpenError> {
+async fn open_with(data_dir: &Path, registry: &Registry) -> Result<RaftStore, OpenError> {
     let (listener, address) = listen().await;
     let options = options(data_dir, &address);
-    Store::open(options, listener, registry).await
+    RaftStore::open(options, listener, registry).await
 }
 
 fn options(data_dir: &Path, peer: &str) -> StoreOptions {
@@ -33,7 +33,7 @@ fn options(data_dir: &Path, peer: &str) -> StoreOptions {
     }
 }
 
-async fn write(store: &Store, keys: std::ops::Range<usize>) {
+async fn write(store: &RaftStore, keys: std::ops::Range<usize>) {
     for number in keys {
         let key = format!("k{number}");
         let op = Op::put(key, vec![b'x'; 500]);
@@ -142,7 +142,7 @@ async fn missing_file_is_reported_or_harmless() {
     // A store that is low on disk space leaves a journal when it closes.
     let (copy, (listener, address)) = (copy_dir(dir.path()), listen().await);
     let low = StoreOptions { disk_free_min: 1 << 60, ..options(copy.path(), &address) };
-    let store = Store::open(low, listener, &Registry::new()).await.unwrap();
+    let store = RaftStore::open(low, listener, &Registry::new()).await.unwrap();
     store.write(&Op::delete("k0")).await.unwrap();
     close(store).await;
     let mut files = walk(&copy.path().join("state")).into_iter();
@@ -338,7 +338,7 @@ async fn interrupted_restore_never_becomes_an_empty_cluster() {
             fs::write(dir.join("LOCK"), "").unwrap();
             let mut waiting = options(dir, "h:1");
             waiting.initial_cluster.clear();
-            assert!(Store::open(waiting, listener, &Registry::new()).await.is_err());
+            assert!(RaftStore::open(waiting, listener, &Registry::new()).await.is_err());
             assert!(dir.join("state/manifest").exists());
         }
         restore_from(&backup[..backup.len() - 1], dir).await.unwrap_err();

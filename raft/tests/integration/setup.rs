@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hearth_raft::{Member, MembershipOptions, Role, Store, StoreOptions};
+use hearth_raft::{Member, MemberRole, MembershipOptions, RaftStore, StoreOptions};
 use prometheus::Registry;
 use tokio::net::TcpListener;
 
@@ -24,7 +24,7 @@ pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
         join: Vec::new(),
         replace: None,
         members: MembershipOptions {
-            role: Role::Voter,
+            role: MemberRole::Voter,
             auto_promote: true,
             promote_lag_entries: 100,
             remove_dead_after: None,
@@ -56,13 +56,13 @@ pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
     }
 }
 
-pub async fn close(store: Store) {
+pub async fn close(store: RaftStore) {
     store.transfer_leadership().await;
     store.close(TIMEOUT).await.unwrap();
 }
 
 /// Returns the value of a gauge or counter.
-pub fn metric(store: &Store, registry: &Registry, name: &str) -> f64 {
+pub fn metric(store: &RaftStore, registry: &Registry, name: &str) -> f64 {
     store.refresh_metrics();
     let families = registry.gather();
     let family = families.iter().find(|family| family.name() == name);

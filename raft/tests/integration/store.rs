@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hearth_raft::{
-    EventId, KeyRange, Op, OpenError, RangeRequest, Reply, Role, Store, StoreOptions, WatchError,
-    WatchOutcome, Watcher, WriteError,
+    EventId, KeyRange, MemberRole, Op, OpenError, RaftStore, RangeRequest, Reply, StoreOptions,
+    WatchError, WatchOutcome, Watcher, WriteError,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -18,19 +18,19 @@ use tokio::task::JoinSet;
 use crate::setup::{TIMEOUT, close, listen, metric, single_node_options, wait_until};
 
 /// Opens a single-node store with a data limit of 1000 bytes.
-async fn open(dir: &Path) -> Result<(Store, Registry), OpenError> {
+async fn open(dir: &Path) -> Result<(RaftStore, Registry), OpenError> {
     open_with(dir, |options| options.data_bytes_max = 1000).await
 }
 
 async fn open_with(
     dir: &Path,
     configure: impl FnOnce(&mut StoreOptions),
-) -> Result<(Store, Registry), OpenError> {
+) -> Result<(RaftStore, Registry), OpenError> {
     let (listener, address) = listen().await;
     let mut options = single_node_options(&dir.join("data"), address);
     configure(&mut options);
     let registry = Registry::new();
-    Ok((Store::open(options, listener, &registry).await?, registry))
+    Ok((RaftStore::open(options, listener, &registry).await?, registry))
 }
 
 fn put(key: &str, value_bytes: usize) -> Op {
@@ -218,7 +218,7 @@ async fn retained_log_is_bounded_in_bytes() {
 type KeyHistory = Vec<(u64, Option<usize>)>;
 
 /// Changes `k` 30 times: inline values, values in value files, and deletions.
-async fn write_history(store: &Store) -> KeyHistory {
+async fn write_history(store: &RaftStore) -> KeyHistory {
     let mut history = Vec::new();
     for round in 0..10 {
         for size in [Some(10 + round), Some(2000 + round), None] {
@@ -230,7 +230,7 @@ async fn write_history(store: &Store) -> KeyHistory {
 }
 
 /// Checks that `watcher` delivers `history`, and that a read at each of its revisions agrees.
-async fn assert_history(store: &Store, watcher: &mut Watcher, history: &KeyHistory) {
+async fn assert_history(store: &RaftStore, watcher: &mut Watcher, history: &KeyHistory) {
     let mut events = VecDeque::new();
     while events.len() < history.len() {
         let mut more = VecDeque::new();
@@ -304,7 +304,7 @@ async fn history_and_open_watcher_survive_snapshot_install() {
     let proxy_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let opened = open_with(dirs[1].path(), |options| {
         options.name = "n2".into();
-        options.members.role = Role::Learner;
+        options.members.role = MemberRole::Learner;
         options.join = vec![leader_address];
         options.peer_advertise = proxy_listener.local_addr().unwrap().to_string();
         // A node ends its watches if it is cut off for several election timeouts.

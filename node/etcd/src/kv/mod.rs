@@ -20,7 +20,7 @@ use hearth_etcd_api::proto::{
 use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::Problem;
 use hearth_raft::{
-    Action, ENTRY_OVERHEAD_BYTES, KeyRange, Op, Rejection, Reply, SessionError, Store, Txn,
+    Action, ENTRY_OVERHEAD_BYTES, KeyRange, Op, RaftStore, Rejection, Reply, SessionError, Txn,
     TxnError, TxnReply, TxnResult,
 };
 
@@ -68,7 +68,7 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
     }
     call.check_write_size(&request)?;
     let key = request::put_key(&request)?;
-    call.authorization.require(&call.app, Action::Write, "key", &KeyRange::single(&key)).await?;
+    call.authorization.require(&call.node, Action::Write, "key", &KeyRange::single(&key)).await?;
     let op = Op::put(key, request.value);
     Ok(PutResponse { header: call.header(call.write(&op).await?.revision), prev_kv: None })
 }
@@ -140,7 +140,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     }
 }
 
-fn authorize_txn(call: &Call, store: &Store, txn: &Txn) -> Result<(), Problem> {
+fn authorize_txn(call: &Call, store: &RaftStore, txn: &Txn) -> Result<(), Problem> {
     let is_allowed = store.policy().allows_txn(&*call.check()?, txn);
     if is_allowed { Ok(()) } else { Err(Rejection::Forbidden.into()) }
 }
@@ -157,7 +157,7 @@ async fn txn_cost(call: &Call, summary: &TxnSummary) -> Result<Cost, Error> {
 }
 
 /// Estimates the size of a transaction's reply from the local state, up to `bytes_max`.
-fn reply_bytes(store: &Store, summary: &TxnSummary, bytes_max: usize) -> usize {
+fn reply_bytes(store: &RaftStore, summary: &TxnSummary, bytes_max: usize) -> usize {
     let view = store.unchecked_view();
     let pairs = summary.returned.iter().flat_map(|(range, limit)| view.range(range).take(*limit));
     let mut sizes = pairs.map(|(key, it)| ENTRY_OVERHEAD_BYTES + key.len() + it.value_bytes());

@@ -13,7 +13,7 @@ use hearth_node::request::admission::Work;
 use hearth_node::request::caller::ResultSize;
 use hearth_node::request::pacer::Cost;
 use hearth_node::runtime::yield_to_consensus;
-use hearth_raft::{Key, PinnedRecord, RangeQuery, Store, View};
+use hearth_raft::{Key, PinnedRecord, RaftStore, RangeQuery, View};
 use prost::{Message, length_delimiter_len};
 
 use crate::call::Call;
@@ -84,7 +84,7 @@ impl UnreadPairs {
     /// Reads and removes the first pairs, until their size reaches `bytes_min`.
     pub(super) async fn read_batch(
         &mut self,
-        store: &Store,
+        store: &RaftStore,
         bytes_min: usize,
     ) -> Result<Vec<KeyValue>, Error> {
         let mut bytes = 0;
@@ -109,11 +109,11 @@ impl UnreadPairs {
         self,
         call: &Call,
     ) -> impl Stream<Item = Result<Vec<KeyValue>, Error>> + use<> {
-        let start = (self, Arc::clone(&call.app), call.take_reservation());
-        stream::try_unfold(start, |(mut pairs, app, reservation)| async move {
+        let start = (self, Arc::clone(&call.node), call.take_reservation());
+        stream::try_unfold(start, |(mut pairs, node, reservation)| async move {
             yield_to_consensus().await;
-            let batch = pairs.read_batch(app.store().await?, BATCH_BYTES).await?;
-            Ok((!batch.is_empty()).then_some((batch, (pairs, app, reservation))))
+            let batch = pairs.read_batch(node.store().await?, BATCH_BYTES).await?;
+            Ok((!batch.is_empty()).then_some((batch, (pairs, node, reservation))))
         })
     }
 }

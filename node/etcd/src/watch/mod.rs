@@ -55,11 +55,11 @@ pub(super) async fn watch(
     call: Arc<Call>,
     requests: Requests,
 ) -> Result<BoxStream<'static, Result<WatchResponse, Error>>, Error> {
-    let permit = call.app.streams.acquire(call.principal_name())?;
+    let permit = call.node.streams.acquire(call.principal_name())?;
     let ready = ReadyQueue::new();
     let state = Box::new(WatchStream {
         access_changes: (
-            call.authorization.changes(&call.app).boxed(),
+            call.authorization.changes(&call.node).boxed(),
             ready.add(Input::AccessChanges),
         ),
         call,
@@ -263,7 +263,7 @@ impl WatchStream {
             return Err(EtcdError::Compacted.message().to_owned());
         }
         if let Err(denial) = self.call.authorize(Action::Read, "key", &range) {
-            self.call.record.audit_outcome(&self.call.app, Error::from(denial).completion());
+            self.call.record.audit_outcome(&self.call.node, Error::from(denial).completion());
             return Err(PERMISSION_DENIED.to_owned());
         }
         if range.is_empty() && !request.range_end.is_empty() {
@@ -276,7 +276,7 @@ impl WatchStream {
             return Err(DUPLICATE_ID.to_owned());
         }
         if !self.watches.is_empty() {
-            let permit = self.call.app.streams.acquire(self.call.principal_name());
+            let permit = self.call.node.streams.acquire(self.call.principal_name());
             self.permits.push(permit.map_err(|problem| problem.into_parts().1)?);
         }
         Ok(range)
@@ -316,7 +316,7 @@ impl WatchStream {
         let Some(Err(denial)) = self.watches.get(&id).map(check) else { return Ok(false) };
         // Invalid credentials end the whole stream.
         self.call.check()?;
-        self.call.record.audit_outcome(&self.call.app, Error::from(denial).completion());
+        self.call.record.audit_outcome(&self.call.node, Error::from(denial).completion());
         drop(self.call.take_reservation());
         self.remove(id);
         let response = self.respond(id, 0);
@@ -344,7 +344,7 @@ impl WatchStream {
                 response.events = message.events;
             }
             Delivery::Ended(WatchOutcome::Overflow) => {
-                self.call.app.streams.record_overflow();
+                self.call.node.streams.record_overflow();
                 let view = self.call.store().await?.unchecked_view();
                 self.cancel_as_compacted(id, view.compacted_revision());
             }

@@ -25,7 +25,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use hearth_monitoring::metrics::gauge;
 use hearth_node::audit;
-use hearth_raft::Store;
+use hearth_raft::RaftStore;
 use hearth_s3::listing::{PREFIX, SUFFIX};
 use prometheus::{IntGauge, PullingGauge, Registry};
 
@@ -104,7 +104,7 @@ struct BackupFile {
 pub(crate) async fn run_schedule(
     schedule: BackupSchedule,
     directory: BackupDirectory,
-    store: Arc<Store>,
+    store: Arc<RaftStore>,
     metrics: BackupMetrics,
 ) {
     let identity = store.identity();
@@ -158,7 +158,7 @@ pub(crate) async fn run_schedule(
 }
 
 /// Returns whether this node should write the next backup. See the module documentation.
-async fn is_backup_writer(store: &Store) -> bool {
+async fn is_backup_writer(store: &RaftStore) -> bool {
     let own_id = store.identity().node_id;
     let status = store.status();
     let Some((leader, _)) = status.leader.filter(|_| status.quarantine.is_none()) else {
@@ -185,7 +185,7 @@ async fn is_backup_writer(store: &Store) -> bool {
 pub(crate) const TOPIC: &str = "backup";
 
 /// Returns the reason why this node cannot currently write a backup, or an empty string if it can.
-pub(crate) fn unavailable_reason(store: &Store) -> String {
+pub(crate) fn unavailable_reason(store: &RaftStore) -> String {
     store.status().quarantine.map(|cause| cause.to_string()).unwrap_or_default()
 }
 
@@ -193,7 +193,7 @@ async fn write_backup(
     schedule: &BackupSchedule,
     directory: &BackupDirectory,
     prefix: &str,
-    store: &Store,
+    store: &RaftStore,
 ) -> anyhow::Result<BackupFile> {
     let time =
         humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");

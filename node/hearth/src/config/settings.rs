@@ -11,7 +11,7 @@ use bytesize::ByteSize;
 use hearth_monitoring::logs::LogFormat;
 use hearth_monitoring::traces::parse_collector_url;
 use hearth_node::addresses::{parse_address, parse_host_name, parse_name, parse_network};
-use hearth_raft::{Member, Role, stored_name};
+use hearth_raft::{Member, MemberRole, stored_name};
 use ipnet::IpNet;
 
 use crate::backups::location::BackupLocation;
@@ -371,7 +371,7 @@ keys! {
         /// votes. Use `hearth cluster promote` and `demote` to change the role of an existing
         /// member
         #[arg(default_value = "voter", value_name = "ROLE", value_parser = parse_role)]
-        pub cluster_role: Role,
+        pub cluster_role: MemberRole,
         /// Let the leader automatically promote new members that joined as voters once they have
         /// caught up
         #[arg(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use hearth_monitoring::logs::{LogFormat, check_level};
 use hearth_node::addresses::{parse_address, parse_name};
-use hearth_raft::{Member, Role};
+use hearth_raft::{Member, MemberRole};
 use ipnet::IpNet;
 use toml::Value;
 
@@ -46,7 +46,7 @@ impl_to_toml! {
     Bootstrap: |mode| match mode { Bootstrap::Auto => "auto", Bootstrap::Manual => "manual" };
     IpNet: |network| network.to_string();
     LogFormat: |format| format.to_string();
-    Role: |role| match role { Role::Voter => "voter", Role::Learner => "learner" };
+    MemberRole: |role| match role { MemberRole::Voter => "voter", MemberRole::Learner => "learner" };
     InitialCluster: |members| members.to_string();
 }
 
@@ -139,10 +139,10 @@ pub(super) fn parse_bool(text: &str) -> Result<bool, String> {
     }
 }
 
-pub(super) fn parse_role(text: &str) -> Result<Role, String> {
+pub(super) fn parse_role(text: &str) -> Result<MemberRole, String> {
     match text {
-        "voter" => Ok(Role::Voter),
-        "learner" => Ok(Role::Learner),
+        "voter" => Ok(MemberRole::Voter),
+        "learner" => Ok(MemberRole::Learner),
         _ => Err("must be voter or learner".to_owned()),
     }
 }

@@ -6,8 +6,8 @@ use axum::extract::State;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
-use hearth_node::request::app::App;
 use hearth_node::request::health::pending_setup;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::reject_query;
 
@@ -28,19 +28,22 @@ errors!(DocsErrors: InvalidParameter);
     get, path = "/openapi.json", tag = "documentation", operation_id = "openapi",
     responses((status = 200, description = "This document", body = Object), DocsErrors),
 )]
-pub(crate) async fn document(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn document(
+    State(node): State<Arc<NodeState>>,
+    uri: Uri,
+) -> Result<Response, Problem> {
     reject_query(&uri)?;
-    let json = match app.openapi.get() {
+    let json = match node.openapi.get() {
         Some(json) => json,
         None => {
-            let application = app.application_openapi.get().copied();
-            let json = openapi::document(application, app.access.is_configured);
+            let application = node.application_openapi.get().copied();
+            let json = openapi::document(application, node.access.is_configured);
             let json = json.map_err(|error| Problem::serialization_failed(&error))?;
             // The setup may still add to it.
-            if pending_setup(&app).is_some() {
+            if pending_setup(&node).is_some() {
                 &json.into()
             } else {
-                app.openapi.get_or_init(|| json.into())
+                node.openapi.get_or_init(|| json.into())
             }
         }
     };

@@ -6,10 +6,10 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use hearth_api::headers::{HEARTH_BUILD, HEARTH_USERS};
-use hearth_node::request::app::App;
 use hearth_node::request::health::{
     CHECK_NAMES, Check, format_check, leader_contact_error, pending_setup, ready_checks,
 };
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{Parameters, invalid_parameter, reject_query};
 use utoipa::IntoParams;
@@ -58,12 +58,15 @@ struct ExcludeQuery {
         HealthErrors,
     ),
 )]
-pub(crate) async fn live(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn live(
+    State(node): State<Arc<NodeState>>,
+    uri: Uri,
+) -> Result<Response, Problem> {
     let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
     let build = cfg!(debug_assertions).then_some([(HEARTH_BUILD, "unoptimised")]);
     // The HAProxy file of 0.4.0 remembers the last value. Without the header, it would keep using
     // open compute-only nodes after users are enabled.
-    let users = app.store.get().and_then(|store| {
+    let users = node.store.get().and_then(|store| {
         // Read first, because the policy may be replaced in between.
         let is_known = store.is_policy_known();
         match store.policy().accounts.is_enabled {
@@ -97,7 +100,7 @@ pub(crate) async fn live(State(app): State<Arc<App>>, uri: Uri) -> Result<Respon
         HealthErrors,
     ),
 )]
-pub async fn ready(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub async fn ready(State(node): State<Arc<NodeState>>, uri: Uri) -> Result<Response, Problem> {
     let params = Parameters::parse_with_repeated(&uri, &["verbose", "exclude"], &["exclude"])?;
     let is_verbose = is_verbose(&params)?;
     let excluded: Vec<&str> = params.get_all("exclude").collect();
@@ -107,8 +110,8 @@ pub async fn ready(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Pr
             CHECK_NAMES.join(", ")
         )));
     }
-    let mut checks = ready_checks(&app).await;
-    checks.extend(pending_setup(&app));
+    let mut checks = ready_checks(&node).await;
+    checks.extend(pending_setup(&node));
     checks.retain(|(name, _)| !excluded.contains(name));
     Ok(health_response(is_verbose, &checks))
 }
@@ -142,16 +145,16 @@ fn is_verbose(params: &Parameters) -> Result<bool, Problem> {
         HealthErrors,
     ),
 )]
-pub async fn leader(State(app): State<Arc<App>>, uri: Uri) -> Result<Response, Problem> {
+pub async fn leader(State(node): State<Arc<NodeState>>, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
-    let node = app.store.get().map(|store| store.status());
-    let is_leader = node.as_ref().is_some_and(|node| node.is_leader);
-    let is_isolated = is_leader && leader_contact_error(&app).await.is_some();
-    let status = match is_leader && !is_isolated && !app.is_stopping() {
+    let local = node.store.get().map(|store| store.status());
+    let is_leader = local.as_ref().is_some_and(|local| local.is_leader);
+    let is_isolated = is_leader && leader_contact_error(&node).await.is_some();
+    let status = match is_leader && !is_isolated && !node.is_stopping() {
         true => StatusCode::OK,
         false => StatusCode::SERVICE_UNAVAILABLE,
     };
-    let known_leader = node.and_then(|node| node.leader).filter(|_| !is_isolated);
+    let known_leader = local.and_then(|local| local.leader).filter(|_| !is_isolated);
     let name = known_leader.map_or("none".to_owned(), |(_, name)| name);
     Ok((status, format!("{name}\n")).into_response())
 }

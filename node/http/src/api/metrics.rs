@@ -32,6 +32,6 @@ errors!(ScrapeErrors: Overloaded, InvalidParameter, MemberUnreachable);
     ),
 )]
 pub(crate) async fn scrape(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    let member = caller.app.selected_member(&Parameters::parse(&uri, &["node"])?)?;
-    caller.app.scrape(caller.principal_name(), member.as_deref()).await
+    let member = caller.node.selected_member(&Parameters::parse(&uri, &["node"])?)?;
+    caller.node.scrape(caller.principal_name(), member.as_deref()).await
 }

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hearth_api::tokens::{CreatedToken, NewToken, Role, TokenInfo, TokenList, TokenSource, redact};
 use hearth_node::addresses;
-use hearth_node::request::app::App;
 use hearth_node::request::caller::Caller;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::security::tokens::{Token, TokenRecord};
 use hearth_node::server::parameters::{parse_duration, percent_decode, reject_query};
@@ -54,7 +54,7 @@ errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigu
 pub async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
     let (grant, ttl_ms) = validate_token_request(receive_json(&caller, &head, body).await?)?;
-    if configured_tokens(&caller.app).any(|known| known.name == grant.name) {
+    if configured_tokens(&caller.node).any(|known| known.name == grant.name) {
         return Err(Rejection::TokenNameTaken.into());
     }
     let token = Token::generate();
@@ -84,9 +84,9 @@ pub async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Res
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let store = caller.store().await?;
-    let mut items: Vec<TokenInfo> = configured_tokens(&caller.app).collect();
+    let mut items: Vec<TokenInfo> = configured_tokens(&caller.node).collect();
     if store.feature_level() < LEVEL_9 {
-        add_unit_roles(&caller.app, &mut items).await;
+        add_unit_roles(&caller.node, &mut items).await;
     }
     let view = caller.linearizable_view().await?;
     let size_bytes = |view: &hearth_raft::State| {
@@ -137,7 +137,7 @@ pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<Response
             return Ok((StatusCode::NO_CONTENT, object).into_response());
         }
     }
-    if configured_tokens(&caller.app)
+    if configured_tokens(&caller.node)
         .any(|known| known.id == name_or_id || known.name == name_or_id)
     {
         let detail = format!(
@@ -151,8 +151,8 @@ pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<Response
     Err(Problem::new(Code::TokenNotFound, detail))
 }
 
-fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
-    let file = app.access.file.load();
+fn configured_tokens(node: &NodeState) -> impl Iterator<Item = TokenInfo> {
+    let file = node.access.file.load();
     let remaining_ms = |expires_at: SystemTime| {
         let remaining = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
         u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX)
@@ -169,17 +169,17 @@ fn configured_tokens(app: &App) -> impl Iterator<Item = TokenInfo> {
 }
 
 /// Adds the certificates that a member has admitted by their unit, and that still have no binding.
-async fn add_unit_roles(app: &App, items: &mut Vec<TokenInfo>) {
-    let members = app.member_names();
+async fn add_unit_roles(node: &NodeState, items: &mut Vec<TokenInfo>) {
+    let members = node.member_names();
     let calls = members
         .iter()
-        .map(|name| app.call_member(name, UNIT_ROLES_TOPIC, Bytes::new(), UNIT_ROLES_TIMEOUT));
+        .map(|name| node.call_member(name, UNIT_ROLES_TOPIC, Bytes::new(), UNIT_ROLES_TIMEOUT));
     // A member that is down or outdated also prevents the upgrade for which this list is made.
     let responses = join_all(calls).await.into_iter().flatten();
     let seen = responses.flat_map(|json| serde_json::from_slice::<BTreeMap<String, Role>>(&json));
-    let file = app.access.file.load();
+    let file = node.access.file.load();
     for (name, role) in BTreeMap::from_iter(seen.flatten()) {
-        let is_user = app.store.get().is_some_and(|store| store.policy().user(&name).is_some());
+        let is_user = node.store.get().is_some_and(|store| store.policy().user(&name).is_some());
         if !is_user && file.certificate_role(&name).is_none() && !file.is_certificate_revoked(&name)
         {
             items.push(certificate_info(name, Some(role), TokenSource::CertificateUnit));

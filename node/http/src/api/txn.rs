@@ -12,8 +12,9 @@ use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters;
 use hearth_raft::{
-    AddOptions, Attachment, CACHED_READ_BYTES_MAX, Condition, Op, Precondition, Predicate, Reply,
-    Store, TXN_OPS_MAX, TXN_READ_BYTES_MAX, Txn, TxnError, TxnOp, TxnResult, VALUE_BYTES_MAX,
+    AddOptions, Attachment, CACHED_READ_BYTES_MAX, Condition, Op, Precondition, Predicate,
+    RaftStore, Reply, TXN_OPS_MAX, TXN_READ_BYTES_MAX, Txn, TxnError, TxnOp, TxnResult,
+    VALUE_BYTES_MAX,
 };
 use serde::Deserialize;
 use utoipa::ToSchema;
@@ -283,7 +284,7 @@ pub(crate) async fn apply(
 
 /// Estimates the total size of the values of `keys` from the local state, capped at the maximum
 /// that one request may read.
-pub(crate) fn expected_read_bytes(store: &Store, keys: &[impl AsRef<[u8]>]) -> usize {
+pub(crate) fn expected_read_bytes(store: &RaftStore, keys: &[impl AsRef<[u8]>]) -> usize {
     if keys.is_empty() {
         // Taking a view makes the next writes copy parts of the state.
         return 0;

@@ -75,9 +75,9 @@ impl Exchange {
     fn begin(request: &mut Request) -> Option<(Arc<Self>, Option<Box<Span>>)> {
         let connection = Connection::take(request)?;
         connection.cancel_on_disconnect();
-        let (app, id) = (&connection.server.app, request_id(request.headers()));
+        let (node, id) = (&connection.server.node, request_id(request.headers()));
         let route = request.extensions().get().cloned();
-        let span = (app.tracer.as_ref()).and_then(|it| {
+        let span = (node.tracer.as_ref()).and_then(|it| {
             request_span::start(it, request, label(route.as_ref()), &id).map(Box::new)
         });
         let (client, method) =
@@ -107,8 +107,8 @@ impl Exchange {
         span: Option<Box<Span>>,
         handler: &mut RouteFuture<Infallible>,
     ) -> Response {
-        let (app, started) = (&self.connection.server.app, Instant::now());
-        let _in_flight = InFlightGuard::new(&app.http_metrics.in_flight);
+        let (node, started) = (&self.connection.server.node, Instant::now());
+        let _in_flight = InFlightGuard::new(&node.http_metrics.in_flight);
         let handler = Arc::clone(&self.store).scope(AssertUnwindSafe(handler).catch_unwind());
         let handled = match &span {
             None => with_request_id(self.id.clone(), handler).await,
@@ -133,14 +133,14 @@ impl Exchange {
             self.render(problem, &mut response);
         }
         let (status, elapsed) = (response.status(), started.elapsed());
-        app.http_metrics.record_application(route, &self.method, status, limit, elapsed);
+        node.http_metrics.record_application(route, &self.method, status, limit, elapsed);
         tracing::debug!(
             target: ACCESS_LOG_TARGET,
             request_id = self.request_id(), client = %self.client, method = %self.method, route,
             status = status.as_u16(), duration_ms = elapsed.as_secs_f64() * 1000.0,
             "request"
         );
-        if let (Some(tracer), Some(span)) = (&app.tracer, span) {
+        if let (Some(tracer), Some(span)) = (&node.tracer, span) {
             request_span::end(tracer, *span, &mut response);
         }
         response

@@ -101,7 +101,7 @@ impl Role {
             Err(error) => return Ok(error.into_response()),
         };
         let Exchange { connection, client, method, store, .. } = &*exchange;
-        let (app, route) = (&connection.server.app, head.extensions.get().cloned());
+        let (node, route) = (&connection.server.node, head.extensions.get().cloned());
         let record = RequestRecord::new(
             exchange.request_id(),
             *client,
@@ -115,14 +115,14 @@ impl Role {
             }
             head.extensions.insert(Principal(authorization.principal_name().map(Into::into)));
             head.extensions.insert(store.acting_as(authorization.clone()));
-            tunnel::intercept(&mut head.extensions, app, &authorization).await?;
-            let wrap = |body| revocable::body(body, app, &authorization);
+            tunnel::intercept(&mut head.extensions, node, &authorization).await?;
+            let wrap = |body| revocable::body(body, node, &authorization);
             let response = tokio::select! {
                 biased;
                 response = handler(Request::from_parts(head, wrap(body))) => response,
-                problem = authorization.revoked(app) => return Err(problem.with_unknown_outcome()),
+                problem = authorization.revoked(node) => return Err(problem.with_unknown_outcome()),
             };
-            authorization.check(app, None).map_err(Problem::with_unknown_outcome)?;
+            authorization.check(node, None).map_err(Problem::with_unknown_outcome)?;
             Ok(response.map(|response| response.map(wrap)))
         };
         let mut response =
@@ -134,7 +134,8 @@ impl Role {
         // The application's own 401 or 403 is no denial by the policy.
         if error.is_some() || self == Self::Admin {
             let (code, reason) = (error.map(Error::code), error.map_or("", Error::detail));
-            record.audit_outcome(app, Completion { status, code, reason, ..Completion::default() });
+            record
+                .audit_outcome(node, Completion { status, code, reason, ..Completion::default() });
         }
         Ok(response)
     }

@@ -12,7 +12,7 @@ use anyhow::Context;
 use axum::body::Body;
 use axum::http::{Extensions, Response, StatusCode};
 use hearth_node::request::access::authorization::Authorization;
-use hearth_node::request::app::App;
+use hearth_node::request::node_state::NodeState;
 use hearth_store::Error;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
@@ -26,19 +26,19 @@ const BUFFER_BYTES: usize = 8 * 1024;
 /// Replaces the upgrade in the `extensions` of a request, if it asks for one.
 pub(super) async fn intercept(
     extensions: &mut Extensions,
-    app: &Arc<App>,
+    node: &Arc<NodeState>,
     authorization: &Authorization,
 ) -> Result<(), Error> {
     let Some(client) = extensions.remove::<OnUpgrade>() else { return Ok(()) };
     let (upgrade, handler) = Box::pin(upgrade_in_memory()).await.map_err(Error::internal)?;
     extensions.insert(upgrade);
-    let (app, authorization) = (Arc::clone(app), authorization.clone());
+    let (node, authorization) = (Arc::clone(node), authorization.clone());
     tokio::spawn(async move {
         // This fails if the handler declines the upgrade.
         let Ok(client) = client.await else { return };
         let ((from_client, to_client), (from_handler, to_handler)) =
             (split(TokioIo::new(client)), split(handler));
-        let is_allowed = || authorization.check(&app, None).is_ok();
+        let is_allowed = || authorization.check(&node, None).is_ok();
         // After any error, each side sees a closed connection.
         tokio::select! {
             _ = relay(from_handler, to_client, is_allowed) => {}
@@ -47,7 +47,7 @@ pub(super) async fn intercept(
                 // The handler's last data may still be on its way.
                 pending().await
             } => {}
-            _ = authorization.revoked(&app) => {}
+            _ = authorization.revoked(&node) => {}
         }
     });
     Ok(())

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 
-use hearth_state::types::member::Role;
+use hearth_state::types::member::MemberRole;
 use hearth_state::types::member_change::quorum;
 
 use crate::membership::plan::{Members, MembershipView};
@@ -68,10 +68,10 @@ impl Autopilot<'_> {
         if had_vote {
             // Promote the replacement even if it was added as a learner, because the operator did
             // not ask to reduce the number of voters.
-            member.role = Role::Voter;
+            member.role = MemberRole::Voter;
             next.voters.insert(id);
-        } else if replaced.as_ref().is_some_and(|old| old.role == Role::Learner) {
-            member.role = Role::Learner;
+        } else if replaced.as_ref().is_some_and(|old| old.role == MemberRole::Learner) {
+            member.role = MemberRole::Learner;
         }
         // The old member may have lost its disk while an operator was replacing it.
         if replaced.as_ref().is_some_and(|old| old.name == name) {
@@ -88,7 +88,7 @@ impl Autopilot<'_> {
         let members = &self.view.members;
         let standby = members.all.iter().filter(|(id, member)| {
             let is_eligible =
-                member.role == Role::Voter && !member.reserved && member.replaces.is_none();
+                member.role == MemberRole::Voter && !member.reserved && member.replaces.is_none();
             is_eligible
                 && !members.voters.contains(id)
                 && self.view.has_caught_up(**id, self.lag_entries_max)

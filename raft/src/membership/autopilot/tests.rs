@@ -28,7 +28,7 @@ fn promotion_keeps_voter_count_odd() {
         assert_eq!(voters, expected.map(|last| (1..=last).collect()), "{:?}", view.members.voters);
     }
     let mut learner = make_view(3, 1, &[]);
-    learner.members.all.get_mut(&3).unwrap().role = Role::Learner;
+    learner.members.all.get_mut(&3).unwrap().role = MemberRole::Learner;
     assert_eq!(next_change(&learner, &[]), None);
     let mut lagging = make_view(3, 1, &[]);
     lagging.lag_entries.insert(2, 11);
@@ -57,17 +57,20 @@ fn replacement_of_voter_becomes_voter_regardless_of_role() {
     for voters in [1, 3] {
         let mut view = make_view(4, voters, &[]);
         let successor = view.members.all.get_mut(&4).unwrap();
-        (successor.role, successor.replaces) = (Role::Learner, Some(voters));
+        (successor.role, successor.replaces) = (MemberRole::Learner, Some(voters));
         let (_, next) = next_change(&view, &[]).unwrap();
         assert_eq!(next.voters, (1..voters).chain([4]).collect());
-        assert_eq!(next.all[&4].role, Role::Voter);
+        assert_eq!(next.all[&4].role, MemberRole::Voter);
     }
     // A demoted member, whose configuration still asks for a vote, remains a learner.
     let mut view = make_view(5, 3, &[4]);
-    view.members.all.get_mut(&4).unwrap().role = Role::Learner;
+    view.members.all.get_mut(&4).unwrap().role = MemberRole::Learner;
     view.members.all.get_mut(&5).unwrap().replaces = Some(4);
     let (_, next) = next_change(&view, &[]).unwrap();
-    assert_eq!((next.voters, next.all[&5].role), (view.members.voters.clone(), Role::Learner));
+    assert_eq!(
+        (next.voters, next.all[&5].role),
+        (view.members.voters.clone(), MemberRole::Learner)
+    );
 }
 
 #[test]
@@ -135,7 +138,7 @@ fn lost_disk_does_not_cancel_the_successor_that_an_operator_chose() {
         let mut view = make_view(4, 3, &[3]);
         view.members.all.get_mut(&4).unwrap().replaces = Some(3);
         view.members =
-            view.with_reserved_member("n3", "h3:1", Role::Voter, Some("n3"), 200).unwrap();
+            view.with_reserved_member("n3", "h3:1", MemberRole::Voter, Some("n3"), 200).unwrap();
         view.members.all.get_mut(&200).unwrap().reserved = false;
         view.reachable.insert(200);
         view.lag_entries.clear();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hearth_state::types::join_message::{JoinRequest, JoinResponse};
-use hearth_state::types::member::Role;
+use hearth_state::types::member::MemberRole;
 use hearth_state::types::member_change_error::ChangeError;
 use hearth_state::types::raft::{LogId, Membership, StoredMembership};
 use hearth_storage::disk::data_dir::DataDir;
@@ -89,7 +89,7 @@ impl TestNode {
             name: self.name.to_owned(),
             peer: self.member().peer,
             http: String::new(),
-            role: Role::Voter,
+            role: MemberRole::Voter,
             replaces: None,
             reserved_id: None,
             level: LEVEL_LATEST,

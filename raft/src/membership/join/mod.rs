@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
-use hearth_state::types::member::{Member, Role, UNNAMED_MEMBER_PREFIX};
+use hearth_state::types::member::{Member, MemberRole, UNNAMED_MEMBER_PREFIX};
 use hearth_state::types::member_change::cluster_feature_level;
 use hearth_state::types::member_change_error::ChangeError;
 use hearth_state::types::raft::Membership;
@@ -217,7 +217,7 @@ fn replacing_former_self(view: &MembershipView, request: &JoinRequest) -> JoinRe
 }
 
 /// Returns the ID and role of the unnamed member at the address of `request`.
-fn find_unnamed(view: &MembershipView, request: &JoinRequest) -> Option<(u64, Role)> {
+fn find_unnamed(view: &MembershipView, request: &JoinRequest) -> Option<(u64, MemberRole)> {
     let mut members = view.members.all.iter();
     let found = members.find(|(_, member)| member.is_unnamed() && member.peer == request.peer);
     found.map(|(id, member)| (*id, member.role))
@@ -289,7 +289,8 @@ fn plan_claim(
     view.check_address_unused(&request.peer, &[Some(id), reserved.replaces])?;
     let (peer, http) = (request.peer.clone(), request.http.clone());
     // The node is a permanent learner if either the reservation or its own configuration says so.
-    let role = if request.role == Role::Learner { Role::Learner } else { reserved.role };
+    let role =
+        if request.role == MemberRole::Learner { MemberRole::Learner } else { reserved.role };
     let mut next = view.members.clone();
     next.all.insert(id, Member { peer, http, role, reserved: false, ..reserved.clone() });
     Ok(Some(next))

@@ -19,7 +19,7 @@ fn join_request(name: &str, reserved_id: Option<u64>) -> JoinRequest {
         name: name.to_owned(),
         peer: format!("{name}:1"),
         http: format!("{name}:2"),
-        role: Role::Voter,
+        role: MemberRole::Voter,
         replaces: None,
         reserved_id,
         level: LEVEL_LATEST,
@@ -58,14 +58,15 @@ fn member_id_is_bound_to_one_disk() {
 
 #[test]
 fn manual_reservation_settings_are_kept() {
-    let manual =
-        three_voters().with_reserved_member("n4", "", Role::Learner, Some("n3"), 200).unwrap();
+    let manual = three_voters()
+        .with_reserved_member("n4", "", MemberRole::Learner, Some("n3"), 200)
+        .unwrap();
     let manual = view_of(manual);
     let next = plan_reservation(&manual, &join_request("n4", None), 201).unwrap();
     let reserved = &next.all[&201];
     assert_eq!(
         (reserved.role, reserved.replaces, reserved.reserved),
-        (Role::Learner, Some(3), true)
+        (MemberRole::Learner, Some(3), true)
     );
     assert!(!next.all.contains_key(&200));
 }
@@ -81,7 +82,8 @@ fn replaced_member_must_match_the_reservation() {
         (None, "n2", Some("n4 was added to replace no member, not n2")),
         (None, "m2", Some("member m2 not found; the members are n1, n2, n3, n4")),
     ] {
-        let members = three_voters().with_reserved_member("n4", "", Role::Voter, reserved, 200);
+        let members =
+            three_voters().with_reserved_member("n4", "", MemberRole::Voter, reserved, 200);
         let request =
             JoinRequest { replaces: Some(requested.to_owned()), ..join_request("n4", None) };
         let error = plan_reservation(&view_of(members.unwrap()), &request, 201).err();
@@ -94,10 +96,10 @@ fn replaced_member_must_match_the_reservation() {
 #[test]
 fn learner_role_from_reservation_or_request_wins() {
     for (reserved_role, requested_role, expected) in [
-        (Role::Voter, Role::Voter, Role::Voter),
-        (Role::Voter, Role::Learner, Role::Learner),
-        (Role::Learner, Role::Voter, Role::Learner),
-        (Role::Learner, Role::Learner, Role::Learner),
+        (MemberRole::Voter, MemberRole::Voter, MemberRole::Voter),
+        (MemberRole::Voter, MemberRole::Learner, MemberRole::Learner),
+        (MemberRole::Learner, MemberRole::Voter, MemberRole::Learner),
+        (MemberRole::Learner, MemberRole::Learner, MemberRole::Learner),
     ] {
         let reserved =
             three_voters().with_reserved_member("n4", "", reserved_role, None, 200).unwrap();

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::types::member::{Member, Role};
+use hearth_state::types::member::{Member, MemberRole};
 use hearth_state::types::member_change::{
     Change, ChangeRequest, MemberSummary, cluster_feature_level, quorum,
 };
@@ -210,7 +210,7 @@ impl MembershipView {
                 }
                 next.voters.insert(id);
                 if let Some(member) = next.all.get_mut(&id) {
-                    member.role = Role::Voter;
+                    member.role = MemberRole::Voter;
                     member.replaces = None;
                 }
             }
@@ -221,7 +221,7 @@ impl MembershipView {
                     return Err(ChangeError::NoEffect(format!("{name} is not a voter")));
                 }
                 if let Some(member) = next.all.get_mut(&id) {
-                    member.role = Role::Learner;
+                    member.role = MemberRole::Learner;
                 }
             }
             Change::Remove { member } => {
@@ -285,7 +285,7 @@ impl MembershipView {
         &self,
         name: &str,
         peer: &str,
-        role: Role,
+        role: MemberRole,
         replaces: Option<&str>,
         new_id: u64,
     ) -> Result<Members, ChangeError> {

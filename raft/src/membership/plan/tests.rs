@@ -141,7 +141,7 @@ fn rejects_promotion_of_lagging_learner() {
 
 fn add(name: &str, peer: &str, replaces: Option<&str>) -> Change {
     let replaces = replaces.map(ToOwned::to_owned);
-    Change::Add { name: name.to_owned(), peer: peer.to_owned(), role: Role::Voter, replaces }
+    Change::Add { name: name.to_owned(), peer: peer.to_owned(), role: MemberRole::Voter, replaces }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::types::member::{Member, Role};
+use hearth_state::types::member::{Member, MemberRole};
 use hearth_state::types::member_change::{Change, ChangeMode, ChangeOutcome, ChangeRequest};
 use hearth_state::types::member_change_error::ChangeError;
 use hearth_state::types::raft::{Membership, TypeConfig};
@@ -47,7 +47,7 @@ const MEMBERSHIP_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub struct MembershipOptions {
     /// The role that this node requests when it joins.
-    pub role: Role,
+    pub role: MemberRole,
     /// Whether the leader automatically promotes learners that have the voter role.
     pub auto_promote: bool,
     /// Maximum number of log entries by which a learner may lag and still be promoted. Each entry
@@ -677,7 +677,7 @@ fn resolve_joint(membership: &Membership) -> Members {
     let old_voters: BTreeSet<u64> = membership.voter_ids().collect();
     let voters = members.voters.clone();
     members.all.retain(|id, member| {
-        voters.contains(id) || !old_voters.contains(id) || member.role == Role::Learner
+        voters.contains(id) || !old_voters.contains(id) || member.role == MemberRole::Learner
     });
     members
 }

@@ -23,7 +23,7 @@ fn any_leader_completes_joint_change_identically() {
     let removed = members(&[1, 2], &[1, 2, 4]);
     let replaced = members(&[1, 2, 4], &[1, 2, 4]);
     let mut demoted = members(&[1, 2], &[1, 2, 3, 4]);
-    demoted.all.get_mut(&3).unwrap().role = Role::Learner;
+    demoted.all.get_mut(&3).unwrap().role = MemberRole::Learner;
     for next in [removed, replaced, demoted] {
         assert_eq!(resolve_joint(&joint(&interrupted, &next)), next);
         assert_eq!(resolve_joint(&joint(&old, &next)), next);

@@ -11,23 +11,23 @@ use hearth_state::command::reply::Rejection;
 use hearth_state::state::policy::{Action, Policy};
 use tokio::sync::watch;
 
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::errors::ReadError;
 
-impl Store {
+impl RaftStore {
     /// Returns the last policy that this node applied. It is no older than any view or event that
     /// was obtained before the call. Unlike a view, it costs nothing.
     pub fn policy(&self) -> arc_swap::Guard<Arc<Policy>> {
         self.state.policy()
     }
 
-    /// Returns a receiver that is notified when [`Store::policy`] changes.
+    /// Returns a receiver that is notified when [`RaftStore::policy`] changes.
     pub fn policy_changes(&self) -> watch::Receiver<()> {
         self.state.policy_changes()
     }
 
     /// Returns whether a linearizable read has completed since the state was loaded or replaced.
-    /// Until then, [`Store::policy`] may be of any age, or empty.
+    /// Until then, [`RaftStore::policy`] may be of any age, or empty.
     pub fn is_policy_known(&self) -> bool {
         self.state.is_confirmed()
     }

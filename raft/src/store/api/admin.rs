@@ -16,11 +16,11 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::oneshot;
 
 use crate::consensus::state_machine::latest_membership;
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::status::{MemberReport, QuotaUsage};
 
-impl Store {
-    /// Registers the handler for the queries that any member sends with [`Store::query_member`].
+impl RaftStore {
+    /// Registers the handler for the queries that any member sends with [`RaftStore::query_member`].
     /// The handler takes a topic and a payload, and returns a response or an error message. Call
     /// this once, after the store is opened. Until then, queries fail with an error saying that
     /// this node is starting.
@@ -40,8 +40,8 @@ impl Store {
         metrics.membership_config.nodes().map(|(id, member)| (*id, member.name.clone())).collect()
     }
 
-    /// Like [`Store::member_names`], with the whole member record and whether the member votes.
-    /// Includes every applied change, so it is current after [`Store::linearizable_view`].
+    /// Like [`RaftStore::member_names`], with the whole member record and whether the member votes.
+    /// Includes every applied change, so it is current after [`RaftStore::linearizable_view`].
     pub fn local_members(&self) -> Vec<(u64, Member, bool)> {
         let applied = self.state.with_state(|state| Arc::clone(&state.membership));
         let latest = max_by_key(applied, latest_membership(&self.raft), |it| *it.log_id());

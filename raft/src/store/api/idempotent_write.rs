@@ -8,9 +8,9 @@ use hearth_state::command::op::{IdempotencyKey, Op};
 use hearth_state::types::write_outcome::CommittedWrite;
 
 use crate::store::errors::WriteError;
-use crate::store::{Delivery, Store};
+use crate::store::{Delivery, RaftStore};
 
-impl Store {
+impl RaftStore {
     /// Performs an idempotent write through the leader. Repeated calls with the same `key` and
     /// operation return the first call's response for as long as it is cached (see
     /// [`StoreOptions::idempotency_window`](crate::StoreOptions::idempotency_window)).
@@ -20,7 +20,7 @@ impl Store {
     /// write is idempotent.
     ///
     /// # Errors
-    /// See [`Store::write`]. Also returns [`WriteError::OutcomeUnknown`] if the first response may
+    /// See [`RaftStore::write`]. Also returns [`WriteError::OutcomeUnknown`] if the first response may
     /// no longer be cached.
     pub async fn write_idempotent(
         &self,
@@ -43,7 +43,7 @@ impl Store {
         self.submit(encode, Delivery::Idempotent, request_timeout.min(remaining)).await
     }
 
-    /// Returns whether [`Store::write_idempotent`] still accepts a write that was first sent
+    /// Returns whether [`RaftStore::write_idempotent`] still accepts a write that was first sent
     /// `elapsed` ago.
     pub fn accepts_retry(&self, elapsed: Duration) -> bool {
         let options = &self.options;

@@ -9,7 +9,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
 
 use crate::consensus::state_machine::{committed_membership, latest_membership};
-use crate::store::Store;
+use crate::store::RaftStore;
 
 /// A node's current internal state. A log index is 0 if there is no such entry.
 #[derive(Debug, Clone, Copy, Default)]
@@ -29,7 +29,7 @@ pub(crate) struct NodeInternals {
     pub(crate) checkpoint_index: u64,
 }
 
-impl Store {
+impl RaftStore {
     /// Returns the number of log syncs since startup.
     pub(crate) fn log_sync_count(&self) -> u64 {
         self.log.synced_group_count()

@@ -1,4 +1,4 @@
-//! Additional public methods of [`Store`](crate::Store), one feature per file.
+//! Additional public methods of [`RaftStore`](crate::RaftStore), one feature per file.
 
 mod access;
 mod admin;

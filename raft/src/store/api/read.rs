@@ -12,7 +12,7 @@ use hearth_state::state::contents::View;
 use hearth_state::state::record::PinnedRecord;
 use hearth_state::state::txn_budget::TxnBudget;
 
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::errors::ReadError;
 
 /// Maximum number of concurrent counts and historical reads. They have their own limit, so that
@@ -22,7 +22,7 @@ pub(in crate::store) const SCANS_MAX: usize = 4;
 /// switching to another thread.
 const QUICK_KEYS_MAX: usize = 512;
 
-impl Store {
+impl RaftStore {
     /// Returns the value of `record`. A value that is not in memory is read on a blocking thread, or
     /// from another member if that fails.
     ///
@@ -38,7 +38,7 @@ impl Store {
     /// share their memory. Several values count as a scan, which does not fill the cache.
     ///
     /// # Errors
-    /// See [`Store::read_value`].
+    /// See [`RaftStore::read_value`].
     pub async fn read_values(&self, records: Vec<PinnedRecord>) -> Result<Vec<Bytes>, ReadError> {
         let directory = self.checkpoints.value_directory();
         read_values(directory, &records, records.len() > 1).await.map_err(read_error)
@@ -49,7 +49,7 @@ impl Store {
     ///
     /// # Errors
     /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if `view` does not cover the
-    /// requested revision, and the errors of [`Store::read_value`].
+    /// requested revision, and the errors of [`RaftStore::read_value`].
     pub async fn range(&self, view: View, request: RangeRequest) -> Result<RangePage, ReadError> {
         let is_current = check_revision(&view, request.revision, view.compacted_revision())?;
         let is_quick = is_current && !(request.count && request.rollup.is_some());
@@ -61,7 +61,7 @@ impl Store {
     /// [`ENTRY_OVERHEAD_BYTES`](crate::ENTRY_OVERHEAD_BYTES). The values are not read.
     ///
     /// # Errors
-    /// Like [`Store::range`], except that the oldest readable revision is
+    /// Like [`RaftStore::range`], except that the oldest readable revision is
     /// [`State::oldest_complete_revision`](crate::State::oldest_complete_revision).
     pub async fn query(
         &self,
@@ -80,7 +80,7 @@ impl Store {
     /// return up to `bytes_max`. The reply is [`Reply::Txn`] or [`Reply::TxnFailed`].
     ///
     /// # Errors
-    /// See [`Store::read_value`].
+    /// See [`RaftStore::read_value`].
     pub async fn read_txn(&self, view: View, txn: Txn, bytes_max: u64) -> Result<Reply, ReadError> {
         if let Ok(reply @ Reply::Txn(_)) =
             view.read_txn(&txn, TxnBudget::in_memory(QUICK_KEYS_MAX, bytes_max))
@@ -93,7 +93,7 @@ impl Store {
     }
 
     /// Returns a hash of all keys and their values at `revision`, by default that of `view`. It is
-    /// the same on every member. Fails like [`Store::query`].
+    /// the same on every member. Fails like [`RaftStore::query`].
     pub async fn hash_keys(&self, view: View, revision: Option<u64>) -> Result<u64, ReadError> {
         check_revision(&view, revision, view.oldest_complete_revision())?;
         self.scan(false, move || range::hash_keys(&view, revision.unwrap_or(view.revision()))).await

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::errors::ReadError;
 
 /// Maximum number of committed but unapplied entries for a node to count as caught up.
@@ -14,7 +14,7 @@ const LEADER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 /// balancer's health check timeout.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Store {
+impl RaftStore {
     /// Returns the name and the result of each readiness check. The store is ready if all pass.
     pub async fn ready_checks(&self) -> Vec<(&'static str, Result<(), String>)> {
         let check_result =

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::errors::ReadError;
 
-impl Store {
+impl RaftStore {
     /// Renews a session, so that it stays alive for its full TTL after this call, even across
     /// leader changes. Returns `false` if the session no longer exists.
     ///

@@ -6,10 +6,10 @@ use hearth_state::state::contents::{State, View};
 use hearth_state::state::event::EventId;
 use hearth_state::watch::watcher::Watcher;
 
-use crate::store::Store;
+use crate::store::RaftStore;
 use crate::store::errors::{ReadError, WatchError};
 
-impl Store {
+impl RaftStore {
     /// Watches the keys in `range`. Every change that follows the event ID `after` is
     /// delivered exactly once, in revision order. The ID may come from any node. If it is `None`, the
     /// watch starts after the last entry that this node has applied.
@@ -28,7 +28,7 @@ impl Store {
         self.open_watcher(range, after)
     }
 
-    /// Like [`Store::watch`], but needs no leader, and the revision `after` may be any distance in
+    /// Like [`RaftStore::watch`], but needs no leader, and the revision `after` may be any distance in
     /// the future. It may also precede an automatic compaction that discarded no event in `range`.
     ///
     /// # Errors

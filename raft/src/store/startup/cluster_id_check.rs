@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use hearth_state::types::member::{Member, Role};
+use hearth_state::types::member::{Member, MemberRole};
 use hearth_state::types::member_change::quorum;
 use hearth_storage::disk::data_dir::{DataDir, Identity, LOG_DIR};
 use hearth_storage::log::LogStore;
@@ -57,7 +57,7 @@ pub(crate) async fn check(
         }
         let Some(ForeignPeers { members: addresses, mut others }) = foreign else { return Ok(()) };
         let displaced = precedence.claim_members(&members, &addresses, STARTUP_TIMEOUT).await;
-        let is_voter = |member: &Member| member.role == Role::Voter && !member.reserved;
+        let is_voter = |member: &Member| member.role == MemberRole::Voter && !member.reserved;
         let voters = members.iter().filter(|(_, member)| is_voter(member)).count();
         if may_start(voters, displaced.iter().filter(|it| is_voter(it)).count(), others.len()) {
             return Ok(());

@@ -62,13 +62,13 @@ use crate::store::startup::checkpoint_repair::CheckpointLoader;
 use crate::store::startup::tasks::TaskContext;
 use crate::store::status::StatusReporter;
 use crate::store::verification::metrics::VerifyMetrics;
-use crate::store::{Store, leader_router, verification};
+use crate::store::{RaftStore, leader_router, verification};
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::peers::Peers;
 use crate::transport::socket::tcp::TcpListener;
 
-impl Store {
+impl RaftStore {
     /// Opens the data directory, bootstraps or joins a cluster if the directory is empty, loads the
     /// state and starts Raft. Peers connect to `listener`. Metrics are registered in `registry`.
     ///
@@ -110,7 +110,7 @@ impl Store {
     /// found one, or is not the bootstrap node. A manual bootstrap policy is ignored.
     ///
     /// # Errors
-    /// See [`Store::open`].
+    /// See [`RaftStore::open`].
     pub fn wait_until_ready_to_bootstrap<'a>(
         options: &'a StoreOptions,
         listener: &'a TcpListener,

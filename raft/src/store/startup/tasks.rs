@@ -31,7 +31,7 @@ use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::startup::checkpoint_repair::{VERIFY_TOPIC, verify_values};
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
-use crate::store::{Store, background, replicas, rpc_server, verification};
+use crate::store::{RaftStore, background, replicas, rpc_server, verification};
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::socket::tcp::TcpListener;
 
@@ -47,7 +47,7 @@ pub(super) struct TaskContext {
     pub(super) caught_up: watch::Sender<bool>,
 }
 
-impl Store {
+impl RaftStore {
     pub(super) fn spawn_tasks(
         &mut self,
         context: &TaskContext,

@@ -3,14 +3,14 @@
 //!
 //! **Protocol.** Each frame on the admin channel is a request with a topic. The response is either
 //! bytes or an error message. Both are opaque to this module: the node registers a handler with
-//! [`Store::set_query_handler`].
+//! [`RaftStore::set_query_handler`].
 //!
 //! **Limits.** A request is at most 64 KiB, and a response at most the size of a record. Up to
 //! [`CONCURRENCY_MAX`] requests per connection are handled concurrently, and the rest wait in the
 //! kernel's socket buffer. The channel has its own connection, so a large response never delays a
 //! vote or an entry.
 //!
-//! [`Store::set_query_handler`]: crate::Store::set_query_handler
+//! [`RaftStore::set_query_handler`]: crate::RaftStore::set_query_handler
 
 use std::io;
 use std::pin::pin;

@@ -13,7 +13,7 @@ pub const FENCES_MAX: usize = 8;
 /// without a principal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteContext {
-    /// The principal. See `Store::submitter`.
+    /// The principal. See `RaftStore::submitter`.
     pub submitter: Submitter,
     /// The locks that must be held, at most [`FENCES_MAX`].
     pub fences: Vec<Fence>,
@@ -21,7 +21,7 @@ pub struct WriteContext {
     #[serde(skip)]
     pub are_fences_implicit: bool,
     /// Maximum total size of the values that a transaction reads, up to
-    /// `Store::txn_read_bytes_max`.
+    /// `RaftStore::txn_read_bytes_max`.
     pub read_bytes_max: u64,
     /// Whether the write belongs to a bulk request. Nodes pace bulk requests while they apply other
     /// writes.

@@ -202,7 +202,7 @@ pub enum TxnResult {
     Range(RangeResult),
     /// Result of a nested transaction.
     Txn(#[serde(deserialize_with = "nesting::deserialize")] TxnReply),
-    /// The revision of a query is readable. Use `Store::query` to read it,
+    /// The revision of a query is readable. Use `RaftStore::query` to read it,
     /// which does not delay other commands.
     PastRange,
 }

@@ -217,7 +217,7 @@ impl Record {
     }
 
     /// Returns the value if it is in memory. Otherwise, use
-    /// [`State::pin`](crate::state::contents::State::pin) and `Store::read_value`.
+    /// [`State::pin`](crate::state::contents::State::pin) and `RaftStore::read_value`.
     pub fn inline_value(&self) -> Option<&[u8]> {
         (!self.is_stored()).then(|| self.payload())
     }

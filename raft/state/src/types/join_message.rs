@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::member::Role;
+use crate::types::member::MemberRole;
 use crate::types::member_change_error::ChangeError;
 use crate::types::membership_codec::MemberAddressV1;
 
@@ -12,7 +12,7 @@ pub struct JoinRequest {
     pub name: String,
     pub peer: String,
     pub http: String,
-    pub role: Role,
+    pub role: MemberRole,
     /// Name or ID of the member to replace.
     pub replaces: Option<String>,
     /// The reserved member ID that the node has persisted, if any.

@@ -22,7 +22,7 @@ pub struct Member {
     /// `host:port` of the HTTP listener. Empty until the member has advertised it.
     pub http: String,
     /// The member's intended role.
-    pub role: Role,
+    pub role: MemberRole,
     /// ID of the member that this one replaces once it has caught up.
     pub replaces: Option<u64>,
     /// Whether this is a reserved member that no node has claimed yet.
@@ -36,7 +36,7 @@ pub struct Member {
 
 /// Intended role of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
-pub enum Role {
+pub enum MemberRole {
     /// Votes once it has caught up.
     #[default]
     Voter,
@@ -58,7 +58,7 @@ impl Member {
             name: name.into(),
             peer: peer.into(),
             http: String::new(),
-            role: Role::Voter,
+            role: MemberRole::Voter,
             replaces: None,
             reserved: false,
             public_key: Vec::new(),

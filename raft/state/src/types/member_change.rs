@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::command::level::LEVEL_OLDEST;
-use crate::types::member::{Member, Role};
+use crate::types::member::{Member, MemberRole};
 use crate::types::member_change_error::Risk;
 
 /// A requested membership change. Members are identified by name or by ID.
@@ -20,7 +20,7 @@ pub enum Change {
         /// The `host:port` of the peer listener. May be empty until the node joins and reports it.
         peer: String,
         /// The target role, unless the node replaces a voter.
-        role: Role,
+        role: MemberRole,
         /// The member to replace. Once the new node has caught up, it takes over that member's vote
         /// in a single step.
         replaces: Option<String>,

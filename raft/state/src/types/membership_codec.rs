@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{self, CodecError};
 use crate::command::level::LEVEL_LATEST;
 use crate::types::id_codec::LogIdV1;
-use crate::types::member::{Member, Role};
+use crate::types::member::{Member, MemberRole};
 use crate::types::raft::{Membership, StoredMembership};
 
 /// The name and peer address of a member, as exchanged during bootstrap and join.
@@ -22,7 +22,7 @@ pub struct MemberV2 {
     name: String,
     peer: String,
     http: String,
-    role: Role,
+    role: MemberRole,
     replaces: Option<u64>,
     reserved: bool,
     #[serde(with = "serde_bytes")]
@@ -152,7 +152,7 @@ mod tests {
         let minimal = Member::new("n1", "h:1");
         let full = Member {
             http: "h:2".into(),
-            role: Role::Learner,
+            role: MemberRole::Learner,
             replaces: Some(258),
             reserved: true,
             public_key: vec![1, 2],

@@ -447,7 +447,7 @@ pub fn confirm_cluster(path: &Path) -> Result<Identity, DataDirError> {
 ///
 /// A killed process releases its lock and addresses only after its memory has been freed, which
 /// takes seconds with a large data set. The directory may still be in use when this returns, in
-/// which case `hearth_raft::store::Store::open` fails.
+/// which case `hearth_raft::store::RaftStore::open` fails.
 pub async fn wait_for_data_dir(path: &Path, timeout: Duration) {
     // Without a lock file, the directory has never been used. `DataDir::open` reports any other
     // error.

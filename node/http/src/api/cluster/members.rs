@@ -9,7 +9,7 @@ use hearth_node::addresses::parse_address;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::percent_decode;
-use hearth_raft::{ChangeError, Member, MemberChange, Role};
+use hearth_raft::{ChangeError, Member, MemberChange, MemberRole};
 use utoipa::IntoParams;
 
 use crate::api::cluster::change::{ChangeQuery, execute_change};
@@ -66,8 +66,8 @@ pub(crate) async fn add(
         check_http_address_unused(members, &http, replaces.as_deref())?;
     }
     let role = match role {
-        NewRole::Voter => Role::Voter,
-        NewRole::Learner => Role::Learner,
+        NewRole::Voter => MemberRole::Voter,
+        NewRole::Learner => MemberRole::Learner,
     };
     let request = MemberChange::Add { name, peer: peer.unwrap_or_default(), role, replaces };
     execute_change(&caller, &head.uri, request).await

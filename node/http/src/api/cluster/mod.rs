@@ -15,10 +15,10 @@ use axum::extract::State;
 use axum::http::Uri;
 use hearth_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
 use hearth_api::membership::MemberRole;
-use hearth_node::request::app::App;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::reject_query;
-use hearth_raft::{MemberStatus, Role, quorum};
+use hearth_raft::{MemberStatus, quorum};
 
 use crate::openapi::errors;
 
@@ -35,11 +35,14 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
         StatusErrors
     ),
 )]
-pub async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<ClusterStatus>, Problem> {
+pub async fn status(
+    State(node): State<Arc<NodeState>>,
+    uri: Uri,
+) -> Result<Json<ClusterStatus>, Problem> {
     reject_query(&uri)?;
-    let store = app.store().await?;
+    let store = node.store().await?;
     let hearth_raft::ClusterStatus {
-        node,
+        node: local,
         feature_level: level,
         is_change_in_progress: is_changing,
         members: reports,
@@ -58,16 +61,16 @@ pub async fn status(State(app): State<Arc<App>>, uri: Uri) -> Result<Json<Cluste
     Ok(Json(ClusterStatus {
         cluster_id: format!("{:032x}", store.identity().cluster_id),
         application: store.unchecked_view().application().map(str::to_owned),
-        node: app.name.clone(),
-        leader: node.leader.map(|(_, name)| name),
-        term: node.term,
+        node: node.name.clone(),
+        leader: local.leader.map(|(_, name)| name),
+        term: local.term,
         revision: store.revision(),
         level,
         quorum,
         failures_left: reachable.saturating_sub(quorum),
         changing: is_changing,
-        removed: node.removal_reason,
-        etcd_url: app.etcd_url.get().cloned(),
+        removed: local.removal_reason,
+        etcd_url: node.etcd_url.get().cloned(),
         quota: Some(QuotaUsage {
             data_bytes: quota.data_bytes,
             data_bytes_max: quota.data_bytes_max,
@@ -95,7 +98,7 @@ fn to_member_json(
         id: status.id,
         name: status.member.name,
         role: role(status.is_voter),
-        wanted_role: role(status.member.role == Role::Voter),
+        wanted_role: role(status.member.role == hearth_raft::MemberRole::Voter),
         awaited: status.member.reserved,
         replaces: status.member.replaces.map(name),
         state: match report.map(|report| report.state.as_str()) {

@@ -14,9 +14,9 @@ use axum::response::Response;
 use bytes::Bytes;
 use hearth_api::diagnosis::Diagnosis;
 use hearth_monitoring::logs::recent::LogQuery;
-use hearth_node::request::app::App;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::health;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::Parameters;
 use serde::Serialize;
@@ -53,34 +53,34 @@ errors!(DiagnoseErrors: InvalidParameter, Overloaded);
     ),
 )]
 pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    let app = &caller.app;
+    let node = &caller.node;
     let params = Parameters::parse(&uri, &["node"])?;
-    let node = app.selected_member(&params)?.unwrap_or_else(|| app.name.clone());
-    let _permit = app.diagnostics.try_acquire()?;
+    let member = node.selected_member(&params)?.unwrap_or_else(|| node.name.clone());
+    let _permit = node.diagnostics.try_acquire()?;
     let reservation =
-        app.diagnostic_buffers.reserve(caller.principal_name(), 2 * LOGS_BYTES_MAX).await?;
-    let response = match node == app.name {
-        true => collect_local(app).await,
-        false => app.call_member(&node, TOPIC, Bytes::new(), RESPONSE_TIMEOUT).await,
+        node.diagnostic_buffers.reserve(caller.principal_name(), 2 * LOGS_BYTES_MAX).await?;
+    let response = match member == node.name {
+        true => collect_local(node).await,
+        false => node.call_member(&member, TOPIC, Bytes::new(), RESPONSE_TIMEOUT).await,
     };
     let files = response.and_then(|response| {
         serde_json::from_slice(&response)
             .map_err(|error| format!("the member sent an invalid response: {error}"))
     });
     let error = files.as_ref().err().cloned();
-    let diagnosis = Diagnosis { node, files: files.unwrap_or_default(), error };
+    let diagnosis = Diagnosis { node: member, files: files.unwrap_or_default(), error };
     reservation.into_response(&diagnosis)
 }
 
 /// Collects this node's diagnostics in the format exchanged between peers: a JSON object that maps
 /// file names to contents.
-pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
+pub(crate) async fn collect_local(node: &Arc<NodeState>) -> Result<Bytes, String> {
     let uri = Uri::from_static("/v1/cluster");
-    let cluster = match cluster::status(State(Arc::clone(app)), uri).await {
+    let cluster = match cluster::status(State(Arc::clone(node)), uri).await {
         Ok(Json(cluster)) => to_pretty_json(&cluster),
         Err(problem) => problem.to_json(""),
     };
-    let data_dir = app.diagnostics.data_dir.clone();
+    let data_dir = node.diagnostics.data_dir.clone();
     let reports = tokio::task::spawn_blocking(move || {
         (machine::system_report(), machine::disk_report(&data_dir))
     });
@@ -94,12 +94,12 @@ pub(crate) async fn collect_local(app: &Arc<App>) -> Result<Bytes, String> {
         bytes_max: LOGS_BYTES_MAX,
     };
     let files = BTreeMap::from([
-        ("node.json", node_json(app)),
+        ("node.json", node_json(node)),
         ("cluster.json", cluster),
-        ("ready.txt", health::readiness_report(app).await),
-        ("config.toml", app.diagnostics.config.clone()),
-        ("metrics.txt", app.encode_metrics().unwrap_or_else(|error| error.to_string())),
-        ("logs.ndjson", app.diagnostics.recent_logs.select(&log_query).lines),
+        ("ready.txt", health::readiness_report(node).await),
+        ("config.toml", node.diagnostics.config.clone()),
+        ("metrics.txt", node.encode_metrics().unwrap_or_else(|error| error.to_string())),
+        ("logs.ndjson", node.diagnostics.recent_logs.select(&log_query).lines),
         ("machine.txt", machine),
         ("disk.txt", disk),
     ]);
@@ -120,14 +120,14 @@ struct NodeSummary<'a> {
     revision: Option<u64>,
 }
 
-fn node_json(app: &App) -> String {
-    let store = app.store.get();
+fn node_json(node: &NodeState) -> String {
+    let store = node.store.get();
     let status = store.map(|store| store.status());
     to_pretty_json(&NodeSummary {
-        name: &app.name,
+        name: &node.name,
         version: env!("CARGO_PKG_VERSION"),
-        running_seconds: app.diagnostics.started.elapsed().as_secs(),
-        data_dir: &app.diagnostics.data_dir,
+        running_seconds: node.diagnostics.started.elapsed().as_secs(),
+        data_dir: &node.diagnostics.data_dir,
         cluster_id: store.map(|store| format!("{:032x}", store.identity().cluster_id)),
         node_id: store.map(|store| store.identity().node_id),
         term: status.as_ref().map(|status| status.term),

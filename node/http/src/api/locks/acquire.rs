@@ -10,7 +10,7 @@ use bytes::Bytes;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_raft::{
-    CommittedWrite, KeyRange, Op, Reply, Store, WatchOutcome, WriteError, lock_entry_key,
+    CommittedWrite, KeyRange, Op, RaftStore, Reply, WatchOutcome, WriteError, lock_entry_key,
 };
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -71,7 +71,7 @@ pub(super) async fn acquire(
             "this node was paused for longer than the requested wait. Retry the request",
         ));
     }
-    let permit = waiter.caller.app.streams.acquire(waiter.caller.principal_name())?;
+    let permit = waiter.caller.node.streams.acquire(waiter.caller.principal_name())?;
     let (respond, response) = oneshot::channel();
     // A disconnect drops the handler, even while its write is in flight. The task survives to
     // cancel the wait.
@@ -101,7 +101,7 @@ impl Waiter {
         };
         let unauthorized = tokio::select! {
             result = self.wait_for_decision(store, ticket) => return drop(respond.send(result)),
-            problem = self.caller.authorization.revoked(&self.caller.app) => Some(problem),
+            problem = self.caller.authorization.revoked(&self.caller.node) => Some(problem),
             () = sleep_until(self.deadline) => None,
             () = respond.closed(), if !has_idempotency_key => None,
         };
@@ -173,7 +173,7 @@ impl Waiter {
     /// Waits until the entry is granted or removed, or until this node can no longer observe it.
     async fn wait_for_decision(
         &self,
-        store: &Store,
+        store: &RaftStore,
         QueueTicket { token, .. }: QueueTicket,
     ) -> AcquireResult {
         let AcquireRequest { ref lock, session, .. } = self.request;
@@ -216,7 +216,7 @@ impl Waiter {
     /// and under load.
     async fn cancel(
         &self,
-        store: &Store,
+        store: &RaftStore,
         ticket: QueueTicket,
     ) -> Result<CommittedWrite, WriteError> {
         let (lock, session) = (self.request.lock.clone(), self.request.session);

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use futures_util::stream;
 use hearth_api::locks::{AcquiredLock, ElectionLeader};
 use hearth_api::schema::{Binary, TimeToLive};
-use hearth_node::request::app::App;
 use hearth_node::request::caller::Caller;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::request::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
 use hearth_node::server::parameters::Parameters;
@@ -139,7 +139,7 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let name = path::lock(&uri)?;
     let permit = params
         .flag("watch")?
-        .then(|| caller.app.streams.acquire(caller.principal_name()))
+        .then(|| caller.node.streams.acquire(caller.principal_name()))
         .transpose()?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;
@@ -173,7 +173,7 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
         name,
         last_sent: None,
         watcher: Some(watcher),
-        app: Arc::clone(&caller.app),
+        node: Arc::clone(&caller.node),
         _permit: permit,
     };
     let events = stream::unfold(leaders, |mut leaders| async {
@@ -195,17 +195,17 @@ struct LeaderStream {
     last_sent: Option<Option<ElectionLeader>>,
     /// `None` after the last event.
     watcher: Option<Watcher>,
-    app: Arc<App>,
+    node: Arc<NodeState>,
     _permit: StreamPermit,
 }
 
 impl LeaderStream {
     /// Returns the next event or heartbeat, or `None` at the end.
     async fn next_event(&mut self) -> Option<String> {
-        let app = Arc::clone(&self.app);
-        let store = app.store.get()?;
+        let node = Arc::clone(&self.node);
+        let store = node.store.get()?;
         let mut watcher = self.watcher.take()?;
-        let heartbeat = tokio::time::Instant::now() + app.streams.heartbeat_interval();
+        let heartbeat = tokio::time::Instant::now() + node.streams.heartbeat_interval();
         let text = loop {
             if let Some(event) = self.change_event(&store.unchecked_view()) {
                 break event;

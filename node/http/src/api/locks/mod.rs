@@ -172,12 +172,12 @@ async fn request_lock(
         wait: wait.unwrap_or_default(),
         keep_queue_entry: keep,
     };
-    let (app, start) = (Arc::clone(&caller.app), Instant::now());
+    let (node, start) = (Arc::clone(&caller.node), Instant::now());
     let acquired = acquire(caller, options, request).await;
     let waited = RequestedWait(start.elapsed().min(wait.unwrap_or_default()));
     let QueueTicket { token, revision } =
         acquired.map_err(|problem| problem.with_wait_time(waited))?;
-    let headers = data_headers(app.store().await?, revision);
+    let headers = data_headers(node.store().await?, revision);
     Ok((headers, Extension(waited), Json(AcquiredLock { name, token, session })).into_response())
 }
 

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use hearth_monitoring::logs::recent::{LogPosition, LogSelection, timestamp};
-use hearth_node::request::app::App;
+use hearth_node::request::node_state::NodeState;
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -47,7 +47,7 @@ pub(super) enum StreamMode {
 
 /// Reads the logs of all members, or of a single member.
 pub(super) struct LogReader {
-    app: Arc<App>,
+    node: Arc<NodeState>,
     _permit: OwnedSemaphorePermit,
     /// The only member to read, if any.
     member_filter: Option<String>,
@@ -96,7 +96,7 @@ struct Notice<'a> {
 
 impl LogReader {
     pub(super) fn new(
-        app: Arc<App>,
+        node: Arc<NodeState>,
         permit: OwnedSemaphorePermit,
         member_filter: Option<String>,
         filter: Filter,
@@ -104,7 +104,7 @@ impl LogReader {
         mode: StreamMode,
     ) -> Self {
         Self {
-            app,
+            node,
             _permit: permit,
             member_filter,
             filter,
@@ -123,10 +123,10 @@ impl LogReader {
             self.last_sent = Some(Instant::now());
             return Some(chunk);
         };
-        while self.mode == StreamMode::Follow && !self.app.is_stopping() {
+        while self.mode == StreamMode::Follow && !self.node.is_stopping() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let mut chunk = self.poll_members(CHUNK_LINES_MAX, usize::MAX).await;
-            if chunk.is_empty() && last_sent.elapsed() >= self.app.streams.heartbeat_interval() {
+            if chunk.is_empty() && last_sent.elapsed() >= self.node.streams.heartbeat_interval() {
                 chunk.push('\n');
             }
             if !chunk.is_empty() {
@@ -142,9 +142,9 @@ impl LogReader {
     async fn poll_members(&mut self, member_lines_max: usize, total_lines_max: usize) -> String {
         self.refresh_members();
         let polled_at = now_timestamp();
-        let (app, filter) = (&self.app, &self.filter);
+        let (node, filter) = (&self.node, &self.filter);
         let reads =
-            self.sources.iter_mut().map(|source| source.poll_lines(app, filter, member_lines_max));
+            self.sources.iter_mut().map(|source| source.poll_lines(node, filter, member_lines_max));
         let results = join_all(reads).await;
         let lines =
             results.iter().flat_map(|result| result.lines.split_inclusive('\n')).map(str::to_owned);
@@ -165,7 +165,7 @@ impl LogReader {
     fn refresh_members(&mut self) {
         let names = match &self.member_filter {
             Some(name) => vec![name.clone()],
-            None => self.app.member_names(),
+            None => self.node.member_names(),
         };
         self.sources.retain(|source| names.contains(&source.name));
         for name in names {
@@ -179,7 +179,7 @@ impl LogReader {
 impl MemberLog {
     async fn poll_lines(
         &mut self,
-        app: &Arc<App>,
+        node: &Arc<NodeState>,
         filter: &Filter,
         lines_max: usize,
     ) -> PollResult {
@@ -188,18 +188,24 @@ impl MemberLog {
         }
         let response = async {
             let request = rpc::encode_request(filter, self.position, lines_max)?;
-            let response = match self.name == app.name {
-                true => rpc::handle_request(&app.diagnostics.recent_logs, &request)?,
-                false => app.call_member(&self.name, rpc::TOPIC, request, RESPONSE_TIMEOUT).await?,
+            let response = match self.name == node.name {
+                true => rpc::handle_request(&node.diagnostics.recent_logs, &request)?,
+                false => {
+                    node.call_member(&self.name, rpc::TOPIC, request, RESPONSE_TIMEOUT).await?
+                }
             };
             rpc::decode_response(&response)
         };
-        let (node, mut notices) = (self.name.as_str(), Vec::new());
+        let (member, mut notices) = (self.name.as_str(), Vec::new());
         let lines = match response.await {
             Ok(LogSelection { lines, position, missed }) => {
                 self.position = Some(position);
                 if self.failed_at.take().is_some() {
-                    notices.push(Notice::new("INFO", node, "logs are available again".to_owned()));
+                    notices.push(Notice::new(
+                        "INFO",
+                        member,
+                        "logs are available again".to_owned(),
+                    ));
                 }
                 if missed > 0 {
                     let message = format!(
@@ -208,7 +214,7 @@ impl MemberLog {
                     );
                     notices.push(Notice {
                         missed: Some(missed),
-                        ..Notice::new("WARN", node, message)
+                        ..Notice::new("WARN", member, message)
                     });
                 }
                 lines
@@ -218,7 +224,7 @@ impl MemberLog {
                     let message = format!("logs are unavailable: {reason}");
                     notices.push(Notice {
                         unreachable: Some(reason),
-                        ..Notice::new("WARN", node, message)
+                        ..Notice::new("WARN", member, message)
                     });
                 }
                 String::new()

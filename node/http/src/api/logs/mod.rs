@@ -16,7 +16,7 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
-use hearth_node::request::app::App;
+use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{Parameters, invalid_parameter};
 use utoipa::IntoParams;
@@ -86,15 +86,15 @@ pub(crate) struct LogsQuery {
     ),
 )]
 pub async fn logs(
-    State(app): State<Arc<App>>,
+    State(node): State<Arc<NodeState>>,
     uri: Uri,
     request_headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let known = ["scope", "node", "follow", "level", "since", "request_id", "limit"];
     let query = Parameters::parse(&uri, &known)?;
-    let member_filter = match (query.get("scope"), app.selected_member(&query)?) {
+    let member_filter = match (query.get("scope"), node.selected_member(&query)?) {
         (None | Some("cluster"), selected) => selected,
-        (Some("node"), None) => Some(app.name.clone()),
+        (Some("node"), None) => Some(node.name.clone()),
         (Some("node"), Some(_)) => {
             return Err(invalid_parameter("scope and node cannot be combined. Remove one"));
         }
@@ -121,8 +121,8 @@ pub async fn logs(
     let mode = if query.flag("follow")? { StreamMode::Follow } else { StreamMode::UntilNow };
 
     let reader = LogReader::new(
-        Arc::clone(&app),
-        app.diagnostics.try_acquire()?,
+        Arc::clone(&node),
+        node.diagnostics.try_acquire()?,
         member_filter,
         filter,
         limit,

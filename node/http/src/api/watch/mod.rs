@@ -112,7 +112,7 @@ pub async fn watch(
         encoding: ValueEncoding::from_parameters(&parameters)?,
         previous: parameters.flag("previous")?,
     };
-    let permit = caller.app.streams.acquire(caller.principal_name())?;
+    let permit = caller.node.streams.acquire(caller.principal_name())?;
     let store = caller.store().await?;
     if after.is_none() {
         caller.linearizable_view().await?;

@@ -93,7 +93,7 @@ impl EventStream {
         permit: StreamPermit,
     ) -> Self {
         Self {
-            heartbeat: Box::pin(tokio::time::sleep(caller.app.streams.heartbeat_interval())),
+            heartbeat: Box::pin(tokio::time::sleep(caller.node.streams.heartbeat_interval())),
             caller: Arc::new(caller),
             watcher,
             contents,
@@ -160,7 +160,7 @@ impl EventStream {
         record: &'a Record,
         created: bool,
     ) -> PutEventData<'a> {
-        let now_ms = || self.caller.app.store.get().map_or(0, |store| store.now_ms());
+        let now_ms = || self.caller.node.store.get().map_or(0, |store| store.now_ms());
         PutEventData {
             key: key.to_string_lossy(),
             key_base64: key.as_binary().map(|key| Base64(key.into())),
@@ -230,7 +230,7 @@ impl EventStream {
     fn write_final_event(&mut self, outcome: WatchOutcome, out: &mut String) {
         match outcome {
             WatchOutcome::Overflow => {
-                self.caller.app.streams.record_overflow();
+                self.caller.node.streams.record_overflow();
                 let data = ErrorEventData {
                     code: "overflow".into(),
                     detail: "events were compacted before the client read them. Read faster, or \
@@ -309,7 +309,7 @@ impl Body for EventStream {
         let chunk = ready!(this.poll_chunk(cx));
         this.heartbeat
             .as_mut()
-            .reset(Instant::now() + this.caller.app.streams.heartbeat_interval());
+            .reset(Instant::now() + this.caller.node.streams.heartbeat_interval());
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
     }
 

@@ -13,7 +13,7 @@ use hearth_state::command::reply::{
     Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
 };
 use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
-use hearth_state::types::member::{Member, Role};
+use hearth_state::types::member::{Member, MemberRole};
 use hearth_state::types::member_change::{Change, ChangeMode, ChangeOutcome, MemberSummary};
 use hearth_state::types::member_change_error::{ChangeError, Risk};
 use hearth_state::types::raft::{LogId, Membership, Vote};
@@ -62,7 +62,7 @@ fn change_requests() -> Samples<RequestV1<'static>> {
             change(Change::Add {
                 name: "a".into(),
                 peer: "h:1".into(),
-                role: Role::Voter,
+                role: MemberRole::Voter,
                 replaces: Some(member()),
             }),
         ),
@@ -97,7 +97,7 @@ fn requests() -> Samples<RequestV1<'static>> {
             name: "a".into(),
             peer: "h:1".into(),
             http: "h:2".into(),
-            role: Role::Learner,
+            role: MemberRole::Learner,
             replaces: None,
             reserved_id,
             level: 4,
@@ -595,7 +595,7 @@ fn golden_messages_cover_every_variant() {
     assert_all_variants::<ChangeMode>(&samples);
     assert_all_variants::<ChangeError>(&samples);
     assert_all_variants::<Risk>(&samples);
-    assert_all_variants::<Role>(&samples);
+    assert_all_variants::<MemberRole>(&samples);
     assert_all_variants::<Reply>(&samples);
     assert_all_variants::<Rejection>(&samples);
     assert_all_variants::<SessionError>(&samples);

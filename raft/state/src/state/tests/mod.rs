@@ -21,7 +21,7 @@ use crate::command::reply::{Rejection, Reply, TxnError};
 use crate::state::contents::State;
 use crate::state::history::Changes;
 use crate::testing::fixtures::*;
-use crate::types::member::{Member, Role};
+use crate::types::member::{Member, MemberRole};
 use crate::types::raft::{LogId, Membership};
 
 #[test]
@@ -87,7 +87,7 @@ fn hash_depends_only_on_contents() {
 fn full_membership() -> Membership {
     let member = Member {
         http: "h:2".into(),
-        role: Role::Learner,
+        role: MemberRole::Learner,
         replaces: Some(258),
         reserved: true,
         public_key: vec![1],

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::audit;
 use crate::request::access::Identity;
-use crate::request::app::App;
+use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, RequestedWait};
 use crate::request::rejections::Limit;
 use crate::request::throttle::Throttle;
@@ -78,12 +78,12 @@ impl<'a> RequestRecord<'a> {
     /// Returns the latency that the client sees, without any wait that it asked for.
     pub async fn finish(
         &self,
-        app: &App,
+        node: &NodeState,
         throttle: &Throttle,
         completion: Completion<'_>,
     ) -> Duration {
-        self.audit_outcome(app, completion);
-        app.http_metrics.rejections.record(completion.limit);
+        self.audit_outcome(node, completion);
+        node.http_metrics.rejections.record(completion.limit);
         let is_throttled = completion.status == StatusCode::TOO_MANY_REQUESTS;
         if is_throttled {
             // Boxed, so that the rare wait does not enlarge the future of every request.
@@ -93,7 +93,7 @@ impl<'a> RequestRecord<'a> {
         let Self { request_id, address: client, method, route, .. } = *self;
         let (status, duration_ms) = (completion.status.as_u16(), elapsed.as_secs_f64() * 1000.0);
         // A throttled response is slow on purpose.
-        if elapsed > app.timeouts.slow_request_threshold && !is_throttled {
+        if elapsed > node.timeouts.slow_request_threshold && !is_throttled {
             tracing::warn!(
                 target: ACCESS_LOG_TARGET,
                 request_id, %client, method, route, status, duration_ms,
@@ -111,9 +111,9 @@ impl<'a> RequestRecord<'a> {
 
     /// Writes the audit line if the request is audited or, subject to a rate limit, was denied. A
     /// stream may be denied after its request has finished.
-    pub fn audit_outcome(&self, app: &App, completion: Completion<'_>) {
+    pub fn audit_outcome(&self, node: &NodeState, completion: Completion<'_>) {
         let Completion { status, code, reason, .. } = completion;
-        app.denial_counter.record(code, reason);
+        node.denial_counter.record(code, reason);
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         if let Some(object) = self.take_audit_object() {
             let result = match status {
@@ -124,7 +124,7 @@ impl<'a> RequestRecord<'a> {
             };
             self.log_audit(Some(&object), result, Some(status), is_denied.then_some(reason), None);
         } else if (is_denied || code == Some(Code::TooManyAttempts))
-            && let Some(suppressed) = app.denial_limiter.admit(Instant::now())
+            && let Some(suppressed) = node.denial_limiter.admit(Instant::now())
         {
             let suppressed = Some(suppressed).filter(|count| *count > 0);
             self.log_audit(None, "denied", Some(status), Some(reason), suppressed);

@@ -11,7 +11,7 @@ use subtle::ConstantTimeEq;
 
 use crate::request::access::authorization::Authorization;
 use crate::request::access::{Credential, Identity, UNAUTHENTICATED, unauthenticated};
-use crate::request::app::App;
+use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
 use crate::request::record::RequestRecord;
 use crate::security::certificates::ClientCertificate;
@@ -49,7 +49,7 @@ pub struct SecretCache {
 
 /// The sender of a request that is not authenticated yet.
 pub struct Claimant<'a> {
-    pub app: &'a App,
+    pub node: &'a NodeState,
     pub certificate: Option<&'a Arc<ClientCertificate>>,
     pub record: &'a RequestRecord<'a>,
 }
@@ -73,7 +73,7 @@ impl Claimant<'_> {
             Secret::Basic(text) => Some((text, &cache.password)),
             Secret::None | Secret::Malformed(_) => None,
         };
-        let level = self.app.policy_source().feature_level();
+        let level = self.node.policy_source().feature_level();
         let known = match cached {
             // In constant time, because a proxy sends the requests of many clients on a connection.
             Some((text, slot)) => slot.lock().as_ref().and_then(|(last, at, identity)| {
@@ -84,7 +84,7 @@ impl Claimant<'_> {
         };
         let is_limited = |identity: &Identity| {
             let claim = (identity.principal.name(), self.record.address);
-            matches!(secret, Secret::Basic(_)) && self.app.access.failures.is_limited(claim)
+            matches!(secret, Secret::Basic(_)) && self.node.access.failures.is_limited(claim)
         };
         if let Some(identity) = known.filter(|it| self.is_policy_known() && !is_limited(it))
             && let Ok(authorization) = self.authorize(identity, action)
@@ -116,11 +116,11 @@ impl Claimant<'_> {
             let identity = named.map_or_else(|| self.without_secret(self.certificate), Arc::new);
             Ok::<_, Problem>((self.authorize(identity, action)?, is_by_secret))
         };
-        let is_follower = self.app.access.follower.is_some();
-        let has_no_cluster = self.app.store.is_compute_only && !is_follower;
+        let is_follower = self.node.access.follower.is_some();
+        let has_no_cluster = self.node.store.is_compute_only && !is_follower;
         let is_local = has_no_cluster || self.is_decided_by_configuration(secret);
-        if !is_local && self.app.access.has_stored_policy {
-            self.app.store().await?;
+        if !is_local && self.node.access.has_stored_policy {
+            self.node.store().await?;
         }
         let (is_known, has_secret) = (self.is_policy_known(), !matches!(secret, Secret::None));
         let mut result = attempt().await;
@@ -134,9 +134,9 @@ impl Claimant<'_> {
             Err(_) => is_known && !action.needs_known_policy(),
         };
         if !is_final && !is_local {
-            let read = self.app.refresh_policy(UNAUTHENTICATED).await;
+            let read = self.node.refresh_policy(UNAUTHENTICATED).await;
             read.map_err(|problem| match problem.code() {
-                Code::NoLeader if !is_known && self.app.store.get().is_some() => {
+                Code::NoLeader if !is_known && self.node.store.get().is_some() => {
                     Problem::new(Code::NoLeader, format!("{}. {UNKNOWN_POLICY}", problem.detail()))
                 }
                 _ => problem,
@@ -147,7 +147,7 @@ impl Claimant<'_> {
         if let (Err(problem), Secret::Token(text) | Secret::Basic(text)) = (&result, secret)
             && problem.detail() == INVALID_TOKEN
         {
-            self.app.access.failures.record((None, self.record.address), text.as_bytes())?;
+            self.node.access.failures.record((None, self.record.address), text.as_bytes())?;
         }
         result
     }
@@ -155,28 +155,28 @@ impl Claimant<'_> {
     fn authorize(&self, identity: Arc<Identity>, action: Action) -> Result<Authorization, Problem> {
         *self.record.identity.lock() = Some(Arc::clone(&identity));
         let authorization = Authorization::new(identity, action);
-        authorization.check(self.app, None)?;
+        authorization.check(self.node, None)?;
         Ok(authorization)
     }
 
     fn is_policy_known(&self) -> bool {
-        self.app.policy_source().is_known()
+        self.node.policy_source().is_known()
     }
 
     fn policy(&self) -> Arc<Policy> {
-        Arc::clone(&self.app.policy_source().policy())
+        Arc::clone(&self.node.policy_source().policy())
     }
 
     /// Returns whether the configuration gives this client open access while the users are disabled.
     fn is_admitted(&self) -> bool {
-        let access = &self.app.access;
+        let access = &self.node.access;
         let is_valid = |certificate: &Arc<_>| access.check_certificate(certificate).is_ok();
         !access.is_configured || access.client_cert_auth && self.certificate.is_some_and(is_valid)
     }
 
     /// Returns whether no replicated policy could change the decision on these credentials.
     fn is_decided_by_configuration(&self, secret: Secret<'_>) -> bool {
-        let (access, file) = (&self.app.access, self.app.access.file.load());
+        let (access, file) = (&self.node.access, self.node.access.file.load());
         match (secret, self.certificate) {
             (Secret::None, Some(certificate)) => {
                 access.check_certificate(certificate).is_err()
@@ -197,7 +197,7 @@ impl Claimant<'_> {
     }
 
     fn without_secret(&self, certificate: Option<&Arc<ClientCertificate>>) -> Arc<Identity> {
-        let access = &self.app.access;
+        let access = &self.node.access;
         let Some(certificate) = certificate else {
             let principal = Principal::Anonymous { is_admitted: !access.is_configured };
             return Arc::new(Identity { principal, credential: Credential::None });
@@ -216,7 +216,7 @@ impl Claimant<'_> {
         let policy = self.policy();
         if let Secret::Token(text) = secret
             && let Some(token) = Token::parse(text)
-            && (self.app.access.is_configured || policy.accounts.is_enabled)
+            && (self.node.access.is_configured || policy.accounts.is_enabled)
         {
             return self
                 .verify_token(&token)
@@ -252,12 +252,12 @@ impl Claimant<'_> {
     }
 
     fn verify_token(&self, token: &Token) -> Option<Identity> {
-        let (id, file) = (token.id.clone(), self.app.access.file.load());
+        let (id, file) = (token.id.clone(), self.node.access.file.load());
         let listed = file.tokens.get(&id).map(|listed| listed.record.clone());
         let is_listed = listed.is_some();
         // A token that cannot be decoded was written by a later release.
         let record: TokenRecord = listed.or_else(|| {
-            serde_json::from_slice(self.app.policy_source().view()?.token(&id)?.data).ok()
+            serde_json::from_slice(self.node.policy_source().view()?.token(&id)?.data).ok()
         })?;
         self.record.claimed_name.get_or_init(|| record.grant.name.clone());
         let TokenRecord { grant, hash, .. } = Some(record).filter(|it| it.verify(token))?;
@@ -281,7 +281,7 @@ impl Claimant<'_> {
         if user.is_some() {
             self.record.claimed_name.get_or_init(|| name.to_owned());
         }
-        if self.app.access.client_cert_auth && !is_admitted {
+        if self.node.access.client_cert_auth && !is_admitted {
             let detail =
                 "a password requires a valid client certificate (security.client_cert_auth)";
             return Err(unauthenticated(detail));
@@ -303,14 +303,14 @@ impl Claimant<'_> {
         name: &str,
         password: &[u8],
     ) -> Result<(Identity, LoginKey), Problem> {
-        let (access, identity) = (&self.app.access, self.user(policy, name)?);
+        let (access, identity) = (&self.node.access, self.user(policy, name)?);
         if !policy.accounts.is_enabled {
             return Err(unauthenticated("no users are enabled. Send a token instead"));
         }
         let (claim, hash) = ((Some(name), self.record.address), policy.password_hash(name));
         // Counted first, because a client may disconnect as soon as the response is slow.
         hash.map_or(&access.unknown_names, |_| &access.failures).record(claim, password)?;
-        let buffers = self.app.store.get().map_or(&self.app.diagnostic_buffers, |it| &it.buffers);
+        let buffers = self.node.store.get().map_or(&self.node.diagnostic_buffers, |it| &it.buffers);
         let enqueue = || buffers.join_backlog(UNAUTHENTICATED.principal, 0);
         let key = access.passwords.verify((name, password, hash), Some(claim.1), enqueue).await?;
         let key = key.ok_or_else(|| unauthenticated("the user or the password is wrong"))?;
@@ -319,14 +319,14 @@ impl Claimant<'_> {
     }
 
     async fn verify_login(&self, policy: &Policy, token: &LoginToken) -> Option<()> {
-        let (source, name) = (self.app.policy_source(), &token.user);
+        let (source, name) = (self.node.policy_source(), &token.user);
         if source.feature_level() >= LEVEL_9 {
             let view = source.view()?;
             return token
                 .matches(view.login(name, policy.user(name)?.password_id()?)?)
                 .then_some(());
         }
-        let (passwords, hash) = (&self.app.access.passwords, policy.password_hash(name));
+        let (passwords, hash) = (&self.node.access.passwords, policy.password_hash(name));
         let password = token.level_8_password(hash?)?;
         // Only the holder of the hash could have made this token, so it is not a guess.
         let enqueue = || Ok::<_, Infallible>(());
@@ -346,7 +346,7 @@ impl Claimant<'_> {
                 _ => Err(unauthenticated("the token has a different name")),
             };
         }
-        let store = self.app.store().await?;
+        let store = self.node.store().await?;
         let policy = Arc::clone(&store.linearizable_view(UNAUTHENTICATED).await?.policy);
         if self.is_admitted() && !policy.accounts.is_enabled {
             return Ok(None);

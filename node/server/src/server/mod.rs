@@ -43,8 +43,8 @@ use tokio::sync::Semaphore;
 
 use crate::addresses::TrustConfig;
 use crate::limits::RequestLimits;
-use crate::request::app::App;
 use crate::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
+use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
 use crate::request::record::ACCESS_LOG_TARGET;
 use crate::request::rejections::Limit;
@@ -55,7 +55,7 @@ use crate::server::request_id::new_request_id;
 
 /// State shared by all connections of one listener.
 pub struct Server {
-    pub app: Arc<App>,
+    pub node: Arc<NodeState>,
     limits: RequestLimits,
     service: Service,
     /// Metrics for requests that are rejected before hyper has parsed them.
@@ -99,7 +99,7 @@ pub struct Service {
 impl Server {
     /// Creates the server for a listener on `address`.
     pub fn new(
-        app: Arc<App>,
+        node: Arc<NodeState>,
         limits: RequestLimits,
         trust: TrustConfig,
         https: Option<Arc<HttpsAcceptor>>,
@@ -109,9 +109,9 @@ impl Server {
         let is_loopback = address.to_canonical().is_loopback();
         let checks_host = trust.always_check_host || is_loopback;
         Self {
-            connections: app.http_metrics.connections.clone(),
-            unknown_route_metrics: app.http_metrics.for_route(UNKNOWN_ROUTE),
-            app,
+            connections: node.http_metrics.connections.clone(),
+            unknown_route_metrics: node.http_metrics.for_route(UNKNOWN_ROUTE),
+            node,
             limits,
             service,
             cors_origins: trust.cors_origins,
@@ -224,7 +224,7 @@ impl Server {
              {body}",
             body.len(),
             httpdate::fmt_http_date(SystemTime::now()),
-            self.app.name,
+            self.node.name,
         )
     }
 }

@@ -2,7 +2,7 @@
 //! (authentication, admission control, reads and writes) and [`security`] (credentials).
 //!
 //! `hearth-http` and `hearth-etcd` translate between their protocols and the request layer, and
-//! `hearth` starts them. All replicated state is accessed through `hearth_raft::Store`.
+//! `hearth` starts them. All replicated state is accessed through `hearth_raft::RaftStore`.
 //!
 //! **Invariants.** Every queue, body and connection table has a configurable limit.
 

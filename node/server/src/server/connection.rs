@@ -146,16 +146,17 @@ impl Connection {
         secret: Secret<'_>,
         action: Action,
     ) -> Result<Authorization, Problem> {
-        let claimant = Claimant { app: &self.server.app, certificate: self.certificate(), record };
+        let claimant =
+            Claimant { node: &self.server.node, certificate: self.certificate(), record };
         claimant.admit(secret, action, &self.secrets).await
     }
 
     /// Returns the store for a request to the application. It reuses the last one if possible, because
     /// a new one updates reference counts that all threads share.
     pub fn public_store(&self) -> Arc<LocalStore> {
-        let (app, mut last) = (&self.server.app, self.public_store.lock());
+        let (node, mut last) = (&self.server.node, self.public_store.lock());
         last.take_if(|store| Arc::strong_count(store) > 1 || store.has_written());
-        Arc::clone(last.get_or_insert_with(|| LocalStore::new(app, app.public.clone(), None)))
+        Arc::clone(last.get_or_insert_with(|| LocalStore::new(node, node.public.clone(), None)))
     }
 
     /// Returns the client's address, which a trusted proxy may have put in `headers`.
@@ -186,7 +187,7 @@ impl Connection {
             let status = StatusCode::UNAUTHORIZED;
             let denial = Completion { status, reason: &reason, ..Completion::default() };
             RequestRecord::new("-", self.client, "TLS", "handshake")
-                .audit_outcome(&self.server.app, denial);
+                .audit_outcome(&self.server.node, denial);
         }
     }
 

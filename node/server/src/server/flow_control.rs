@@ -42,7 +42,7 @@ pub(super) async fn grown_window(
         let permit = (!server.service.serves_grpc).then(|| server.grown_windows.try_acquire());
         if let Ok(permit) = permit.transpose()
             && let Some(bytes_max) =
-                server.app.store.get().and_then(|it| it.buffers.window_bytes_max())
+                server.node.store.get().and_then(|it| it.buffers.window_bytes_max())
         {
             let bytes = u32::try_from(bytes.min(bytes_max)).ok()?;
             return Some((*connection.buffer_share.window_bytes.get_or_init(|| bytes), permit));

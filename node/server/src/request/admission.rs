@@ -19,7 +19,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use hearth_raft::{Store, View};
+use hearth_raft::{RaftStore, View};
 
 use crate::limits::AdmissionLimits;
 use crate::request::budget::{Budget, Permit};
@@ -55,7 +55,7 @@ pub enum Work {
 /// The store, wrapped with admission limits. All other store methods are reachable through `Deref`,
 /// without limits.
 pub struct AdmissionGate {
-    store: Arc<Store>,
+    store: Arc<RaftStore>,
     limits: AdmissionLimits,
     writes: Budget,
     reads: Budget,
@@ -69,15 +69,15 @@ pub struct AdmissionGate {
 }
 
 impl Deref for AdmissionGate {
-    type Target = Store;
+    type Target = RaftStore;
 
-    fn deref(&self) -> &Store {
+    fn deref(&self) -> &RaftStore {
         &self.store
     }
 }
 
 impl AdmissionGate {
-    pub fn new(store: Arc<Store>, limits: AdmissionLimits) -> Self {
+    pub fn new(store: Arc<RaftStore>, limits: AdmissionLimits) -> Self {
         let pacer_store = Arc::clone(&store);
         Self {
             pacer: Pacer::new(
@@ -177,7 +177,7 @@ impl AdmissionGate {
         })
     }
 
-    /// Calls [`Store::linearizable_view`] within the read limit. Does not authorize the client.
+    /// Calls [`RaftStore::linearizable_view`] within the read limit. Does not authorize the client.
     pub async fn linearizable_view(&self, requester: Requester<'_>) -> Result<View, Problem> {
         let _permit = self.admit(requester, Work::Read).await?;
         Ok(self.store.linearizable_view().await?)

@@ -8,15 +8,15 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use hearth_raft::{
-    Action, CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, RangeRequest,
-    Rejection, Session, State, Store, View, WriteContext, WriteError,
+    Action, CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, RaftStore,
+    RangeRequest, Rejection, Session, State, View, WriteContext, WriteError,
 };
 
 use crate::request::access::authorization::Authorization;
 use crate::request::admission::{AdmissionGate, Work};
-use crate::request::app::App;
 use crate::request::budget::Permit;
 use crate::request::buffers::{ConnectionShare, Requester, Reservation};
+use crate::request::node_state::NodeState;
 use crate::request::pacer::{BulkPermit, Cost};
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
@@ -71,7 +71,7 @@ impl ResultSize {
 
 /// The client of one request, which has been admitted.
 pub struct Caller {
-    pub app: Arc<App>,
+    pub node: Arc<NodeState>,
     pub authorization: Authorization,
     /// Set if the request is [patient](crate::request::buffers).
     pub connection: Option<Arc<ConnectionShare>>,
@@ -80,8 +80,8 @@ pub struct Caller {
 }
 
 impl Caller {
-    pub fn new(app: Arc<App>, authorization: Authorization) -> Self {
-        Self { app, authorization, connection: None, bulk_permit: OnceLock::new() }
+    pub fn new(node: Arc<NodeState>, authorization: Authorization) -> Self {
+        Self { node, authorization, connection: None, bulk_permit: OnceLock::new() }
     }
 
     pub fn requester(&self) -> Requester<'_> {
@@ -95,29 +95,29 @@ impl Caller {
 
     /// Returns the store, or 503 if it does not open in time.
     pub async fn store(&self) -> Result<&AdmissionGate, Problem> {
-        self.app.store().await
+        self.node.store().await
     }
 
     /// Returns the principal, or 401 or 403 if this node knows that the request is no longer
     /// allowed.
     pub fn check(&self) -> Result<Cow<'_, Principal>, Problem> {
-        self.authorization.check(&self.app, None)
+        self.authorization.check(&self.node, None)
     }
 
     /// Fails with 403 unless the principal may perform `action` on the `range` in `field`.
     pub fn authorize(&self, action: Action, field: &str, range: &KeyRange) -> Result<(), Problem> {
-        self.authorization.check(&self.app, Some((action, field, range))).map(drop)
+        self.authorization.check(&self.node, Some((action, field, range))).map(drop)
     }
 
     /// Fails with 403 unless the principal may both write and read the `range` in `field`.
     pub async fn authorize_update(&self, field: &str, range: &KeyRange) -> Result<(), Problem> {
-        self.authorization.require(&self.app, Action::Write, field, range).await?;
-        self.authorization.require(&self.app, Action::Read, field, range).await
+        self.authorization.require(&self.node, Action::Write, field, range).await?;
+        self.authorization.require(&self.node, Action::Read, field, range).await
     }
 
     /// Guards a change that bypasses the state machine. See [`Authorization::check_with_leader`].
     pub async fn check_with_leader(&self) -> Result<(), Problem> {
-        self.authorization.check_with_leader(&self.app).await
+        self.authorization.check_with_leader(&self.node).await
     }
 
     /// Returns a session if it exists. Fails with 403 unless [`State::may_use_session`] allows it.
@@ -139,7 +139,7 @@ impl Caller {
     /// Returns the view by which a renewal is authorized, because it bypasses the log. It also
     /// bypasses the read budget, so that overload does not make sessions expire.
     pub async fn renewal_view(&self) -> Result<View, Problem> {
-        Ok(Store::linearizable_view(self.store().await?).await?)
+        Ok(RaftStore::linearizable_view(self.store().await?).await?)
     }
 
     /// Admits `work` within the principal's share. See [`AdmissionGate::admit`].
@@ -363,7 +363,7 @@ impl Caller {
 }
 
 /// Estimates the cost of a count and of reading past records, from the local state.
-fn scan_cost(store: &Store, request: &RangeRequest) -> Cost {
+fn scan_cost(store: &RaftStore, request: &RangeRequest) -> Cost {
     // Each key of the page that changed since the revision needs a read from disk.
     let newer_revisions = request.revision.map_or(0, |past| store.revision().saturating_sub(past));
     let mut cost = usize::try_from(newer_revisions).unwrap_or(usize::MAX).min(request.limit);
@@ -377,11 +377,11 @@ fn scan_cost(store: &Store, request: &RangeRequest) -> Cost {
     Cost(cost)
 }
 
-impl FromRequestParts<Arc<App>> for Caller {
+impl FromRequestParts<Arc<NodeState>> for Caller {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Problem> {
+    async fn from_request_parts(parts: &mut Parts, node: &Arc<NodeState>) -> Result<Self, Problem> {
         let missing = || Problem::new(Code::Internal, "the request was not authorized");
-        Ok(Self::new(Arc::clone(app), parts.extensions.remove().ok_or_else(missing)?))
+        Ok(Self::new(Arc::clone(node), parts.extensions.remove().ok_or_else(missing)?))
     }
 }

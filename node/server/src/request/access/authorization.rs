@@ -9,9 +9,9 @@ use futures_util::stream::{self, Stream, StreamExt};
 use hearth_raft::{Action, Binding, Grant, KeyRange, Policy, Principal};
 
 use crate::request::access::{Credential, Identity, unauthenticated};
-use crate::request::app::App;
 use crate::request::buffers::Requester;
 use crate::request::denials::NO_CREDENTIALS;
+use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
 
 /// Interval at which idle streams look for expired credentials and changed files.
@@ -47,12 +47,12 @@ impl Authorization {
     /// Checks an access to keys, and makes it a part of every later [`Authorization::check`].
     pub async fn set_scope(
         &self,
-        app: &App,
+        node: &NodeState,
         action: Action,
         field: &'static str,
         range: KeyRange,
     ) -> Result<(), Problem> {
-        self.require(app, action, field, &range).await?;
+        self.require(node, action, field, &range).await?;
         let is_first = self.scopes[usize::from(action != Action::Read)].set((field, range)).is_ok();
         assert!(is_first, "a request has only one scope for each action");
         Ok(())
@@ -62,38 +62,38 @@ impl Authorization {
     /// permission may just have been granted through another node.
     pub async fn require(
         &self,
-        app: &App,
+        node: &NodeState,
         action: Action,
         field: &str,
         range: &KeyRange,
     ) -> Result<(), Problem> {
-        if self.check(app, Some((action, field, range))).is_err() {
-            Box::pin(self.check_with_leader(app)).await?;
-            self.check(app, Some((action, field, range)))?;
+        if self.check(node, Some((action, field, range))).is_err() {
+            Box::pin(self.check_with_leader(node)).await?;
+            self.check(node, Some((action, field, range)))?;
         }
         Ok(())
     }
 
     /// Fails if access was revoked before this call, on any node.
-    pub async fn check_with_leader(&self, app: &App) -> Result<(), Problem> {
-        let principal = self.check(app, None)?;
+    pub async fn check_with_leader(&self, node: &NodeState) -> Result<(), Problem> {
+        let principal = self.check(node, None)?;
         if !matches!(*principal, Principal::Configured(_)) {
             let requester = Requester { principal: principal.name(), connection: None };
-            app.refresh_policy(requester).await?;
+            node.refresh_policy(requester).await?;
         }
-        self.check(app, None).map(drop)
+        self.check(node, None).map(drop)
     }
 
     /// Checks the credentials, the action, the scopes and `keys` against the latest local policy,
     /// and returns the principal. Fails with 401, or with a 403 that names the field in `keys`.
     pub fn check(
         &self,
-        app: &App,
+        node: &NodeState,
         keys: Option<(Action, &str, &KeyRange)>,
     ) -> Result<Cow<'_, Principal>, Problem> {
-        let source = app.policy_source();
+        let source = node.policy_source();
         let policy: &Policy = &source.policy();
-        let principal = app.access.principal(&self.identity, policy, source.feature_level())?;
+        let principal = node.access.principal(&self.identity, policy, source.feature_level())?;
         policy.check_credential(&principal, || source.now_ms())?;
         if !policy.allowed(&principal, self.action, None) {
             return Err(denial(policy, &principal, self.action, None));
@@ -110,9 +110,9 @@ impl Authorization {
     }
 
     /// Yields at once, and then whenever the result of a check may have changed.
-    pub fn changes(&self, app: &App) -> impl Stream<Item = ()> + use<> {
+    pub fn changes(&self, node: &NodeState) -> impl Stream<Item = ()> + use<> {
         let has_credentials = self.identity.principal.name().is_some();
-        let mut policy = app.policy_source().changes();
+        let mut policy = node.policy_source().changes();
         policy.iter_mut().for_each(|receiver| receiver.mark_changed());
         stream::unfold(policy, move |mut policy| async move {
             tokio::select! {
@@ -125,11 +125,11 @@ impl Authorization {
     }
 
     /// Waits until [`Authorization::check`] fails.
-    pub async fn revoked(&self, app: &App) -> Problem {
-        let mut changes = pin!(self.changes(app));
+    pub async fn revoked(&self, node: &NodeState) -> Problem {
+        let mut changes = pin!(self.changes(node));
         loop {
             changes.next().await;
-            if let Err(problem) = self.check(app, None) {
+            if let Err(problem) = self.check(node, None) {
                 return problem;
             }
         }

@@ -256,7 +256,7 @@ impl<S: AsyncWrite + Unpin> TimeoutStream<S> {
                 ready!(self.poll_deadline(cx, since + timeout));
                 // Count the timeout only once: later polls return the same error.
                 if self.connection.is_stream.swap(false, Ordering::Relaxed) {
-                    self.connection.server.app.streams.record_write_timeout();
+                    self.connection.server.node.streams.record_write_timeout();
                 }
                 Poll::Ready(Err(io::Error::new(
                     io::ErrorKind::TimedOut,

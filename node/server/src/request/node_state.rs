@@ -38,7 +38,7 @@ const SCRAPE_BYTES_MAX: usize = 256 * 1024;
 /// The topic of the peer RPC that requests a member's metrics, and the time that it may take.
 pub const METRICS_TOPIC: &str = "metrics";
 const MEMBER_SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The capacity of [`App::diagnostic_buffers`].
+/// The capacity of [`NodeState::diagnostic_buffers`].
 const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 
 /// Time limits for requests.
@@ -66,10 +66,10 @@ pub struct Hosting {
 }
 
 /// State shared by all handlers.
-pub struct App {
+pub struct NodeState {
     /// This node's name, for `Hearth-Node`.
     pub name: String,
-    /// The store, which handlers wait for with [`App::store`].
+    /// The store, which handlers wait for with [`NodeState::store`].
     pub store: StoreCell,
     /// The value of `Hearth-Cluster-Id`, set when the store opens.
     pub cluster_id: OnceLock<HeaderValue>,
@@ -110,7 +110,7 @@ pub struct App {
     pub timeouts: Timeouts,
 }
 
-impl App {
+impl NodeState {
     pub fn new(
         name: String,
         access: AccessControl,
@@ -163,8 +163,8 @@ impl App {
 
     /// Returns whether this node has just applied a write, whichever node received it.
     pub fn is_writing(this: &Weak<Self>) -> bool {
-        let Some(app) = this.upgrade() else { return false };
-        app.store.get().is_some_and(|store| app.write_activity.is_writing(store.applied_index()))
+        let Some(node) = this.upgrade() else { return false };
+        node.store.get().is_some_and(|store| node.write_activity.is_writing(store.applied_index()))
     }
 
     /// Updates the gauges that are computed on demand, and encodes all metrics as text.

@@ -4,7 +4,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::request::app::App;
+use crate::request::node_state::NodeState;
 
 /// The names of the `/readyz` checks: those of [`ready_checks`] in order, and [`pending_setup`].
 pub const CHECK_NAMES: [&str; 9] =
@@ -12,20 +12,20 @@ pub const CHECK_NAMES: [&str; 9] =
 
 /// Returns a failing check until the application's setup has finished. It is not one of the
 /// [`ready_checks`], because the node is a healthy member meanwhile.
-pub fn pending_setup(app: &App) -> Option<Check> {
-    let is_pending = app.is_setting_up.load(Ordering::Relaxed);
+pub fn pending_setup(node: &NodeState) -> Option<Check> {
+    let is_pending = node.is_setting_up.load(Ordering::Relaxed);
     is_pending.then(|| ("setup", Err("the application's setup has not finished".to_owned())))
 }
 
 /// Waits until the [`ready_checks`] pass, except those in `excluded`. Returns false if the node
 /// stops first.
-pub async fn wait_until_ready(app: &Weak<App>, excluded: &[&str]) -> bool {
+pub async fn wait_until_ready(node: &Weak<NodeState>, excluded: &[&str]) -> bool {
     let mut delay = Duration::from_millis(5);
-    while let Some(app) = app.upgrade().filter(|app| !app.is_stopping()) {
-        if unready_reason(&app, excluded).await.is_none() {
+    while let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) {
+        if unready_reason(&node, excluded).await.is_none() {
             return true;
         }
-        drop(app);
+        drop(node);
         tokio::time::sleep(delay).await;
         delay = (delay + delay / 16).min(Duration::from_secs(1));
     }
@@ -33,16 +33,16 @@ pub async fn wait_until_ready(app: &Weak<App>, excluded: &[&str]) -> bool {
 }
 
 /// Runs the checks of the node and its store.
-pub async fn ready_checks(app: &App) -> Vec<Check> {
-    let running = if app.is_stopping() { Err("the node is stopping".to_owned()) } else { Ok(()) };
+pub async fn ready_checks(node: &NodeState) -> Vec<Check> {
+    let running = if node.is_stopping() { Err("the node is stopping".to_owned()) } else { Ok(()) };
     let mut checks = vec![("running", running)];
-    if let Some(follower) = &app.access.follower {
+    if let Some(follower) = &node.access.follower {
         checks.push(("caught_up", follower.unready_reason().map_or(Ok(()), |it| Err(it.into()))));
     }
-    if app.store.is_compute_only {
+    if node.store.is_compute_only {
         return checks;
     }
-    let Some(store) = app.store.get() else {
+    let Some(store) = node.store.get() else {
         checks.push((
             "store",
             Err("waiting for cluster bootstrap (see `hearth cluster bootstrap`), or loading the \
@@ -56,19 +56,19 @@ pub async fn ready_checks(app: &App) -> Vec<Check> {
 }
 
 /// Returns the reason of the first failing readiness check that is not in `excluded`.
-pub async fn unready_reason(app: &App, excluded: &[&str]) -> Option<String> {
-    let checks = ready_checks(app).await.into_iter();
+pub async fn unready_reason(node: &NodeState, excluded: &[&str]) -> Option<String> {
+    let checks = ready_checks(node).await.into_iter();
     checks.filter(|(name, _)| !excluded.contains(name)).find_map(|(_, result)| result.err())
 }
 
 /// Returns the result of every readiness check, as in `/readyz?verbose`.
-pub async fn readiness_report(app: &App) -> String {
-    ready_checks(app).await.iter().chain(&pending_setup(app)).map(format_check).collect()
+pub async fn readiness_report(node: &NodeState) -> String {
+    ready_checks(node).await.iter().chain(&pending_setup(node)).map(format_check).collect()
 }
 
 /// Returns the reason why an open store cannot reach a leader, or `None` if it can.
-pub async fn leader_contact_error(app: &App) -> Option<String> {
-    app.store.get()?.leader_contact_error().await
+pub async fn leader_contact_error(node: &NodeState) -> Option<String> {
+    node.store.get()?.leader_contact_error().await
 }
 
 pub type Check = (&'static str, Result<(), String>);

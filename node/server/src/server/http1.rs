@@ -47,7 +47,7 @@ pub(super) async fn handle(
     }
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         connection.set_multiplexed();
-    } else if connection.server.app.is_stopping() {
+    } else if connection.server.node.is_stopping() {
         // Make the client send its next request elsewhere. Closing the connection later could race
         // with that request.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

@@ -145,7 +145,7 @@ async fn handle(
     if is_connect && response.status().is_success() {
         // hyper does not report the end of a tunnel, so the connection is never idle again.
         activity.awaited.fetch_add(1, Relaxed);
-    } else if connection.server.app.is_stopping()
+    } else if connection.server.node.is_stopping()
         && !is_http2
         && !response.status().is_informational()
     {
@@ -164,7 +164,7 @@ async fn stream_permit(activity: &Activity) -> Option<OwnedSemaphorePermit> {
         biased;
         permit = Arc::clone(&activity.first_stream).acquire_owned() => permit.ok(),
         permit = server.extra_streams.clone()?.acquire_owned() => permit.ok(),
-        () = tokio::time::sleep(server.app.timeouts.request_timeout) => None,
+        () = tokio::time::sleep(server.node.timeouts.request_timeout) => None,
     }
 }
 

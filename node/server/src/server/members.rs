@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::request::app::App;
+use crate::request::node_state::NodeState;
 use crate::request::problem::Problem;
 use crate::server::parameters::{Parameters, invalid_parameter};
 
-impl App {
+impl NodeState {
     /// Returns the names of all members, or only this node's name until the store is open.
     pub fn member_names(&self) -> Vec<String> {
         let members = self.store.get().map(|store| store.member_names()).unwrap_or_default();

@@ -4,23 +4,23 @@
 use std::sync::Arc;
 
 use arc_swap::Guard;
-use hearth_raft::{LEVEL_9, Policy, PolicyFollower, Store, View};
+use hearth_raft::{LEVEL_9, Policy, PolicyFollower, RaftStore, View};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::request::app::App;
 use crate::request::buffers::Requester;
+use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
 
 #[derive(Clone, Copy)]
 pub(super) enum PolicySource<'a> {
-    Store(&'a Store),
+    Store(&'a RaftStore),
     Follower(&'a PolicyFollower),
     /// The store is not open yet, or the node has no cluster.
     None,
 }
 
-impl App {
+impl NodeState {
     pub(super) fn policy_source(&self) -> PolicySource<'_> {
         match (self.store.get(), &self.access.follower) {
             (Some(store), _) => PolicySource::Store(store),

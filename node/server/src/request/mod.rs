@@ -5,7 +5,7 @@
 //! then acts through a [`Caller`](caller::Caller), which authorizes keys, reserves memory from
 //! [`buffers`], passes [`admission`] control, and reads or writes. A failure is a
 //! [`Problem`](problem::Problem). Finishing the record writes the audit and access logs and applies
-//! the [`throttle`]. [`app`] holds the state that all requests share. An
+//! the [`throttle`]. [`node_state`] holds the state that all requests share. An
 //! application's handlers act through a [`local_store`].
 //!
 //! **Invariants.** Memory is reserved before it is allocated. Every wait has a timeout. No
@@ -14,7 +14,6 @@
 pub mod access;
 mod activity;
 pub mod admission;
-pub mod app;
 pub mod body;
 pub(crate) mod budget;
 pub mod buffers;
@@ -24,6 +23,7 @@ pub mod diagnostics;
 pub mod health;
 pub mod local_store;
 pub mod metrics;
+pub mod node_state;
 pub mod pacer;
 pub mod problem;
 pub mod record;

@@ -116,7 +116,7 @@ where
         .initial_connection_window_size(limits.window_bytes)
         .max_send_buffer_size(SEND_BUFFER_BYTES_MAX);
     if is_grpc {
-        let watches_max = u32::try_from(server.app.streams.streams_max()).unwrap_or(u32::MAX);
+        let watches_max = u32::try_from(server.node.streams.streams_max()).unwrap_or(u32::MAX);
         builder
             .max_concurrent_streams(limits.streams_max.saturating_add(watches_max))
             .max_local_error_reset_streams(Some(GRPC_STREAM_ERRORS_MAX))
@@ -128,7 +128,7 @@ where
     let may_stall = || {
         is_grpc
             && activity.state().chunks.len() <= GRPC_UNREAD_CHUNKS_MAX
-            && !server.app.store.get().is_some_and(|store| store.buffers.is_short_for_reads())
+            && !server.node.store.get().is_some_and(|store| store.buffers.is_short_for_reads())
     };
     let mut expiry = pin!(certificate_expiry(&connection));
     let stream = WriteBatcher::new(AuthorityRepair::new(stream, is_grpc), is_grpc);
@@ -144,7 +144,7 @@ where
             }
             PendingEvent::WriteProgress { deadline, is_stream } if deadline <= now => {
                 if is_stream {
-                    connection.server.app.streams.record_write_timeout();
+                    connection.server.node.streams.record_write_timeout();
                 }
                 return Ok(());
             }

@@ -23,9 +23,9 @@ use hearth_store::{Entry, Error, Event, Events, Result, Store};
 use ring::digest::{SHA256, digest};
 
 use crate::request::access::authorization::Authorization;
-use crate::request::app::App;
 use crate::request::caller::{Caller, Consistency, Idempotency, ResultSize};
 use crate::request::health::wait_until_ready;
+use crate::request::node_state::NodeState;
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Outcome, Problem};
 use crate::request::streams::StreamPermit;
@@ -45,7 +45,7 @@ tokio::task_local! {
 /// The store of one node, as one principal.
 pub struct LocalStore {
     /// Weak, so that a store that outlives its node does not keep the data directory locked.
-    app: Weak<App>,
+    node: Weak<NodeState>,
     authorization: Authorization,
     /// The lock that every write requires.
     fence: Option<Fence>,
@@ -56,15 +56,19 @@ pub struct LocalStore {
 }
 
 impl LocalStore {
-    pub fn new(app: &Arc<App>, authorization: Authorization, fence: Option<Fence>) -> Arc<Self> {
-        let app = Arc::downgrade(app);
-        Arc::new(Self { app, authorization, fence, writes: 0.into(), parent: None })
+    pub fn new(
+        node: &Arc<NodeState>,
+        authorization: Authorization,
+        fence: Option<Fence>,
+    ) -> Arc<Self> {
+        let node = Arc::downgrade(node);
+        Arc::new(Self { node, authorization, fence, writes: 0.into(), parent: None })
     }
 
     /// Returns a store for another principal, whose writes count as writes of this one.
     pub fn acting_as(self: &Arc<Self>, authorization: Authorization) -> Store {
-        let (app, parent) = (self.app.clone(), Some(Arc::clone(self)));
-        Arc::new(Self { app, authorization, fence: None, writes: 0.into(), parent }).store()
+        let (node, parent) = (self.node.clone(), Some(Arc::clone(self)));
+        Arc::new(Self { node, authorization, fence: None, writes: 0.into(), parent }).store()
     }
 
     /// Returns the typed interface to this backend.
@@ -83,11 +87,11 @@ impl LocalStore {
     }
 
     async fn caller(&self) -> Result<Caller, Problem> {
-        let caller = new_caller(&self.app, &self.authorization)?;
-        if is_setting_up(&caller.app) && caller.app.store.get().is_none() {
+        let caller = new_caller(&self.node, &self.authorization)?;
+        if is_setting_up(&caller.node) && caller.node.store.get().is_none() {
             drop(caller);
-            Box::pin(wait_until_ready(&self.app, &["disk"])).await;
-            return new_caller(&self.app, &self.authorization);
+            Box::pin(wait_until_ready(&self.node, &["disk"])).await;
+            return new_caller(&self.node, &self.authorization);
         }
         Ok(caller)
     }
@@ -181,7 +185,7 @@ impl LocalStore {
     ) -> Result<Written, Problem> {
         let (fences, sent_at) = (Vec::from_iter(self.fence.clone()), Instant::now());
         let mut context = WriteContext { fences, are_fences_implicit: true, ..Default::default() };
-        if key.is_none() && is_setting_up(&caller.app) {
+        if key.is_none() && is_setting_up(&caller.node) {
             key = Some(parse_key(&rand::random::<u128>().to_string())?);
         }
         loop {
@@ -189,7 +193,7 @@ impl LocalStore {
             let mut is_unknown = false;
             let written = loop {
                 match caller.write(op, &mut context, once).await {
-                    Err(problem) if should_retry(&caller.app, &problem).await => {
+                    Err(problem) if should_retry(&caller.node, &problem).await => {
                         is_unknown |= problem.outcome() == Outcome::Unknown;
                     }
                     Err(problem) if is_unknown => return Err(problem.with_unknown_outcome()),
@@ -210,13 +214,13 @@ impl LocalStore {
 
     async fn watch(&self, prefix: String, after: Option<u64>) -> Result<Events<Bytes>, Problem> {
         let (caller, range) = (self.caller().await?, KeyRange::prefix(prefix));
-        let permit = caller.app.streams.acquire(caller.principal_name())?;
+        let permit = caller.node.streams.acquire(caller.principal_name())?;
         let revision = read_view(&caller, &range, false, None).await?.revision();
         let watch = LocalWatch {
             watcher: open_watcher(&caller, range, EventId::end_of(after.unwrap_or(revision)))
                 .await?,
-            access_changes: self.authorization.changes(&caller.app).boxed(),
-            app: self.app.clone(),
+            access_changes: self.authorization.changes(&caller.node).boxed(),
+            node: self.node.clone(),
             authorization: self.authorization.clone(),
             events: VecDeque::new(),
             _permit: permit,
@@ -246,7 +250,7 @@ impl Backend for LocalStore {
 
 /// A watch. It reads the history at the pace of its consumer.
 struct LocalWatch {
-    app: Weak<App>,
+    node: Weak<NodeState>,
     authorization: Authorization,
     access_changes: BoxStream<'static, ()>,
     watcher: Watcher,
@@ -260,7 +264,7 @@ impl LocalWatch {
         let mut outcome = WatchOutcome::Events;
         loop {
             let (caller, range) =
-                (new_caller(&self.app, &self.authorization)?, self.watcher.range().clone());
+                (new_caller(&self.node, &self.authorization)?, self.watcher.range().clone());
             caller.authorize(Action::Read, "prefix", &range)?;
             match outcome {
                 WatchOutcome::Events => {}
@@ -268,7 +272,7 @@ impl LocalWatch {
                 // This waits for a leader, or reports the compaction.
                 WatchOutcome::Stale | WatchOutcome::Overflow => {
                     if outcome == WatchOutcome::Overflow {
-                        caller.app.streams.record_overflow();
+                        caller.node.streams.record_overflow();
                     }
                     self.watcher = open_watcher(&caller, range, self.watcher.position()).await?;
                 }
@@ -294,20 +298,20 @@ impl LocalWatch {
     }
 }
 
-fn new_caller(app: &Weak<App>, authorization: &Authorization) -> Result<Caller, Problem> {
-    Ok(Caller::new(app.upgrade().ok_or_else(stopped)?, authorization.clone()))
+fn new_caller(node: &Weak<NodeState>, authorization: &Authorization) -> Result<Caller, Problem> {
+    Ok(Caller::new(node.upgrade().ok_or_else(stopped)?, authorization.clone()))
 }
 
 /// Returns whether calls must outlast an outage. An error would end the application's setup and so
 /// the node, whose vote the others need.
-fn is_setting_up(app: &App) -> bool {
-    app.is_setting_up.load(Ordering::Relaxed) && !app.is_stopping() && !app.store.is_compute_only
+fn is_setting_up(node: &NodeState) -> bool {
+    node.is_setting_up.load(Ordering::Relaxed) && !node.is_stopping() && !node.store.is_compute_only
 }
 
 /// Returns true, after a delay, if a call of the setup has failed for lack of a leader.
-async fn should_retry(app: &App, problem: &Problem) -> bool {
+async fn should_retry(node: &NodeState, problem: &Problem) -> bool {
     let is_outage = matches!(problem.code(), Code::NoLeader | Code::OutcomeUnknown);
-    let should_retry = is_outage && problem.is_retryable() && is_setting_up(app);
+    let should_retry = is_outage && problem.is_retryable() && is_setting_up(node);
     if should_retry {
         Box::pin(tokio::time::sleep(SETUP_RETRY_DELAY)).await;
     }
@@ -334,11 +338,11 @@ async fn read_view(
     let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
     let (view, _) = loop {
         match caller.read(consistency, revision).await {
-            Err(problem) if should_retry(&caller.app, &problem).await => {}
+            Err(problem) if should_retry(&caller.node, &problem).await => {}
             read => break read?,
         }
     };
-    caller.authorization.require(&caller.app, Action::Read, "key", range).await?;
+    caller.authorization.require(&caller.node, Action::Read, "key", range).await?;
     Ok(view)
 }
 
@@ -364,7 +368,7 @@ fn key_text(key: &Key) -> Result<String, Problem> {
 }
 
 fn new_entry(
-    store: &hearth_raft::Store,
+    store: &hearth_raft::RaftStore,
     name: String,
     record: &PinnedRecord,
     value: Bytes,
