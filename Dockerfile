@@ -21,7 +21,7 @@ RUN mkdir /skeleton \
       echo '#![allow(warnings)] fn main() {}' >"/skeleton/$root"; \
     done \
  && find . -name Cargo.toml -exec cp --parents -t /skeleton {} + \
- && cp --parents -r Cargo.lock .cargo cluster/build /skeleton
+ && cp --parents -r Cargo.lock .cargo /skeleton
 
 FROM rust:1.95-slim-trixie AS dependencies
 WORKDIR /src
@@ -35,10 +35,9 @@ RUN cargo build --profile $PROFILE --locked
 FROM dependencies AS build
 ARG PROFILE
 COPY . .
-# Cargo compares modification times: workspace sources must look new, and patched dependencies must
-# not. Line tables make up most of an executable, and backtraces can read them compressed.
-RUN find client-cli monitoring node raft -name '*.rs' -exec touch {} + \
- && find cluster/build -exec touch -d 2000-01-01 {} + \
+# Cargo compares modification times, so the sources must look new. Line tables make up most of an
+# executable, and backtraces can read them compressed.
+RUN find client-cli cluster monitoring node raft -name '*.rs' -exec touch {} + \
  && cargo build --profile $PROFILE --locked \
  && mkdir /programs \
  && mv target/*/hearthd target/*/hearth target/*/very_important_value /programs/ \

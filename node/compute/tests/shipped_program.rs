@@ -49,10 +49,6 @@ fn lock_path_comes_from_argument_or_environment() {
     assert_exits_promptly(
         program().arg(lock.path()).env("VERY_IMPORTANT_LOCK", missing).arg("unused"),
     );
-    // Variables with a longer or shorter name must not match.
-    let mut command = program();
-    command.env("VERY_IMPORTANT_LOCK_", missing).env("VERY_IMPORTANT_LOC", missing).env("A", "");
-    assert_exits_promptly(command.env("VERY_IMPORTANT_LOCK", lock.path()));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 
 use hearth::{App, BoxError, Context, DevCluster};
-use hearth_compute::very_important_value::steps::LOCK_VARIABLE;
+use hearth_compute::very_important_value::LOCK_VARIABLE;
 use hearth_http::endpoint::Endpoint;
 
 use crate::settings::ComputeSettings;

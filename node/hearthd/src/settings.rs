@@ -11,7 +11,7 @@ use hearth_compute::cpu::CpuConfig;
 use hearth_compute::local_program::config::{DESCRIPTORS_PER_RUN, LocalProgramConfig};
 use hearth_compute::pool::PoolConfig;
 use hearth_compute::very_important_value;
-use hearth_compute::very_important_value::steps::LOCK_VARIABLE;
+use hearth_compute::very_important_value::LOCK_VARIABLE;
 use tokio::sync::Semaphore;
 
 /// Default pool size for the bundled program. With a maximum result age of 10 s, this costs 1.6

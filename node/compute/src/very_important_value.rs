@@ -1,39 +1,43 @@
 //! The bundled program for `/local_program`: waits for a lock file, then exits with a random
 //! status.
 //!
-//! It behaves like the program it replaces, including the waits. [`run`] is the implementation that
-//! uses the standard library. `hearthd` uses it if the separate binary was not built, as do
-//! platforms that cannot run `src/bin/very_important_value/start.rs`.
-
-pub mod steps;
+//! It behaves like the program it replaces, including the waits. `hearthd` runs it
+//! itself if the separate binary was not built.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, io, thread};
 
-use rand::TryRng;
-use rand::rngs::SysRng;
+/// The lock file used if neither an argument nor [`LOCK_VARIABLE`] specifies one.
+pub const LOCK_DEFAULT: &str = "/tmp/very_important_value.lock";
 
-use crate::very_important_value::steps::{
-    LOCK_DEFAULT, LOCK_VARIABLE, STATUS_NO_RANDOMNESS, WAIT_SECONDS,
-};
+/// The environment variable that specifies the lock file if there is no argument.
+pub const LOCK_VARIABLE: &str = "VERY_IMPORTANT_LOCK";
+
+/// Maximum number of one-second waits before the program continues without the lock file.
+const WAITS_MAX: u32 = 3;
 
 /// The first argument that makes `hearthd` run this program.
 pub const SUBCOMMAND: &str = "very-important-value";
 
-/// Runs the program and returns its exit status: uniform on 0..=99, from the operating system's
-/// randomness.
+/// Runs the program and returns its exit status, which is uniform on 0..=99.
 ///
 /// `args` excludes the program name. Returns immediately if the lock file exists. Otherwise checks
 /// once per second until the file appears or three seconds have passed.
 pub fn run(mut args: impl Iterator<Item = OsString>) -> u8 {
     let lock = lock_file(args.next(), || env::var_os(LOCK_VARIABLE));
-    steps::wait_for_lock_file(
-        || lock.exists(),
-        || thread::sleep(Duration::from_secs(WAIT_SECONDS)),
-    );
-    steps::sample_status(|| SysRng.try_next_u32().ok()).unwrap_or(STATUS_NO_RANDOMNESS)
+    wait_for_lock_file(|| lock.exists(), || thread::sleep(Duration::from_secs(1)));
+    rand::random_range(0..100)
+}
+
+fn wait_for_lock_file(mut exists: impl FnMut() -> bool, mut pause: impl FnMut()) {
+    for _ in 0..WAITS_MAX {
+        if exists() {
+            return;
+        }
+        pause();
+    }
 }
 
 /// Returns the executable and arguments that start the program, with `args` last. Uses
@@ -59,6 +63,22 @@ pub fn lock_file(
     argument: Option<OsString>,
     variable: impl FnOnce() -> Option<OsString>,
 ) -> PathBuf {
-    let default = || OsString::from(LOCK_DEFAULT.to_string_lossy().as_ref());
-    argument.or_else(variable).unwrap_or_else(default).into()
+    argument.or_else(variable).unwrap_or_else(|| LOCK_DEFAULT.into()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of waits if the lock file appears after the given number of waits.
+    fn waits(appears_after_waits: u32) -> u32 {
+        let waits = std::cell::Cell::new(0);
+        wait_for_lock_file(|| waits.get() >= appears_after_waits, || waits.set(waits.get() + 1));
+        waits.get()
+    }
+
+    #[test]
+    fn waits_at_most_three_times_for_lock_file() {
+        assert_eq!([waits(0), waits(1), waits(2), waits(3), waits(4)], [0, 1, 2, 3, 3]);
+    }
 }
