@@ -1,6 +1,6 @@
-//! Test support that `hearth-state`, `hearth-storage` and `hearth-raft` each include as a module.
+//! Test support that `hearthdb-state`, `hearthdb-storage` and `hearthdb-raft` each include as a module.
 //!
-//! It is not a crate, because the unit tests of `hearth-state` would then link a second copy of
+//! It is not a crate, because the unit tests of `hearthdb-state` would then link a second copy of
 //! their own types.
 
 #![allow(dead_code, reason = "no crate uses all of it")]

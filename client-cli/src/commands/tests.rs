@@ -73,7 +73,7 @@ pub(crate) async fn assert_prints_response(line: &str, body: &str) {
 
 /// A record of the requests and output of a sequence of commands, for golden-file tests.
 ///
-/// `HEARTH_TRANSCRIPTS=write cargo test -p hearth-cli` regenerates the files.
+/// `HEARTH_TRANSCRIPTS=write cargo test -p hearthdb-cli` regenerates the files.
 #[derive(Default)]
 pub(crate) struct Transcript {
     pub(crate) text: String,

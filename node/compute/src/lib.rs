@@ -7,7 +7,7 @@
 //! while the node is idle.
 //!
 //! # Invariants
-//! - This crate never accesses the store, and depends on neither `hearth-raft` nor HTTP.
+//! - This crate never accesses the store, and depends on neither `hearthdb-raft` nor HTTP.
 //! - Every queue has a configurable limit.
 //! - Work that a client waits for gets a fair share of a busy host, but a flood of it never starves
 //!   consensus: threads are limited in number, and programs in their total scheduling weight.

@@ -1,7 +1,7 @@
 //! The layers of a node beneath its APIs: [`server`] (listeners and connections), [`request`]
 //! (authentication, admission control, reads and writes) and [`security`] (credentials).
 //!
-//! `hearth-http` and `hearth-etcd` translate between their protocols and the request layer, and
+//! `hearthdb-http` and `hearthdb-etcd` translate between their protocols and the request layer, and
 //! `hearth` starts them. All replicated state is accessed through `hearth_raft::RaftStore`.
 //!
 //! **Invariants.** Every queue, body and connection table has a configurable limit.

@@ -1,4 +1,4 @@
-//! The typed interface to Hearth's store. The crates `hearth` and `hearth-client` re-export it, so
+//! The typed interface to Hearth's store. The crates `hearth` and `hearthdb-client` re-export it, so
 //! the same code runs within a node and in another process.
 //!
 //! A [`Store`] validates and encodes its arguments, and passes them to a backend: the node's request

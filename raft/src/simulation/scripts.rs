@@ -29,7 +29,7 @@
 //!   write took longer than the limit.
 //! - `wait TIME`: advances the simulated time.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p hearth-raft --lib scripts` regenerates the expected output.
+//! `UPDATE_GOLDENFILES=1 cargo test -p hearthdb-raft --lib scripts` regenerates the expected output.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

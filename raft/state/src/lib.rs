@@ -1,6 +1,6 @@
 //! The state machine of the replicated store: commands, the state that they produce, its history,
 //! and watches. It knows neither the Raft log nor the network. Programs use it through
-//! `hearth-raft`.
+//! `hearthdb-raft`.
 //!
 //! Each module imports only those listed above it.
 //!

@@ -1,4 +1,4 @@
-//! The switch by which the deterministic simulation of `hearth-raft` reaches the crates below it.
+//! The switch by which the deterministic simulation of `hearthdb-raft` reaches the crates below it.
 //!
 //! A simulation runs whole clusters on one thread. On that thread, background work runs inline,
 //! randomness is seeded, the log has a simulated disk, and files and buffers are small. A Cargo

@@ -2,8 +2,8 @@
 //! serde.
 //!
 //! ```text
-//! cargo run -p hearth-storage --example lookup -- DATA_DIR key greeting
-//! cargo run -p hearth-storage --example lookup -- DATA_DIR ages Lukas
+//! cargo run -p hearthdb-storage --example lookup -- DATA_DIR key greeting
+//! cargo run -p hearthdb-storage --example lookup -- DATA_DIR ages Lukas
 //! ```
 //!
 //! Each `state/base-*` is a sled database with one range of keys as of some checkpoint. Later

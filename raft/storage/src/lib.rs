@@ -1,5 +1,5 @@
 //! Durable storage: the data directory, the Raft log, checkpoints, snapshots and backups.
-//! Programs use it through `hearth-raft`.
+//! Programs use it through `hearthdb-raft`.
 //!
 //! | Module | Purpose |
 //! |---|---|

@@ -74,5 +74,9 @@ fn client_command(executable: &Path) -> String {
     let in_build_dir = executable.components().any(|part| part.as_os_str() == "target")
         && executable.ends_with("hearthd");
     let profile = if cfg!(debug_assertions) { "" } else { " --release" };
-    if in_build_dir { format!("cargo run{profile} -p hearth-cli --") } else { "hearth".to_owned() }
+    if in_build_dir {
+        format!("cargo run{profile} -p hearthdb-cli --")
+    } else {
+        "hearth".to_owned()
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo build --release
-//! cargo run --release -p hearth-testing -F programs --bin chaos -- --help
+//! cargo run --release -p hearthdb-testing -F programs --bin chaos -- --help
 //! ```
 
 mod etcd_differential;

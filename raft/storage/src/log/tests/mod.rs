@@ -1,4 +1,4 @@
-//! Tests what openraft's conformance suite, which `hearth-raft` runs, omits: group commit and
+//! Tests what openraft's conformance suite, which `hearthdb-raft` runs, omits: group commit and
 //! restarts.
 
 mod damage;
