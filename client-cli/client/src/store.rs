@@ -21,7 +21,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use hearth_store::backend::{
-    Backend, CONTENT_TYPE, Condition, Expiry, Operation, Page, PageRequest, Write, Written,
+    self, Backend, CONTENT_TYPE, Changes, Condition, Expiry, Operation, Page, PageRequest, Write,
+    Written,
 };
 pub use hearth_store::{
     Add, Code, Delete, Entry, Error, Event, Events, Get, Key, List, Outcome, Put, Result, Store,
@@ -52,12 +53,7 @@ impl Backend for RemoteStore {
     fn get(&self, name: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>> {
         Box::pin(async move {
             let value = self.0.kv_get(&name, consistency(is_local)).await?;
-            Ok(value.map(|it| Entry {
-                name,
-                value: it.bytes,
-                revision: it.revision,
-                expires_in: it.expires_in,
-            }))
+            Ok(value.map(|it| backend::entry(name, it.bytes, it.revision, it.expires_in)))
         })
     }
 
@@ -78,7 +74,7 @@ impl Backend for RemoteStore {
             let entries = page.items.into_iter().filter(|_| !request.is_count).map(|item| {
                 let (name, value) =
                     (key_text(item.key, item.binary_key)?, item.value.unwrap_or_default());
-                Ok(Entry { name, value, revision: item.revision, expires_in: item.expires_in })
+                Ok(backend::entry(name, value, item.revision, item.expires_in))
             });
             Ok(Page {
                 revision: page.revision,
@@ -102,7 +98,7 @@ impl Backend for RemoteStore {
         })
     }
 
-    fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Events<Bytes>>> {
+    fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>> {
         Box::pin(async move {
             let after = after.map(|revision| revision.to_string());
             let mut watch = self.0.watch(WatchOptions { prefix, after, ..WatchOptions::default() });
@@ -210,9 +206,9 @@ fn to_event(event: watch::Event) -> Result<Event<Bytes>> {
     Ok(match event.change {
         Change::Put(put) => {
             let value = put.value.unwrap_or_default();
-            Event::Put(Entry { name, value, revision, expires_in: put.expires_in })
+            Event::Put(backend::entry(name, value, revision, put.expires_in))
         }
-        change => Event::Delete { name, revision, is_expired: change == Change::Expire },
+        change => backend::deletion(name, revision, change == Change::Expire),
     })
 }
 
@@ -236,6 +232,8 @@ impl From<crate::error::Error> for Error {
             ClientError::Protocol { .. } => Code::Internal,
             ClientError::Usage(_) => Code::InvalidRequest,
         };
-        Self::new(code, error.to_string()).with_outcome(error.outcome(), code.retryable())
+        Self::new(code, error.to_string())
+            .with_outcome(error.outcome(), code.retryable())
+            .with_cause(error)
     }
 }

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize, Serializer};
 macro_rules! codes {
     ($($variant:ident $code:literal $status:literal $retry:ident $title:literal)*) => {
         /// Stable, machine-readable error code.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+        #[non_exhaustive]
         pub enum Code { $(#[doc = $title] $variant),* }
 
         impl Code {
@@ -178,6 +179,12 @@ codes! {
         "Local program timed out"
     StorageFull           "storage_full"            507 retry
         "Storage full"
+}
+
+impl std::fmt::Display for Code {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(self.as_str())
+    }
 }
 
 impl Code {

@@ -5,11 +5,30 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 
-use crate::{Entry, Events, Result};
+use crate::{Entry, Event, Result};
 
 /// The media type of every value that is written.
 pub const CONTENT_TYPE: &str = "application/json";
+
+/// The events of a watch, before they are decoded.
+pub type Changes = BoxStream<'static, Result<Event<Bytes>>>;
+
+/// Returns an entry, which other crates cannot write as a literal.
+pub fn entry(
+    name: String,
+    value: Bytes,
+    revision: u64,
+    expires_in: Option<Duration>,
+) -> Entry<Bytes> {
+    Entry { name, value, revision, expires_in }
+}
+
+/// Returns an [`Event::Delete`], which other crates cannot write as a literal.
+pub fn deletion(name: String, revision: u64, is_expired: bool) -> Event<Bytes> {
+    Event::Delete { name, revision, is_expired }
+}
 
 /// A way to reach the store. The name of an entry or event is its whole key.
 pub trait Backend: Send + Sync {
@@ -25,11 +44,11 @@ pub trait Backend: Send + Sync {
     ) -> BoxFuture<'_, Result<Written>>;
     /// Returns the changes of a prefix after a revision, or after the call. The stream ends after
     /// an error.
-    fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Events<Bytes>>>;
+    fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>>;
 }
 
 /// The selection of a page.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct PageRequest {
     /// The prefix of the keys.
     pub prefix: String,
@@ -48,6 +67,7 @@ pub struct PageRequest {
 }
 
 /// Consecutive entries of a prefix.
+#[derive(Debug)]
 pub struct Page {
     /// The revision that was read.
     pub revision: u64,
@@ -82,6 +102,7 @@ pub enum Expiry {
 }
 
 /// An atomic change.
+#[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are the arguments of the methods of Store")]
 pub enum Write {
     Put { key: String, value: Bytes, expiry: Expiry, only_if: Option<Condition> },
@@ -99,7 +120,7 @@ pub enum Operation {
 }
 
 /// The result of a [`Write`].
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Written {
     /// The revision of the store after a put or a transaction.
     pub revision: u64,

@@ -1,8 +1,10 @@
 //! The error of a store call or a handler.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum_core::BoxError;
 use axum_core::response::{IntoResponse, Response};
 use hearth_api::error::{Code, Outcome, ProblemDetails};
 use hearth_api::headers::PROBLEM_JSON;
@@ -16,6 +18,17 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// A handler that returns it responds with the status of its [`Code`] and a problem details object
 /// (RFC 9457), like Hearth's own endpoints. If the handler has already written to the store, a node
 /// reports the outcome as unknown and the request as not retryable.
+///
+/// ```
+/// use std::error::Error as _;
+/// use std::num::ParseIntError;
+///
+/// use hearth::{Code, Error};
+///
+/// let error = "ten".parse::<u8>().map_err(Error::internal).unwrap_err();
+/// assert_eq!(error.code(), Code::Internal);
+/// assert!(error.source().is_some_and(|cause| cause.is::<ParseIntError>()));
+/// ```
 #[derive(Debug, Clone)]
 pub struct Error(Box<Parts>);
 
@@ -23,8 +36,8 @@ pub struct Error(Box<Parts>);
 struct Parts {
     code: Code,
     detail: String,
-    /// Shown only by `Display`, because it may quote stored data.
-    cause: Option<String>,
+    /// Not sent to the client, because it may quote stored data.
+    cause: Option<Arc<dyn std::error::Error + Send + Sync>>,
     outcome: Outcome,
     is_retryable: bool,
     retry_after: Option<Duration>,
@@ -52,10 +65,15 @@ impl Error {
 
     /// Returns an error with the status 500, as in `result.map_err(Error::internal)?`. A node logs
     /// `cause`, and does not send it to the client.
-    pub fn internal(cause: impl fmt::Display) -> Self {
+    pub fn internal(cause: impl Into<BoxError>) -> Self {
         Self::new(Code::Internal, "the handler failed. See the node's log")
             .with_cause(cause)
             .with_outcome(Outcome::Unknown, false)
+    }
+
+    /// Returns the error for a request with two `options` that exclude each other.
+    pub(crate) fn exclusive(options: &str) -> Self {
+        Self::new(Code::InvalidParameter, format!("{options} cannot be combined. Remove one"))
     }
 
     /// Sets the delay that the response suggests in `Retry-After`.
@@ -65,7 +83,7 @@ impl Error {
         self
     }
 
-    /// Names the setting of `hearthd` whose limit was reached, for `hearth_http_rejected_total`.
+    /// Names the setting whose limit was reached, for `hearth_http_rejected_total`.
     #[doc(hidden)]
     #[must_use]
     pub fn with_limit(mut self, setting: &'static str) -> Self {
@@ -80,8 +98,10 @@ impl Error {
         self
     }
 
-    pub(crate) fn with_cause(mut self, cause: impl fmt::Display) -> Self {
-        self.0.cause = Some(cause.to_string());
+    /// Sets the [`source`](std::error::Error::source), which is not sent to the client.
+    #[must_use]
+    pub fn with_cause(mut self, cause: impl Into<BoxError>) -> Self {
+        self.0.cause = Some(Arc::from(cause.into()));
         self
     }
 
@@ -127,11 +147,16 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.code().as_str(), self.detail())?;
-        self.0.cause.iter().try_for_each(|cause| write!(f, " ({cause})"))
+        let cause = self.0.cause.iter().map(ToString::to_string);
+        cause.filter(|cause| cause != self.detail()).try_for_each(|cause| write!(f, " ({cause})"))
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self.0.cause.as_deref()?)
+    }
+}
 
 /// The response has the error as an extension, from which a node renders it again with the ID and
 /// the outcome of the request.

@@ -2,7 +2,9 @@
 
 use std::any::type_name;
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::marker::PhantomData;
 use std::time::Duration;
 
@@ -20,6 +22,14 @@ use crate::{Code, Error, Result};
 ///
 /// Values are stored as JSON. One that `serde_json` cannot read back, such as a NaN or more than 127
 /// levels of nesting, fails every read that includes it, until it is overwritten or deleted.
+///
+/// ```
+/// use hearth::Table;
+///
+/// const ORDERS: Table<u32> = Table::new("orders/");
+///
+/// assert_eq!(ORDERS.within("ann/").key(7).as_str(), "orders/ann/7");
+/// ```
 pub struct Table<T> {
     prefix: Cow<'static, str>,
     value: PhantomData<fn() -> T>,
@@ -51,6 +61,16 @@ impl<T> Table<T> {
 }
 
 /// A key whose value has the type `T`. It has 1 to 16,384 bytes, and does not begin with NUL.
+/// Keys are compared and displayed as their whole text.
+///
+/// ```
+/// use hearth::{Key, Table};
+///
+/// const TOTAL: Key<i64> = Key::new("visits/total");
+///
+/// assert_eq!(TOTAL, Table::new("visits/").key("total"));
+/// assert_eq!(TOTAL.to_string(), "visits/total");
+/// ```
 pub struct Key<T> {
     text: Cow<'static, str>,
     pub(crate) prefix_bytes: usize,
@@ -101,32 +121,61 @@ impl<T> Clone for Key<T> {
     }
 }
 
-impl<T> fmt::Debug for Table<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.prefix.fmt(f)
-    }
+/// Implements the usual traits by the text in `$field`.
+macro_rules! impl_as_text {
+    ($type:ident, $field:ident) => {
+        impl<T> fmt::Debug for $type<T> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Debug::fmt(&self.$field, f)
+            }
+        }
+
+        impl<T> fmt::Display for $type<T> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Display::fmt(&self.$field, f)
+            }
+        }
+
+        impl<T> PartialEq for $type<T> {
+            fn eq(&self, other: &Self) -> bool {
+                self.$field == other.$field
+            }
+        }
+
+        impl<T> Eq for $type<T> {}
+
+        impl<T> PartialOrd for $type<T> {
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
+
+        impl<T> Ord for $type<T> {
+            fn cmp(&self, other: &Self) -> Ordering {
+                self.$field.cmp(&other.$field)
+            }
+        }
+
+        impl<T> Hash for $type<T> {
+            fn hash<H: Hasher>(&self, state: &mut H) {
+                self.$field.hash(state);
+            }
+        }
+
+        impl<T> From<&$type<T>> for $type<T> {
+            fn from(borrowed: &Self) -> Self {
+                borrowed.clone()
+            }
+        }
+    };
 }
 
-impl<T> fmt::Debug for Key<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.text.fmt(f)
-    }
-}
-
-impl<T> From<&Table<T>> for Table<T> {
-    fn from(table: &Self) -> Self {
-        table.clone()
-    }
-}
-
-impl<T> From<&Key<T>> for Key<T> {
-    fn from(key: &Self) -> Self {
-        key.clone()
-    }
-}
+impl_as_text!(Table, prefix);
+impl_as_text!(Key, text);
 
 /// A stored value.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
+#[non_exhaustive]
 pub struct Entry<T> {
     /// The key without the prefix of its table.
     pub name: String,
@@ -157,8 +206,8 @@ impl Entry<Bytes> {
 
 pub(crate) fn encode<V: Serialize + ?Sized>(value: &V) -> Result<Bytes> {
     let json = serde_json::to_vec(value).map_err(|cause| {
-        let detail = format!("cannot encode a {} as JSON: {cause}", type_name::<V>());
-        Error::new(Code::Internal, detail)
+        let detail = format!("cannot encode a {} as JSON", type_name::<V>());
+        Error::new(Code::Internal, detail).with_cause(cause)
     })?;
     if json.len() > VALUE_BYTES_MAX {
         let detail = format!("value: {} bytes; the limit is {VALUE_BYTES_MAX}", json.len());

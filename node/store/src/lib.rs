@@ -1,8 +1,10 @@
-//! The typed interface to Hearth's store. The crates `hearth` and `hearthdb-client` re-export it, so
+//! The typed interface to Hearth's store. The crates `hearthdb` and `hearthdb-client` re-export it, so
 //! the same code runs within a node and in another process.
 //!
 //! A [`Store`] validates and encodes its arguments, and passes them to a backend: the node's request
 //! layer, or the HTTP client. The tests of both are in `node/hearth/tests/library/store.rs`.
+
+#![warn(missing_debug_implementations)]
 
 #[doc(hidden)]
 pub mod backend;
@@ -31,6 +33,24 @@ pub use write::{Add, Delete, Put, Txn};
 ///
 /// Most methods return a request that has options, and does nothing until it is awaited:
 /// `store.put(key, &value).ttl(ttl).await`. To spawn one, call `into_future`.
+///
+/// ```
+/// use hearth::Table;
+///
+/// const LINKS: Table<String> = Table::new("links/");
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), hearth::BoxError> {
+/// # let cluster = hearth::testing::Cluster::start(1, || hearth::App::new("doc", "0")).await?;
+/// # let store = cluster.store(0);
+/// let revision = store.put(LINKS.key("home"), "https://example.com").await?;
+/// let entry = store.get(LINKS.key("home")).await?.ok_or("no such link")?;
+/// assert_eq!((entry.value.as_str(), entry.revision), ("https://example.com", revision));
+///
+/// assert_eq!(store.list(LINKS).await?, [entry]);
+/// assert!(store.delete(LINKS.key("home")).await?);
+/// # Ok(()) }
+/// ```
 ///
 /// TTLs follow the leader's clock. A key never expires early, but it exists for reads and conditions
 /// until the leader deletes it, normally within a second. A key with a TTL that is put `if_absent`

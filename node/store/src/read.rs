@@ -10,7 +10,7 @@ use hearth_api::kv::PAGE_KEYS_MAX;
 use serde::de::DeserializeOwned;
 
 use crate::backend::{Page, PageRequest};
-use crate::{Entry, Key, Result, Store, Table};
+use crate::{Entry, Error, Key, Result, Store, Table};
 
 impl Store {
     /// Reads a key. The result is `Option<Entry<T>>`.
@@ -39,6 +39,7 @@ impl Store {
 }
 
 /// A request from [`Store::get`].
+#[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
 pub struct Get<T> {
     store: Store,
@@ -68,6 +69,7 @@ impl<T: DeserializeOwned + 'static> IntoFuture for Get<T> {
 }
 
 /// A request from [`Store::list`].
+#[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
 pub struct List<T> {
     store: Store,
@@ -106,10 +108,13 @@ impl<T: DeserializeOwned + Send + 'static> List<T> {
         self.with(|request| request.is_local = true)
     }
 
-    /// Returns the number of keys in the whole table, regardless of `after` and `limit`.
+    /// Returns the number of keys in the table, up to `limit`. Fails if `after` is set.
     pub async fn count(self) -> Result<u64> {
         let request = PageRequest { is_count: true, limit: 1, ..self.request? };
-        Ok(self.store.0.list(request).await?.count)
+        if request.after.is_some() {
+            return Err(Error::exclusive("after and count"));
+        }
+        Ok(self.store.0.list(request).await?.count.min(self.limit as u64))
     }
 
     /// Returns the entries as a stream that holds one page at a time.

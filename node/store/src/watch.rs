@@ -1,51 +1,50 @@
 //! Watches on a table.
 
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::{self, BoxStream, Stream};
 use futures_util::{StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 
-use crate::backend::PageRequest;
+use crate::backend::{Changes, PageRequest};
 use crate::read::continue_list;
-use crate::{Entry, Result, Store, Table};
+use crate::{Entry, Error, Result, Store, Table};
 
 impl Store {
     /// Watches a table. The result is a stream of [`Events`], with every change that is made on any
     /// node after this call has completed: in order, and without gaps or duplicates.
     pub fn watch<T>(&self, table: impl Into<Table<T>>) -> Watch<T> {
-        Watch { store: self.clone(), table: table.into(), start: Start::Now }
+        Watch { store: self.clone(), table: table.into(), after: None, has_current: false }
     }
 }
 
 /// A request from [`Store::watch`].
+#[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
 pub struct Watch<T> {
     store: Store,
     table: Table<T>,
-    start: Start,
-}
-
-#[derive(Clone, Copy)]
-enum Start {
-    Now,
-    After(u64),
-    Contents,
+    after: Option<u64>,
+    has_current: bool,
 }
 
 impl<T> Watch<T> {
     /// Begins with an [`Event::Put`] for each current entry, and then [`Event::Synced`].
     pub fn with_current(self) -> Self {
-        Self { start: Start::Contents, ..self }
+        Self { has_current: true, ..self }
     }
 
-    /// Begins with the first change after `revision`, instead of the current entries. Fails with
+    /// Begins with the first change after `revision`. Fails with
     /// [`Code::Compacted`](crate::Code::Compacted) if that is older than `history.retention`.
     ///
     /// The events of a transaction share a revision. To resume without a gap after an event, pass
     /// its revision minus one, and expect the earlier events of that revision again.
     pub fn after(self, revision: u64) -> Self {
-        Self { start: Start::After(revision), ..self }
+        Self { after: Some(revision), ..self }
     }
 }
 
@@ -55,14 +54,47 @@ impl<T> Watch<T> {
 /// [`Code::UnexpectedValue`](crate::Code::UnexpectedValue). Any other error is its last item: the
 /// node is stopping or cannot reach a leader, or unread events were compacted. To recover, watch
 /// again [`with_current`](Watch::with_current).
-pub type Events<T> = BoxStream<'static, Result<Event<T>>>;
+///
+/// ```
+/// use futures_util::StreamExt;
+/// use hearth::{Event, Table};
+///
+/// const SCORES: Table<i64> = Table::new("scores/");
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), hearth::BoxError> {
+/// # let cluster = hearth::testing::Cluster::start(1, || hearth::App::new("doc", "0")).await?;
+/// # let store = cluster.store(0);
+/// let mut events = store.watch(SCORES).await?;
+/// store.put(SCORES.key("ann"), &3).await?;
+/// assert!(matches!(events.next().await, Some(Ok(Event::Put(entry))) if entry.value == 3));
+/// # Ok(()) }
+/// ```
+#[must_use = "a stream does nothing until it is polled"]
+pub struct Events<T>(BoxStream<'static, Result<Event<T>>>);
+
+impl<T> Stream for Events<T> {
+    type Item = Result<Event<T>>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(cx)
+    }
+}
+
+impl<T> fmt::Debug for Events<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Events").finish_non_exhaustive()
+    }
+}
 
 /// A change in a table. The changes of one transaction have the same revision.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum Event<T> {
     /// A key was written, or is one of the current entries.
     Put(Entry<T>),
     /// A key was deleted, or has expired.
+    #[non_exhaustive]
     Delete {
         /// The key without the prefix of its table.
         name: String,
@@ -72,6 +104,7 @@ pub enum Event<T> {
         is_expired: bool,
     },
     /// All current entries have been delivered. Sent once, and only by [`Watch::with_current`].
+    #[non_exhaustive]
     Synced {
         /// The revision of those entries.
         revision: u64,
@@ -95,17 +128,18 @@ impl<T: DeserializeOwned + Send + 'static> IntoFuture for Watch<T> {
                     Event::Synced { revision } => Event::Synced { revision },
                 })
             };
-            Ok(open(self.store, request, self.start).await?.map(decode).boxed())
+            let changes = match (self.has_current, self.after) {
+                (false, after) => self.store.0.watch(request.prefix, after).await?,
+                (true, None) => open_with_current(self.store, request).await?,
+                (true, Some(_)) => return Err(Error::exclusive("with_current and after")),
+            };
+            Ok(Events(changes.map(decode).fuse().boxed()))
         })
     }
 }
 
-async fn open(store: Store, request: PageRequest, start: Start) -> Result<Events<Bytes>> {
-    let page = match start {
-        Start::Now => return store.0.watch(request.prefix, None).await,
-        Start::After(revision) => return store.0.watch(request.prefix, Some(revision)).await,
-        Start::Contents => store.0.list(request.clone()).await?,
-    };
+async fn open_with_current(store: Store, request: PageRequest) -> Result<Changes> {
+    let page = store.0.list(request.clone()).await?;
     let revision = page.revision;
     let changes = store.0.watch(request.prefix.clone(), Some(revision)).await?;
     let contents = continue_list(store, request, page).map_ok(Event::Put);

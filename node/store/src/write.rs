@@ -30,18 +30,17 @@ impl Store {
         V: Serialize + ?Sized,
     {
         let entry = key.into().into_text().and_then(|key| Ok((key, encode(value)?)));
-        Put { store: self.clone(), entry, expiry: Ok(Expiry::Never), only_if: None, once: None }
+        Put { store: self.clone(), entry, expiry: Ok(Expiry::Never), only_if: Ok(None), once: None }
     }
 
     /// Deletes a key. The result is whether it existed, a `bool`.
     pub fn delete<T>(&self, key: impl Into<Key<T>>) -> Delete {
-        Delete { store: self.clone(), key: key.into().into_text(), only_if: None, once: None }
+        Delete { store: self.clone(), key: key.into().into_text(), only_if: Ok(None), once: None }
     }
 
     /// Adds to a counter atomically. A missing key counts as 0. The result is the sum, an `i64`.
     ///
-    /// Fails with [`Code::NotAnInteger`] or [`Code::IntegerOverflow`]. [`Add::ttl`] and [`Add::max`]
-    /// need feature level 9, which every new cluster has.
+    /// Fails with [`Code::NotAnInteger`] or [`Code::IntegerOverflow`].
     pub fn add(&self, key: impl Into<Key<i64>>, by: i64) -> Add {
         Add {
             store: self.clone(),
@@ -77,7 +76,7 @@ impl Store {
                 None => (None, Condition::Absent, None),
             };
             let value = change(old)?;
-            let put = Put { only_if: Some(only_if), ..self.put(&key, &value).keep_ttl() };
+            let put = Put { only_if: Ok(Some(only_if)), ..self.put(&key, &value).keep_ttl() };
             match put.await {
                 Ok(revision) => {
                     let name = key.as_str()[key.prefix_bytes..].to_owned();
@@ -171,36 +170,56 @@ fn ttl_ms(ttl: Duration) -> Result<u64> {
     })
 }
 
-/// A request from [`Store::put`]. It has at most one condition: the last that was set. If that does
-/// not hold, it fails with an error that [`is_conflict`](Error::is_conflict).
+/// Returns `condition`, unless the request already has another.
+fn sole_condition(
+    earlier: Result<Option<Condition>>,
+    condition: Condition,
+) -> Result<Option<Condition>> {
+    match earlier? {
+        Some(earlier) if earlier != condition => Err(Error::exclusive("two conditions")),
+        _ => Ok(Some(condition)),
+    }
+}
+
+/// A request from [`Store::put`]. It may have one condition. If that does not hold, it fails with an
+/// error that [`is_conflict`](Error::is_conflict).
+#[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
 pub struct Put {
     store: Store,
     entry: Result<(String, Bytes)>,
     expiry: Result<Expiry>,
-    only_if: Option<Condition>,
+    only_if: Result<Option<Condition>>,
     once: Option<String>,
 }
 
 impl Put {
     /// Makes the key expire after `ttl`, from 1 ms to 100 years.
     pub fn ttl(self, ttl: Duration) -> Self {
-        Self { expiry: ttl_ms(ttl).map(Expiry::TtlMs), ..self }
+        let expiry = self.expiry.and_then(|earlier| match earlier {
+            Expiry::Keep => Err(Error::exclusive("keep_ttl and ttl")),
+            _ => ttl_ms(ttl).map(Expiry::TtlMs),
+        });
+        Self { expiry, ..self }
     }
 
     /// Keeps the time at which the key expires, if it has one.
     pub fn keep_ttl(self) -> Self {
-        Self { expiry: Ok(Expiry::Keep), ..self }
+        let expiry = self.expiry.and_then(|earlier| match earlier {
+            Expiry::TtlMs(_) => Err(Error::exclusive("ttl and keep_ttl")),
+            _ => Ok(Expiry::Keep),
+        });
+        Self { expiry, ..self }
     }
 
     /// Writes only if the key does not exist.
     pub fn if_absent(self) -> Self {
-        Self { only_if: Some(Condition::Absent), ..self }
+        Self { only_if: sole_condition(self.only_if, Condition::Absent), ..self }
     }
 
     /// Writes only if the key exists and has this [`Entry::revision`].
     pub fn if_revision(self, revision: u64) -> Self {
-        Self { only_if: Some(Condition::Revision(revision)), ..self }
+        Self { only_if: sole_condition(self.only_if, Condition::Revision(revision)), ..self }
     }
 
     /// Applies the write at most once, however often and on whichever nodes it is repeated with the
@@ -225,7 +244,7 @@ impl IntoFuture for Put {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let ((key, value), expiry, only_if) = (self.entry?, self.expiry?, self.only_if);
+            let ((key, value), expiry, only_if) = (self.entry?, self.expiry?, self.only_if?);
             let write = |key| Write::Put { key, value, expiry, only_if };
             Ok(self.store.write_key((key, only_if), write, self.once).await?.revision)
         })
@@ -233,18 +252,19 @@ impl IntoFuture for Put {
 }
 
 /// A request from [`Store::delete`].
+#[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
 pub struct Delete {
     store: Store,
     key: Result<String>,
-    only_if: Option<Condition>,
+    only_if: Result<Option<Condition>>,
     once: Option<String>,
 }
 
 impl Delete {
     /// See [`Put::if_revision`].
     pub fn if_revision(self, revision: u64) -> Self {
-        Self { only_if: Some(Condition::Revision(revision)), ..self }
+        Self { only_if: sole_condition(self.only_if, Condition::Revision(revision)), ..self }
     }
 
     /// See [`Put::once`].
@@ -259,7 +279,7 @@ impl IntoFuture for Delete {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let only_if = self.only_if;
+            let only_if = self.only_if?;
             let write = |key| Write::Delete { key, only_if };
             Ok(self.store.write_key((self.key?, only_if), write, self.once).await?.is_deleted)
         })
@@ -267,6 +287,7 @@ impl IntoFuture for Delete {
 }
 
 /// A request from [`Store::add`].
+#[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
 pub struct Add {
     store: Store,

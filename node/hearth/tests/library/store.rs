@@ -61,9 +61,9 @@ async fn single_keys(store: Store) -> Result<()> {
     let key = &TEXTS.key("../a b?%2F");
     assert_eq!(store.get(key).await?, None);
     let revision = store.put(key, "one").if_absent().await?;
-    let (name, value) = ("../a b?%2F".to_owned(), "one".to_owned());
-    let entry = Entry { name, value, revision, expires_in: None };
-    assert_eq!(store.get(key).await?.as_ref(), Some(&entry));
+    let entry = store.get(key).await?.unwrap();
+    assert_eq!((&*entry.name, &*entry.value), ("../a b?%2F", "one"));
+    assert_eq!((entry.revision, entry.expires_in), (revision, None));
     assert_eq!(store.get(key).local().await?, Some(entry));
     assert_fails(store.put(key, "x").if_absent().await, Code::PreconditionFailed, "already exists");
     for stale in [0, revision + 1] {
@@ -172,6 +172,7 @@ async fn lists(store: Store) -> Result<()> {
     store.put(Key::<bool>::new("tables"), &true).await?;
     let values = |entries: Vec<Entry<i64>>| Vec::from_iter(entries.into_iter().map(|it| it.value));
     assert_eq!(store.list(NUMBERS).count().await?, 1100);
+    assert_eq!(store.list(NUMBERS).limit(5).count().await?, 5);
     assert_eq!(values(store.list(NUMBERS).after("0007").limit(2).await?), [8, 9]);
     assert_eq!(values(store.list(NUMBERS).reverse().limit(1050).await?)[1049], 50);
     assert!(store.list(NUMBERS).limit(0).await?.is_empty());
@@ -203,14 +204,20 @@ async fn watches(store: Store) -> Result<()> {
     for number in 0..1010 {
         assert!(matches!(next(&mut all).await?, Event::Put(entry) if entry.value == number));
     }
-    assert_eq!(next(&mut all).await?, Event::Synced { revision: first - 1 });
+    assert!(
+        matches!(next(&mut all).await?, Event::Synced { revision, .. } if revision == first - 1)
+    );
     for events in [&mut changes, &mut all, &mut store.watch(NUMBERS).after(first - 1).await?] {
-        let entry = Entry { name: "1009".to_owned(), value: -1, revision: first, expires_in: None };
-        assert_eq!(next(events).await?, Event::Put(entry));
+        let Event::Put(put) = next(events).await? else { panic!("expected a put") };
+        assert_eq!(
+            (&*put.name, put.value, put.revision, put.expires_in),
+            ("1009", -1, first, None)
+        );
         assert_fails(next(events).await, Code::UnexpectedValue, "\"table/text\"");
-        let deleted =
-            Event::Delete { name: "text".to_owned(), revision: first + 3, is_expired: false };
-        assert_eq!(next(events).await?, deleted);
+        let Event::Delete { name, revision, is_expired, .. } = next(events).await? else {
+            panic!("expected a deletion")
+        };
+        assert_eq!((&*name, revision, is_expired), ("text", first + 3, false));
         assert!(matches!(next(events).await?, Event::Put(entry) if entry.value == 7));
         assert!(matches!(next(events).await?, Event::Delete { is_expired: true, .. }));
     }
@@ -239,6 +246,7 @@ async fn invalid_input(store: Store) -> Result<()> {
     );
     let error = store.get(NUMBERS.key("a")).await.unwrap_err();
     assert!(!error.detail().contains("secret") && error.to_string().contains("secret"), "{error}");
+    assert!(std::error::Error::source(&error).unwrap().is::<serde_json::Error>());
 
     let (any, key) = (Table::<String>::new(""), &TEXTS.key("b"));
     assert_fails(store.get(any.key("")).await, Code::InvalidKey, "empty");
@@ -248,6 +256,16 @@ async fn invalid_input(store: Store) -> Result<()> {
     assert_fails(store.put(key, &"x".repeat(1536 << 10)).await, Code::BodyTooLarge, "limit");
     assert_fails(store.put(key, "").ttl(Duration::ZERO).await, Code::InvalidParameter, "ttl");
     assert_fails(store.put(key, "").once("a b").await, Code::InvalidRequest, "ASCII");
+    for contradictory in [
+        store.put(key, "").if_revision(1).if_absent().await.map(drop),
+        store.put(key, "").ttl(HOUR).keep_ttl().await.map(drop),
+        store.put(key, "").keep_ttl().ttl(HOUR).await.map(drop),
+        store.delete(key).if_revision(1).if_revision(2).await.map(drop),
+        store.list(TEXTS).after("a").count().await.map(drop),
+        store.watch(TEXTS).after(1).with_current().await.map(drop),
+    ] {
+        assert_fails(contradictory, Code::InvalidParameter, "cannot be combined");
+    }
     let many = (0..129).fold(Txn::new(), |txn, name| txn.delete(TEXTS.key(name)));
     assert_fails(store.commit(many).await, Code::BodyTooLarge, "129 operations");
     assert_fails(

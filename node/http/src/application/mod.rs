@@ -185,7 +185,7 @@ pub async fn label_route(request: Request) -> Request {
 
 /// Extracts the ID that a request has in the log and in errors: its `X-Request-Id` header if that has
 /// 1 to 128 visible ASCII characters, or else 16 random hexadecimal digits.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct RequestId(pub String);
 
 impl<S: Sync> FromRequestParts<S> for RequestId {

@@ -37,7 +37,7 @@ use crate::revocable;
 /// 401 without valid credentials, 403 without the role, and 503 while the node does not know the
 /// access policy. Unless it has a bearer token, a request from a page on another site gets 403 if
 /// it could have effects or opens a WebSocket, except for the sites in `http.cors_origins`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Role {
     /// `read`, `write` or `admin`, or a user with a read permission.
@@ -175,7 +175,7 @@ impl Role {
 }
 
 /// Extracts the client that a [`Role`] has admitted. On a route without one, the response is 500.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Principal(Option<String>);
 
 impl Principal {

@@ -17,9 +17,10 @@ use hearth_raft::{
     View, WatchOutcome, Watcher, WriteContext,
 };
 use hearth_store::backend::{
-    Backend, CONTENT_TYPE, Condition, Expiry, Operation, Page, PageRequest, Write, Written,
+    self, Backend, CONTENT_TYPE, Changes, Condition, Expiry, Operation, Page, PageRequest, Write,
+    Written,
 };
-use hearth_store::{Entry, Error, Event, Events, Result, Store};
+use hearth_store::{Entry, Error, Event, Result, Store};
 use ring::digest::{SHA256, digest};
 
 use crate::request::access::authorization::Authorization;
@@ -212,7 +213,7 @@ impl LocalStore {
         }
     }
 
-    async fn watch(&self, prefix: String, after: Option<u64>) -> Result<Events<Bytes>, Problem> {
+    async fn watch(&self, prefix: String, after: Option<u64>) -> Result<Changes, Problem> {
         let (caller, range) = (self.caller().await?, KeyRange::prefix(prefix));
         let permit = caller.node.streams.acquire(caller.principal_name())?;
         let revision = read_view(&caller, &range, false, None).await?.revision();
@@ -243,7 +244,7 @@ impl Backend for LocalStore {
         Box::pin(async move { Ok(self.write(write, once).await?) })
     }
 
-    fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Events<Bytes>>> {
+    fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>> {
         Box::pin(async move { Ok(self.watch(prefix, after).await?) })
     }
 }
@@ -282,7 +283,7 @@ impl LocalWatch {
                 let (name, revision) = (key_text(&event.key)?, event.id.revision());
                 let Change::Put(record) = event.change else {
                     let is_expired = matches!(event.change, Change::Expired);
-                    return Ok(Event::Delete { name, revision, is_expired });
+                    return Ok(backend::deletion(name, revision, is_expired));
                 };
                 let value = caller.value(&record).await?;
                 return Ok(Event::Put(new_entry(caller.store().await?, name, &record, value)));
@@ -374,12 +375,7 @@ fn new_entry(
     value: Bytes,
 ) -> Entry<Bytes> {
     let time_left = |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(store.now_ms()));
-    Entry {
-        name,
-        value,
-        revision: record.revision,
-        expires_in: record.expires_at_ms().map(time_left),
-    }
+    backend::entry(name, value, record.revision, record.expires_at_ms().map(time_left))
 }
 
 /// Converts a write, and adds the size of its values to `bytes`.
