@@ -26,7 +26,7 @@
 //! # Known limitations
 //! - The size of a daily file is not limited, only the number of files.
 //! - Two processes with different values of `log.files_max` must not share a log directory, because
-//!   each deletes the oldest `hearthd.*.log` files according to its own limit.
+//!   each deletes the oldest log files according to its own limit.
 
 pub mod log_throttle;
 pub mod logs;

@@ -19,6 +19,7 @@ const LINES: usize = 500;
 /// The body of the child process: logs to standard output and to `dir`, then exits.
 fn run_child(dir: &std::path::Path) -> ! {
     let config = LogConfig {
+        file_prefix: "test".to_owned(),
         level: "info".to_owned(),
         format: LogFormat::Json,
         dir: Some(dir.into()),

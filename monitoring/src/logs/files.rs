@@ -1,4 +1,4 @@
-//! The daily log files, `hearthd.YYYY-MM-DD.log`.
+//! The daily log files, `PREFIX.YYYY-MM-DD.log`.
 
 use std::fs;
 use std::io::{self, Write};
@@ -14,6 +14,7 @@ use tracing_appender::rolling::{RollingFileAppender, Rotation};
 pub(super) struct DailyFiles {
     appender: RollingFileAppender,
     dir: PathBuf,
+    prefix: String,
     files_max: usize,
     /// Days since the Unix epoch at the last pruning.
     pruned_day: Option<u64>,
@@ -21,13 +22,14 @@ pub(super) struct DailyFiles {
 
 impl DailyFiles {
     /// Creates `dir` if needed, and opens today's file.
-    pub(super) fn open(dir: &Path, files_max: usize) -> io::Result<Self> {
+    pub(super) fn open(dir: &Path, prefix: &str, files_max: usize) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let builder = RollingFileAppender::builder().rotation(Rotation::DAILY);
-        let appender = builder.filename_prefix("hearthd").filename_suffix("log").build(dir);
+        let appender = builder.filename_prefix(prefix).filename_suffix("log").build(dir);
         Ok(Self {
             appender: appender.map_err(io::Error::other)?,
             dir: dir.to_owned(),
+            prefix: prefix.to_owned(),
             files_max,
             pruned_day: None,
         })
@@ -36,8 +38,8 @@ impl DailyFiles {
     fn prune(&self, today: SystemTime) -> io::Result<()> {
         // Files dated in the future were written under a wrong clock, and must not displace
         // today's.
-        let current =
-            format!("hearthd.{:.10}.log", humantime::format_rfc3339_seconds(today).to_string());
+        let today = humantime::format_rfc3339_seconds(today).to_string();
+        let current = format!("{}.{today:.10}.log", self.prefix);
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             names.extend(
@@ -45,7 +47,7 @@ impl DailyFiles {
                     .file_name()
                     .into_string()
                     .ok()
-                    .filter(|name| is_log_file(name) && *name != current),
+                    .filter(|name| is_log_file(name, &self.prefix) && *name != current),
             );
         }
         names.sort();
@@ -54,8 +56,10 @@ impl DailyFiles {
     }
 }
 
-fn is_log_file(name: &str) -> bool {
-    name.replace(|c: char| c.is_ascii_digit(), "0") == "hearthd.0000-00-00.log"
+/// Returns whether `name` is that of a daily log file with this prefix.
+pub fn is_log_file(name: &str, prefix: &str) -> bool {
+    name.strip_prefix(prefix)
+        .is_some_and(|rest| rest.replace(|c: char| c.is_ascii_digit(), "0") == ".0000-00-00.log")
 }
 
 impl Write for DailyFiles {

@@ -25,6 +25,7 @@ use std::{fmt, panic, thread};
 use dropped::{DropCounters, DroppedLinesCollector};
 pub use fields::FIELD_BYTES_MAX;
 use files::DailyFiles;
+pub use files::is_log_file;
 use http::HeaderValue;
 use line::Style;
 use prometheus::Registry;
@@ -50,9 +51,11 @@ pub struct LogConfig {
     pub level: String,
     /// `log.format`: the format of standard output. Files are always JSON.
     pub format: LogFormat,
-    /// `log.dir`: the directory for the daily files `hearthd.<date>.log`, named by UTC date. It is
+    /// `log.dir`: the directory for the daily files `PREFIX.<date>.log`, named by UTC date. It is
     /// created if missing. If unset, no files are written.
     pub dir: Option<PathBuf>,
+    /// The first part of the names of those files: the application's name.
+    pub file_prefix: String,
     /// `log.files_max`: maximum number of daily files to keep, including today's. At least 2.
     pub files_max: usize,
     /// Maximum number of lines queued per output before lines are dropped. At least 1.
@@ -194,7 +197,7 @@ fn build_subscriber(
         if config.files_max < 2 {
             return Err(LogError::FilesMaxTooLow(config.files_max));
         }
-        let files = DailyFiles::open(dir, config.files_max)
+        let files = DailyFiles::open(dir, &config.file_prefix, config.files_max)
             .map_err(|source| LogError::Dir { path: dir.clone(), source })?;
         sinks.push(Sink::Json(guard.add_output("file", config.lines_max, files)));
     }

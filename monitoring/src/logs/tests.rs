@@ -7,6 +7,7 @@ use super::*;
 
 fn config(format: LogFormat) -> LogConfig {
     LogConfig {
+        file_prefix: "shop-v2".to_owned(),
         level: "info".to_owned(),
         format,
         dir: None,
@@ -176,22 +177,22 @@ fn appends_json_to_daily_files_and_prunes_old_ones() {
         names
     };
     let [name] = <[String; 1]>::try_from(names()).unwrap();
-    // hearthd.2026-01-31.log
-    assert!(name.starts_with("hearthd.20") && name.ends_with(".log") && name.len() == 22, "{name}");
+    // shop-v2.2026-01-31.log
+    assert!(name.starts_with("shop-v2.20") && name.ends_with(".log") && name.len() == 22, "{name}");
     let lines = parse_lines(&fs::read_to_string(logs.join(&name)).unwrap());
     assert_eq!([&lines[0]["message"], &lines[0]["request_id"]], ["first", "r-1"]);
     assert_eq!([&lines[1]["message"], &lines[1]["node"]], ["second", "n1"]);
 
     for day in 1..=4 {
-        fs::write(logs.join(format!("hearthd.2001-01-0{day}.log")), "").unwrap();
+        fs::write(logs.join(format!("shop-v2.2001-01-0{day}.log")), "").unwrap();
     }
-    let [crash, copy] = ["hearthd-crash.log", "hearthd.2001-01-01.copy.log"];
+    let [crash, copy] = ["shop-v2-crash.log", "shop-v2.2001-01-01.copy.log"];
     for unrelated in [crash, copy] {
         fs::write(logs.join(unrelated), "").unwrap();
     }
     for _restart in 0..2 {
         capture(&config, || info!("third"));
-        assert_eq!(names(), [crash, copy, "hearthd.2001-01-04.log", &name]);
+        assert_eq!(names(), [crash, copy, "shop-v2.2001-01-04.log", &name]);
     }
 }
 

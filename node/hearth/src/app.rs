@@ -1,11 +1,9 @@
-//! The builder of an application, and the handle to the node that runs it.
+//! The builder of an application.
 
 use std::any::Any;
 use std::convert::Infallible;
-use std::ffi::OsString;
-use std::io;
-use std::process::ExitCode;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::{fmt, io};
 
 use axum::extract::Request;
 use axum::response::IntoResponse;
@@ -13,16 +11,12 @@ use axum::{BoxError, Router};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearth_http::endpoint::Endpoint;
-use hearth_node::request::health::wait_until_ready;
-use hearth_node::request::local_store::LocalStore;
-use hearth_node::request::node_state::NodeState;
-use hearth_store::{Code, Error, Store};
-use prometheus::Registry;
+use hearth_store::{Error, Store};
 use tower::Service;
 
 use crate::config::program::{ApplicationSettings, Program};
+use crate::context::Context;
 use crate::dev::DevCluster;
-use crate::embedded::Node;
 use crate::settings::Settings;
 use crate::singleton::Singleton;
 
@@ -31,9 +25,26 @@ type Setup = Box<dyn FnOnce(App, ApplicationSettings, Context) -> Task<App> + Se
 pub(crate) type ShutdownHook = Box<dyn FnOnce(Store) -> Task<()> + Send>;
 type Endpoints = Box<dyn FnOnce(&dyn Any, Context) -> Result<Vec<Endpoint>, BoxError> + Send>;
 
-const WRONG_SETTINGS: &str = "the settings have another type";
+pub(crate) const WRONG_SETTINGS: &str = "the settings have another type";
 
 /// The router and the jobs that run on every node.
+///
+/// ```
+/// use axum::{Router, routing::post};
+/// use hearth::{App, Key, Store, testing::Cluster};
+///
+/// fn app() -> App {
+///     let visit = async |store: Store| store.add(Key::new("visits"), 1).await.map(axum::Json);
+///     App::new("visits", "1.0.0").serve(Router::new().route("/visit", post(visit)))
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), hearth::BoxError> {
+/// // A program calls `app().main()`, and a test starts a cluster.
+/// let cluster = Cluster::start(3, app).await?;
+/// println!("curl -X POST {}/visit", cluster.url(0));
+/// # Ok(()) }
+/// ```
 #[must_use = "an application does nothing until it is started"]
 pub struct App {
     pub(crate) program: Program,
@@ -43,13 +54,17 @@ pub struct App {
     pub(crate) shutdown_hooks: Vec<ShutdownHook>,
     pub(crate) endpoints: Option<Endpoints>,
     pub(crate) openapi: Option<&'static str>,
-    pub(crate) dev: fn(&mut DevCluster) -> io::Result<()>,
+    pub(crate) dev: Option<fn(&mut DevCluster) -> io::Result<()>>,
 }
 
 impl App {
     /// Creates an application. `name` and `version` appear in its help, its log, its metrics and
     /// `hearth status`. A cluster records `name`, and refuses a node with another unless that has
     /// `--accept-application`.
+    ///
+    /// ```
+    /// let app = hearth::App::new(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
+    /// ```
     pub fn new(name: &'static str, version: &'static str) -> Self {
         Self {
             program: Program::new(name, version),
@@ -59,7 +74,7 @@ impl App {
             shutdown_hooks: Vec::new(),
             endpoints: None,
             openapi: None,
-            dev: |_| Ok(()),
+            dev: None,
         }
     }
 
@@ -106,6 +121,13 @@ impl App {
     /// The router gets `/` and the paths that Hearth does not use, and the node does not start if a
     /// route matches one that it does. The `http` limits apply, such as `http.body_timeout`, and a
     /// handler that blocks its thread also delays the API and the probes.
+    ///
+    /// ```
+    /// use axum::{Router, routing::get};
+    ///
+    /// let router = Router::new().route("/hello", get("hello"));
+    /// let app = hearth::App::new("hello", "1.0.0").serve(router).single_address();
+    /// ```
     pub fn single_address(mut self) -> Self {
         self.program.is_single_address = true;
         self
@@ -116,13 +138,27 @@ impl App {
     /// **Only one instance can commit.** The job holds the lock `APPLICATION/NAME`, and every write
     /// through its [`Store`] requires that lock. A node that is paused or cut off loses the lock
     /// after five seconds with a leader, and another starts the job. The old instance is dropped as
-    /// soon as it can be, and until then its writes fail with [`Code::LockLost`]. Its other
-    /// effects, such as sending mail, are not prevented. A new instance sees every write of the
-    /// earlier ones, so keep the job's progress in the store.
+    /// soon as it can be, and until then its writes fail with
+    /// [`Code::LockLost`](crate::Code::LockLost). Its other effects, such as sending mail, are not
+    /// prevented. A new instance sees every write of the earlier ones, so keep the job's progress in
+    /// the store.
     ///
     /// After an error or a panic, the job starts again on some node, with a delay of up to 30
     /// seconds. An election can fail a call of the store, so expect that occasionally. After it
     /// returns `Ok`, it starts again only when another node takes over.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use hearth::{App, Key};
+    ///
+    /// let app = App::new("clock", "1.0.0").singleton("tick", async |store| {
+    ///     loop {
+    ///         store.add(Key::new("ticks"), 1).await?;
+    ///         tokio::time::sleep(Duration::from_secs(60)).await;
+    ///     }
+    /// });
+    /// ```
     pub fn singleton<F>(
         mut self,
         name: &'static str,
@@ -204,107 +240,41 @@ impl App {
 
     /// Adds the `tags`, `paths` and `components` of an OpenAPI 3.1 document in JSON to the one that
     /// Hearth's `/openapi.json` serves and `/docs` shows. This suits [`App::single_address`].
+    ///
+    /// ```
+    /// let document = r#"{"paths": {"/hello": {"get": {"summary": "Greet"}}}}"#;
+    /// let app = hearth::App::new("hello", "1.0.0").openapi(document);
+    /// ```
+    ///
+    /// # Panics
+    /// If the application already has a document.
+    #[track_caller]
     pub fn openapi(self, json: &'static str) -> Self {
+        assert!(self.openapi.is_none(), "App::openapi was called twice. Merge the two documents");
         Self { openapi: Some(json), ..self }
     }
 
     /// Sets a function that the subcommand `dev` calls before it starts the nodes.
+    ///
+    /// ```
+    /// let app = hearth::App::new("hello", "1.0.0").dev(|cluster| {
+    ///     cluster.examples.push(format!("curl {}/hello", cluster.addresses[0]));
+    ///     Ok(())
+    /// });
+    /// ```
+    ///
+    /// # Panics
+    /// If the application already has such a function.
+    #[track_caller]
     pub fn dev(self, prepare: fn(&mut DevCluster) -> io::Result<()>) -> Self {
-        Self { dev: prepare, ..self }
-    }
-
-    /// Runs the program, as its command line says: one node, `dev`, `restore` and so on. Return the
-    /// result from a plain `fn main`, without `#[tokio::main]`.
-    ///
-    /// This takes over the process. It installs a `tracing` subscriber, unless there is one, and signal
-    /// handlers, raises the limit of open files, and sets the umask to 077. As PID 1, it reaps
-    /// orphaned processes.
-    pub fn main(self) -> ExitCode {
-        crate::process::main(self)
-    }
-
-    /// Starts a node within a program that has its own `main`, and returns once it listens.
-    ///
-    /// `flags` are those of [`App::main`], such as `["--data-dir", "data"]`. Environment variables
-    /// are not read. The node has its own threads, and changes nothing else in the process. It logs
-    /// to your `tracing` subscriber, so the `log` settings have no effect.
-    ///
-    /// # Errors
-    /// Fails if a flag is invalid or an address is in use. [`Node::ready`] reports later failures,
-    /// such as that of `setup`.
-    pub async fn start(
-        self,
-        flags: impl IntoIterator<Item = impl Into<OsString>>,
-    ) -> Result<Node, BoxError> {
-        Node::start(self, flags.into_iter().map(Into::into).collect()).await
-    }
-
-    /// Adds endpoints to Hearth's own API. They run on the threads of consensus, so they must never
-    /// block. This is for `hearthd`, whose age lists are not keys.
-    #[doc(hidden)]
-    pub fn endpoints<S: Settings>(
-        mut self,
-        start: impl FnOnce(&S, Context) -> Result<Vec<Endpoint>, BoxError> + Send + 'static,
-    ) -> Self {
-        self.program = self.program.with_settings::<S>();
-        self.endpoints = Some(Box::new(|settings, context| {
-            start(settings.downcast_ref().ok_or(WRONG_SETTINGS)?, context)
-        }));
-        self
-    }
-
-    /// Returns the sections of the configuration file with their keys, for the reference.
-    #[doc(hidden)]
-    pub fn sections(&self) -> Vec<(&'static str, Vec<(String, clap::Arg)>)> {
-        self.program.sections()
+        assert!(self.dev.is_none(), "App::dev was called twice. Combine the two functions");
+        Self { dev: Some(prepare), ..self }
     }
 }
 
-/// The node that an application runs on. Cloning it is cheap.
-#[derive(Clone)]
-pub struct Context {
-    state: Weak<NodeState>,
-    store: Store,
-    registry: Registry,
-}
-
-impl Context {
-    pub(crate) fn new(state: &Arc<NodeState>) -> Self {
-        Self {
-            state: Arc::downgrade(state),
-            store: LocalStore::new(state, state.application.clone(), None).store(),
-            registry: state.registry.clone(),
-        }
-    }
-
-    /// Returns a store that acts as the application.
-    pub fn store(&self) -> Store {
-        self.store.clone()
-    }
-
-    /// Returns the registry that `/metrics` serves.
-    pub fn registry(&self) -> &Registry {
-        &self.registry
-    }
-
-    /// Waits until the node has joined its cluster, knows a leader, and has caught up.
-    ///
-    /// # Errors
-    /// Fails if the node stops first.
-    pub async fn ready(&self) -> Result<(), Error> {
-        if wait_until_ready(&self.state, &[]).await {
-            return Ok(());
-        }
-        Err(Error::new(Code::NoLeader, "the node stopped before it was ready"))
-    }
-
-    /// Returns whether the cluster is applying writes, so that work that keeps the CPUs busy can
-    /// yield to them. It notices a write only when it is called, so call it often.
-    pub fn is_writing(&self) -> bool {
-        NodeState::is_writing(&self.state)
-    }
-
-    pub(crate) fn state(&self) -> Option<Arc<NodeState>> {
-        self.state.upgrade()
+impl fmt::Debug for App {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Program { name, version, .. } = &self.program;
+        f.debug_struct("App").field("name", name).field("version", version).finish_non_exhaustive()
     }
 }

@@ -1,64 +1,94 @@
 //! A node within a program that has its own `main`.
 
-use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
-use axum::BoxError;
+use anyhow::anyhow;
 use hearth_monitoring::logs::recent::RecentLogs;
 use hearth_node::request::health::pending_setup;
 use hearth_node::runtime;
 use hearth_store::Store;
 use tokio::sync::{oneshot, watch};
 
-use crate::app::{App, Context};
+use crate::app::App;
+use crate::config::builder::Config;
+use crate::config::descriptors;
 use crate::config::options::NodeOptions;
-use crate::config::{self, Action, descriptors};
+use crate::context::Context;
+use crate::error::{NodeError, NodeErrorKind};
 use crate::node::{self, Host, RUNTIME_SHUTDOWN_TIMEOUT};
-use crate::process::format_error_chain;
+
+/// The result of a node, once it has released its data directory and its ports.
+type Exit = watch::Receiver<Option<Result<(), NodeError>>>;
 
 /// A running node, from [`App::start`]. Dropping it shuts it down in the background.
+///
+/// ```
+/// use hearth::{App, Config, Key};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), hearth::BoxError> {
+/// # let directory = tempfile::tempdir()?;
+/// let any_port = ([127, 0, 0, 1], 0);
+/// let config = Config::new().data_dir(&directory).http_listen(any_port).peer_listen(any_port);
+/// let node = App::new("shop", "1.0.0").start(config).await?;
+/// node.ready().await?;
+/// assert_eq!(node.store().add(Key::new("starts"), 1).await?, 1);
+/// node.shutdown().await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+#[must_use = "the node shuts down when this is dropped"]
 pub struct Node {
     context: Context,
     http_address: SocketAddr,
     app_address: SocketAddr,
     command: watch::Sender<Command>,
-    /// The result, once the node has released its data directory and its ports.
-    exit: watch::Receiver<Option<Result<(), String>>>,
+    exit: Exit,
     thread: JoinHandle<()>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Command {
     Run,
     Stop,
     Kill,
 }
 
-impl Node {
-    pub(crate) async fn start(app: App, flags: Vec<OsString>) -> Result<Self, BoxError> {
-        let args = [app.program.name.into()].into_iter().chain(flags).collect();
-        let Action::Node(options) = config::parse_action(&app.program, args, |_| None)? else {
-            return Err("App::start takes only the settings of a node. Use App::main".into());
-        };
+impl App {
+    /// Starts a node within a program that has its own `main`, and returns once it listens. See
+    /// [`Node`] for an example.
+    ///
+    /// The node has its own threads, and changes nothing else in the process. It logs to your
+    /// `tracing` subscriber.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid or an address is in use. [`Node::ready`] reports later
+    /// failures, such as those of the data directory and of the setup.
+    pub async fn start(self, config: Config) -> Result<Node, NodeError> {
+        let options = config
+            .resolve(&self.program)
+            .map_err(|error| NodeError::new(NodeErrorKind::Config, error))?;
         let (command, commands) = watch::channel(Command::Run);
         let (exited, exit) = watch::channel(None);
         let (listens, listening) = oneshot::channel();
         let thread = thread::Builder::new().name("hearth".to_owned()).spawn(move || {
-            let result = run(app, *options, commands, listens);
-            exited.send_replace(Some(result.map_err(|error| format_error_chain(&error))));
-        })?;
+            let result = run(self, options, commands, listens);
+            exited.send_replace(Some(result.map_err(NodeError::other)));
+        });
+        let thread = thread.map_err(NodeError::other)?;
         match listening.await {
             Ok((context, http_address, app_address)) => {
-                Ok(Self { context, http_address, app_address, command, exit, thread })
+                Ok(Node { context, http_address, app_address, command, exit, thread })
             }
-            Err(_) => Err(wait_for_exit(exit).await.err().unwrap_or("the node stopped".into())),
+            Err(_) => Err(wait_for_failure(exit).await),
         }
     }
+}
 
+impl Node {
     /// Returns the address of the application's router, which is useful with port 0.
     pub fn app_address(&self) -> SocketAddr {
         self.app_address
@@ -78,7 +108,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node does, for example because another one uses its data directory.
-    pub async fn ready(&self) -> Result<(), BoxError> {
+    pub async fn ready(&self) -> Result<(), NodeError> {
         while self.context.state().is_some_and(|it| pending_setup(&it).is_some())
             && self.exit.borrow().is_none()
         {
@@ -92,8 +122,8 @@ impl Node {
 
     /// Waits until the node stops by itself, as after a failed write to its disk, and returns the
     /// reason. The program should then exit, or start the node again.
-    pub async fn failed(&self) -> BoxError {
-        wait_for_exit(self.exit.clone()).await.err().unwrap_or("the node stopped".into())
+    pub async fn failed(&self) -> NodeError {
+        wait_for_failure(self.exit.clone()).await
     }
 
     /// Hands over leadership and the singleton jobs, finishes the requests in progress, runs the
@@ -101,7 +131,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node had failed, or its disk does not respond.
-    pub async fn shutdown(self) -> Result<(), BoxError> {
+    pub async fn shutdown(self) -> Result<(), NodeError> {
         self.command.send_replace(Command::Stop);
         wait_for_exit(self.exit).await
     }
@@ -119,11 +149,13 @@ impl Node {
     }
 }
 
-async fn wait_for_exit(
-    mut exit: watch::Receiver<Option<Result<(), String>>>,
-) -> Result<(), BoxError> {
+async fn wait_for_exit(mut exit: Exit) -> Result<(), NodeError> {
     let result = exit.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
-    Ok(result.ok_or("the node panicked")??)
+    result.ok_or_else(|| NodeError::other(anyhow!("the node panicked")))?
+}
+
+async fn wait_for_failure(exit: Exit) -> NodeError {
+    wait_for_exit(exit).await.err().unwrap_or_else(|| NodeError::other(anyhow!("the node stopped")))
 }
 
 /// Runs a node on runtimes of its own, which end with it.
@@ -165,13 +197,14 @@ fn run(
     match result? {
         Ok(failure) => {
             drop((runtime, state));
-            failure.map_or(Ok(()), |reason| Err(anyhow!(reason)))
+            failure.map_or(Ok(()), |error| Err(error.into()))
         }
         Err(error) => {
             // Dropping them would also block on the disk.
             runtime.shutdown_background();
             std::mem::forget(state);
-            bail!("the store was not closed: {error}")
+            let error = anyhow!(error).context("the store was not closed");
+            Err(NodeError::new(NodeErrorKind::Store, error).into())
         }
     }
 }

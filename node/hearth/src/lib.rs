@@ -17,9 +17,9 @@
 //! }
 //! ```
 //!
-//! `cargo run -- dev` starts three nodes of this program. It has the flags and subcommands of
-//! `hearthd`, and works with the `hearth` CLI, Prometheus and the deployment files. The tutorial is
-//! `docs/build-an-application.md` in the repository.
+//! `cargo run -- dev` starts three nodes of this program. `--help` lists its settings and
+//! subcommands, and it works with the `hearth` CLI, Prometheus and the deployment files. The tutorial
+//! is `docs/build-an-application.md` in the repository. The package is called `hearthdb`.
 //!
 //! | To | Use |
 //! |---|---|
@@ -27,13 +27,14 @@
 //! | require the cluster's credentials | [`Role`], [`Principal`] |
 //! | read, write and watch | [`Store`], [`Table`], [`Txn`] |
 //! | add settings, metrics or background tasks | [`App::setup`], [`App::on_shutdown`], [`settings`] |
-//! | keep your own `main` | [`App::start`], [`Node`] |
+//! | keep your own `main` | [`App::start`], [`Config`], [`Node`], [`NodeError`] |
 //! | test on three nodes | [`testing::Cluster`] |
 //!
 //! # Features
 //! | Feature | Adds |
 //! |---|---|
 //! | `console` (default) | the web console, on `http_listen` |
+//! | `completions` | the subcommands `completions` and `man` |
 //! | `etcd` | the etcd v3 API |
 //! | `otlp` | the export of traces |
 //! | `s3` | backups in S3 |
@@ -46,36 +47,40 @@
 //! - The router has its own address, `app.listen`. Hearth's API, which can read and write every key,
 //!   is on `http_listen`. Both are loopback addresses by default.
 
-// Hearth's own release build does not optimise this crate. A generic or async function is compiled
-// by the crate that calls it, so enter anything that must be fast through a plain function.
+#![warn(missing_debug_implementations)]
 
 mod app;
 mod backups;
-mod compute_only;
+mod command_line;
 mod config;
+mod context;
 mod dev;
 mod embedded;
-mod hosting;
+mod error;
 mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod process;
-mod quorum_guard;
 mod reaper;
 mod recovery;
 pub mod settings;
 mod singleton;
 pub mod testing;
+#[doc(hidden)]
+pub mod unstable;
 
-pub use app::{App, Context};
+pub use app::App;
 pub use axum::BoxError;
+pub use config::builder::Config;
+pub use context::Context;
 pub use dev::DevCluster;
 pub use embedded::Node;
+pub use error::{NodeError, NodeErrorKind};
 pub use hearth_http::application::{Principal, RequestId, RequireRole, Role, label_route};
 pub use hearth_store::{
     Code, Entry, Error, Event, Events, Key, Outcome, Result, Store, Table, Txn,
 };
-pub use prometheus;
+pub use {axum, clap, prometheus};
 
 /// The requests that a [`Store`] returns, with their options.
 pub mod request {

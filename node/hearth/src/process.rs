@@ -1,6 +1,5 @@
 //! The process of [`App::main`]: its command line, signals, log and exit status.
 
-use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
@@ -13,22 +12,44 @@ use sd_notify::NotifyState;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::app::App;
+use crate::command_line::{self, Action};
+use crate::config::descriptors;
 use crate::config::options::NodeOptions;
-use crate::config::{self, Action, descriptors};
+use crate::error::format_error_chain;
 use crate::node::{self, Host, RUNTIME_SHUTDOWN_TIMEOUT};
-use crate::{App, dev, reaper, recovery};
+use crate::{dev, reaper, recovery};
 
 /// Exit code when SIGINT aborts the shutdown. It matches what shells report for a process killed by
 /// that signal.
 const EXIT_INTERRUPTED: libc::c_int = 128 + libc::SIGINT;
 
-pub(crate) fn main(app: App) -> ExitCode {
+impl App {
+    /// Runs the program, as its command line says: one node, `dev`, `restore` and so on. Return the
+    /// result from a plain `fn main`, without `#[tokio::main]`.
+    ///
+    /// This takes over the process. It installs a `tracing` subscriber, unless there is one, and signal
+    /// handlers, raises the limit of open files, and sets the umask to 077. As PID 1, it reaps
+    /// orphaned processes.
+    ///
+    /// ```no_run
+    /// fn main() -> std::process::ExitCode {
+    ///     hearth::App::new("shop", "1.0.0").main()
+    /// }
+    /// ```
+    #[must_use = "return the exit code from main"]
+    pub fn main(self) -> ExitCode {
+        main(self)
+    }
+}
+
+fn main(app: App) -> ExitCode {
     let program = app.program;
     let print_error = |message: &str| {
         // If stderr is closed, there is nowhere to report the failure.
         let _ = writeln!(io::stderr(), "{}: {message}", program.name);
     };
-    let action = match config::load(&program, std::env::args_os()) {
+    let action = match command_line::load(&program, std::env::args_os()) {
         Ok(action) => action,
         Err(error) => {
             print_error(&error.to_string());
@@ -37,18 +58,22 @@ pub(crate) fn main(app: App) -> ExitCode {
     };
     let result = match action {
         Action::Print(text) => print(&text),
-        Action::Completions { shell } => print(&config::completion_script(&program, shell)),
-        Action::Man { directory } => config::write_man_pages(&program, &directory)
+        #[cfg(feature = "completions")]
+        Action::Completions { shell } => print(&command_line::completion_script(&program, shell)),
+        #[cfg(feature = "completions")]
+        Action::Man { directory } => command_line::write_man_pages(&program, &directory)
             .map(|()| ExitCode::SUCCESS)
             .with_context(|| format!("cannot write to {}", directory.display())),
         Action::CheckConfig(options, clients) => {
-            node::check(&options, &clients).and_then(|found| {
+            node::check::run(&options, &clients).and_then(|found| {
                 let warnings = found.iter().map(String::as_str).chain(options.warnings());
                 warnings.for_each(|warning| print_error(&format!("warning: {warning}")));
                 print("the configuration is valid\n")
             })
         }
-        Action::Dev(options) => run(dev::run(options, program.has_listener(), app.dev)),
+        Action::Dev(options) => {
+            run(dev::run(options, program.has_listener(), app.dev.unwrap_or(|_| Ok(()))))
+        }
         Action::Bootstrap(options) => recovery::bootstrap(&options).and_then(|text| print(&text)),
         Action::Restore(options) => run(recovery::restore(options)).and_then(|text| print(&text)),
         Action::Recover(options) => run(recovery::recover(options)).and_then(|text| print(&text)),
@@ -100,7 +125,7 @@ async fn run_node(
     let registry = node::new_registry(&options)?;
     log_guard.register_metrics(&registry)?;
     if let Some(dir) = &options.log.dir {
-        restrict_log_dir(dir)?;
+        restrict_log_dir(dir, &options.log.file_prefix)?;
     }
     let host = Host {
         application,
@@ -124,7 +149,7 @@ async fn run_node(
         drop(log_guard);
         std::process::exit(1);
     }
-    failure.map_or(Ok(ExitCode::SUCCESS), |reason| Err(anyhow::Error::msg(reason)))
+    failure.map_or(Ok(ExitCode::SUCCESS), |error| Err(error.into()))
 }
 
 /// Reports the node's state to systemd, if it runs under systemd.
@@ -136,10 +161,9 @@ fn notify_systemd(state: &[NotifyState<'_>]) {
 
 /// Makes the log directory inaccessible to other users, unless it also contains other files, as
 /// `/var/log` does.
-fn restrict_log_dir(dir: &Path) -> io::Result<()> {
-    let is_log_file = |name: &OsStr| name.as_encoded_bytes().starts_with(b"hearthd.");
+fn restrict_log_dir(dir: &Path, prefix: &str) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
-        if !is_log_file(&entry?.file_name()) {
+        if !logs::is_log_file(&entry?.file_name().to_string_lossy(), prefix) {
             return Ok(());
         }
     }
@@ -190,7 +214,7 @@ fn exit_on_interrupt() {
     }
 }
 
-/// Writes `text` to stdout. A broken pipe, as in `hearthd --help | head`, is not an error.
+/// Writes `text` to stdout. A broken pipe, as in `PROGRAM --help | head`, is not an error.
 fn print(text: &str) -> anyhow::Result<ExitCode> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
@@ -199,17 +223,4 @@ fn print(text: &str) -> anyhow::Result<ExitCode> {
         }
         _ => Ok(ExitCode::SUCCESS),
     }
-}
-
-/// Formats the error and its causes on one line, skipping a cause that the message already ends
-/// with.
-pub(crate) fn format_error_chain(error: &anyhow::Error) -> String {
-    let mut line = error.to_string();
-    for cause in error.chain().skip(1).map(ToString::to_string) {
-        if !line.ends_with(&cause) {
-            line.push_str(": ");
-            line.push_str(&cause);
-        }
-    }
-    line
 }

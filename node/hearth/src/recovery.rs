@@ -1,5 +1,5 @@
-//! `hearthd bootstrap`, `restore` and `recover`, which work on a data directory without running a
-//! node.
+//! The subcommands `bootstrap`, `restore` and `recover`, which work on a data directory without
+//! running a node.
 
 use std::fmt::Write as _;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 
 use crate::backups::location::BackupLocation;
 
-/// The arguments of `hearthd bootstrap`.
+/// The arguments of `bootstrap`.
 #[derive(Debug, clap::Args)]
 pub struct BootstrapOptions {
     /// The data directory of the initial member whose name sorts first
@@ -31,7 +31,7 @@ pub struct BootstrapOptions {
     confirm: bool,
 }
 
-/// The arguments of `hearthd restore`.
+/// The arguments of `restore`.
 #[derive(Debug, clap::Args)]
 pub struct RestoreOptions {
     /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
@@ -71,7 +71,7 @@ pub struct RestoreOptions {
     check_snapshot: bool,
 }
 
-/// The arguments of `hearthd recover`.
+/// The arguments of `recover`.
 #[derive(Debug, clap::Args)]
 pub struct RecoverOptions {
     /// The data directory of the surviving node
@@ -155,7 +155,8 @@ pub(crate) async fn restore_at_startup(
     backup: &BackupLocation,
     store: &StoreOptions,
 ) -> anyhow::Result<()> {
-    let opened = Source::open(backup, Some("use `hearthd restore --trust-clock`"), false).await;
+    let opened =
+        Source::open(backup, Some("use the subcommand `restore --trust-clock`"), false).await;
     let (source, description) = opened.context("bootstrap_backup")?;
     tracing::info!(source = description, "restoring a backup");
     let (data_dir, member) =

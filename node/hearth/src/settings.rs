@@ -5,7 +5,7 @@
 //!
 //! ```no_run
 //! use axum::{Router, routing::get};
-//! use hearth::App;
+//! use hearth::{App, clap};
 //!
 //! #[derive(clap::Args)]
 //! struct Settings {
@@ -24,6 +24,7 @@
 //! }
 //! ```
 
+use std::fmt;
 use std::time::Duration;
 
 /// The argument of [`App::setup`](crate::App::setup). Every field must be a long flag.
@@ -54,7 +55,7 @@ pub struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Refuses to start, with exit status 2.
+    /// Refuses to start. `App::main` then exits with status 2.
     pub fn reject(&mut self, field: &'static str, reason: impl Into<String>) {
         self.error.get_or_insert((field, reason.into()));
     }
@@ -63,20 +64,11 @@ impl Check<'_> {
     pub fn warn(&mut self, field: &'static str, reason: impl Into<String>) {
         self.warnings.push((field, reason.into()));
     }
+}
 
-    /// Reserves `count` times `each` file descriptors, such as those of a connection pool, which
-    /// clients then cannot use. An application gets at most half of what the node can spare. If
-    /// that is too little, lowers `count`, with a warning unless it is the default.
-    pub fn reserve_descriptors(&mut self, field: &'static str, count: &mut usize, each: usize) {
-        let allowed = self.descriptors_left / each.max(1);
-        if allowed < *count {
-            if (self.is_explicit)(field) {
-                self.warn(field, crate::config::descriptors::lowered_warning(*count, allowed));
-            }
-            self.lowered.push((field, allowed));
-            *count = allowed;
-        }
-        self.descriptors_left -= *count * each;
+impl fmt::Debug for Check<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Check").field("error", &self.error).finish_non_exhaustive()
     }
 }
 
@@ -94,5 +86,6 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// Returns the reason, with an example.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    crate::config::values::parse_size(text).map(|size| size.as_u64())
+    let size = text.parse::<bytesize::ByteSize>().map(|size| size.as_u64());
+    size.map_err(|error| format!("{error}; use a size such as 64MiB, or a number of bytes"))
 }

@@ -1,19 +1,26 @@
 //! A cluster for the tests of an application.
 
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use axum::BoxError;
+use anyhow::anyhow;
 use futures_util::future::try_join_all;
 use hearth_store::Store;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 
-use crate::{App, Node};
+use crate::app::App;
+use crate::config::builder::Config;
+use crate::embedded::Node;
+use crate::error::{NodeError, NodeErrorKind};
 
 /// Maximum time to wait for a leader, generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The settings that the cluster chooses for each node.
+const OWN_KEYS: [&str; 6] =
+    ["name", "data_dir", "app_listen", "http_listen", "peer_listen", "initial_cluster"];
 
 /// Real nodes within the test's process, with temporary data directories and free loopback ports.
 /// They replicate over TCP and sync their disks, and are stopped when the cluster is dropped.
@@ -42,7 +49,7 @@ pub struct Cluster {
 }
 
 struct Member {
-    flags: Vec<String>,
+    config: Config,
     http: Port,
     /// `None` unless the application has its own listener.
     app: Option<Port>,
@@ -77,34 +84,35 @@ impl Cluster {
     pub async fn start(
         nodes: usize,
         app: impl Fn() -> App + Send + Sync + 'static,
-    ) -> Result<Self, BoxError> {
-        Self::start_with_flags(nodes, app, &[]).await
+    ) -> Result<Self, NodeError> {
+        Self::start_with(nodes, app, Config::new()).await
     }
 
-    /// Like [`Cluster::start`], and passes `flags` to every node.
+    /// Like [`Cluster::start`], with `config` on every node.
     ///
     /// # Errors
-    /// See [`App::start`].
-    pub async fn start_with_flags(
+    /// See [`App::start`]. Also fails if `config` sets a name, a data directory or an address that
+    /// the cluster chooses.
+    pub async fn start_with(
         nodes: usize,
         app: impl Fn() -> App + Send + Sync + 'static,
-        flags: &[&str],
-    ) -> Result<Self, BoxError> {
-        let directory = tempfile::Builder::new().prefix("hearth-").tempdir()?;
-        let ports = (0..nodes).map(|_| Ok((Port::reserve()?, Port::reserve()?)));
-        let ports: Vec<_> = ports.collect::<std::io::Result<_>>()?;
-        let peers = ports.iter().zip(1..).map(|((_, peer), n)| format!("n{n}={}", peer.address));
-        let initial_cluster = Vec::from_iter(peers).join(",");
-        let members = ports.into_iter().zip(1..).map(|((http, peer), n)| {
-            let own = [
-                format!("--name=n{n}"),
-                format!("--data-dir={}/n{n}", directory.path().display()),
-                format!("--http-listen={}", http.address),
-                format!("--peer-listen={}", peer.address),
-                format!("--initial-cluster={initial_cluster}"),
-            ];
-            let flags = own.into_iter().chain(flags.iter().map(ToString::to_string)).collect();
-            Member { flags, http, app: None, _peer: peer, node: None, store: None }
+        config: Config,
+    ) -> Result<Self, NodeError> {
+        let invalid = |error| Err(NodeError::new(NodeErrorKind::Config, error));
+        if nodes == 0 {
+            return invalid(anyhow!("a cluster needs at least one node"));
+        }
+        if let Some(key) = OWN_KEYS.into_iter().find(|key| config.contains(key)) {
+            return invalid(anyhow!("{key}: a test cluster chooses this for each node. Remove it"));
+        }
+        let directory = TempDir::with_prefix("hearth-").map_err(NodeError::other)?;
+        let ports = (1..=nodes).map(|n| Ok((format!("n{n}"), Port::reserve()?, Port::reserve()?)));
+        let ports: Vec<_> = ports.collect::<std::io::Result<_>>().map_err(NodeError::other)?;
+        let config = config.initial_cluster(ports.iter().map(|(name, _, it)| (name, it.address)));
+        let members = ports.into_iter().map(|(name, http, peer)| {
+            let config = config.clone().data_dir(directory.path().join(&name)).name(name);
+            let config = config.http_listen(http.address).peer_listen(peer.address);
+            Member { config, http, app: None, _peer: peer, node: None, store: None }
         });
         let members = members.collect();
         let mut cluster = Self { app: Box::new(app), members, _directory: directory };
@@ -139,7 +147,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails after a minute.
-    pub async fn leader(&self) -> Result<usize, BoxError> {
+    pub async fn leader(&self) -> Result<usize, NodeError> {
         let is_leader =
             |node: &usize| self.members[*node].node.as_ref().is_some_and(Node::is_leader);
         let elected = async {
@@ -150,14 +158,15 @@ impl Cluster {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        Ok(timeout(TIMEOUT, elected).await.map_err(|_| "no leader was elected within a minute")?)
+        let leader = timeout(TIMEOUT, elected).await;
+        leader.map_err(|_| NodeError::other(anyhow!("no leader was elected within a minute")))
     }
 
     /// Shuts a node down as SIGTERM does, if it is running.
     ///
     /// # Errors
     /// See [`Node::shutdown`].
-    pub async fn stop(&mut self, node: usize) -> Result<(), BoxError> {
+    pub async fn stop(&mut self, node: usize) -> Result<(), NodeError> {
         match self.members[node].node.take() {
             Some(node) => node.shutdown().await,
             None => Ok(()),
@@ -165,8 +174,7 @@ impl Cluster {
     }
 
     /// Stops a node as a crash does, if it is running. Its handlers and jobs are dropped at their
-    /// next
-    /// `await`, its connections are closed, and it hands over nothing.
+    /// next `await`, its connections are closed, and it hands over nothing.
     pub fn kill(&mut self, node: usize) {
         self.members[node].node.take().into_iter().for_each(Node::kill);
     }
@@ -176,7 +184,7 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`App::start`].
-    pub async fn restart(&mut self, node: usize) -> Result<(), BoxError> {
+    pub async fn restart(&mut self, node: usize) -> Result<(), NodeError> {
         self.stop(node).await?;
         self.spawn(node).await?;
         if 2 * self.running().count() > self.members.len() {
@@ -185,13 +193,13 @@ impl Cluster {
         Ok(())
     }
 
-    async fn spawn(&mut self, node: usize) -> Result<(), BoxError> {
+    async fn spawn(&mut self, node: usize) -> Result<(), NodeError> {
         let (member, app) = (&mut self.members[node], (self.app)());
         if app.program.has_listener() && member.app.is_none() {
-            let port = member.app.insert(Port::reserve()?);
-            member.flags.push(format!("--app-listen={}", port.address));
+            let port = member.app.insert(Port::reserve().map_err(NodeError::other)?);
+            member.config = member.config.clone().app_listen(port.address);
         }
-        let started = Node::start(app, member.flags.iter().map(Into::into).collect()).await?;
+        let started = app.start(member.config.clone()).await?;
         member.store = Some(member.node.insert(started).store());
         Ok(())
     }
@@ -200,9 +208,18 @@ impl Cluster {
         self.members.iter().filter_map(|member| member.node.as_ref())
     }
 
-    async fn wait_until_ready(&self) -> Result<(), BoxError> {
+    async fn wait_until_ready(&self) -> Result<(), NodeError> {
         let ready = timeout(TIMEOUT, try_join_all(self.running().map(Node::ready))).await;
-        ready.map_err(|_| "the nodes were not ready within a minute")?.map(drop)
+        ready
+            .map_err(|_| NodeError::other(anyhow!("the nodes were not ready within a minute")))?
+            .map(drop)
+    }
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let urls = Vec::from_iter((0..self.members.len()).map(|node| self.url(node)));
+        f.debug_struct("Cluster").field("urls", &urls).finish_non_exhaustive()
     }
 }
 

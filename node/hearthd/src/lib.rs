@@ -16,10 +16,10 @@ use crate::settings::ComputeSettings;
 
 /// Returns the application.
 pub fn app() -> App {
-    App::new("hearthd", env!("CARGO_PKG_VERSION"))
-        .endpoints(start_endpoints)
+    let app = App::new("hearthd", env!("CARGO_PKG_VERSION"))
         .openapi(include_str!("endpoints/openapi.json"))
-        .dev(prepare_dev)
+        .dev(prepare_dev);
+    hearth::unstable::with_endpoints(app, start_endpoints)
 }
 
 fn start_endpoints(
@@ -53,5 +53,10 @@ fn prepare_dev(cluster: &mut DevCluster) -> io::Result<()> {
         format!("curl {}/cpu", node(2)),
         format!("curl {}/local_program", node(0)),
     ];
+    // `cargo run` has not built the CLI.
+    if std::env::current_exe()?.components().any(|part| part.as_os_str() == "target") {
+        let profile = if cfg!(debug_assertions) { "" } else { " --release" };
+        cluster.cli = format!("cargo run{profile} -p hearthdb-cli --");
+    }
     Ok(())
 }

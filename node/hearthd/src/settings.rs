@@ -113,7 +113,7 @@ impl Settings for ComputeSettings {
         if *running_max == 0 {
             check.reject(RUNNING_MAX, "must be greater than zero");
         }
-        check.reserve_descriptors(RUNNING_MAX, running_max, DESCRIPTORS_PER_RUN);
+        hearth::unstable::reserve_descriptors(check, RUNNING_MAX, running_max, DESCRIPTORS_PER_RUN);
         if running_max.saturating_add(queue_max) > Semaphore::MAX_PERMITS {
             let reason = format!(
                 "{queue_max} is too large: its sum with running_max must be at most {}",

@@ -36,7 +36,7 @@ impl FromStr for BackupLocation {
         #[cfg(feature = "s3")]
         return text.parse().map(Self::S3);
         #[cfg(not(feature = "s3"))]
-        Err("a URL requires the feature s3 of the hearth crate".to_owned())
+        Err("a URL requires the feature s3 of the hearthdb crate".to_owned())
     }
 }
 

@@ -429,7 +429,7 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
         if is_set && !is_built {
             warn(
                 key,
-                format!("ignored, because it requires the feature {feature} of the hearth crate"),
+                format!("ignored, because it requires the feature {feature} of the hearthdb crate"),
             );
         }
     }

@@ -61,7 +61,7 @@ pub(super) fn advice(name: &str) -> Option<String> {
         None if stable == "peer-crl-file" => {
             "Peers have no revocation list, so replace their CA or secret instead".to_owned()
         }
-        None if stable == "force-new-cluster" => "Use `hearthd recover`".to_owned(),
+        None if stable == "force-new-cluster" => "Use the subcommand `recover`".to_owned(),
         None if stable != flag || WITHOUT_EQUIVALENT.split(' ').any(|it| flag.starts_with(it)) => {
             "Hearth has no equivalent, so remove it".to_owned()
         }

@@ -8,7 +8,7 @@ use toml::de::{DeTable, DeValue};
 use crate::config::sources::documented_name;
 
 /// A key in the configuration file.
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// The flattened name: `x` in the table `[raft]` becomes `raft_x`.
     pub(super) key: String,
     /// The value as text, or one value per element of an array.

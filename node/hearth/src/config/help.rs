@@ -6,7 +6,7 @@ use std::ffi::OsString;
 const SUMMARY: &str = "\
 Run one node of a Hearth cluster. Without arguments, run a single-node cluster.
 
-Usage: hearthd [OPTIONS] | hearthd <COMMAND>
+Usage: {name} [OPTIONS] | {name} <COMMAND>
 
 Commands:
   dev        Run a multi-node development cluster on this machine
@@ -25,12 +25,14 @@ Common options:
   --join <HOST:PORT,…>       Peer addresses of an existing cluster to join
   --check-config             Validate the configuration and exit
 
-Run `hearthd --help` for all commands, settings and environment variables.
+Run `{name} --help` for all commands, settings and environment variables.
 ";
 
 /// Returns the summary for the program `name`, with its default `app.listen` if it has one.
-pub(super) fn summary(name: &str, app_listen: Option<&str>) -> String {
-    let summary = SUMMARY.replace("hearthd", name);
+pub(crate) fn summary(name: &str, app_listen: Option<&str>) -> String {
+    let is_built = |line: &&str| cfg!(feature = "etcd") || !line.contains("--etcd-listen");
+    let summary =
+        String::from_iter(SUMMARY.split_inclusive('\n').filter(is_built)).replace("{name}", name);
     let Some(address) = app_listen else { return summary };
     let line =
         format!("--app-listen <HOST:PORT>   Address of the application [default: {address}]");
@@ -39,13 +41,13 @@ pub(super) fn summary(name: &str, app_listen: Option<&str>) -> String {
 }
 
 /// Returns whether `args` contain `-h` and no subcommand, which would be the first argument.
-pub(super) fn requests_summary(args: &[OsString]) -> bool {
+pub(crate) fn requests_summary(args: &[OsString]) -> bool {
     args.get(1).is_some_and(|arg| arg.as_encoded_bytes().starts_with(b"-"))
         && args.iter().any(|arg| arg == "-h")
 }
 
 /// Returns the heading of the setting with the field name `key`.
-pub(super) fn heading(key: &str) -> &'static str {
+pub(crate) fn heading(key: &str) -> &'static str {
     match (key.split_once('_').map_or(key, |(section, _)| section), key) {
         (_, "http_listen" | "http_advertise") => "Node",
         ("cluster" | "bootstrap", _) | (_, "initial_cluster" | "join" | "replace" | "rejoin") => {

@@ -10,13 +10,13 @@ use crate::config::settings::Settings;
 
 const MIB: u64 = 1 << 20;
 /// Minimum of `storage.memory_bytes_max`.
-pub(super) const QUOTA_BYTES_MIN: u64 = MIB;
+pub(crate) const QUOTA_BYTES_MIN: u64 = MIB;
 /// Memory for the process itself and for changes that are not on disk yet.
 const RESERVED_BYTES: u64 = 128 * MIB;
 
 /// Fits the settings that are not `is_explicit` to `limit_bytes` of memory. Returns a warning if an
 /// explicit `storage.memory_bytes_max` is too large for it.
-pub(super) fn fit_defaults(
+pub(crate) fn fit_defaults(
     settings: &mut Settings,
     is_explicit: impl Fn(&str) -> bool,
     limit_bytes: u64,

@@ -76,7 +76,7 @@ pub struct NodeOptions {
     pub(crate) application_descriptors: usize,
     /// The store's options, with `http_advertise` not yet set.
     pub(crate) store: StoreOptions,
-    pub(super) warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The options of the application's listener.
@@ -130,6 +130,7 @@ impl NodeOptions {
     /// specified it.
     pub(super) fn new(
         s: &Settings,
+        program: &str,
         name_of: impl Fn(&str) -> String,
     ) -> Result<Self, InvalidSetting> {
         checks::validate(s)?;
@@ -154,7 +155,7 @@ impl NodeOptions {
             shutdown_delay: s.shutdown_delay,
             shutdown_quorum_timeout: s.shutdown_quorum_timeout,
             shutdown_timeout: s.shutdown_timeout,
-            log: log_config(s)?,
+            log: log_config(s, program)?,
             slow_request_threshold: s.log_slow_request,
             traces: trace_options(s),
             log_readers_max: s.log_readers_max,
@@ -329,12 +330,13 @@ fn backup_schedule(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSettin
     Ok(Some(BackupSchedule { interval, directory, keep: s.backup_keep, disk_free_min }))
 }
 
-fn log_config(s: &Settings) -> Result<LogConfig, InvalidSetting> {
+fn log_config(s: &Settings, program: &str) -> Result<LogConfig, InvalidSetting> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     Ok(LogConfig {
         level: format!("{},{}=info", log_directives(&s.log_level), audit::TARGET),
         format: s.log_format,
         dir: s.log_dir.clone(),
+        file_prefix: program.replace('/', "-"),
         files_max: s.log_files_max,
         lines_max: 4096,
         recent_limits: RecentLogLimits {
@@ -379,7 +381,7 @@ fn log_directives(level: &str) -> String {
 
 /// Converts `RUST_LOG` to a value of `log.level`. It modifies the default, so that `shop=debug` does
 /// not silence the node's errors.
-pub(super) fn level_from_rust_log(text: &str) -> Result<String, String> {
+pub(crate) fn level_from_rust_log(text: &str) -> Result<String, String> {
     let (mut level, mut targets) = ("info", String::new());
     for directive in text.split(',').map(str::trim).filter(|it| !it.is_empty()) {
         match directive.parse::<LevelFilter>() {

@@ -10,7 +10,7 @@ use crate::config::settings::Settings;
 /// # Errors
 /// Returns a warning for a value that is not supported, and leaves its setting unchanged. It must
 /// not stop the node, because platforms set these variables for every process.
-pub(super) fn apply(
+pub(crate) fn apply(
     settings: &mut Settings,
     is_explicit: impl Fn(&str) -> bool,
     variable: impl Fn(&str) -> Option<String>,

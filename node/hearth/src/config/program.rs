@@ -2,10 +2,11 @@
 
 use std::any::Any;
 
-use clap::{Arg, ArgMatches, Command, CommandFactory};
+use clap::{Arg, ArgMatches, Command};
 
+use crate::config::error::ConfigError;
+use crate::config::help;
 use crate::config::settings::{SECTIONS, Settings, split_section, variable_name};
-use crate::config::{Cli, ConfigError, help};
 use crate::settings::{self, Check};
 
 /// The application's settings, whose type only its `setup` knows.
@@ -19,7 +20,7 @@ pub(crate) struct Program {
     pub(crate) has_router: bool,
     pub(crate) is_single_address: bool,
     pub(super) secrets: &'static [&'static str],
-    pub(super) tables: &'static [&'static str],
+    pub(crate) tables: &'static [&'static str],
     augment: fn(Command) -> Command,
     pub(super) parse: fn(&ArgMatches, &mut Check<'_>) -> clap::error::Result<ApplicationSettings>,
 }
@@ -68,9 +69,8 @@ impl Program {
         (self.augment)(Command::new("keys")).get_arguments().map(complete).collect()
     }
 
-    /// Rejects settings of the application that the parser cannot tell from Hearth's own.
-    pub(super) fn check_keys(&self) -> Result<(), ConfigError> {
-        let own = Cli::command();
+    /// Rejects settings of the application that the parser cannot tell from those in `own`.
+    pub(crate) fn check_keys(&self, own: &Command) -> Result<(), ConfigError> {
         for arg in self.application_keys() {
             let is_same = |it: &Arg| it.get_id() == arg.get_id() || it.get_long() == arg.get_long();
             let reason = match arg.get_long() {
@@ -89,16 +89,15 @@ impl Program {
         Ok(())
     }
 
-    /// Returns the whole command line.
-    pub(super) fn command(&self) -> Command {
-        let command = Cli::command().name(self.name).version(self.version);
+    /// Adds the application's settings, with their groups, to `command`.
+    pub(crate) fn extend(&self, command: Command) -> Command {
         let application = (self.augment)(Command::new("keys"));
         command.args(self.application_keys()).groups(application.get_groups())
     }
 
     /// Returns all settings.
-    pub(super) fn keys(&self) -> Command {
-        Settings::keys().args(self.application_keys())
+    pub(crate) fn keys(&self) -> Command {
+        self.extend(Settings::keys())
     }
 
     /// Returns the sections of the file with their keys. The first is the top level.

@@ -41,13 +41,13 @@ pub(super) const SECTIONS: [&str; 14] = [
 ];
 
 /// The default of `app.listen`.
-pub(super) const DEFAULT_APP_LISTEN: &str = "127.0.0.1:8000";
+pub(crate) const DEFAULT_APP_LISTEN: &str = "127.0.0.1:8000";
 /// The default name of a node that bootstraps a cluster.
 const DEFAULT_NAME: &str = "n1";
 
-/// Returns a key's environment variable. It is leaked, because clap takes only static names.
-pub(super) fn variable_name(key: &str) -> &'static str {
-    format!("HEARTH_{}", key.to_uppercase()).leak()
+/// Returns a key's environment variable.
+pub(super) fn variable_name(key: &str) -> String {
+    format!("HEARTH_{}", key.to_uppercase())
 }
 
 /// Declares [`Settings`] with a flag and an environment variable for each field, and a method that
@@ -242,7 +242,7 @@ keys! {
         pub no_auth: bool,
 
         /// Address on which an application serves its own router. Programs that serve everything on
-        /// http_listen, such as hearthd, have no app settings [default: 127.0.0.1:8000]
+        /// http_listen have no app settings [default: 127.0.0.1:8000]
         #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
         pub app_listen: Option<String>,
         /// Maximum number of open connections to app.listen, including WebSockets. Further
@@ -526,7 +526,7 @@ keys! {
 
 impl Settings {
     /// Returns the clap definition of all keys.
-    pub(super) fn keys() -> clap::Command {
+    pub(crate) fn keys() -> clap::Command {
         <Self as clap::Args>::augment_args(clap::Command::new("keys"))
     }
 
@@ -564,7 +564,7 @@ impl Settings {
 }
 
 /// Returns the index of a key's section in [`SECTIONS`] and the key's name within that section.
-pub(super) fn split_section(key: &str) -> Option<(usize, &str)> {
+pub(crate) fn split_section(key: &str) -> Option<(usize, &str)> {
     let in_section = |section: &str| key.strip_prefix(section)?.strip_prefix('_');
     SECTIONS.iter().enumerate().find_map(|(index, section)| Some((index, in_section(section)?)))
 }

@@ -147,8 +147,8 @@ pub(super) fn parse_role(text: &str) -> Result<MemberRole, String> {
     }
 }
 
-pub(crate) fn parse_size(text: &str) -> Result<ByteSize, String> {
-    text.parse().map_err(|error| format!("{error}; use a size such as 64MiB, or a number of bytes"))
+pub(super) fn parse_size(text: &str) -> Result<ByteSize, String> {
+    crate::settings::parse_bytes(text).map(ByteSize)
 }
 
 /// Parses `*`, or an origin as browsers send it: `scheme://host[:port]`, in lower case and without

@@ -1,9 +1,9 @@
 //! Detects `HEARTH_*` environment variables that are misspelled or no longer exist. They are not
 //! errors, because other programs share the environment.
 
+use crate::config::etcd_flags;
 use crate::config::file::closest_key;
 use crate::config::program::Program;
-use crate::config::{etcd_flags, removed};
 
 /// Variables that are not settings, without `HEARTH_`: the file, and those of the CLI.
 const OTHER_VARIABLES: [&str; 19] = [
@@ -31,7 +31,7 @@ const OTHER_VARIABLES: [&str; 19] = [
 const OTHER_PARTS: [&str; 4] = ["HEARTH_TEST_", "HEARTH_TRANSCRIPTS", "_SERVICE_", "_PORT"];
 
 /// Returns a warning for each of the variables in `names` that looks like a setting but is none.
-pub(super) fn unknown_warnings(
+pub(crate) fn unknown_warnings(
     program: &Program,
     names: impl Iterator<Item = String>,
 ) -> Vec<String> {
@@ -46,9 +46,6 @@ pub(super) fn unknown_warnings(
             || OTHER_PARTS.iter().any(|part| name.contains(part));
         if is_known {
             return None;
-        }
-        if removed::contains(&suffix.to_lowercase()) {
-            return Some(removed::warning(&name));
         }
         let remedy = match closest_key(&suffix.to_lowercase(), &keys) {
             Some(id) => format!("did you mean HEARTH_{}?", id.to_uppercase()),
@@ -74,7 +71,6 @@ mod tests {
             "HEARTH_PORT_8080_TCP",
             "HEARTH_RAFT_LOG_KEEP_ENTRIES",
             "HEARTH_ZZZ",
-            "HEARTH_LOG_LINES_MAX",
         ];
         assert_eq!(
             unknown_warnings(&Program::new("hearthd", "0"), names.into_iter().map(str::to_owned)),
@@ -82,7 +78,6 @@ mod tests {
                 "HEARTH_RAFT_LOG_KEEP_ENTRIES: unknown variable, ignored; did you mean \
                  HEARTH_RAFT_LOG_KEEP_BYTES?",
                 "HEARTH_ZZZ: unknown variable, ignored; hearthd --help lists the settings",
-                &removed::warning("HEARTH_LOG_LINES_MAX"),
             ]
         );
     }

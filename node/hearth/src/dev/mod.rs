@@ -38,6 +38,7 @@ use crate::dev::supervise::Cluster;
 use crate::dev::welcome::WelcomeMessage;
 
 /// The cluster that `dev` is about to start. See [`App::dev`](crate::App::dev).
+#[derive(Debug)]
 #[non_exhaustive]
 pub struct DevCluster {
     /// The absolute path of the directory that has the data of all nodes. It exists.
@@ -48,6 +49,8 @@ pub struct DevCluster {
     pub flags: Vec<String>,
     /// Commands that the welcome message suggests.
     pub examples: Vec<String>,
+    /// The command that runs the CLI in that message. The default is `hearth`.
+    pub cli: String,
 }
 
 /// Runs the cluster until Ctrl-C, SIGTERM or SIGHUP, then stops it and returns success. A second
@@ -81,11 +84,12 @@ pub(crate) async fn run(
             .collect(),
         flags: Vec::new(),
         examples: Vec::new(),
+        cli: "hearth".to_owned(),
     };
     prepare(&mut application).context("cannot prepare the cluster")?;
     let stop_requests = stop_signals().context("cannot listen for signals")?;
 
-    let welcome = WelcomeMessage::new(&options, &executable, application.examples);
+    let welcome = WelcomeMessage::new(&options, application.cli, application.examples);
     let program = NodeProgram { path: executable, leading_args: application.flags };
     let cluster = Cluster::new(&options, program, SupervisorLimits::default(), &output);
     let outcome = cluster.run(&welcome, stop_requests).await;

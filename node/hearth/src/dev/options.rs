@@ -5,7 +5,7 @@ use std::path::{self, PathBuf};
 
 use anyhow::{Context, ensure};
 
-/// The options of the cluster that `hearthd dev` runs.
+/// The options of the cluster that `dev` runs.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub struct DevOptions {
     /// Number of nodes

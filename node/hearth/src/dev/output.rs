@@ -3,7 +3,7 @@
 //! Tasks read each node's streams and queue complete, prefixed lines, which one thread writes. A
 //! dedicated thread is used because a terminal can block (Ctrl-S) while the supervisor must still
 //! handle signals. The queue and then the nodes' pipes fill up in that case, so memory stays
-//! bounded. If the reader exits (`hearthd dev | head`), printing stops but the cluster keeps
+//! bounded. If the reader exits (`dev | head`), printing stops but the cluster keeps
 //! running.
 
 use std::io::{self, IsTerminal, Write};

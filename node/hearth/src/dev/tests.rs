@@ -245,7 +245,7 @@ impl Fixture {
         }
         let pids = cluster.nodes.iter().map(|node| node.pid.clone()).collect();
         let (stop, stop_requests) = mpsc::channel(2);
-        let welcome = WelcomeMessage::new(&options, Path::new("/bin/hearthd"), Vec::new());
+        let welcome = WelcomeMessage::new(&options, "hearth".to_owned(), Vec::new());
         let running = tokio::spawn(async move {
             let outcome = cluster.run(&welcome, stop_requests).await;
             output.finish().await;
@@ -358,7 +358,7 @@ async fn missing_executable_is_an_error() {
     let output = MergedOutput::start(io::sink(), false);
     let program = NodeProgram { path: PathBuf::from("/does/not/exist"), leading_args: Vec::new() };
     let cluster = Cluster::new(&options(1), program, SupervisorLimits::default(), &output);
-    let welcome = WelcomeMessage::new(&options(1), Path::new("/bin/hearthd"), Vec::new());
+    let welcome = WelcomeMessage::new(&options(1), "hearth".to_owned(), Vec::new());
     let (_stop, stop_requests) = mpsc::channel(1);
     let outcome =
         tokio::time::timeout(TIMEOUT, cluster.run(&welcome, stop_requests)).await.unwrap();

@@ -1,6 +1,6 @@
 //! The message shown when the cluster is ready.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ pub(super) struct WelcomeMessage {
 }
 
 impl WelcomeMessage {
-    /// Prepares the message for a cluster whose nodes run `executable`.
-    pub(super) fn new(options: &DevOptions, executable: &Path, examples: Vec<String>) -> Self {
-        let mut status_command = client_command(executable);
+    /// Prepares the message for a cluster. `cli` is the command that runs the CLI.
+    pub(super) fn new(options: &DevOptions, cli: String, examples: Vec<String>) -> Self {
+        let mut status_command = cli;
         // The client uses ports 8080 to 8082 by default.
         if options.base_port != 8080 || options.nodes > 3 {
             let addresses: Vec<String> =
@@ -65,18 +65,5 @@ impl WelcomeMessage {
             lines.push("this is an unoptimised build; to measure or deploy, use --release".into());
         }
         lines.join("\n")
-    }
-}
-
-/// Returns the command that runs the client: `cargo run` in the build directory of `hearthd`, or
-/// else `hearth`.
-fn client_command(executable: &Path) -> String {
-    let in_build_dir = executable.components().any(|part| part.as_os_str() == "target")
-        && executable.ends_with("hearthd");
-    let profile = if cfg!(debug_assertions) { "" } else { " --release" };
-    if in_build_dir {
-        format!("cargo run{profile} -p hearthdb-cli --")
-    } else {
-        "hearth".to_owned()
     }
 }

@@ -4,7 +4,7 @@ use hearth::{App, Key, Node, Store};
 use hearth_testing::address::free_address;
 use hearth_testing::http::Client;
 
-use crate::{wait_until, within_timeout};
+use crate::{config, wait_until, within_timeout};
 
 /// The name of the last application whose job ran.
 const JOB: Key<String> = Key::new("job");
@@ -12,7 +12,7 @@ const JOB: Key<String> = Key::new("job");
 async fn start(name: &'static str, flags: &[String], more: &[&str]) -> Node {
     let job = move |store: Store| async move { store.put(JOB, name).await.map(drop) };
     let flags = flags.iter().map(String::as_str).chain(more.iter().copied());
-    App::new(name, "1.2").singleton("job", job).start(flags).await.unwrap()
+    App::new(name, "1.2").singleton("job", job).start(config(flags)).await.unwrap()
 }
 
 async fn start_ready(name: &'static str, flags: &[String], more: &[&str]) -> Node {

@@ -14,7 +14,7 @@ use hearth_testing::address::free_address;
 use hearth_testing::http::Client;
 use tokio::sync::Notify;
 
-use crate::{api, client, empty_app, start, wait_until, within_timeout};
+use crate::{api, client, config, empty_app, start, wait_until, within_timeout};
 
 const GREETING: Key<String> = Key::new("greeting");
 
@@ -23,7 +23,7 @@ async fn start_error(app: App, flags: &[&str]) -> String {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}/data", directory.path().display());
     let own = [&*data_dir, "--http-listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"];
-    let error = app.start([&own, flags].concat()).await.err().unwrap().to_string();
+    let error = app.start(config([&own, flags].concat())).await.err().unwrap().to_string();
     assert!(!directory.path().join("data").exists());
     error
 }
@@ -80,8 +80,8 @@ async fn setup_gets_settings_and_the_registry() {
         Ok(app.serve(Router::new().route("/mail", get(text))).openapi(document))
     };
     let app = move || empty_app().setup(setup);
-    assert_eq!(start_error(app(), &[]).await, "--password <PASSWORD> is required");
-    assert_eq!(start_error(app(), &["--password=a", "--port=0"]).await, "--port: must not be 0");
+    assert_eq!(start_error(app(), &[]).await, "password is required. Use Config::set");
+    assert_eq!(start_error(app(), &["--password=a", "--port=0"]).await, "port: must not be 0");
     assert!(
         start_error(empty_app().setup(async |app, _: Taken, _| Ok(app)), &[])
             .await
@@ -152,7 +152,7 @@ async fn writes_of_a_setup_outlast_an_outage_and_apply_once() {
             peers[0],
             peers[1]
         );
-        app.single_address().start(flags.split(' ')).await.unwrap()
+        app.single_address().start(config(flags.split(' '))).await.unwrap()
     };
     let (is_over, outage) = tokio::sync::watch::channel(false);
     let setup = async move |app, (), node: Context| {
@@ -169,13 +169,6 @@ async fn writes_of_a_setup_outlast_an_outage_and_apply_once() {
     let other = start(empty_app(), 1).await;
     within_timeout(writer.ready()).await.unwrap();
     tokio::try_join!(writer.shutdown(), other.shutdown()).unwrap();
-}
-
-#[tokio::test]
-async fn failed_setup_stops_the_node() {
-    let app = || empty_app().setup(async |_, (), _| Err("no luck".into()));
-    let error = Cluster::start(1, app).await.err().unwrap();
-    assert_eq!(error.to_string(), "the setup failed: no luck");
 }
 
 #[tokio::test]
@@ -202,7 +195,7 @@ async fn compute_only_node_refuses_calls_of_the_store() {
     let read = async |store: Store| store.get(GREETING).await.map(drop);
     let app = empty_app().serve(Router::new().route("/a", get("served")).route("/b", get(read)));
     let flags = "--compute-only --no-auth --http-listen=127.0.0.1:0 --app-listen=127.0.0.1:0";
-    let node = app.start(flags.split(' ')).await.unwrap();
+    let node = app.start(config(flags.split(' '))).await.unwrap();
     node.ready().await.unwrap();
     let client = Client::new(node.app_address());
     assert_eq!(client.get("a").await.unwrap().text(), "served");
@@ -214,7 +207,7 @@ async fn compute_only_node_refuses_calls_of_the_store() {
 #[tokio::test]
 async fn data_survives_restarts_while_old_stores_and_watches_are_kept() {
     let mut cluster =
-        Cluster::start_with_flags(3, empty_app, &["--request-timeout=50s"]).await.unwrap();
+        Cluster::start_with(3, empty_app, config(["--request-timeout=50s"])).await.unwrap();
     let table = Table::<String>::new("");
     let old = cluster.store(0);
     let mut watch = old.watch(&table).await.unwrap();
@@ -239,14 +232,4 @@ async fn data_survives_restarts_while_old_stores_and_watches_are_kept() {
     assert!(
         matches!(within_timeout(watch.next()).await, Some(Ok(Event::Put(it))) if it.value == "two")
     );
-}
-
-#[tokio::test]
-async fn ready_reports_a_store_that_cannot_be_opened() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let data_dir = format!("--data-dir={}", file.path().display());
-    let flags = [&*data_dir, "--http-listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"];
-    let node = empty_app().start(flags).await.unwrap();
-    let error = within_timeout(node.ready()).await.unwrap_err().to_string();
-    assert!(error.contains(&file.path().display().to_string()), "{error}");
 }

@@ -11,14 +11,15 @@ mod listener;
 mod roles;
 mod routes;
 mod singleton;
+mod startup;
 mod store;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::Router;
-use hearth::App;
 use hearth::testing::Cluster;
+use hearth::{App, Config};
 use hearth_testing::http::Client;
 
 /// Generous enough for a busy machine.
@@ -30,6 +31,16 @@ const PATIENT: [&str; 4] = [
     "--raft-election-timeout-max=4s",
     "--storage-stall-timeout=50s",
 ];
+
+/// Returns the equivalent of these flags.
+fn config<'a>(flags: impl IntoIterator<Item = &'a str>) -> Config {
+    flags.into_iter().fold(Config::new(), |config, flag| {
+        match flag.split_once('=').unwrap_or((flag, "true")) {
+            ("--config", path) => config.file(path),
+            (flag, value) => config.set(&flag[2..].replace('-', "_"), value),
+        }
+    })
+}
 
 fn empty_app() -> App {
     App::new("test", "0")
@@ -44,7 +55,7 @@ async fn start(
     app: impl Fn() -> App + Send + Sync + 'static,
     flags: &[&str],
 ) -> Cluster {
-    Cluster::start_with_flags(nodes, app, &[&PATIENT, flags].concat()).await.unwrap()
+    Cluster::start_with(nodes, app, config([&PATIENT, flags].concat())).await.unwrap()
 }
 
 fn address(cluster: &Cluster, node: usize) -> SocketAddr {

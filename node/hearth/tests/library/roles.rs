@@ -15,7 +15,7 @@ use tower_http::cors::CorsLayer;
 
 use crate::handlers::{feed, read, tunnel, write};
 use crate::http::{Connection, VERSIONS, request};
-use crate::{address, api, client, serving, start, wait_until, within_timeout};
+use crate::{address, api, client, config, serving, start, wait_until, within_timeout};
 
 pub const TOKENS: &str =
     concat!("--security-tokens=", env!("CARGO_MANIFEST_DIR"), "/../hearthd/tests/tokens.toml");
@@ -140,7 +140,7 @@ async fn cluster_without_credentials_gives_roles_only_to_local_clients() {
          --app-insecure --no-auth",
         directory.path().display()
     );
-    let node = serving(router())().start(flags.split(' ')).await.unwrap();
+    let node = serving(router())().start(config(flags.split(' '))).await.unwrap();
     node.ready().await.unwrap();
     let visitor = Client::new(([127, 0, 0, 1], node.app_address().port()).into());
     assert_eq!(visitor.get("name").await.unwrap().status, 401);
@@ -149,10 +149,13 @@ async fn cluster_without_credentials_gives_roles_only_to_local_clients() {
 
 #[tokio::test]
 async fn node_that_does_not_know_the_policy_admits_nobody() {
-    let mut cluster =
-        hearth::testing::Cluster::start_with_flags(2, serving(router()), &["--request-timeout=1s"])
-            .await
-            .unwrap();
+    let mut cluster = hearth::testing::Cluster::start_with(
+        2,
+        serving(router()),
+        config(["--request-timeout=1s"]),
+    )
+    .await
+    .unwrap();
     cluster.kill(1);
     cluster.kill(0);
     cluster.restart(0).await.unwrap();

@@ -7,7 +7,7 @@ use hearth::testing::Cluster;
 use hearth::{App, Code, Error, Key, Result, Store, Txn};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::{client, empty_app, start, wait_until, within_timeout};
+use crate::{client, config, empty_app, start, wait_until, within_timeout};
 
 const COUNT: Key<i64> = Key::new("count");
 
@@ -64,7 +64,7 @@ async fn former_instance_cannot_commit() {
 #[tokio::test]
 async fn moves_after_a_stop_and_a_crash_and_ends_without_a_quorum() {
     let (app, mut instances) = reporting_app();
-    let mut cluster = Cluster::start_with_flags(3, app, &["--request-timeout=50s"]).await.unwrap();
+    let mut cluster = Cluster::start_with(3, app, config(["--request-timeout=50s"])).await.unwrap();
     let mut instance = within_timeout(instances.recv()).await.unwrap();
     for is_crash in [false, true] {
         let (node, _) = holder(&cluster, 0).await;

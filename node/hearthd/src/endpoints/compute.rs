@@ -53,7 +53,11 @@ pub(crate) fn endpoints(
 async fn cpu(state: Arc<(Cpu, Context)>, head: RequestHead) -> Result<Response> {
     let count = parse_count(&head.uri)?;
     let (cpu, node) = &*state;
-    let priority = if node.is_writing() { CpuPriority::Background } else { CpuPriority::Immediate };
+    let priority = if hearth::unstable::is_writing(node) {
+        CpuPriority::Background
+    } else {
+        CpuPriority::Immediate
+    };
     let response = match count {
         None => cpu.sum(priority).await.map(json_response),
         Some(count) => cpu.sums(count, priority).await.map(json_response),

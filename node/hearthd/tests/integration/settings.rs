@@ -76,7 +76,7 @@ that rarely need changing are listed only by `hearthd --print-config`.
 #[test]
 fn configuration_reference_is_current() {
     let mut page = REFERENCE_HEADER.to_owned();
-    for (section, keys) in hearthd::app().sections() {
+    for (section, keys) in hearth::unstable::sections(&hearthd::app()) {
         let title =
             if section.is_empty() { "General".to_owned() } else { format!("`[{section}]`") };
         page += &format!("\n## {title}\n\n| Setting | Default | Description |\n|---|---|---|\n");

@@ -43,9 +43,12 @@ pub async fn reserve(setting: &str, address: &str) -> anyhow::Result<TcpSocket> 
                 }
                 tokio::time::sleep(BIND_RETRY_INTERVAL).await;
             }
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => anyhow::bail!(
-                "{setting} {address}: {error}. Stop the process that uses it, or change {setting}"
-            ),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                let message = format!(
+                    "{setting} {address}: {error}. Stop the process that uses it, or change {setting}"
+                );
+                return Err(error).context(message);
+            }
             bound => return bound.with_context(|| format!("{setting} {address}")),
         }
     }

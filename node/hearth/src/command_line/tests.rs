@@ -2,6 +2,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use super::*;
+use crate::config::{memory, settings};
 
 fn program() -> Program {
     Program::new("hearthd", "0")
@@ -54,6 +55,7 @@ fn parse_error(variables: &[(&str, &str)], args: &[&str]) -> String {
     error
 }
 
+#[cfg(feature = "completions")]
 #[test]
 fn completions_and_man_pages_cover_settings_and_subcommands() {
     let Ok(Action::Completions { shell }) = parse(&[], &["completions", "bash"]) else {
@@ -425,16 +427,6 @@ fn reachable_node_bootstraps_only_with_initial_cluster() {
     assert_eq!(member_count(""), 1);
     assert_eq!(member_count("--peer-advertise h:1"), 0);
     assert_eq!(member_count("--peer-advertise h:1 --initial-cluster n1=h:1"), 1);
-}
-
-#[test]
-fn removed_settings_are_ignored_with_a_warning() {
-    let file = file("[compute.cpu]\nthreads = 0");
-    let path = file.path().to_str().unwrap();
-    let options = node_options(&[], &["--config", path, "--log-lines-max", "0"]);
-    for name in ["--log-lines-max", &format!("{path}: line 2: compute.cpu_threads")] {
-        assert!(options.warnings.contains(&removed::warning(name)), "{name}");
-    }
 }
 
 #[test]

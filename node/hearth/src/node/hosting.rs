@@ -18,9 +18,11 @@ use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::app::{App, Context, ShutdownHook};
+use crate::app::{App, ShutdownHook};
 use crate::config::options::NodeOptions;
 use crate::config::program::ApplicationSettings;
+use crate::context::Context;
+use crate::error::{NodeError, NodeErrorKind};
 use crate::singleton::Singleton;
 
 /// The parts of an application that a node runs.
@@ -54,6 +56,7 @@ impl Application {
         settings: ApplicationSettings,
         state: &Arc<NodeState>,
     ) -> Option<App> {
+        app.dev = None;
         let Some(setup) = app.setup.take() else { return Some(app) };
         state.is_setting_up.store(true, Ordering::Relaxed);
         // These run even if the setup does not finish.
@@ -74,8 +77,10 @@ impl Application {
     ) -> anyhow::Result<Option<JoinHandle<()>>> {
         self.shutdown_hooks.append(&mut app.shutdown_hooks);
         ensure!(
-            app.setup.is_none() && app.program.has_listener() == self.socket.is_some(),
-            "App::setup and App::single_address must not be called within a setup"
+            app.setup.is_none()
+                && app.dev.is_none()
+                && app.program.has_listener() == self.socket.is_some(),
+            "App::setup, App::dev and App::single_address must not be called within a setup"
         );
         check_singletons(&app.singletons)?;
         self.singletons = app.singletons;
@@ -95,7 +100,9 @@ impl Application {
         let Some(socket) = self.socket.take() else { return Ok(None) };
         let _runtime = state.application_runtime.enter();
         let address = socket.local_addr()?;
-        let listener = bind::listen(socket).with_context(|| format!("app.listen {address}"))?;
+        let listener = bind::listen(socket)
+            .with_context(|| format!("app.listen {address}"))
+            .map_err(|error| NodeError::new(NodeErrorKind::Bind, error))?;
         let server = Server::new(
             Arc::clone(state),
             RequestLimits { idle_timeout: options.app.idle_timeout, ..options.request_limits },

@@ -1,0 +1,125 @@
+//! The error of a node that cannot start or continue.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+
+use axum::BoxError;
+use hearth_raft::{DataDirError, OpenError};
+
+/// The reason why a node did not start, or has stopped.
+///
+/// It is displayed as one line for the operator, which includes the causes and the remedy.
+/// [`Error::source`] has the cause itself, such as an `io::Error` or the error of a setup.
+///
+/// ```
+/// use hearth::{App, Config, NodeErrorKind};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), hearth::BoxError> {
+/// let config = Config::new().set("history.retension", "1h");
+/// let error = App::new("shop", "1.0.0").start(config).await.unwrap_err();
+/// assert_eq!(error.kind(), NodeErrorKind::Config);
+/// assert_eq!(error.to_string(), "unknown key history.retension; did you mean history.retention?");
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct NodeError {
+    kind: NodeErrorKind,
+    error: Arc<anyhow::Error>,
+}
+
+/// The kind of a [`NodeError`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum NodeErrorKind {
+    /// A setting is unknown or invalid, or names a certificate, secret or directory that is unusable.
+    Config,
+    /// An address cannot be bound. The source is an `io::Error`.
+    Bind,
+    /// Another node has locked the data directory.
+    DataDirInUse,
+    /// The store cannot be opened, has stopped, or cannot be closed.
+    Store,
+    /// The node may not be a member: the cluster or the data directory belongs to another cluster,
+    /// application or node.
+    Membership,
+    /// The application's setup failed, or its routes or jobs conflict.
+    Application,
+    /// Anything else, such as a lack of threads. A later version may give it another kind.
+    Other,
+}
+
+impl NodeError {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> NodeErrorKind {
+        self.kind
+    }
+
+    /// Gives `error` a kind, unless it already has one.
+    pub(crate) fn new(kind: NodeErrorKind, error: impl Into<anyhow::Error>) -> Self {
+        error.into().downcast().unwrap_or_else(|error| Self { kind, error: Arc::new(error) })
+    }
+
+    pub(crate) fn other(error: impl Into<anyhow::Error>) -> Self {
+        Self::new(NodeErrorKind::Other, error)
+    }
+
+    pub(crate) fn of_setup(cause: impl Into<BoxError>) -> Self {
+        // Unlike anyhow's context, this lets a caller downcast the source to its own type.
+        #[derive(Debug, thiserror::Error)]
+        #[error("the setup failed")]
+        struct SetupFailure(#[source] BoxError);
+
+        Self::new(NodeErrorKind::Application, SetupFailure(cause.into()))
+    }
+
+    pub(crate) fn of_open(error: anyhow::Error) -> Self {
+        let kind = match error.downcast_ref() {
+            Some(OpenError::DataDir(DataDirError::InUse { .. })) => NodeErrorKind::DataDirInUse,
+            Some(
+                OpenError::DataDir(DataDirError::NameMismatch { .. })
+                | OpenError::Bootstrap(_)
+                | OpenError::ClusterMismatch { .. }
+                | OpenError::ApplicationMismatch { .. }
+                | OpenError::Superseded { .. }
+                | OpenError::DuplicateNode { .. },
+            ) => NodeErrorKind::Membership,
+            _ => NodeErrorKind::Store,
+        };
+        Self::new(kind, error)
+    }
+}
+
+impl fmt::Display for NodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format_error_chain(&self.error))
+    }
+}
+
+impl fmt::Debug for NodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeError")
+            .field("kind", &self.kind)
+            .field("message", &self.to_string())
+            .finish()
+    }
+}
+
+impl Error for NodeError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.error.source()
+    }
+}
+
+/// Formats the error and its causes on one line, skipping a cause that the message already has.
+pub(crate) fn format_error_chain(error: &anyhow::Error) -> String {
+    let mut line = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !line.ends_with(&cause) && !line.contains(&format!(": {cause}")) {
+            line.push_str(": ");
+            line.push_str(&cause);
+        }
+    }
+    line
+}
