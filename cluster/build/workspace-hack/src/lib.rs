@@ -3,4 +3,5 @@
 //!
 //! Cargo resolves features for the selected packages only. Without this crate, building one after
 //! the other would recompile tokio, hyper, rustls and everything that depends on them.
+//! Only tokio's test clock is left out, because it must not be in the programs.
 //! `.ci/checks/features` names any dependency that is missing from the manifest.
