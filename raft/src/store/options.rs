@@ -114,7 +114,7 @@ pub(crate) fn raft_config(
         enable_leader_restore: Some(false),
         // The byte limit on a message is reached first. See `LogOptions::read_bytes_max`.
         max_payload_entries: 4096,
-        // `trigger_checkpoints` schedules checkpoints instead.
+        // `checkpoint_schedule` schedules checkpoints instead.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         // `purge_log` schedules purges instead.
         max_in_snapshot_log_to_keep: u64::MAX,

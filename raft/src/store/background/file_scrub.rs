@@ -48,7 +48,7 @@ impl FileScrubber {
         let scrubbed = background::run("scrub", move || {
             let ((log, checkpoints), throttle_control) = (files, ThrottleControl::default());
             let mut throttle = Throttle::new(&throttle_control);
-            // `trigger_checkpoints` repairs what this finds.
+            // `checkpoint_schedule` repairs what this finds.
             checkpoints.scrub(|| throttle.pause())?;
             let damage = log.scrub(|| throttle.pause())?;
             if damage.is_some() {

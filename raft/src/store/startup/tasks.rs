@@ -22,8 +22,8 @@ use crate::store::background::leader_placement::LeaderPlacement;
 use crate::store::background::repair::Repairer;
 use crate::store::background::superseded::ClusterPrecedence;
 use crate::store::background::{
-    clock_sync, disk_stall, election_backoff, file_scrub, key_expiry, log_recovery, log_regression,
-    scrub, staleness,
+    catch_up, checkpoint_schedule, clock_sync, disk_stall, election_backoff, file_scrub,
+    key_expiry, log_recovery, log_regression, purge_log, raft_failure, scrub, staleness,
 };
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::rpc_server::RpcServer;
@@ -31,7 +31,7 @@ use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::startup::checkpoint_repair::{VERIFY_TOPIC, verify_values};
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
-use crate::store::{RaftStore, background, replicas, rpc_server, verification};
+use crate::store::{RaftStore, replicas, rpc_server, verification};
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::socket::tcp::TcpListener;
 
@@ -152,7 +152,7 @@ impl RaftStore {
     }
 
     fn spawn_checkpointing(&mut self, context: &TaskContext) {
-        self.spawn(background::trigger_checkpoints(
+        self.spawn(checkpoint_schedule::run(
             self.raft.clone(),
             self.state.clone(),
             Arc::clone(&self.checkpoints),
@@ -160,7 +160,7 @@ impl RaftStore {
             Arc::clone(&context.capacity),
             self.options.clone(),
         ));
-        self.spawn(background::purge_log(
+        self.spawn(purge_log::run(
             self.raft.clone(),
             self.log.clone(),
             Arc::clone(&self.checkpoints),
@@ -291,14 +291,14 @@ impl RaftStore {
             failure.send_replace(Some(dir.wait_until_displaced(cluster_id).await.to_string()));
         });
         let log = self.log.clone();
-        self.spawn(background::monitor_raft_failure(
+        self.spawn(raft_failure::run(
             self.raft.metrics(),
             move || log.failure(),
             context.failure.clone(),
         ));
         let (raft, state) = (self.raft.clone(), self.state.clone());
         let caught_up = context.caught_up.clone();
-        self.spawn(async move { background::wait_for_catch_up(&raft, &state, &caught_up).await });
+        self.spawn(async move { catch_up::run(&raft, &state, &caught_up).await });
     }
 
     /// Starts expiry, the staleness monitor, clock synchronization and periodic hash checks.
