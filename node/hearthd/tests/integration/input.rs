@@ -105,6 +105,7 @@ fn every_write_honours_its_fence() {
     }
 }
 
+/// Also checks an assumption about hyper; see `node/server/src/server/stream/disconnect.rs`.
 #[test]
 fn closing_the_connection_cancels_a_wait() {
     let node = TestNode::start_ready(&[]);

@@ -29,7 +29,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::server::connection::Connection;
-use crate::server::timeout_stream::HTTP2_PREFACE;
+use crate::server::stream::preface::HTTP2_PREFACE;
 
 /// Number of ticks in the shorter timeout. A timeout takes effect up to one tick late.
 const TICKS_PER_TIMEOUT: u32 = 4;

@@ -36,8 +36,10 @@ use crate::server::body::{DrainLimits, RequestBody, UnreadBodySlot};
 use crate::server::connection::Connection;
 use crate::server::flow_control::grown_window;
 use crate::server::http2_stream::{IncomingStream, send_response};
+use crate::server::stream::HttpStream;
+use crate::server::stream::timeouts::TIMEOUT_CHECK_INTERVAL;
+use crate::server::stream::transport::ClientStream;
 use crate::server::stream_executor::StreamSet;
-use crate::server::timeout_stream::{ClientStream, TIMEOUT_CHECK_INTERVAL, TimeoutStream};
 use crate::server::write_batcher::WriteBatcher;
 
 /// Limits of one connection.
@@ -96,7 +98,7 @@ const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Serves a connection until the client disconnects or times out, or until `stop` becomes true and
 /// all requests have completed.
 pub(super) async fn serve<S>(
-    stream: TimeoutStream<S>,
+    stream: HttpStream<S>,
     connection: Arc<Connection>,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), h2::Error>

@@ -22,7 +22,8 @@ use crate::limits::RequestLimits;
 use crate::security::https::HttpsAcceptor;
 use crate::server::connection::Connection;
 use crate::server::pause_detector::{PauseDetector, ReadDelay};
-use crate::server::timeout_stream::{ClientStream, TimeoutStream};
+use crate::server::stream::HttpStream;
+use crate::server::stream::transport::ClientStream;
 use crate::server::{Server, application, http1, http2};
 
 /// Delay before accepting again after an error such as too many open files.
@@ -203,7 +204,7 @@ where
         let served = Box::pin(application::serve(stream, connection, stop)).await;
         return served.map_err(anyhow::Error::from_boxed);
     }
-    let mut stream = TimeoutStream::new(stream, Arc::clone(&connection));
+    let mut stream = HttpStream::new(stream, Arc::clone(&connection));
     let is_http2 = tokio::select! {
         biased;
         is_http2 = stream.detect_http2() => is_http2?,

@@ -1,8 +1,8 @@
 //! Listeners, connections, TLS and timeouts. The server knows no API: each listener is given a
 //! [`Service`] that handles its requests.
 //!
-//! [`bind`] opens a socket, and [`listener`] accepts its connections. [`timeout_stream`] enforces
-//! the timeouts on a connection's stream. [`http1`] or [`http2`] then passes each request to the
+//! [`bind`] opens a socket, and [`listener`] accepts its connections. [`stream`] enforces
+//! the timeouts on reads and writes. [`http1`] or [`http2`] then passes each request to the
 //! service, together with its [`connection`]. Unless the request is a gRPC call, the service first
 //! calls [`Server::validate_headers`]: [`protocol`] rejects malformed or ambiguous requests, and
 //! [`hosts`] rejects cross-site writes. The connections of `app.listen` bypass all of that after the
@@ -26,8 +26,8 @@ mod pause_detector;
 mod protocol;
 mod proxies;
 pub mod request_id;
+mod stream;
 mod stream_executor;
-mod timeout_stream;
 mod write_batcher;
 
 use std::net::IpAddr;
