@@ -15,16 +15,22 @@ const RESPONSE_BUFFER_BYTES: usize = 4096;
 /// Maximum response size, in bytes.
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
 
+/// Encodes a request. A `body` adds its `Content-Length` to `headers`.
+pub fn encode(method: &str, path: &str, headers: &[(&str, &str)], body: Option<&[u8]>) -> Vec<u8> {
+    let mut head = format!("{method} {path} HTTP/1.1\r\nHost: node\r\n");
+    head.extend(headers.iter().flat_map(|&(name, value)| [name, ": ", value, "\r\n"]));
+    head.extend(body.map(|body| format!("Content-Length: {}\r\n", body.len())));
+    [head.as_bytes(), b"\r\n", body.unwrap_or_default()].concat()
+}
+
 /// Encodes a `GET` request without extra headers.
 pub fn get(path: &str) -> Vec<u8> {
-    format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n").into_bytes()
+    encode("GET", path, &[], None)
 }
 
 /// Encodes a `PUT` request with `body`.
 pub fn put(path: &str, body: impl AsRef<[u8]>) -> Vec<u8> {
-    let (body, length) = (body.as_ref(), body.as_ref().len());
-    let head = format!("PUT {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n\r\n");
-    [head.as_bytes(), body].concat()
+    encode("PUT", path, &[], Some(body.as_ref()))
 }
 
 enum Stream {

@@ -57,8 +57,8 @@ struct SharedState {
     /// The sequence that each client repeats.
     operations: Vec<Operation>,
     closed_connections: AtomicU64,
-    /// The token for the HTTP API, if the cluster requires authentication.
-    token: Option<String>,
+    /// The `Authorization` header for the HTTP API, if the cluster requires authentication.
+    authorization: Option<String>,
 }
 
 /// The load balancer's view of a node.
@@ -99,7 +99,7 @@ impl BalancedLoad {
             nodes: nodes.collect(),
             operations,
             closed_connections: AtomicU64::default(),
-            token: cluster.node(0).client.token().map(str::to_owned),
+            authorization: cluster.node(0).client.token().map(|token| format!("Bearer {token}")),
         });
         let probes =
             (0..shared.nodes.len()).map(|i| probe_readiness(Arc::clone(&shared), i)).collect();
@@ -229,10 +229,10 @@ impl BalancedClient {
         let path = format!("/v1/kv/{key}");
         match operation {
             Operation::HttpPut => {
-                self.send_http(i, &http1::put(&path, &value)).await?;
+                self.send_http(i, "PUT", &path, Some(value.as_bytes())).await?;
             }
             Operation::HttpGet => {
-                let found = self.send_http(i, &http1::get(&path)).await?;
+                let found = self.send_http(i, "GET", &path, None).await?;
                 ensure!(found == value, "expected {value}, found {found}");
             }
             Operation::EtcdPut => {
@@ -245,7 +245,7 @@ impl BalancedClient {
                 ensure!(is_equal, "expected {value}, found {found:?}");
             }
             Operation::Cpu => {
-                self.send_http(i, &http1::get("/cpu")).await?;
+                self.send_http(i, "GET", "/cpu", None).await?;
             }
         }
         Ok(())
@@ -265,7 +265,7 @@ impl BalancedClient {
                     result => return result,
                 }
             }
-            if self.shared.token.is_some() {
+            if self.shared.authorization.is_some() {
                 let login = AuthenticateRequest { name: ROOT.into(), password: ROOT.into() };
                 let token = client.authenticate(login).await?.token;
                 client = client.with_token(self.login_token.insert(token))?;
@@ -286,17 +286,19 @@ impl BalancedClient {
     }
 
     /// Returns the body of a successful response.
-    async fn send_http(&mut self, i: usize, request: &[u8]) -> Result<String> {
+    async fn send_http(
+        &mut self,
+        i: usize,
+        method: &str,
+        path: &str,
+        body: Option<&[u8]>,
+    ) -> Result<String> {
         let (mut connection, kind) = match self.connections[i].http.take() {
             Some(connection) => (connection, "reused connection"),
             None => (Connection::open(self.shared.nodes[i].http).await?, "new connection"),
         };
-        let mut request = request.to_vec();
-        if let (Some(token), Some(end)) =
-            (&self.shared.token, request.iter().position(|b| *b == b'\n'))
-        {
-            request.splice(end..end, format!("\nAuthorization: Bearer {token}\r").into_bytes());
-        }
+        let header = self.shared.authorization.as_deref().map(|value| ("Authorization", value));
+        let request = http1::encode(method, path, header.as_slice(), body);
         let response = connection.send(&request).await.context(kind)?;
         let body = String::from_utf8_lossy(connection.body()).into_owned();
         ensure!((200..300).contains(&response.status), "status {}: {body}", response.status);
