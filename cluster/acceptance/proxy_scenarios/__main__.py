@@ -139,6 +139,9 @@ def main():
         for proxy in lossy_proxies:
             forwarding.no_resend(proxy)
             sandbox.passed(f"{proxy.name} does not resend a write whose response is lost")
+            if proxy.name == "nginx":
+                forwarding.failed_requests(proxy)
+                sandbox.passed("nginx serves after a request to each node has failed")
         time.sleep(max(0, idle_until - time.monotonic()))
         for requests in idle_requests:
             requests.finish()

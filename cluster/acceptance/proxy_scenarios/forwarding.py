@@ -112,4 +112,11 @@ def no_resend(proxy):
                      (502, 1), (status, LossyRelay.received[request_id]))
 
 
+def failed_requests(proxy):
+    """Failed requests do not take all nodes out of service. `proxy` is as for `no_resend`."""
+    for number in range(6):
+        proxy.send("GET", "/livez", None, {"X-Request-Id": f"lose-{proxy.name}-all-{number}"})
+        proxy.expect(200, "GET", "/livez")
+
+
 CHECKS = [keys, largest_bodies, etags, host_and_console, client_address, backup]
