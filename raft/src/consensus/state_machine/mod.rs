@@ -1,463 +1,37 @@
 //! The openraft state machine, implemented on top of [`State`].
 //!
-//! **View publication.** While a view shares tree nodes with the live maps, each update must copy
-//! the tree nodes on its path instead of modifying them in place, which costs several times as much
-//! as the update itself. A batch therefore publishes a view only if a reader has taken one since
-//! the last batch or is waiting for one. Otherwise it drops the previous view, which would keep
-//! overwritten values in memory.
-//!
-//! Under a steady read load, every batch publishes a view and no read takes the lock. Only the
-//! first read after an idle period creates its own view, under the lock that is held while a batch
-//! is applied. Periodic tasks, such as the TTL timer, must not take views, because each view forces
-//! the following updates to copy again.
+//! This file applies entries. [`adapter`] implements openraft's traits, [`values`] reads large values
+//! outside the lock, and [`handle`] gives readers access to the state.
 
 mod adapter;
+mod handle;
 pub(crate) mod metrics;
 mod values;
 
 use std::io;
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
-use std::time::Duration;
 
-use arc_swap::{ArcSwap, ArcSwapOption, Guard};
-use hearth_state::command::Command;
 use hearth_state::command::reply::Reply;
-use hearth_state::snapshot::frozen_state::FrozenState;
-use hearth_state::state::contents::{State, View};
+use hearth_state::state::contents::State;
 use hearth_state::state::history::Changes;
-use hearth_state::state::policy::Policy;
-use hearth_state::state::record::PinnedRecord;
 use hearth_state::state::value_reads::ReadMode;
-use hearth_state::threads::background;
-use hearth_state::threads::blocking::in_place;
-use hearth_state::threads::throttle::Activity;
 use hearth_state::types::raft::{Entry, StoredMembership, TypeConfig};
 use hearth_state::types::write_outcome::CommittedWrite;
 use hearth_state::value_log::ValueLog;
 use hearth_state::value_log::writer::BackgroundWriter;
 use hearth_state::watch::Watches;
 use hearth_storage::checkpoint::Checkpoints;
-use hearth_storage::hash_check::HashChecks;
 use hearth_storage::log::LogStore;
-use hearth_storage::quarantine::Quarantine;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::EntryResponder;
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
 
+pub(crate) use crate::consensus::state_machine::handle::StateHandle;
 use crate::consensus::state_machine::metrics::StateMetrics;
 
 /// Size of the changes after which a batch ends early. Small commands can make large changes, which
 /// stay in memory until the value log is written.
 const BATCH_CHANGE_BYTES_MAX: u64 = 4 << 20;
-
-/// Time after which a task that waits for the state hands its thread's other tasks over.
-const LOCK_WAIT_MAX: Duration = Duration::from_millis(20);
-
-/// A shared handle to the live state. Provides the latest view and a way to wait for a newer one.
-#[derive(Clone)]
-pub(crate) struct StateHandle(Arc<Shared>);
-
-#[derive(Default)]
-struct Shared {
-    /// Locked while a batch is applied or a view is created.
-    state: Mutex<State>,
-    /// The latest view, or `None` if entries were applied after it was published.
-    view: ArcSwapOption<State>,
-    /// Whether a reader has taken a view since the last one was published, or is waiting for the
-    /// next.
-    view_requested: AtomicBool,
-    /// Log index of the last entry applied.
-    applied: AtomicU64,
-    /// The applied index as a channel, for tasks that wait on it.
-    applied_index: watch::Sender<u64>,
-    revision: AtomicU64,
-    compacted_revision: AtomicU64,
-    policy: ArcSwap<Policy>,
-    policy_changes: watch::Sender<()>,
-    /// Whether a linearizable read has completed since the state was loaded or replaced.
-    is_confirmed: AtomicBool,
-    feature_level: AtomicU16,
-    applied_commands: AtomicU64,
-    applied_bytes: AtomicU64,
-    ordinary_writes: AtomicU64,
-    data_bytes: AtomicU64,
-    memory_bytes: AtomicU64,
-    tombstone_bytes: AtomicU64,
-    cached_responses: AtomicU64,
-    cached_response_bytes: AtomicU64,
-    clock_ms: AtomicU64,
-    next_expiry_ms: AtomicU64,
-    is_discarded: AtomicBool,
-    /// See [`StateHandle::blocked_index`].
-    blocked_index: AtomicU64,
-    raft_started: AtomicBool,
-    /// Whether applying an entry failed, which may have left it partially applied. Read it
-    /// only while `state` is locked.
-    has_failed: AtomicBool,
-    hash_checks: HashChecks,
-    quarantine: Quarantine,
-    activity: Arc<Activity>,
-}
-
-/// The locked state. A panic marks it as failed, because the mutex has no poisoning.
-struct StateGuard<'a> {
-    guard: MutexGuard<'a, State>,
-    has_failed: &'a AtomicBool,
-}
-
-impl Deref for StateGuard<'_> {
-    type Target = State;
-
-    fn deref(&self) -> &State {
-        &self.guard
-    }
-}
-
-impl DerefMut for StateGuard<'_> {
-    fn deref_mut(&mut self) -> &mut State {
-        &mut self.guard
-    }
-}
-
-impl Drop for StateGuard<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.has_failed.store(true, Ordering::Relaxed);
-        }
-    }
-}
-
-impl StateHandle {
-    pub(crate) fn new(view: View) -> Self {
-        let handle = Self(Arc::new(Shared {
-            state: Mutex::new(State::from_checkpointed(&view)),
-            applied_index: watch::Sender::new(view.applied_index()),
-            ..Shared::default()
-        }));
-        handle.store_counters(&view);
-        handle.0.view.store(Some(view));
-        handle
-    }
-
-    /// Returns the hash checks, which hold the full state hash at the latest hash-check entry.
-    pub(crate) fn hash_checks(&self) -> &HashChecks {
-        &self.0.hash_checks
-    }
-
-    /// Returns the quarantine status, which determines whether the state may be read.
-    pub(crate) fn quarantine(&self) -> &Quarantine {
-        &self.0.quarantine
-    }
-
-    /// Returns the counter that tells background work whether it competes with requests.
-    pub(crate) fn activity(&self) -> &Arc<Activity> {
-        &self.0.activity
-    }
-
-    /// Returns the log index of the last applied entry.
-    pub(crate) fn applied_index(&self) -> u64 {
-        self.0.applied.load(Ordering::Acquire)
-    }
-
-    /// Returns [`State::revision`] as of the last applied entry.
-    pub(crate) fn revision(&self) -> u64 {
-        self.0.revision.load(Ordering::Acquire)
-    }
-
-    /// Returns [`State::compacted_revision`] as of the last applied entry.
-    pub(crate) fn compacted_revision(&self) -> u64 {
-        self.0.compacted_revision.load(Ordering::Relaxed)
-    }
-
-    /// Returns [`State::policy`] as of the last applied entry.
-    pub(crate) fn policy(&self) -> Guard<Arc<Policy>> {
-        self.0.policy.load()
-    }
-
-    pub(crate) fn policy_changes(&self) -> watch::Receiver<()> {
-        self.0.policy_changes.subscribe()
-    }
-
-    /// Records that a linearizable read has returned `view`.
-    pub(crate) fn confirm(&self, view: &State) {
-        if !view.is_discarded && !self.is_confirmed() {
-            self.0.is_confirmed.store(true, Ordering::SeqCst);
-        }
-    }
-
-    pub(crate) fn is_confirmed(&self) -> bool {
-        self.0.is_confirmed.load(Ordering::SeqCst) && !self.is_discarded()
-    }
-
-    pub(crate) fn feature_level(&self) -> u16 {
-        self.0.feature_level.load(Ordering::SeqCst)
-    }
-
-    /// Returns the number of commands applied since startup. Any other entry counts as one.
-    pub(crate) fn applied_commands(&self) -> u64 {
-        self.0.applied_commands.load(Ordering::Relaxed)
-    }
-
-    /// Returns the total size in bytes of the entries applied since startup. An entry counts with
-    /// the size of its changes if they are larger than its commands.
-    pub(crate) fn applied_bytes(&self) -> u64 {
-        self.0.applied_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Returns [`Changes::ordinary_writes`] as of the last applied entry.
-    pub(crate) fn ordinary_writes(&self) -> u64 {
-        self.0.ordinary_writes.load(Ordering::Relaxed)
-    }
-
-    /// Returns [`State::data_bytes`] as of the last applied entry.
-    pub(crate) fn data_bytes(&self) -> u64 {
-        self.0.data_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Returns [`State::memory_bytes`] and the memory of the tombstones, in bytes.
-    pub(crate) fn memory_usage(&self) -> (u64, u64) {
-        (
-            self.0.memory_bytes.load(Ordering::Relaxed),
-            self.0.tombstone_bytes.load(Ordering::Relaxed),
-        )
-    }
-
-    fn publish_memory_usage(&self, state: &State) {
-        let (shared, order) = (&self.0, Ordering::Relaxed);
-        shared.memory_bytes.store(state.memory_bytes, order);
-        shared.tombstone_bytes.store(state.history.tombstone_bytes, order);
-    }
-
-    /// Returns the number of cached responses and their memory usage in bytes, as of the last
-    /// applied entry.
-    pub(crate) fn idempotency_usage(&self) -> (u64, u64) {
-        (
-            self.0.cached_responses.load(Ordering::Relaxed),
-            self.0.cached_response_bytes.load(Ordering::Relaxed),
-        )
-    }
-
-    /// Returns [`State::clock_ms`] as of the last applied entry.
-    pub(crate) fn clock_ms(&self) -> u64 {
-        self.0.clock_ms.load(Ordering::Relaxed)
-    }
-
-    /// Returns [`State::next_expiry_ms`] as of the last applied entry.
-    pub(crate) fn next_expiry_ms(&self) -> u64 {
-        self.0.next_expiry_ms.load(Ordering::Relaxed)
-    }
-
-    /// Returns the log index of the entry that cannot be applied because no member has a value that
-    /// decides it, if there is one.
-    pub(crate) fn blocked_index(&self) -> Option<u64> {
-        Some(self.0.blocked_index.load(Ordering::Relaxed)).filter(|index| *index > 0)
-    }
-
-    /// Returns whether the state is a [placeholder](State::placeholder).
-    pub(crate) fn is_discarded(&self) -> bool {
-        self.0.is_discarded.load(Ordering::Relaxed)
-    }
-
-    /// Replaces the state with what `new` makes of it, and deletes its value files once nothing
-    /// uses them. No manifest may list them.
-    ///
-    /// # Errors
-    /// Fails if applying an entry has failed.
-    pub(crate) fn replace(
-        &self,
-        watches: &Watches,
-        new: impl FnOnce(&State) -> State,
-    ) -> io::Result<()> {
-        let (old, old_view, wakeups) = {
-            let mut current = self.lock()?;
-            let new = new(&current);
-            self.0.is_confirmed.store(false, Ordering::SeqCst);
-            let old = std::mem::replace(&mut *current, new);
-            // Also take the old view, so that it can be freed once it is unpublished.
-            let old_view = self.latest_view();
-            self.request_view();
-            self.publish_progress(&current);
-            (old, old_view, watches.restart(&current))
-        };
-        wakeups.wake();
-        // This includes the value files that no checkpoint has listed yet.
-        old.history.log.mark_obsolete();
-        // Free the old state in the background without waiting.
-        drop(background::dispose((old, old_view)));
-        Ok(())
-    }
-
-    /// Discards the checkpoint and replaces the state with a placeholder until a snapshot arrives.
-    /// Blocks on I/O. See `hearth_storage::checkpoint::discard` for when this is safe.
-    pub(crate) fn discard(&self, checkpoints: &Checkpoints, watches: &Watches) -> io::Result<()> {
-        checkpoints.discard()?;
-        self.replace(watches, |old| {
-            State::placeholder(old.last_applied, Arc::clone(&old.membership))
-        })
-    }
-
-    /// Calls `read` on the live state without creating a view, so later updates need not copy
-    /// anything. This blocks the apply loop, so use it only to read a few values.
-    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        read(&self.lock_unchecked())
-    }
-
-    /// Returns the records whose stored values may decide `command`, as of the last applied entry.
-    pub(crate) fn deciding_values(&self, command: &Command) -> Vec<PinnedRecord> {
-        match &command.deciding_ranges()[..] {
-            [] => Vec::new(),
-            ranges => self.with_state(|state| state.deciding_values(ranges)),
-        }
-    }
-
-    /// Calls `update` on the live state. It may change only what is local to this node, such as the
-    /// files of the value log. Unpublishes the view, which would keep the previous ones.
-    pub(crate) fn update_local_state<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.lock_unchecked();
-        self.0.view.store(None);
-        let result = update(&mut state);
-        self.publish_memory_usage(&state);
-        result
-    }
-
-    /// Freezes the state and its dirty set for a checkpoint. The view is not published, because
-    /// readers would retain it.
-    ///
-    /// # Errors
-    /// Fails if applying an entry failed or panicked, because a partially applied entry must not
-    /// reach the disk.
-    pub(crate) fn freeze(&self) -> io::Result<FrozenState> {
-        Ok(self.lock()?.freeze())
-    }
-
-    /// Records that openraft has started. Entries applied from now on are new, not replayed.
-    pub(crate) fn mark_started(&self) {
-        self.0.raft_started.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns the most recently published view, if it is still retained.
-    fn latest_view(&self) -> Option<View> {
-        self.0.view.load_full()
-    }
-
-    /// Returns a view that includes every entry whose reply was sent before the call.
-    pub(crate) fn view(&self) -> View {
-        self.0.activity.record();
-        self.request_view();
-        if let Some(view) = self.latest_view()
-            && view.applied_index() >= self.applied_index()
-        {
-            return view;
-        }
-        // If applying an entry panicked, Raft is down. The partially applied entry is never
-        // acknowledged, and the node stops.
-        let state = self.lock_unchecked();
-        match self.latest_view() {
-            // Another reader published a view while this one waited for the lock.
-            Some(view) if view.applied_index() >= state.applied_index() => view,
-            _ => self.publish(&state),
-        }
-    }
-
-    /// Waits for the first view that includes log index `index`. The caller is responsible for the
-    /// timeout.
-    pub(crate) async fn view_at(&self, index: u64) -> View {
-        self.request_view();
-        if self.applied_index() >= index {
-            return self.view();
-        }
-        let mut applied = self.0.applied_index.subscribe();
-        // The sender lives in `self`.
-        drop(applied.wait_for(|applied| *applied >= index).await);
-        self.view()
-    }
-
-    /// Waits for the first view that includes `revision`. The caller is responsible for the
-    /// timeout.
-    pub(crate) async fn view_at_revision(&self, revision: u64) -> View {
-        self.request_view();
-        // The sender lives in `self`.
-        drop(self.subscribe().wait_for(|_| self.revision() >= revision).await);
-        self.view()
-    }
-
-    /// Returns a receiver that is notified after every applied batch.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
-        self.0.applied_index.subscribe()
-    }
-
-    /// Requests that the next batch publish a view.
-    fn request_view(&self) {
-        // The flag is almost always set already, so checking first avoids writing to its cache
-        // line.
-        if !self.0.view_requested.load(Ordering::Relaxed) {
-            self.0.view_requested.store(true, Ordering::SeqCst);
-        }
-    }
-
-    fn publish(&self, state: &State) -> View {
-        let view = Arc::new(state.clone());
-        self.0.view.store(Some(Arc::clone(&view)));
-        view
-    }
-
-    /// Copies the parts of `state` that can be read without the lock.
-    fn store_counters(&self, state: &State) {
-        // A placeholder has an empty policy, which would be taken for open access.
-        if !state.is_discarded && !Arc::ptr_eq(&state.policy, &self.policy()) {
-            self.0.policy.store(Arc::clone(&state.policy));
-            self.0.policy_changes.send_replace(());
-        }
-        self.0.feature_level.store(state.feature_level(), Ordering::SeqCst);
-        self.0.data_bytes.store(state.data_bytes, Ordering::Relaxed);
-        self.publish_memory_usage(state);
-        self.0.cached_responses.store(state.cached_responses.len() as u64, Ordering::Relaxed);
-        self.0
-            .cached_response_bytes
-            .store(state.cached_responses.memory_bytes(), Ordering::Relaxed);
-        self.0.clock_ms.store(state.clock_ms, Ordering::Relaxed);
-        self.0.is_discarded.store(state.is_discarded, Ordering::Relaxed);
-        self.0.next_expiry_ms.store(state.next_expiry_ms(), Ordering::Relaxed);
-        self.0.applied.store(state.applied_index(), Ordering::SeqCst);
-        self.0.revision.store(state.revision(), Ordering::SeqCst);
-        self.0.compacted_revision.store(state.compacted_revision(), Ordering::Relaxed);
-    }
-
-    /// Announces the progress of `state` after a change, and publishes a view if one was requested.
-    fn publish_progress(&self, state: &State) {
-        self.0.activity.record();
-        // Store the index before publishing the view. Once a reader has seen the view, neither it
-        // nor another node may observe a lower index, because a read would then wait only for that
-        // lower index.
-        self.store_counters(state);
-        if self.0.view_requested.swap(false, Ordering::SeqCst) {
-            self.publish(state);
-        } else {
-            self.0.view.store(None);
-        }
-        self.0.applied_index.send_replace(state.applied_index());
-    }
-
-    /// A large delete holds the lock for seconds. Its waiters must not occupy every worker thread,
-    /// because heartbeats would stop.
-    fn lock_unchecked(&self) -> StateGuard<'_> {
-        let state = &self.0.state;
-        let guard = state.try_lock_for(LOCK_WAIT_MAX).unwrap_or_else(|| in_place(|| state.lock()));
-        StateGuard { guard, has_failed: &self.0.has_failed }
-    }
-
-    fn lock(&self) -> io::Result<StateGuard<'_>> {
-        let state = self.lock_unchecked();
-        if self.0.has_failed.load(Ordering::Relaxed) {
-            return Err(io::Error::other("applying an entry failed"));
-        }
-        Ok(state)
-    }
-}
 
 /// Applies committed entries, builds checkpoints and installs snapshots.
 pub struct StateMachine {
@@ -515,10 +89,9 @@ impl StateMachine {
     /// log.
     fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<ValueLog> {
         let mut replies = Vec::with_capacity(batch.len());
-        let shared = &*self.handle.0;
         // Entries replayed at startup have no waiting client and were already counted when first
         // applied.
-        let is_first_apply = shared.raft_started.load(Ordering::Relaxed);
+        let is_first_apply = self.handle.has_started();
         let (log, wakeups) = {
             let mut state = self.handle.lock()?;
             let end_max = state.history.log.end() + BATCH_CHANGE_BYTES_MAX;
@@ -527,13 +100,10 @@ impl StateMachine {
                 && let Some((entry, responder)) = entries.next()
             {
                 let ((commands, bytes), start) = (entry_size(&entry), state.history.log.end());
-                // The flag stays set after an error.
-                shared.has_failed.store(true, Ordering::Relaxed);
-                let outcomes = apply_entry(&mut state, entry, &mut self.changes)?;
-                shared.has_failed.store(false, Ordering::Relaxed);
-                shared.applied_commands.fetch_add(commands as u64, Ordering::Relaxed);
+                let outcomes =
+                    state.try_update(|state| apply_entry(state, entry, &mut self.changes))?;
                 let bytes = (state.history.log.end() - start).max(bytes as u64);
-                shared.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
+                self.handle.count_applied(commands as u64, bytes);
                 let mut is_hash_check = false;
                 for outcome in outcomes.iter().filter(|_| is_first_apply) {
                     match outcome.reply {
@@ -543,7 +113,7 @@ impl StateMachine {
                     }
                 }
                 if is_hash_check {
-                    shared.hash_checks.start(Arc::new(state.clone()));
+                    self.handle.hash_checks().start(Arc::new(state.clone()));
                 }
                 // A placeholder has no outcomes, so the callers are told that they are unknown.
                 let responder = responder.filter(|_| !state.is_discarded);
@@ -554,7 +124,7 @@ impl StateMachine {
             batch.extend(rest);
             let applied_entries = count - batch.len();
             self.metrics.apply_batch_entries.observe(applied_entries as f64);
-            shared.ordinary_writes.store(self.changes.ordinary_writes, Ordering::Relaxed);
+            self.handle.set_ordinary_writes(self.changes.ordinary_writes);
             self.handle.publish_progress(&state);
             self.metrics.observe(&state);
             // Record events after publishing, so that a watcher that receives an event finds the

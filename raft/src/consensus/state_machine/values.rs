@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,7 +52,7 @@ pub(super) async fn prefetch(
     let (mut prefetched, mut bytes) = (HashMap::new(), 0);
     for (index, records) in deciding {
         let values = wait_for_values(state, directory, &records, index).await;
-        state.0.blocked_index.store(0, Ordering::Relaxed);
+        state.set_blocked_index(None);
         let stored = records.iter().filter_map(|record| record.stored_value());
         for (stored, value) in stored.zip(values?) {
             if bytes + value.len() <= PREFETCHED_BYTES_MAX {
@@ -80,7 +79,7 @@ async fn wait_for_values(
             result => return result,
         };
         if error.kind() == io::ErrorKind::NotFound {
-            state.0.blocked_index.store(index, Ordering::Relaxed);
+            state.set_blocked_index(Some(index));
         }
         if logged_kind.replace(error.kind()) != Some(error.kind()) {
             tracing::error!(

@@ -3,6 +3,7 @@
 
 use openraft::membership::{RaftMembership, RaftMembershipEdit};
 
+use super::maintenance::resolve_joint;
 use super::*;
 
 fn members(voters: &[u64], all: &[u64]) -> Members {

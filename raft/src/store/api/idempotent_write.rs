@@ -7,8 +7,9 @@ use hearth_state::command::context::WriteContext;
 use hearth_state::command::op::{IdempotencyKey, Op};
 use hearth_state::types::write_outcome::CommittedWrite;
 
+use crate::store::RaftStore;
+use crate::store::api::write::Delivery;
 use crate::store::errors::WriteError;
-use crate::store::{Delivery, RaftStore};
 
 impl RaftStore {
     /// Performs an idempotent write through the leader. Repeated calls with the same `key` and

@@ -1,4 +1,4 @@
-//! Additional public methods of [`RaftStore`](crate::RaftStore), one feature per file.
+//! Public methods of [`RaftStore`](crate::RaftStore), one feature per file.
 
 mod access;
 mod admin;
@@ -8,5 +8,9 @@ pub(crate) mod introspection;
 pub(super) mod read;
 mod readiness;
 mod sessions;
+mod shutdown;
+mod status;
 mod verify;
+mod views;
 mod watch;
+mod write;

@@ -19,19 +19,23 @@
 //! - A view includes every entry whose reply was sent before the view was taken, so an acknowledged
 //!   write is visible to all later reads on this node.
 
+mod age_writes;
 pub mod ages;
 mod apply;
 pub mod auth;
 pub mod contents;
+mod data_growth;
 pub mod deletion_summary;
 pub mod dirty_set;
 pub mod event;
+mod expiry;
 pub mod hash;
 pub mod history;
 mod idempotency;
 pub mod idempotency_table;
 mod import;
 pub mod key_index;
+mod key_writes;
 pub mod locks;
 pub mod memory;
 pub mod memory_growth;

@@ -12,7 +12,7 @@
 //! | `incoming/` | files of a snapshot that is being received; see [`incoming`] |
 //!
 //! **A checkpoint** syncs the new value files, writes one journal with the changes that the state
-//! has recorded since the previous checkpoint (see [`FrozenState`]), and replaces the manifest.
+//! has recorded since the previous checkpoint, and replaces the manifest; see [`writer`].
 //! Only then is openraft notified and the log purged (invariant 4 in `architecture.md`).
 //!
 //! **Startup** reads every base, replays the journals in order, and then replays the log. Each base
@@ -54,9 +54,11 @@ mod journal;
 mod live_files;
 pub mod load;
 mod manifest;
+mod open;
 pub mod outgoing;
 mod position;
 pub mod verify;
+mod writer;
 
 use std::collections::HashSet;
 use std::io;
@@ -64,36 +66,28 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use hearth_state::fs;
-use hearth_state::snapshot::frozen_state::FrozenState;
 use hearth_state::state::contents::{State, View};
 use hearth_state::state::dirty_set::DirtySet;
-use hearth_state::state::record::Record;
-use hearth_state::sys::is_disk_full_error;
-use hearth_state::threads::background::{self, Priority};
+use hearth_state::threads::background;
 use hearth_state::threads::throttle::ThrottleControl;
 use hearth_state::types::raft::LogId;
-use hearth_state::value_log::{self, ValueDirectory, ValueFile, ValueLog};
+use hearth_state::value_log::{ValueDirectory, ValueFile};
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter, IntGauge};
 
 use crate::checkpoint::base_builder::{DirectoryAllocator, StagedBases};
 use crate::checkpoint::live_files::LiveFiles;
-use crate::checkpoint::manifest::{JournalV1, ManifestV3};
+use crate::checkpoint::manifest::ManifestV3;
 use crate::checkpoint::position::CheckpointPosition;
-use crate::disk::files::{RemoveOnDrop, sync_directory};
-use crate::disk::space::Ballast;
 
 /// Interval at which a full disk is polled for free space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Free space left for other writers, mainly the log, by a large checkpoint or a snapshot.
 const SPACE_RESERVE_BYTES: u64 = 4 << 20;
-/// A checkpoint with at most this many unwritten bytes of the value log may use all free space,
-/// including that of the ballast.
-const SMALL_CHECKPOINT_BYTES_MAX: u64 = 4 << 20;
 
 /// Writes checkpoints, one at a time.
 ///
@@ -151,95 +145,6 @@ impl Drop for Checkpoints {
 }
 
 impl Checkpoints {
-    /// Creates an empty state in `dir` unless one exists, and makes it durable, including the
-    /// directory entry.
-    ///
-    /// # Errors
-    /// Returns any file system error.
-    pub fn create(dir: &Path) -> io::Result<()> {
-        fs::create_dir_all(dir)?;
-        if !manifest::path(dir).try_exists()? && !discard::path(dir).try_exists()? {
-            write_initial(dir, &State::default(), None)?;
-        }
-        dir.parent().map_or(Ok(()), sync_directory)
-    }
-
-    /// Loads the state in `dir`, and deletes no data. Up to `cache_bytes` of large values are
-    /// cached in memory.
-    ///
-    /// # Errors
-    /// Reports corruption, naming the file, if a file is corrupt or missing. Other errors come
-    /// from the file system.
-    pub fn open(
-        dir: &Path,
-        cache_bytes: u64,
-        duration_seconds: Histogram,
-        written_unix_seconds: IntGauge,
-    ) -> io::Result<(Self, View)> {
-        // A killed process may have renamed a file without syncing the directory. The state loaded
-        // now is treated as durable, and the log is purged up to it.
-        if dir.try_exists()? {
-            sync_directory(dir)?;
-        }
-        let (manifest, placeholder) = match discard::load(dir)? {
-            Some((manifest, placeholder)) => (manifest, Some(placeholder)),
-            None => (ManifestV3::read(dir)?, None),
-        };
-        let value_directory = ValueDirectory::new(dir, cache_bytes)?;
-        let state = match placeholder {
-            Some(placeholder) => placeholder,
-            None => load::load(dir, dir, &value_directory, &manifest, ValueLog::open)?,
-        };
-        let next_base = next_base_number(dir)?;
-        let position = Arc::new(CheckpointPosition::from(&state));
-        let value_files = state.history.log.files();
-        value_files.iter().for_each(|file| file.set_listed(true));
-        let live =
-            LiveFiles::new(&value_directory, manifest, Arc::clone(&position), value_files, None);
-        let checkpoints = Self {
-            dir: dir.to_owned(),
-            dir_guard: fs::DirGuard::new(dir),
-            cluster_id: None,
-            value_directory,
-            live_files: ArcSwap::from_pointee(live),
-            index_bytes_peak: AtomicU64::new(position.index_bytes),
-            compact_through: AtomicU64::new(0),
-            last_position: ArcSwap::new(position),
-            write_lock: Mutex::default(),
-            compaction_lock: Mutex::default(),
-            is_open: Mutex::new(true),
-            incoming_lock: Mutex::default(),
-            compaction_input: Mutex::default(),
-            compaction_error: Mutex::default(),
-            throttle_control: ThrottleControl::default(),
-            is_receiving: Arc::default(),
-            is_index_corrupt: Arc::default(),
-            is_disk_full: AtomicBool::new(false),
-            is_disk_low: AtomicBool::new(false),
-            next_base: AtomicU32::new(next_base),
-            cleanup_threads: Mutex::default(),
-            duration_seconds,
-            written_unix_seconds,
-            repairs: OnceLock::new(),
-        };
-        checkpoints.record_written();
-        Ok((checkpoints, Arc::new(state)))
-    }
-
-    /// Sets the cluster that new manifests name, once the feature level permits it.
-    pub fn set_cluster_id(&mut self, cluster_id: u128) {
-        self.cluster_id = Some(cluster_id);
-    }
-
-    /// Removes the files that the manifest does not list. Call it before the first write, and only
-    /// once the node is certain to run: if the manifest is the wrong one, they are the real data.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be listed.
-    pub fn remove_leftovers(&self) -> io::Result<()> {
-        remove_unlisted(&self.dir, &self.live().manifest)
-    }
-
     /// Returns the position of the last durable checkpoint. Never blocks.
     pub fn last_position(&self) -> Arc<CheckpointPosition> {
         self.last_position.load_full()
@@ -253,198 +158,6 @@ impl Checkpoints {
     /// Returns the durable manifest and pins its files. Never blocks.
     fn live(&self) -> Arc<LiveFiles> {
         self.live_files.load_full()
-    }
-
-    /// Runs [`Checkpoints::write_blocking`] on another thread. Then compacts a small index at once,
-    /// or starts compaction, if either is due.
-    pub async fn write(
-        self: &Arc<Self>,
-        frozen: FrozenState,
-    ) -> io::Result<Arc<CheckpointPosition>> {
-        let checkpoints = Arc::clone(self);
-        let write = move || {
-            let is_due = checkpoints.needs_small_compaction(&frozen.view);
-            let view = is_due.then(|| Arc::clone(&frozen.view));
-            let position = checkpoints.write_blocking(frozen)?;
-            if let Some(view) = view {
-                checkpoints.compact_small_index(&view)?;
-            }
-            Ok(position)
-        };
-        // A shutdown has a timeout, and no requests to yield to.
-        let priority =
-            if self.throttle_control.is_disabled() { Priority::Normal } else { Priority::Low };
-        let position = background::run_with_priority("checkpoint", priority, write).await?;
-        if self.compaction_input.lock().is_some() {
-            let checkpoints = Arc::clone(self);
-            // Compaction runs detached.
-            drop(background::run("compaction", move || {
-                checkpoints.compact_blocking();
-                Ok(())
-            }));
-        }
-        Ok(position)
-    }
-
-    /// Makes `frozen` durable and returns the durable position. That position is newer than
-    /// `frozen` if a newer state was written or installed in the meantime, and older if the disk
-    /// is full or the state was discarded. The caller must then try again with the next frozen
-    /// state. Blocks on disk I/O and is throttled; see [`Checkpoints::unthrottle`].
-    ///
-    /// # Errors
-    /// Returns any sled or file system error. The caller must stop the node.
-    pub(crate) fn write_blocking(
-        &self,
-        mut frozen: FrozenState,
-    ) -> io::Result<Arc<CheckpointPosition>> {
-        let mut postponed = self.write_lock.lock();
-        if let Some(error) = self.compaction_error.lock().take() {
-            return Err(error);
-        }
-        if let Some((until, earlier)) = postponed.take()
-            && until == frozen.dirty.since
-        {
-            frozen.dirty.prepend(earlier);
-        }
-        self.throttle_control.resume();
-        let started = Instant::now();
-        // The second round finds the new checkpoint, or the snapshot that took its place.
-        loop {
-            drop(self.begin_commit()?);
-            let last = self.last_position();
-            if last.is_discarded {
-                return Ok(last);
-            }
-            if !self.is_needed(&frozen.view, &last) {
-                self.remove_stale_incoming(last.index());
-                return Ok(last);
-            }
-            let State { keys, history, .. } = Arc::make_mut(&mut frozen.view);
-            let log = &mut history.log;
-            *log = log.tail(last.value_log_end);
-            let garbage = if self.is_disk_full.load(Ordering::Relaxed) {
-                let values =
-                    || keys.iter().map(|(_, record)| record).filter_map(Record::stored_value);
-                log.split_off_garbage(history.compacted_revision, values)
-            } else {
-                ValueLog::default()
-            };
-            let unwritten_bytes = log.buffered_bytes();
-            let is_small = unwritten_bytes <= SMALL_CHECKPOINT_BYTES_MAX;
-            let space = if is_small {
-                Ok(())
-            } else {
-                // Partially written values would keep the space that the log needs.
-                (self.value_directory).check_space(unwritten_bytes + SPACE_RESERVE_BYTES)
-            };
-            let written = space
-                .and_then(|()| log.persist(&self.value_directory, last.value_log_end))
-                .and_then(|new_files| self.write_index(&mut frozen, &last, new_files));
-            match written {
-                Ok(()) => {
-                    garbage.mark_obsolete();
-                    self.duration_seconds.observe(started.elapsed().as_secs_f64());
-                }
-                Err(error) if is_disk_full_error(&error) => {
-                    // Deletes free no space until a checkpoint includes them. A large checkpoint
-                    // would take the ballast from the log, which needs it more.
-                    if is_small && let Some(data_dir) = self.dir.parent() {
-                        Ballast::new(data_dir).release()?;
-                    }
-                    *postponed = Some((frozen.view.last_applied, frozen.dirty));
-                    self.wait_for_space(&error);
-                    return Ok(last);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    /// Returns whether a checkpoint of `state` would advance or repair the one at `last`.
-    fn is_needed(&self, state: &State, last: &CheckpointPosition) -> bool {
-        state.last_applied > last.last_applied
-            || (state.last_applied == last.last_applied && self.is_index_corrupt())
-    }
-
-    /// Writes a journal or new bases, and commits them together with `new_files`.
-    fn write_index(
-        &self,
-        frozen: &mut FrozenState,
-        last: &CheckpointPosition,
-        new_files: Vec<Arc<ValueFile>>,
-    ) -> io::Result<()> {
-        if frozen.tracks_all_changes_since(last.last_applied) && !self.is_index_corrupt() {
-            let _temp_file = RemoveOnDrop::new(journal::temp_path(&self.dir));
-            return self.write_journal(frozen, new_files);
-        }
-        tracing::info!(
-            "the last checkpoint is corrupt, or the changes since are too large or unknown; \
-             writing a full checkpoint"
-        );
-        // Do not take the remaining space from the log only to give up.
-        self.value_directory.check_space(frozen.view.index_bytes())?;
-        self.write_bases(&frozen.view, last, new_files)
-    }
-
-    /// Adds a journal with the changes since the previous one.
-    fn write_journal(
-        &self,
-        frozen: &mut FrozenState,
-        new_files: Vec<Arc<ValueFile>>,
-    ) -> io::Result<()> {
-        let (bytes, hash) = journal::write(&self.dir, frozen, &self.throttle_control)?;
-        let mut commit = self.begin_commit()?;
-        let live = self.live();
-        if live.position.is_discarded
-            || !frozen.tracks_all_changes_since(live.position.last_applied)
-        {
-            // A snapshot took its place in the meantime.
-            return Ok(());
-        }
-        assert!(
-            frozen.view.last_applied > live.position.last_applied,
-            "a journal must advance the checkpoint"
-        );
-        let number = live.manifest.journal + 1;
-        let file = RemoveOnDrop::new(journal::path(&self.dir, number));
-        fs::rename(journal::temp_path(&self.dir), file.path())?;
-        let mut manifest = live.manifest.clone();
-        manifest.journal = number;
-        manifest.meta = (&*frozen.view).into();
-        manifest.journals.push(JournalV1 { number, bytes, hash });
-        let position = Arc::new(CheckpointPosition::from(&*frozen.view));
-        let value_files = live.value_files.iter().cloned().chain(new_files).collect();
-        commit.replace_manifest(manifest, position, value_files, || file.persist())?;
-        self.record_written();
-        self.record_index_size(number);
-        // Always drop the previous view, because it keeps overwritten values in memory.
-        *self.compaction_input.lock() =
-            self.needs_compaction().then(|| (Arc::clone(&frozen.view), number));
-        Ok(())
-    }
-
-    /// Replaces all bases and journals of the checkpoint at `last` with new bases that hold `view`.
-    fn write_bases(
-        &self,
-        view: &State,
-        last: &CheckpointPosition,
-        new_files: Vec<Arc<ValueFile>>,
-    ) -> io::Result<()> {
-        let staged = StagedBases::from_state(self.directories(), &self.throttle_control, view)?;
-        let mut commit = self.begin_commit()?;
-        let live = self.live();
-        if !std::ptr::eq(&*live.position, last) {
-            // A snapshot took its place in the meantime.
-            return Ok(());
-        }
-        // A new number makes any compaction in progress abort.
-        let journal = live.manifest.journal + 1;
-        let manifest = ManifestV3::of_bases(journal, view.into(), staged.manifest_entries(journal));
-        let position = Arc::new(CheckpointPosition::from(view));
-        let value_files = live.value_files.iter().cloned().chain(new_files).collect();
-        commit.replace_manifest(manifest, position, value_files, || staged.persist())?;
-        self.finish_index_replacement(live);
-        Ok(())
     }
 
     /// Cleans up after every base and journal of `old` was replaced. Call during the commit.
@@ -580,37 +293,6 @@ pub fn write_initial(dir: &Path, state: &State, cluster_id: Option<u128>) -> io:
     };
     manifest.write(dir)?;
     staged.persist();
-    Ok(())
-}
-
-fn next_base_number(dir: &Path) -> io::Result<u32> {
-    fs::read_dir(dir)?.try_fold(1, |next: u32, entry| {
-        let number = entry?.file_name().to_str().and_then(base::parse_number);
-        Ok(next.max(number.unwrap_or(0).saturating_add(1)))
-    })
-}
-
-fn remove_unlisted(dir: &Path, manifest: &ManifestV3) -> io::Result<()> {
-    let value_files: HashSet<u64> = manifest.value_files.iter().map(|file| file.number).collect();
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let Some(name) = name.to_str() else { continue };
-        let is_live = if let Some(number) = base::parse_number(name) {
-            manifest.bases.iter().any(|base| base.number == number)
-        } else if let Some(number) = journal::parse_number(name) {
-            manifest.journals.iter().any(|live| live.number == number)
-        } else if let Some(number) = value_log::parse_file_number(name) {
-            value_files.contains(&number)
-        } else if entry.path() == discard::path(dir) {
-            !manifest::path(dir).try_exists()?
-        } else {
-            !name.ends_with(".new")
-        };
-        if !is_live {
-            drop(RemoveOnDrop::new(entry.path()));
-        }
-    }
     Ok(())
 }
 

@@ -1,8 +1,11 @@
+use std::num::NonZeroU64;
+
 use super::*;
 use crate::command::Command;
-use crate::command::op::Predicate;
+use crate::command::op::{Expiry, PREFIX_KEYS_MAX, Predicate, TxnOp};
 use crate::command::reply::{TxnError, TxnReply, TxnResult};
 use crate::state::event::{Change, EventId};
+use crate::state::expiry::RESPONSE_EXPIRY_GRACE_MS;
 use crate::testing::fixtures::*;
 
 fn expire(state: &mut State, clock_ms: u64, keys_max: u32) -> Reply {

@@ -4,6 +4,7 @@ mod crashes;
 mod snapshots;
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use hearth_state::command::op::Op;
 use hearth_state::snapshot::items::ItemKindV1;
@@ -17,7 +18,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::checkpoint::compaction::CompactionSource;
-use crate::checkpoint::manifest::BaseV1;
+use crate::checkpoint::manifest::{BaseV1, JournalV1};
 use crate::testing::disk::plan;
 use crate::testing::fixtures::{
     age, apply, apply_next, dump_state, put, sample_state, state_after,

@@ -1,0 +1,143 @@
+//! The status of this node and of the cluster, and the gauges.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::BoxFuture;
+use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::types::member::Member;
+use hearth_state::types::member_change::cluster_feature_level;
+use hearth_state::types::raft::TypeConfig;
+use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftMetrics;
+use openraft::{Instant as _, ServerState};
+
+use crate::membership::join::has_taken_over;
+use crate::store::leader_router::Leadership;
+use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus};
+use crate::store::{RaftStore, replicas};
+
+impl RaftStore {
+    /// Returns this node's status.
+    pub fn status(&self) -> NodeStatus {
+        let removed = self.membership.removal_reason();
+        let mut leadership = self.router.leadership.borrow().clone();
+        if removed.is_some() {
+            leadership = Leadership::default();
+        }
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let committed =
+            metrics.cluster_committed.max(metrics.local_committed).map_or(0, |id| id.index);
+        NodeStatus {
+            term: metrics.current_term,
+            leader: leadership.leader.map(|(id, member)| (id, member.name.clone())),
+            is_leader: leadership.is_leader,
+            is_running: metrics.running_state.is_ok(),
+            is_caught_up: *self.caught_up.borrow()
+                && self.is_application_checked.load(Ordering::Relaxed)
+                && !self.state.is_discarded(),
+            apply_lag: committed.saturating_sub(self.state.applied_index()),
+            is_disk_low: self.disk.is_low(),
+            fsync_stall: self.stall_detector.stalled_for(),
+            apply_stall: self.stall_detector.apply_stalled_for(),
+            is_learner: metrics.state == ServerState::Learner && removed.is_none(),
+            is_replacing: self.identity.joined_after_bootstrap()
+                && !has_taken_over(metrics.committed_membership_config.membership(), metrics.id),
+            removal_reason: removed,
+            lost_entries: self.log.lost_entries(),
+            quarantine: self.state.quarantine().cause(),
+        }
+    }
+
+    /// Returns the cluster status as seen by this node. All members are queried concurrently, and a
+    /// member that does not respond within half a second is reported with the error. Everything
+    /// else is captured before the queries, so that the member list and the change-in-progress flag
+    /// refer to the same moment.
+    pub fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus> {
+        Box::pin(async move {
+            let node = self.status();
+            let metrics = self.raft.metrics().borrow_watched().clone();
+            let membership = metrics.membership_config.membership();
+            let reports =
+                membership.nodes().map(|(id, member)| self.member_status(*id, member, &metrics));
+            ClusterStatus {
+                node,
+                feature_level: cluster_feature_level(membership.nodes().map(|(_, member)| member)),
+                is_change_in_progress: membership.get_joint_config().len() > 1
+                    || !metrics.committed_membership_config.voter_ids().eq(membership.voter_ids()),
+                members: futures_util::future::join_all(reports).await,
+            }
+        })
+    }
+
+    async fn member_status(
+        &self,
+        id: u64,
+        member: &Member,
+        metrics: &RaftMetrics<TypeConfig>,
+    ) -> MemberStatus {
+        let is_local = id == self.identity.node_id;
+        let (report, repairs, aside_directories, application) = if is_local {
+            let repairs = self.repair_metrics.report();
+            (
+                Ok(self.reporter.report().into()),
+                Some(repairs),
+                self.reporter.aside_directories(),
+                self.reporter.application(),
+            )
+        } else {
+            let repairs = replicas::fetch_report(&self.router.peers, id, member);
+            let aside = self.router.fetch_aside_directories(id, member);
+            let application = self.router.fetch_application(id, member);
+            tokio::join!(self.router.fetch_report(id, member), repairs, aside, application)
+        };
+        let last_contact = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|heartbeats| heartbeats.get(&id).cloned().flatten())
+            .map(|instant| instant.into_inner().elapsed());
+        // Read this after the report, which may have been the first contact with the member.
+        let feature_level_max =
+            if is_local { Some(LEVEL_LATEST) } else { self.router.peers.registry.level_max(id) };
+        MemberStatus {
+            id,
+            member: member.clone(),
+            is_voter: metrics.membership_config.voter_ids().any(|voter| voter == id),
+            feature_level_max,
+            report,
+            repairs,
+            aside_directories,
+            application: application.map(|it| (it.name, it.version)),
+            last_contact,
+        }
+    }
+
+    /// Returns only the members from [`RaftStore::cluster_status`].
+    pub async fn members(&self) -> Vec<MemberStatus> {
+        self.cluster_status().await.members
+    }
+
+    /// Returns the free space in bytes on the data directory's disk.
+    pub fn disk_free_bytes(&self) -> u64 {
+        self.disk.free_bytes()
+    }
+
+    /// Updates the gauges. Call this before reading them.
+    pub fn refresh_metrics(&self) {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let (applied_index, state_hash) =
+            self.state.with_state(|state| (state.applied_index(), state.hash));
+        self.gauges.observe(&metrics, applied_index, state_hash);
+        let history = self.state.with_state(|state| state.history.clone());
+        let directory = self.checkpoints.value_directory();
+        self.gauges.history.observe(&history, directory);
+        self.gauges.log.observe(self.log.disk_bytes());
+        self.gauges.disk.observe(self.disk_free_bytes());
+        self.sessions.refresh_metrics();
+    }
+
+    /// Returns the leader, if known.
+    pub fn leader(&self) -> Option<Arc<Member>> {
+        self.router.leadership.borrow().leader.as_ref().map(|(_, member)| Arc::clone(member))
+    }
+}

@@ -1,0 +1,133 @@
+//! Views of the state at each consistency level.
+
+use std::time::Duration;
+
+use hearth_state::state::contents::View;
+use tokio::time::Instant;
+
+use crate::store::errors::ReadError;
+use crate::store::read_barrier::FRESHNESS_REFRESH_AGE;
+use crate::store::{RaftStore, readable};
+
+impl RaftStore {
+    /// Returns this node's latest view without waiting, together with an upper bound on its
+    /// staleness. The view may lag the cluster. The bound is `None` if this node has not confirmed
+    /// its freshness.
+    ///
+    /// If the last confirmation is old, a read index is requested in the background for future
+    /// calls.
+    ///
+    /// # Errors
+    /// [`ReadError::Quarantined`]; [`ReadError::AwaitingSnapshot`].
+    pub fn local_view(&self) -> Result<(View, Option<Duration>), ReadError> {
+        self.check_not_quarantined()?;
+        let staleness_max = self.read_barrier.freshness.staleness_max();
+        if staleness_max.is_none_or(|age| age > FRESHNESS_REFRESH_AGE) {
+            self.read_barrier.refresh_in_background();
+        }
+        Ok((readable(self.state.view())?, staleness_max))
+    }
+
+    /// Returns this node's latest view even if the node is quarantined. Use it to authorize
+    /// requests, not to serve data.
+    pub fn unchecked_view(&self) -> View {
+        self.state.view()
+    }
+
+    /// Rejects reads if the node is quarantined.
+    fn check_not_quarantined(&self) -> Result<(), ReadError> {
+        self.state.quarantine().cause().map_or(Ok(()), |cause| Err(ReadError::Quarantined(cause)))
+    }
+
+    /// Returns a view that is stale by at most `age_max`. Uses the local view if it is provably
+    /// that fresh, and falls back to [`RaftStore::linearizable_view`] otherwise.
+    ///
+    /// # Errors
+    /// See [`RaftStore::linearizable_view`].
+    pub async fn bounded_staleness_view(&self, age_max: Duration) -> Result<View, ReadError> {
+        self.check_not_quarantined()?;
+        match self.read_barrier.freshness.staleness_max() {
+            Some(age) if age <= age_max => readable(self.state.view()),
+            _ => self.linearizable_view().await,
+        }
+    }
+
+    /// Returns a view that includes every write acknowledged by any node before this call began.
+    ///
+    /// # Errors
+    /// [`ReadError::NoLeader`] after the request timeout; [`ReadError::Removed`];
+    /// [`ReadError::Quarantined`]; [`ReadError::AwaitingSnapshot`].
+    pub async fn linearizable_view(&self) -> Result<View, ReadError> {
+        self.check_not_quarantined()?;
+        if self.state.is_discarded() {
+            return Err(ReadError::AwaitingSnapshot);
+        }
+        let tracer = self.options.tracer.as_ref();
+        let _span = tracer.and_then(|tracer| tracer.current_child_span("read index"));
+        let started = Instant::now();
+        let deadline = started + self.options.request_timeout;
+        let no_leader = || match self.membership.removal_reason() {
+            Some(reason) => ReadError::Removed(reason),
+            None => ReadError::NoLeader { waited: started.elapsed() },
+        };
+        loop {
+            match tokio::time::timeout_at(deadline, self.read_barrier.view())
+                .await
+                .map_err(|_| no_leader())?
+            {
+                Some(view) => return readable(view),
+                None if self.membership.removal_reason().is_some() => return Err(no_leader()),
+                None => {
+                    self.check_not_quarantined()?;
+                    let waited =
+                        tokio::time::timeout_at(deadline, self.router.wait_before_retry()).await;
+                    waited.map_err(|_| no_leader())?;
+                }
+            }
+        }
+    }
+
+    /// Returns a view at or after `revision` that is no older than `view`, waiting if necessary.
+    ///
+    /// # Errors
+    /// Returns [`ReadError::RevisionNotReached`] if this node has not applied `revision` within the
+    /// request timeout.
+    pub async fn view_at_least(&self, view: View, revision: u64) -> Result<View, ReadError> {
+        if view.revision() >= revision {
+            return Ok(view);
+        }
+        // Do not hold the view while waiting, because it keeps overwritten values in memory.
+        drop(view);
+        let reached = self.state.view_at_revision(revision);
+        tokio::time::timeout(self.options.request_timeout, reached).await.map_err(|_| {
+            ReadError::RevisionNotReached { requested: revision, applied: self.revision() }
+        })
+    }
+
+    /// Waits until this node has applied `revision`. Fails like [`RaftStore::view_at_least`], but is
+    /// cheaper because it takes no view.
+    pub async fn wait_for_revision(&self, revision: u64) -> Result<(), ReadError> {
+        if self.revision() >= revision {
+            return Ok(());
+        }
+        let mut applied = self.state.subscribe();
+        let reached = applied.wait_for(|_| self.revision() >= revision);
+        tokio::time::timeout(self.options.request_timeout, reached).await.map(drop).map_err(|_| {
+            ReadError::RevisionNotReached { requested: revision, applied: self.revision() }
+        })
+    }
+
+    /// Waits, without a timeout, until a leader with a quorum responds.
+    ///
+    /// # Errors
+    /// [`ReadError::Removed`].
+    pub async fn wait_for_leader(&self) -> Result<(), ReadError> {
+        while !matches!(self.read_barrier.read_index.request().await, Some(Ok(_))) {
+            if let Some(reason) = self.membership.removal_reason() {
+                return Err(ReadError::Removed(reason));
+            }
+            self.router.wait_before_retry().await;
+        }
+        Ok(())
+    }
+}
