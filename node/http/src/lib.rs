@@ -17,6 +17,7 @@
     rustdoc::private_intra_doc_links,
     reason = "many items are public only for the crates above this one"
 )]
+#![cfg_attr(test, allow(dead_code, reason = "nothing reads the types that describe parameters"))]
 
 mod api;
 pub mod application;

@@ -7,15 +7,17 @@ use axum::http::Uri;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
-use hearth_api::schema::Binary;
 use hearth_node::chunk_writer::ChunkWriter;
 use hearth_node::request::admission::Work;
 use hearth_node::request::caller::{Caller, Consistency};
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::Parameters;
 
-use crate::extract::consistency::{ReadQuery, read_view};
+use crate::extract::consistency::read_view;
 use crate::openapi::errors;
+
+#[cfg(test)]
+use {crate::extract::consistency::ReadQuery, hearth_api::schema::Binary};
 
 errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 
@@ -24,7 +26,7 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 /// Streams a consistent copy of all data except the membership: keys with their revisions and TTLs,
 /// age lists, and the responses cached for idempotency keys. Use `hearth backup restore` to create
 /// a new cluster from it. The last line is a checksum. A response without it is incomplete.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/backup", tag = "cluster", operation_id = "backup",
     params(
         ReadQuery,
@@ -36,7 +38,7 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
             body = inline(Binary), content_type = "application/octet-stream"),
         BackupErrors,
     ),
-)]
+))]
 pub async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let [consistency, max_staleness] = Consistency::PARAMETERS;
     let parameters = Parameters::parse(&uri, &[consistency, max_staleness, "omit_damaged"])?;

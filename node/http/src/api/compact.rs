@@ -11,8 +11,11 @@ use hearth_raft::{Op, ReadError, Reply};
 
 use crate::extract::RequestHead;
 use crate::extract::body::{invalid_body, receive_json};
-use crate::extract::write::{WriteHeaders, WriteOptions};
+use crate::extract::write::WriteOptions;
 use crate::openapi::errors;
+
+#[cfg(test)]
+use crate::extract::write::WriteHeaders;
 
 errors!(CompactErrors: InvalidParameter, InvalidHeader, InvalidBody, FutureRevision, LockLost,
     BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
@@ -22,7 +25,7 @@ errors!(CompactErrors: InvalidParameter, InvalidHeader, InvalidBody, FutureRevis
 /// Discards the history before `revision` on every member. Earlier revisions can no longer be read,
 /// and watches can no longer resume from them. Current keys are not affected. This is rarely
 /// needed, because the cluster compacts by itself (`history.retention`, `history.bytes_max`).
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/compact", tag = "keys", operation_id = "kv_compact",
     params(WriteHeaders),
     request_body = CompactRequest,
@@ -30,7 +33,7 @@ errors!(CompactErrors: InvalidParameter, InvalidHeader, InvalidBody, FutureRevis
         (status = 200, description = "The history was compacted", body = CompactResponse),
         CompactErrors
     ),
-)]
+))]
 pub(crate) async fn compact(
     caller: Caller,
     head: RequestHead,

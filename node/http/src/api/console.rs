@@ -58,7 +58,7 @@ errors!(FileErrors: InvalidParameter, NotFound);
 /// Open the web console
 ///
 /// A page that shows members, keys, age lists, locks, sessions and logs. It loads no external resources.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
     responses(
         (
@@ -69,7 +69,7 @@ errors!(FileErrors: InvalidParameter, NotFound);
         ),
         PageErrors,
     ),
-)]
+))]
 pub async fn page(uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     Ok(build_response("text/html; charset=utf-8", PAGE))
@@ -78,7 +78,7 @@ pub async fn page(uri: Uri) -> Result<Response, Problem> {
 /// Get a file of the web console
 ///
 /// The set of files may change in any release.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/console/{file}", tag = "documentation", operation_id = "console_file",
     params(("file" = String, Path, description = "A file name, such as `main.js`", min_length = 1)),
     responses(
@@ -89,7 +89,7 @@ pub async fn page(uri: Uri) -> Result<Response, Problem> {
         ),
         FileErrors,
     ),
-)]
+))]
 pub async fn file(uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let requested = uri.path().strip_prefix("/console/");

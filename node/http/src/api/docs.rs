@@ -24,10 +24,10 @@ const PAGE_POLICY: HeaderValue = HeaderValue::from_static(
 errors!(DocsErrors: InvalidParameter);
 
 /// Get the OpenAPI document
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/openapi.json", tag = "documentation", operation_id = "openapi",
     responses((status = 200, description = "This document", body = Object), DocsErrors),
-)]
+))]
 pub(crate) async fn document(
     State(node): State<Arc<NodeState>>,
     uri: Uri,
@@ -53,7 +53,7 @@ pub(crate) async fn document(
 /// Open the API documentation
 ///
 /// A page that renders the OpenAPI document. It loads no external resources.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/docs", tag = "documentation", operation_id = "docs",
     responses(
         (
@@ -64,7 +64,7 @@ pub(crate) async fn document(
         ),
         DocsErrors,
     ),
-)]
+))]
 pub async fn page(uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let headers = [

@@ -12,24 +12,23 @@ use hearth_node::request::health::{
 use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{Parameters, invalid_parameter, reject_query};
-use utoipa::IntoParams;
 
 use crate::openapi::errors;
 
 errors!(HealthErrors: InvalidParameter);
 
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 struct ReportQuery {
     /// Print a line for every check, not only for failing checks. `?verbose` without a value means
     /// `true`.
     verbose: Option<bool>,
 }
 
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 struct ExcludeQuery {
     /// A check to skip. May be repeated. Load balancers should exclude `disk`, because reads and
     /// deletes still work when the disk is full.
@@ -38,7 +37,7 @@ struct ExcludeQuery {
 }
 
 /// Check liveness
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/livez", tag = "health", operation_id = "livez",
     params(ReportQuery),
     responses(
@@ -57,7 +56,7 @@ struct ExcludeQuery {
         ),
         HealthErrors,
     ),
-)]
+))]
 pub(crate) async fn live(
     State(node): State<Arc<NodeState>>,
     uri: Uri,
@@ -81,7 +80,7 @@ pub(crate) async fn live(
 ///
 /// Checks whether this node can serve store requests, and lists the failing checks. With `verbose`,
 /// every check has a line: `[+]name ok` or `[-]name failed: reason`.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/readyz", tag = "health", operation_id = "readyz",
     params(ReportQuery, ExcludeQuery),
     responses(
@@ -99,7 +98,7 @@ pub(crate) async fn live(
         ),
         HealthErrors,
     ),
-)]
+))]
 pub async fn ready(State(node): State<Arc<NodeState>>, uri: Uri) -> Result<Response, Problem> {
     let params = Parameters::parse_with_repeated(&uri, &["verbose", "exclude"], &["exclude"])?;
     let is_verbose = is_verbose(&params)?;
@@ -127,7 +126,7 @@ fn is_verbose(params: &Parameters) -> Result<bool, Problem> {
 ///
 /// A leader that has lost contact with a quorum does not count. The body is the name of the leader,
 /// or `none`.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/leader", tag = "health", operation_id = "leader",
     responses(
         (
@@ -144,7 +143,7 @@ fn is_verbose(params: &Parameters) -> Result<bool, Problem> {
         ),
         HealthErrors,
     ),
-)]
+))]
 pub async fn leader(State(node): State<Arc<NodeState>>, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let local = node.store.get().map(|store| store.status());

@@ -10,7 +10,6 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::Response;
 use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION, HEARTH_VERSION};
 use hearth_api::kv::PutResponse;
-use hearth_api::schema::{Binary, TimeToLive};
 use hearth_node::request::admission::Work;
 use hearth_node::request::caller::{Caller, Consistency};
 use hearth_node::request::problem::{Code, Problem};
@@ -19,16 +18,21 @@ use hearth_raft::{
     CONTENT_TYPE_BYTES_MAX, Expiry, Key, KeyRange, Op, PinnedRecord, RangeRequest, Reply,
     TTL_MS_MAX, VALUE_BYTES_MAX,
 };
-use utoipa::IntoParams;
 
 use crate::extract::body::{ReceivedBody, receive};
-use crate::extract::consistency::{ReadQuery, RevisionQuery, read_view};
-use crate::extract::preconditions::{
-    PreconditionResult, ReadConditions, ReadPreconditions, WriteConditions, etag,
-};
-use crate::extract::write::{WriteHeaders, WriteOptions};
+use crate::extract::consistency::read_view;
+use crate::extract::preconditions::{PreconditionResult, ReadPreconditions, etag};
+use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, path, preconditions, session};
 use crate::openapi::errors;
+
+#[cfg(test)]
+use {
+    crate::extract::consistency::{ReadQuery, RevisionQuery},
+    crate::extract::preconditions::{ReadConditions, WriteConditions},
+    crate::extract::write::WriteHeaders,
+    hearth_api::schema::{Binary, TimeToLive},
+};
 
 /// The media type of a value that was written without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
@@ -52,9 +56,9 @@ errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, 
     LockLost, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader,
     OutcomeUnknown);
 
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Path)]
-#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
 struct KeyPath {
     /// 1 to 16,384 bytes of UTF-8, percent-encoded in at most 24 KiB. Slashes need not be encoded
     #[param(min_length = 1)]
@@ -62,9 +66,9 @@ struct KeyPath {
 }
 
 /// The query parameters of a put.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct PutQuery {
     /// Time until the key expires, from 1 ms to 100 years, such as `30s` or `1h30m`. If omitted,
     /// the key does not expire, and any previous TTL is cleared unless `keep_expiry` is set.
@@ -83,7 +87,7 @@ pub(crate) struct PutQuery {
 /// Read a key
 ///
 /// Returns the value with its stored Content-Type. The ETag is the key's revision.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_get",
     params(KeyPath, RevisionQuery, ReadQuery, ReadConditions),
     responses(
@@ -125,7 +129,7 @@ pub(crate) struct PutQuery {
         ),
         GetErrors
     ),
-)]
+))]
 pub async fn get(
     caller: Caller,
     RequestHead { uri, headers, .. }: RequestHead,
@@ -201,7 +205,7 @@ async fn past_record(
 ///
 /// The request body is the value: up to 1.5 MiB of arbitrary bytes. Its Content-Type is stored
 /// with it.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
     params(KeyPath, PutQuery, WriteConditions, WriteHeaders),
     request_body(
@@ -219,7 +223,7 @@ async fn past_record(
         ),
         PutErrors
     ),
-)]
+))]
 pub(crate) async fn put(
     caller: Caller,
     head: RequestHead,
@@ -248,7 +252,7 @@ pub(crate) async fn put(
     }
 }
 
-/// Parses [`PutQuery`], of which at most one parameter may be set.
+/// Parses the query of a put, of which at most one parameter may be set.
 fn parse_put_query(uri: &Uri) -> Result<Expiry, Problem> {
     let params = Parameters::parse(uri, &["ttl", "session", "keep_expiry"])?;
     let ttl_ms = params.duration("ttl")?.map(validate_ttl).transpose()?;
@@ -283,11 +287,11 @@ fn put_response(
 }
 
 /// Delete a key
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     delete, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_delete",
     params(KeyPath, WriteConditions, WriteHeaders),
     responses((status = 204, description = "The key was deleted"), DeleteErrors),
-)]
+))]
 pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let key = path::key(&head.uri)?;
     reject_query(&head.uri)?;

@@ -19,15 +19,21 @@ use hearth_raft::{
     CommonPrefix, KEY_BYTES_MAX, Key, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage, RangeRequest,
     Reply, Rollup, View,
 };
-use utoipa::IntoParams;
 
-use crate::extract::consistency::{ReadQuery, RevisionQuery, read_view};
+use crate::extract::consistency::read_view;
 use crate::extract::encoding::ValueEncoding;
-use crate::extract::range::{RangeQuery, Selection};
-use crate::extract::write::{WriteHeaders, WriteOptions};
+use crate::extract::range::Selection;
+use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, path};
 use crate::openapi::errors;
 use crate::response::{PAGE_BYTES_MAX, content_type, data_headers, json_string_bytes};
+
+#[cfg(test)]
+use {
+    crate::extract::consistency::{ReadQuery, RevisionQuery},
+    crate::extract::range::RangeQuery,
+    crate::extract::write::WriteHeaders,
+};
 
 const LIMIT_DEFAULT: u64 = 100;
 /// In `next` and `after`, precedes the Base64 of a key that is not UTF-8. It is within the prefix
@@ -47,9 +53,9 @@ errors!(DeleteErrors: InvalidParameter, InvalidHeader, LockLost, PrefixTooLarge,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// The query parameters of a list request, in addition to the shared ones.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ListQuery {
     /// Lists one level of a hierarchy. Keys that contain this string after `prefix` are grouped
     /// into `prefixes` instead of being listed. Cannot be combined with `start` or `end`.
@@ -76,9 +82,9 @@ pub(crate) struct ListQuery {
 }
 
 /// The query parameters of a prefix delete.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct DeleteQuery {
     /// The prefix of the keys to delete, 1 to 16,384 bytes.
     #[param(min_length = 1)]
@@ -93,11 +99,11 @@ pub(crate) struct DeleteQuery {
 ///
 /// With `delimiter`, the keys that share a part up to the next delimiter are returned as one common
 /// prefix, like a folder.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/kv", tag = "keys", operation_id = "kv_list",
     params(RangeQuery, ListQuery, ValueEncoding, RevisionQuery, ReadQuery),
     responses((status = 200, description = "A page of keys", body = KeyPage<'static>), ListErrors),
-)]
+))]
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     const LIST_PARAMETERS: [&str; 12] = [
         "prefix",
@@ -279,14 +285,14 @@ fn to_key_page<'a>(
 ///
 /// Atomically deletes all keys with the prefix. If the prefix matches more keys than one request
 /// may delete, nothing is deleted.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     delete, path = "/v1/kv", tag = "keys", operation_id = "kv_delete_prefix",
     params(DeleteQuery, WriteHeaders),
     responses(
         (status = 200, description = "The keys were deleted", body = DeletePrefixResponse),
         DeleteErrors
     ),
-)]
+))]
 pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let params = Parameters::parse(&head.uri, &["prefix"])?;
     let prefix = match params.get("prefix") {

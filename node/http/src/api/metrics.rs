@@ -13,7 +13,7 @@ errors!(ScrapeErrors: Overloaded, InvalidParameter, MemberUnreachable);
 /// Get a node's metrics
 ///
 /// Uses the Prometheus text format.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/metrics", tag = "health", operation_id = "metrics",
     params(
         (
@@ -30,7 +30,7 @@ errors!(ScrapeErrors: Overloaded, InvalidParameter, MemberUnreachable);
         ),
         ScrapeErrors,
     ),
-)]
+))]
 pub(crate) async fn scrape(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = caller.node.selected_member(&Parameters::parse(&uri, &["node"])?)?;
     caller.node.scrape(caller.principal_name(), member.as_deref()).await

@@ -9,21 +9,22 @@ use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use hearth_api::encoding::Base64;
 use hearth_api::limits::SESSION_NAME_BYTES_MAX;
-use hearth_api::schema::TimeToLive;
 use hearth_api::sessions::{AttachedKey, OpenedSession, SessionInfo, SessionPage};
 use hearth_node::request::caller::Caller;
 use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{Parameters, invalid_parameter, reject_query};
 use hearth_raft::{Action, Key, KeyRange, Op, Principal, Reply, SESSION_TTL_MS, State};
-use utoipa::IntoParams;
 
 use crate::api::list::key_json_bytes;
 use crate::extract::RequestHead;
 use crate::extract::session::{not_found, parse_id};
-use crate::extract::write::{WriteHeaders, WriteOptions};
+use crate::extract::write::WriteOptions;
 use crate::openapi::errors;
 use crate::response::{data_headers, json_string_bytes, take_page};
+
+#[cfg(test)]
+use {crate::extract::write::WriteHeaders, hearth_api::schema::TimeToLive};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum and default number of sessions per page.
@@ -44,9 +45,9 @@ errors!(CloseErrors: InvalidParameter, InvalidHeader, SessionNotFound, LockLost,
     IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
 /// Query parameters for opening a session.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct OpenQuery {
     /// Session TTL, such as `30s`, from 1 second to 1 day. The session expires if it is not renewed
     /// for this long. Defaults to 10 seconds.
@@ -58,9 +59,9 @@ pub(crate) struct OpenQuery {
 }
 
 /// Query parameters for listing sessions.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ListQuery {
     /// The session ID after which to start: the `next` value of the previous page.
     after: Option<u64>,
@@ -70,9 +71,9 @@ pub(crate) struct ListQuery {
 }
 
 /// Query parameters for getting a session.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct GetQuery {
     /// Whether to return `expires_in_ms` and `attached_keys`. Requires read access to those keys.
     #[param(default = false)]
@@ -128,7 +129,7 @@ fn build_page<'a>(
 /// A session stays alive as long as it is renewed within its TTL. When it closes or expires, keys
 /// written with `?session=` are deleted, and its locks and queue entries are released. A leader
 /// change or a stalled leader disk never shortens the TTL.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/sessions", tag = "sessions", operation_id = "session_open",
     params(OpenQuery, WriteHeaders),
     responses(
@@ -136,7 +137,7 @@ fn build_page<'a>(
             headers(("location" = String, description = "The path of the session"))),
         OpenErrors,
     ),
-)]
+))]
 pub async fn open(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let query = Parameters::parse(&head.uri, &["ttl", "name"])?;
     let ttl = query.duration("ttl")?.unwrap_or(TTL_DEFAULT);
@@ -162,14 +163,14 @@ pub async fn open(caller: Caller, head: RequestHead) -> Result<Response, Problem
 ///
 /// Lists sessions in ID order. A principal sees its own sessions, and those whose keys and locks it
 /// may read.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/sessions", tag = "sessions", operation_id = "session_list",
     params(ListQuery),
     responses(
         (status = 200, description = "A page of sessions", body = SessionPage<'static>),
         ListErrors
     ),
-)]
+))]
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["after", "limit"])?;
     let after = query.number("after", 0, u64::MAX)?.unwrap_or(0);
@@ -192,11 +193,11 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 }
 
 /// Get a session
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/sessions/{id}", tag = "sessions", operation_id = "session_get",
     params(("id" = u64, Path, description = "The session ID"), GetQuery),
     responses((status = 200, description = "The session", body = SessionInfo<'static>), GetErrors),
-)]
+))]
 pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let has_details = Parameters::parse(&uri, &["details"])?.flag("details")?;
     let id = path_session_id(&uri)?;
@@ -234,12 +235,12 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 ///
 /// Extends the session to its full TTL, counted from the moment the request was sent. Renewals are
 /// cheap because they write nothing to the log.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/sessions/{id}/keepalive", tag = "sessions",
     operation_id = "session_keepalive",
     params(("id" = u64, Path, description = "The session ID")),
     responses((status = 204, description = "The session was renewed"), GetErrors),
-)]
+))]
 pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let id = path_session_id(&uri)?;
@@ -261,11 +262,11 @@ pub(crate) async fn keepalive(caller: Caller, uri: Uri) -> Result<Response, Prob
 /// Close a session
 ///
 /// Atomically deletes the session's keys and releases its locks.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     delete, path = "/v1/sessions/{id}", tag = "sessions", operation_id = "session_end",
     params(("id" = u64, Path, description = "The session ID"), WriteHeaders),
     responses((status = 204, description = "The session was closed"), CloseErrors),
-)]
+))]
 pub(crate) async fn end(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
     let id = path_session_id(&head.uri)?;

@@ -43,14 +43,14 @@ errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigu
 /// Create a token
 ///
 /// All nodes accept the token immediately.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/tokens", tag = "cluster", operation_id = "token_create",
     request_body(content = NewToken),
     responses(
         (status = 201, description = "The token, with its secret", body = CreatedToken),
         CreateErrors
     ),
-)]
+))]
 pub async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
     let (grant, ttl_ms) = validate_token_request(receive_json(&caller, &head, body).await?)?;
@@ -77,10 +77,10 @@ pub async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Res
 /// List tokens
 ///
 /// Secrets are not included, because the cluster does not store them.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/tokens", tag = "cluster", operation_id = "token_list",
     responses((status = 200, description = "All tokens", body = TokenList), ListErrors),
-)]
+))]
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let store = caller.store().await?;
@@ -117,11 +117,11 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 /// Revoke a token
 ///
 /// No node accepts the token afterwards.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     delete, path = "/v1/tokens/{token}", tag = "cluster", operation_id = "token_revoke",
     params(("token" = String, Path, description = "The token's name or ID", min_length = 1)),
     responses((status = 204, description = "The token was revoked"), RevokeErrors),
-)]
+))]
 pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
     let raw = head.uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();

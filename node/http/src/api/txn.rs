@@ -5,7 +5,6 @@
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use hearth_api::schema::TimeToLive;
 use hearth_api::txn::{KeyValue, TxnOpResult, TxnResponse};
 use hearth_node::request::caller::Caller;
 use hearth_node::request::pacer::Cost;
@@ -17,7 +16,6 @@ use hearth_raft::{
     VALUE_BYTES_MAX,
 };
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use crate::api::kv::{validate_content_type, validate_ttl};
 use crate::extract::body::{
@@ -25,10 +23,13 @@ use crate::extract::body::{
 };
 use crate::extract::encoding::ValueEncoding;
 use crate::extract::operation::{Binary, BoundedList, OperationFields, required};
-use crate::extract::write::{WriteHeaders, WriteOptions};
+use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, path, session};
 use crate::openapi::errors;
 use crate::permissions::authorize_update;
+
+#[cfg(test)]
+use {crate::extract::write::WriteHeaders, hearth_api::schema::TimeToLive};
 
 /// Maximum size of a transaction's request body.
 const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -41,111 +42,114 @@ errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger,
     NoLeader, OutcomeUnknown, StorageFull, LockLost, SessionNotFound, SessionFull);
 
 /// A transaction. `then` and `else` may have at most 128 operations in total.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TxnRequest {
     /// The conditions that must all hold for `then` to be applied. An empty list always holds.
     #[serde(default, rename = "if")]
-    #[schema(value_type = Vec<TxnCondition>, max_items = 128)]
+    #[cfg_attr(test, schema(value_type = Vec<TxnCondition>, max_items = 128))]
     conditions: BoundedList<TxnCondition, TXN_OPS_MAX>,
     /// The operations applied, in order, if all conditions hold.
     #[serde(default)]
-    #[schema(value_type = Vec<TxnOperation>, max_items = 128)]
+    #[cfg_attr(test, schema(value_type = Vec<TxnOperation>, max_items = 128))]
     then: BoundedList<TxnOperation, TXN_OPS_MAX>,
     /// The operations applied, in order, if any condition does not hold.
     #[serde(default, rename = "else")]
-    #[schema(value_type = Vec<TxnOperation>, max_items = 128)]
+    #[cfg_attr(test, schema(value_type = Vec<TxnOperation>, max_items = 128))]
     or_else: BoundedList<TxnOperation, TXN_OPS_MAX>,
 }
 
 /// A condition on a key. Exactly one field besides `key` must be set.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TxnCondition {
-    #[schema(min_length = 1, max_length = 16384)]
+    #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
     key: String,
     /// Whether the key must exist.
     exists: Option<bool>,
     /// The expected revision of the key's last write. 0 means that the key must not exist.
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(test, schema(value_type = Option<u64>))]
     revision: Option<JsonInteger<u64>>,
     /// The expected number of writes since the key was created. 0 means that it must not exist.
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(test, schema(value_type = Option<u64>))]
     version: Option<JsonInteger<u64>>,
     /// The expected value, in base64.
-    #[schema(inline, value_type = Option<Base64Text>)]
+    #[cfg_attr(test, schema(inline, value_type = Option<Base64Text>))]
     value: Option<Binary>,
     /// The expected value, as text.
     text: Option<String>,
     /// Requires the lock named `key` to be held with this fencing token.
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(test, schema(value_type = Option<u64>))]
     token: Option<JsonInteger<u64>>,
 }
 
 /// Base64 with padding (RFC 4648, section 4).
-#[derive(ToSchema)]
+#[cfg(test)]
+#[derive(utoipa::ToSchema)]
 #[schema(
     pattern = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$"
 )]
-#[allow(dead_code, reason = "only documents the format; the decoder rejects anything else")]
 pub(crate) struct Base64Text(String);
 
 /// An operation in a transaction.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(tag = "op", rename_all = "lowercase", try_from = "OperationFields")]
 pub(crate) enum TxnOperation {
     /// Writes a key. Exactly one of `text` and `value` must be set.
     Put {
-        #[schema(min_length = 1, max_length = 16384)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
         key: String,
         /// The value, in base64.
-        #[schema(inline, value_type = Option<Base64Text>)]
+        #[cfg_attr(test, schema(inline, value_type = Option<Base64Text>))]
         value: Option<Binary>,
         text: Option<String>,
         /// The media type to store with the value.
-        #[schema(max_length = 256, pattern = "^[ -~]*$")]
+        #[cfg_attr(test, schema(max_length = 256, pattern = "^[ -~]*$"))]
         content_type: Option<String>,
         /// The key's TTL, such as `30s`.
-        #[schema(inline, value_type = Option<TimeToLive>)]
+        #[cfg_attr(test, schema(inline, value_type = Option<TimeToLive>))]
         ttl: Option<String>,
         /// The session to attach the key to. The key is deleted when the session ends. Cannot be
         /// combined with `ttl`.
-        #[schema(value_type = Option<u64>, minimum = 1)]
+        #[cfg_attr(test, schema(value_type = Option<u64>, minimum = 1))]
         session: Option<JsonInteger<u64>>,
     },
     /// Deletes a key, if it exists.
     Delete {
-        #[schema(min_length = 1, max_length = 16384)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
         key: String,
     },
     /// Reads a key.
     Get {
-        #[schema(min_length = 1, max_length = 16384)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
         key: String,
     },
     /// Adds to a value that is a decimal 64-bit integer. A missing key counts as 0.
     Add {
-        #[schema(min_length = 1, max_length = 16384)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
         key: String,
         #[serde(default)]
-        #[schema(value_type = i64)]
+        #[cfg_attr(test, schema(value_type = i64))]
         by: JsonInteger<i64>,
         /// The key's TTL, if this operation creates it. An existing key keeps its own.
-        #[schema(inline, value_type = Option<TimeToLive>)]
+        #[cfg_attr(test, schema(inline, value_type = Option<TimeToLive>))]
         ttl: Option<String>,
         /// A decrement to less than this fails the transaction.
-        #[schema(value_type = Option<i64>)]
+        #[cfg_attr(test, schema(value_type = Option<i64>))]
         min: Option<JsonInteger<i64>>,
         /// An increment to more than this fails the transaction.
-        #[schema(value_type = Option<i64>)]
+        #[cfg_attr(test, schema(value_type = Option<i64>))]
         max: Option<JsonInteger<i64>>,
     },
     /// Gives a key a new TTL, and keeps its value. It counts as a write. A missing key fails the
     /// transaction.
     Touch {
-        #[schema(min_length = 1, max_length = 16384)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
         key: String,
-        #[schema(inline, value_type = TimeToLive)]
+        #[cfg_attr(test, schema(inline, value_type = TimeToLive))]
         ttl: String,
     },
 }
@@ -187,7 +191,7 @@ impl TryFrom<OperationFields> for TxnOperation {
 /// effects of earlier ones. The errors `not_an_integer`, `integer_overflow`, `out_of_bounds`,
 /// `key_not_found` and `result_too_large` identify the failing operation, and mean that nothing was
 /// applied.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/txn", tag = "keys", operation_id = "txn_apply",
     params(ValueEncoding, WriteHeaders),
     request_body(content = TxnRequest, description = "At most 4 MiB"),
@@ -195,7 +199,7 @@ impl TryFrom<OperationFields> for TxnOperation {
         (status = 200, description = "The transaction was applied", body = TxnResponse),
         ApplyErrors
     ),
-)]
+))]
 pub(crate) async fn apply(
     caller: Caller,
     head: RequestHead,

@@ -5,15 +5,14 @@ use hearth_api::headers::HEARTH_STALENESS_MS;
 use hearth_node::request::caller::{Caller, Consistency};
 use hearth_node::request::problem::Problem;
 use hearth_raft::View;
-use utoipa::IntoParams;
 
 use crate::response::data_headers;
 
 /// OpenAPI description of the mutually exclusive parameters that [`Consistency::from_parameters`]
 /// parses.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ReadQuery {
     /// `linearizable` (the default) reflects every write acknowledged before the read started.
     /// `local` reads the state that this node has applied, which may be stale.
@@ -27,9 +26,9 @@ pub(crate) struct ReadQuery {
 }
 
 /// OpenAPI description of the parameter that selects a past revision.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
 pub(crate) struct RevisionQuery {
     /// Read the store exactly as it was at this revision, which must not have been compacted.
     #[param(minimum = 1)]

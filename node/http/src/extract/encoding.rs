@@ -5,15 +5,15 @@ use bytes::Bytes;
 use hearth_api::encoding::Base64;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::Parameters;
-use utoipa::IntoParams;
 
 /// The encoding of the values in a response.
-#[derive(Clone, Copy, IntoParams)]
-#[into_params(parameter_in = Query)]
+#[derive(Clone, Copy)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(crate) struct ValueEncoding {
     /// Whether to return each value that is text in the field `text`, instead of in base64 in
     /// `value`. Text is UTF-8 without ASCII control characters other than tab, CR and LF.
-    #[param(required = false, default = false)]
+    #[cfg_attr(test, param(required = false, default = false))]
     pub(crate) text: bool,
 }
 

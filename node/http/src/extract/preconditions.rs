@@ -13,7 +13,6 @@ use hearth_api::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE, etag_r
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::{parse_digits, percent_decode};
 use hearth_raft::{FENCES_MAX, Fence, Precondition};
-use utoipa::IntoParams;
 
 use crate::extract::Input;
 use crate::extract::path::validate_lock_name;
@@ -24,12 +23,9 @@ const ETAG_BYTES_MAX: usize = 22;
 const ENTITY_TAGS_MAX: usize = 64;
 
 /// OpenAPI description of the headers that [`ReadPreconditions`] parses.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(
-    dead_code,
-    reason = "only documents the headers; the parser combines repeated header lines"
-)]
 pub(crate) struct ReadConditions {
     /// Succeed only if the current ETag is one of these, such as `"5"`. `*` matches any existing
     /// resource.
@@ -49,12 +45,9 @@ pub(crate) struct ReadConditions {
 }
 
 /// OpenAPI description of the headers that [`write_preconditions`] parses.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(
-    dead_code,
-    reason = "only documents the headers; the parser combines repeated header lines"
-)]
 pub(crate) struct WriteConditions {
     /// Write only if the key has one of these ETags, such as `"5"`. With `*`, write only if the key
     /// exists.

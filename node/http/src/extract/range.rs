@@ -4,14 +4,13 @@ use axum::http::Uri;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{first_value, invalid_parameter};
 use hearth_raft::KeyRange;
-use utoipa::IntoParams;
 
 use crate::extract::path::validate_key;
 
 /// OpenAPI description of the parameters that [`Selection::from_query`] parses, except `key`.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct RangeQuery {
     /// Selects the keys with this prefix, of up to 16,384 bytes. Cannot be combined with `start` or
     /// `end`. By default, all keys are selected.

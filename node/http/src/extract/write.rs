@@ -8,7 +8,6 @@ use hearth_node::request::caller::{Caller, Idempotency};
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::parse_digits;
 use hearth_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
-use utoipa::IntoParams;
 
 use crate::extract::RequestHead;
 use crate::extract::preconditions::parse_fences;
@@ -16,9 +15,9 @@ use crate::extract::session::lock_not_held;
 use crate::response::data_headers;
 
 /// OpenAPI description of the headers that [`WriteOptions`] parses.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(dead_code, reason = "only documents the headers; hearth_raft parses them")]
 pub(crate) struct WriteHeaders {
     /// Makes the request safe to retry. A repeated request with the same key is applied only once
     /// and returns the original response.
@@ -55,7 +54,7 @@ pub struct WriteOptions {
 }
 
 impl WriteOptions {
-    /// Parses [`WriteHeaders`], or fails with 400.
+    /// Parses `If-Fence` and the idempotency headers, or fails with 400.
     pub fn new(head: &RequestHead) -> Result<Self, Problem> {
         let headers = &head.headers;
         let context = WriteContext { fences: parse_fences(headers)?, ..WriteContext::default() };

@@ -3,17 +3,18 @@
 use std::collections::BTreeSet;
 
 use axum::http::Method;
+use hearth_api::headers::PROBLEM_JSON;
 use hearth_node::request::problem::{self, Code};
 use hearth_raft::Action;
 use serde_json::Value;
 use utoipa::OpenApi;
+use utoipa::openapi::header::Header;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::response::ResponseBuilder;
 use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, Schema, Type};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
-use utoipa::openapi::{RefOr, Required, ResponsesBuilder};
+use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponsesBuilder};
 
-use super::{header, problems};
 use crate::endpoint::Endpoint;
 use crate::routes;
 
@@ -73,6 +74,36 @@ const COMMON_HEADERS: [(&str, &str); 4] = [
     )),
 )]
 struct Document;
+
+/// Returns the error responses for `codes`, one per status.
+pub(crate) fn problems(codes: &[Code]) -> utoipa::openapi::Responses {
+    let mut statuses: Vec<_> = codes.iter().map(|code| code.status()).collect();
+    statuses.sort_unstable();
+    statuses.dedup();
+    let mut responses = ResponsesBuilder::new();
+    for status in statuses {
+        let descriptions = codes.iter().filter(|code| code.status() == status);
+        let descriptions: Vec<_> =
+            descriptions.map(|code| format!("`{}`: {}", code.as_str(), code.title())).collect();
+        let content = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
+        let mut response = ResponseBuilder::new()
+            .description(descriptions.join("; "))
+            .content(PROBLEM_JSON, content);
+        if [Code::Overloaded.status(), Code::NoLeader.status()].contains(&status) {
+            let seconds = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
+            response =
+                response.header("retry-after", header(seconds, "Seconds to wait before retrying"));
+        }
+        responses = responses.response(status.as_str(), response);
+    }
+    responses.build()
+}
+
+fn header(schema: impl Into<RefOr<Schema>>, description: &str) -> Header {
+    let mut header = Header::new(schema);
+    header.description = Some(description.to_owned());
+    header
+}
 
 fn render_json() -> String {
     let mut document = Document::openapi();

@@ -1,7 +1,7 @@
 //! The OpenAPI document, which a test generates from the handlers.
 //!
-//! Nothing else calls the code that the annotations expand to, so `hearthd` does not contain it. It
-//! serves the committed `openapi.json` instead.
+//! The annotations, and the types that only describe parameters, are compiled only for tests. A node
+//! serves the committed `openapi.json`, and so does not depend on utoipa.
 //!
 //! **To add a route**, write the handler and annotate it:
 //!
@@ -11,14 +11,14 @@
 //! /// Put a key                       (the summary)
 //! ///
 //! /// Explanation for users.          (the description)
-//! #[utoipa::path(
+//! #[cfg_attr(test, utoipa::path(
 //!     put, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_put",
 //!     params(("key" = String, Path, description = "1 to 16,384 bytes of UTF-8")),
 //!     responses(
 //!         (status = 200, description = "Overwritten", body = PutResponse),
 //!         PutErrors,
 //!     ),
-//! )]
+//! ))]
 //! pub(crate) async fn put(…) -> Result<Response, Problem> { … }
 //! ```
 //!
@@ -30,15 +30,9 @@
 //! `cluster/acceptance/generated_client.py`.
 
 #[cfg(test)]
-mod generate;
+pub(crate) mod generate;
 
-use hearth_api::headers::PROBLEM_JSON;
-use hearth_node::request::problem::Code;
 use serde_json::Value;
-use utoipa::openapi::header::Header;
-use utoipa::openapi::response::ResponseBuilder;
-use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
-use utoipa::openapi::{ContentBuilder, Ref, RefOr, ResponsesBuilder};
 
 /// The document of Hearth's own routes, on a node that authenticates clients.
 const DOCUMENT: &str = include_str!("../../openapi.json");
@@ -85,49 +79,19 @@ fn children(object: &mut Value) -> impl Iterator<Item = &mut Value> {
 /// `errors!(GetErrors: KeyNotFound, NoLeader)`.
 macro_rules! errors {
     ($name:ident: $($code:ident),+ $(,)?) => {
-        #[allow(dead_code, reason = "only the test that generates the document uses it")]
+        #[cfg(test)]
         pub(super) struct $name;
 
+        #[cfg(test)]
         impl utoipa::IntoResponses for $name {
             fn responses() -> std::collections::BTreeMap<
                 String,
                 utoipa::openapi::RefOr<utoipa::openapi::response::Response>,
             > {
                 let codes = [$(hearth_node::request::problem::Code::$code),+];
-                crate::openapi::problems(&codes).responses
+                crate::openapi::generate::problems(&codes).responses
             }
         }
     };
 }
 pub(super) use errors;
-
-/// Returns the error responses for `codes`, one per status.
-#[allow(dead_code, reason = "only the test that generates the document uses it")]
-pub(super) fn problems(codes: &[Code]) -> utoipa::openapi::Responses {
-    let mut statuses: Vec<_> = codes.iter().map(|code| code.status()).collect();
-    statuses.sort_unstable();
-    statuses.dedup();
-    let mut responses = ResponsesBuilder::new();
-    for status in statuses {
-        let descriptions = codes.iter().filter(|code| code.status() == status);
-        let descriptions: Vec<_> =
-            descriptions.map(|code| format!("`{}`: {}", code.as_str(), code.title())).collect();
-        let content = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
-        let mut response = ResponseBuilder::new()
-            .description(descriptions.join("; "))
-            .content(PROBLEM_JSON, content);
-        if [Code::Overloaded.status(), Code::NoLeader.status()].contains(&status) {
-            let seconds = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
-            response =
-                response.header("retry-after", header(seconds, "Seconds to wait before retrying"));
-        }
-        responses = responses.response(status.as_str(), response);
-    }
-    responses.build()
-}
-
-fn header(schema: impl Into<RefOr<Schema>>, description: &str) -> Header {
-    let mut header = Header::new(schema);
-    header.description = Some(description.to_owned());
-    header
-}

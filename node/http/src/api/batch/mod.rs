@@ -19,108 +19,114 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hearth_api::batch::{BODY_BYTES_MAX, BatchResponse, OPERATIONS_MAX};
-use hearth_api::schema::TimeToLive;
 use hearth_node::request::admission::Work;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_raft::{Expiry, IdempotencyKey, Op, Precondition, TxnOp};
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use crate::api::batch::executor::{BatchExecutor, OpTarget, ValidatedOp};
-use crate::api::txn::{self, Base64Text};
+use crate::api::txn::{self};
 use crate::extract::body::{
     JsonInteger, ReceivedBody, invalid_body, read_json, receive, strip_bom,
 };
 use crate::extract::encoding::ValueEncoding;
 use crate::extract::operation::{Binary, BoundedList, OperationFields};
-use crate::extract::write::{WriteHeaders, WriteOptions};
+use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, path};
 use crate::openapi::errors;
 use crate::permissions::authorize_update;
 use crate::response::data_headers;
 
+#[cfg(test)]
+use {
+    crate::api::txn::Base64Text, crate::extract::write::WriteHeaders,
+    hearth_api::schema::TimeToLive,
+};
+
 errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidAge, BodyTooLarge,
     KeyTooLong, Overloaded);
 
 /// A batch of operations.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BatchRequest {
     /// The operations, each of which succeeds or fails independently. Operations on the same key
     /// run in this order.
-    #[schema(value_type = Vec<BatchOperation>, min_items = 1, max_items = 1000)]
+    #[cfg_attr(test, schema(value_type = Vec<BatchOperation>, min_items = 1, max_items = 1000))]
     operations: BoundedList<BatchOperation, OPERATIONS_MAX>,
 }
 
 /// One operation. `exists` and `revision` are preconditions on the key, and at most one of them may
 /// be set.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(tag = "op", rename_all = "lowercase", try_from = "OperationFields")]
 pub(crate) enum BatchOperation {
     /// Writes a key. Exactly one of `value` and `text` is required.
     Put {
-        #[schema(min_length = 1, max_length = 16384)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
         key: String,
         /// A binary value, in base64.
-        #[schema(inline, value_type = Option<Base64Text>)]
+        #[cfg_attr(test, schema(inline, value_type = Option<Base64Text>))]
         value: Option<Binary>,
         text: Option<String>,
         /// The media type of the value.
-        #[schema(max_length = 256, pattern = "^[ -~]*$")]
+        #[cfg_attr(test, schema(max_length = 256, pattern = "^[ -~]*$"))]
         content_type: Option<String>,
         /// Time after which the key expires, such as `30s`.
-        #[schema(inline, value_type = Option<TimeToLive>)]
+        #[cfg_attr(test, schema(inline, value_type = Option<TimeToLive>))]
         ttl: Option<String>,
         /// The session to attach the key to. The key is deleted when the session closes or expires.
         /// Cannot be combined with `ttl`.
-        #[schema(value_type = Option<u64>, minimum = 1)]
+        #[cfg_attr(test, schema(value_type = Option<u64>, minimum = 1))]
         session: Option<JsonInteger<u64>>,
         /// Precondition: whether the key must exist.
         exists: Option<bool>,
         /// Precondition: the revision that last wrote the key, or 0 if the key must not exist.
-        #[schema(value_type = Option<u64>)]
+        #[cfg_attr(test, schema(value_type = Option<u64>))]
         revision: Option<JsonInteger<u64>>,
         /// Like the `Idempotency-Key` header, but for this operation only.
-        #[schema(min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$")]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$"))]
         idempotency_key: Option<String>,
     },
     /// Deletes a key.
     Delete {
-        #[schema(min_length = 1, max_length = 16384)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
         key: String,
         exists: Option<bool>,
-        #[schema(value_type = Option<u64>)]
+        #[cfg_attr(test, schema(value_type = Option<u64>))]
         revision: Option<JsonInteger<u64>>,
-        #[schema(min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$")]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$"))]
         idempotency_key: Option<String>,
     },
     /// Adds to a key that holds a 64-bit decimal integer. A missing key counts as 0.
     Add {
-        #[schema(min_length = 1, max_length = 16384)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
         key: String,
         #[serde(default)]
-        #[schema(value_type = i64)]
+        #[cfg_attr(test, schema(value_type = i64))]
         by: JsonInteger<i64>,
         exists: Option<bool>,
-        #[schema(value_type = Option<u64>)]
+        #[cfg_attr(test, schema(value_type = Option<u64>))]
         revision: Option<JsonInteger<u64>>,
-        #[schema(min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$")]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$"))]
         idempotency_key: Option<String>,
     },
     /// Appends an age to the list for a name.
     Age {
-        #[schema(min_length = 1, max_length = 256)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 256))]
         name: String,
-        #[schema(value_type = u8, maximum = 150)]
+        #[cfg_attr(test, schema(value_type = u8, maximum = 150))]
         age: JsonInteger<u8>,
-        #[schema(min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$")]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 128, pattern = "^[!-~]{1,128}$"))]
         idempotency_key: Option<String>,
     },
     /// Reads a key.
     Get {
-        #[schema(min_length = 1, max_length = 16384)]
+        #[cfg_attr(test, schema(min_length = 1, max_length = 16384))]
         key: String,
     },
 }
@@ -172,7 +178,7 @@ impl TryFrom<OperationFields> for BatchOperation {
 /// response status is 200 even if some operations fail. With an `Idempotency-Key` header, each
 /// write gets its own key, derived from the header and the operation's index, so the whole request
 /// can be retried safely.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/batch", tag = "keys", operation_id = "batch_apply",
     params(ValueEncoding, WriteHeaders),
     request_body(
@@ -186,7 +192,7 @@ impl TryFrom<OperationFields> for BatchOperation {
         ),
         ApplyErrors
     ),
-)]
+))]
 pub(crate) async fn apply(
     caller: Caller,
     head: RequestHead,

@@ -9,14 +9,13 @@ use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{Parameters, invalid_parameter};
 use hearth_raft::{ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, Risk, quorum};
-use utoipa::IntoParams;
 
 use crate::response::AuditObject;
 
 /// Query parameters of a membership change.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ChangeQuery {
     /// Report what the change would do, or why it would be rejected, without applying it.
     dry_run: Option<bool>,

@@ -2,15 +2,18 @@
 
 use axum::body::Body;
 use axum::response::Response;
-use hearth_api::membership::{MembershipChangeResponse, NewLeader};
+use hearth_api::membership::NewLeader;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::Problem;
 use hearth_raft::MemberChange;
 
-use crate::api::cluster::change::{ChangeQuery, execute_change};
+use crate::api::cluster::change::execute_change;
 use crate::extract::RequestHead;
 use crate::extract::body::receive_json;
 use crate::openapi::errors;
+
+#[cfg(test)]
+use {crate::api::cluster::change::ChangeQuery, hearth_api::membership::MembershipChangeResponse};
 
 errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, NoOpChange, InvalidChange,
     NotCaughtUp, MemberUnreachable, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,
@@ -20,7 +23,7 @@ errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, NoOpChang
 ///
 /// Writes are paused during the transfer. If the target does not take over in time, another voter
 /// does.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/cluster/leader", tag = "cluster", operation_id = "cluster_transfer",
     params(ChangeQuery),
     request_body(content = NewLeader),
@@ -28,7 +31,7 @@ errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, NoOpChang
         (status = 200, description = "Leadership was transferred", body = MembershipChangeResponse),
         TransferErrors
     ),
-)]
+))]
 pub(crate) async fn transfer(
     caller: Caller,
     head: RequestHead,

@@ -4,18 +4,20 @@
 use axum::body::Body;
 use axum::http::Uri;
 use axum::response::Response;
-use hearth_api::membership::{MembershipChangeResponse, NewAddress, NewMember, NewRole};
+use hearth_api::membership::{NewAddress, NewMember, NewRole};
 use hearth_node::addresses::parse_address;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::percent_decode;
 use hearth_raft::{ChangeError, Member, MemberChange, MemberRole};
-use utoipa::IntoParams;
 
-use crate::api::cluster::change::{ChangeQuery, execute_change};
+use crate::api::cluster::change::execute_change;
 use crate::extract::RequestHead;
 use crate::extract::body::receive_json;
 use crate::openapi::errors;
+
+#[cfg(test)]
+use {crate::api::cluster::change::ChangeQuery, hearth_api::membership::MembershipChangeResponse};
 
 /// The common prefix of all single-member paths.
 const MEMBER_PATH_PREFIX: &str = "/v1/cluster/members/";
@@ -32,9 +34,9 @@ errors!(PromoteErrors: InvalidParameter, InvalidName, MemberNotFound, NoOpChange
 errors!(RemovalErrors: InvalidParameter, InvalidName, MemberNotFound, NoOpChange, UnsafeChange,
     InvalidChange, ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
 
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Path)]
-#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
 struct MemberPath {
     /// Name or ID of the member
     #[param(min_length = 1)]
@@ -44,7 +46,7 @@ struct MemberPath {
 /// Add a member
 ///
 /// Reserves a member ID. Then start the node with `--join`. It catches up as a learner first.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/cluster/members", tag = "cluster", operation_id = "cluster_member_add",
     params(ChangeQuery),
     request_body(content = NewMember),
@@ -52,7 +54,7 @@ struct MemberPath {
         (status = 200, description = "The member ID was reserved", body = MembershipChangeResponse),
         AddErrors
     ),
-)]
+))]
 pub(crate) async fn add(
     caller: Caller,
     head: RequestHead,
@@ -108,7 +110,7 @@ fn parse_address_field(field: &str, text: &str) -> Result<String, Problem> {
 /// Promote a learner to voter
 ///
 /// The learner must have caught up with the log.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/cluster/members/{member}/promote", tag = "cluster",
     operation_id = "cluster_member_promote",
     params(MemberPath, ChangeQuery),
@@ -116,7 +118,7 @@ fn parse_address_field(field: &str, text: &str) -> Result<String, Problem> {
         (status = 200, description = "The member is now a voter", body = MembershipChangeResponse),
         PromoteErrors
     ),
-)]
+))]
 pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = member_from_path(&uri, "/promote")?;
     execute_change(&caller, &uri, MemberChange::Promote { member }).await
@@ -126,7 +128,7 @@ pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Response, Proble
 ///
 /// The member stays in the cluster as a learner. If it is the leader, it transfers leadership
 /// first.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/cluster/members/{member}/demote", tag = "cluster",
     operation_id = "cluster_member_demote",
     params(MemberPath, ChangeQuery),
@@ -137,7 +139,7 @@ pub(crate) async fn promote(caller: Caller, uri: Uri) -> Result<Response, Proble
         ),
         RemovalErrors
     ),
-)]
+))]
 pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = member_from_path(&uri, "/demote")?;
     execute_change(&caller, &uri, MemberChange::Demote { member }).await
@@ -147,7 +149,7 @@ pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Response, Problem
 ///
 /// Removal is permanent: the member's data directory can never be used in this cluster again. If
 /// the member is the leader, it transfers leadership first.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     delete, path = "/v1/cluster/members/{member}", tag = "cluster",
     operation_id = "cluster_member_remove",
     params(MemberPath, ChangeQuery),
@@ -155,7 +157,7 @@ pub(crate) async fn demote(caller: Caller, uri: Uri) -> Result<Response, Problem
         (status = 200, description = "The member was removed", body = MembershipChangeResponse),
         RemovalErrors
     ),
-)]
+))]
 pub async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let member = member_from_path(&uri, "")?;
     execute_change(&caller, &uri, MemberChange::Remove { member }).await
@@ -165,7 +167,7 @@ pub async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 ///
 /// Members advertise their own addresses at startup. Use this endpoint only to correct the
 /// addresses of a member that cannot advertise them.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put, path = "/v1/cluster/members/{member}/address", tag = "cluster",
     operation_id = "cluster_member_address",
     params(MemberPath, ChangeQuery),
@@ -174,7 +176,7 @@ pub async fn remove(caller: Caller, uri: Uri) -> Result<Response, Problem> {
         (status = 200, description = "The addresses were updated", body = MembershipChangeResponse),
         AddressErrors
     ),
-)]
+))]
 pub(crate) async fn update_address(
     caller: Caller,
     head: RequestHead,

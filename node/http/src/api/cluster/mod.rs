@@ -28,13 +28,13 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
 ///
 /// Returns the members as seen from this node. Queries all members concurrently and takes at most
 /// half a second.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/cluster", tag = "cluster", operation_id = "cluster_status",
     responses(
         (status = 200, description = "The cluster status", body = ClusterStatus),
         StatusErrors
     ),
-)]
+))]
 pub async fn status(
     State(node): State<Arc<NodeState>>,
     uri: Uri,

@@ -2,13 +2,15 @@
 
 use axum::http::Uri;
 use axum::response::Response;
-use hearth_api::membership::MembershipChangeResponse;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::Problem;
 use hearth_raft::MemberChange;
 
-use crate::api::cluster::change::{ChangeQuery, execute_change};
+use crate::api::cluster::change::execute_change;
 use crate::openapi::errors;
+
+#[cfg(test)]
+use {crate::api::cluster::change::ChangeQuery, hearth_api::membership::MembershipChangeResponse};
 
 errors!(UpgradeErrors: InvalidParameter, NoOpChange, UnsafeChange, InvalidChange, MemberUnreachable,
     ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);
@@ -17,7 +19,7 @@ errors!(UpgradeErrors: InvalidParameter, NoOpChange, UnsafeChange, InvalidChange
 ///
 /// Raises the feature level to the highest that every member supports. Afterwards, members can no
 /// longer be downgraded to the previous release.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/cluster/upgrade", tag = "cluster", operation_id = "cluster_upgrade",
     params(ChangeQuery),
     responses(
@@ -27,7 +29,7 @@ errors!(UpgradeErrors: InvalidParameter, NoOpChange, UnsafeChange, InvalidChange
         ),
         UpgradeErrors
     ),
-)]
+))]
 pub async fn upgrade(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     execute_change(&caller, &uri, MemberChange::Upgrade).await
 }

@@ -17,13 +17,13 @@ errors!(VerifyErrors: InvalidParameter, Overloaded, NoLeader);
 /// Every member hashes its entire state at the same log index, in the background. Values on disk
 /// contribute their stored digests. This takes at most five minutes. A member whose hash differs
 /// from the majority's quarantines itself.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     post, path = "/v1/cluster/verify", tag = "cluster", operation_id = "cluster_verify",
     responses(
         (status = 200, description = "The result of the hash check", body = VerifyResponse),
         VerifyErrors
     ),
-)]
+))]
 pub async fn verify(caller: Caller, uri: Uri) -> Result<Json<VerifyResponse>, Problem> {
     reject_query(&uri)?;
     caller.check_with_leader().await?;

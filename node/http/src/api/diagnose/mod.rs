@@ -39,7 +39,7 @@ errors!(DiagnoseErrors: InvalidParameter, Overloaded);
 /// Returns the member's status, configuration without secrets, metrics, recent log lines, and
 /// machine and disk information. Any node can serve this for any member. If the member is
 /// unreachable, `error` is set and `files` is empty.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/diagnose", tag = "cluster", operation_id = "diagnose",
     params(
         (
@@ -51,7 +51,7 @@ errors!(DiagnoseErrors: InvalidParameter, Overloaded);
         (status = 200, description = "The member's diagnostics", body = Diagnosis),
         DiagnoseErrors
     ),
-)]
+))]
 pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let node = &caller.node;
     let params = Parameters::parse(&uri, &["node"])?;

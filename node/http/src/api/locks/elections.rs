@@ -11,23 +11,28 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
-use hearth_api::locks::{AcquiredLock, ElectionLeader};
-use hearth_api::schema::{Binary, TimeToLive};
+use hearth_api::locks::ElectionLeader;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::request::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
 use hearth_node::server::parameters::Parameters;
 use hearth_raft::{KeyRange, LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_prefix};
-use utoipa::IntoParams;
 
-use crate::api::locks::{AcquireErrors, ReleaseErrors, ReleaseQuery, request_lock};
+use crate::api::locks::request_lock;
 use crate::extract::body::{ReceivedBody, receive};
-use crate::extract::write::WriteHeaders;
 use crate::extract::{RequestHead, path};
 use crate::openapi::errors;
 use crate::response::{
     EVENT_STREAM, X_ACCEL_BUFFERING, data_headers, json_line, json_string_bytes,
+};
+
+#[cfg(test)]
+use {
+    crate::api::locks::{AcquireErrors, ReleaseErrors, ReleaseQuery},
+    crate::extract::write::WriteHeaders,
+    hearth_api::locks::AcquiredLock,
+    hearth_api::schema::{Binary, TimeToLive},
 };
 
 /// Delay before a browser reconnects a broken event stream.
@@ -35,9 +40,9 @@ const RETRY_MS: u32 = 1000;
 
 errors!(GetErrors: InvalidParameter, InvalidName, NotElected, Overloaded, NoLeader);
 
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Path)]
-#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
 struct ElectionPath {
     /// 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded
     #[param(min_length = 1, max_length = 256)]
@@ -45,9 +50,9 @@ struct ElectionPath {
 }
 
 /// The query parameters of a campaign request.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct CampaignQuery {
     /// The session that campaigns. It loses leadership when it closes or expires.
     #[param(minimum = 1)]
@@ -62,9 +67,9 @@ pub(crate) struct CampaignQuery {
 }
 
 /// The query parameters of a request for the current leader.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct WatchQuery {
     /// Whether to stream changes as server-sent events. A `leader` event with the same fields is
     /// sent whenever the leader or its value changes, and a `vacant` event when there is no leader.
@@ -77,7 +82,7 @@ pub(crate) struct WatchQuery {
 /// The body is the value that the session publishes once it is leader: up to 4,096 bytes of text,
 /// such as its address. The leader can update the value by sending the request again. In all other
 /// respects an election is a lock: the leader of the election `jobs` holds the lock `jobs`.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_stand",
     params(ElectionPath, CampaignQuery, WriteHeaders),
     request_body(
@@ -88,7 +93,7 @@ pub(crate) struct WatchQuery {
         (status = 200, description = "The session is the leader", body = AcquiredLock),
         AcquireErrors
     ),
-)]
+))]
 pub(crate) async fn put(
     caller: Caller,
     head: RequestHead,
@@ -110,20 +115,20 @@ pub(crate) async fn put(
 /// Resign from an election
 ///
 /// Gives up leadership, or withdraws a pending campaign. The session stays open.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     delete, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_resign",
     params(ElectionPath, ReleaseQuery, WriteHeaders),
     responses(
         (status = 204, description = "The session is no longer the leader or a candidate"),
         ReleaseErrors
     ),
-)]
+))]
 pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     super::delete(caller, head).await
 }
 
 /// Get the leader of an election
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/elections/{name}", tag = "locks", operation_id = "election_get",
     params(ElectionPath, WatchQuery),
     responses(
@@ -133,7 +138,7 @@ pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Probl
         ),
         GetErrors
     ),
-)]
+))]
 pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let params = Parameters::parse(&uri, &["watch"])?;
     let name = path::lock(&uri)?;

@@ -20,19 +20,20 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use hearth_api::locks::{AcquiredLock, Contender, Lock, LockPage};
-use hearth_api::schema::TimeToLive;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::{Problem, RequestedWait};
 use hearth_node::server::parameters::{Parameters, invalid_parameter, reject_query};
 use hearth_raft::{LOCK_PERMITS_MAX, LockEntry, Op, Reply, State};
-use utoipa::IntoParams;
 
 use crate::api::locks::acquire::{AcquireRequest, QueueTicket, acquire, lock_lost};
 use crate::extract::session::parse_id;
-use crate::extract::write::{WriteHeaders, WriteOptions};
+use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, path};
 use crate::openapi::errors;
 use crate::response::{data_headers, json_string_bytes, take_page};
+
+#[cfg(test)]
+use {crate::extract::write::WriteHeaders, hearth_api::schema::TimeToLive};
 
 /// Maximum time that one request may wait for a lock.
 const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
@@ -47,9 +48,9 @@ errors!(GetErrors: InvalidParameter, InvalidName, Overloaded, NoLeader);
 errors!(ReleaseErrors: InvalidParameter, InvalidHeader, InvalidName, LockLost, IdempotencyKeyReused,
     IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
 
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Path)]
-#[allow(dead_code, reason = "only documents the parameter, which is parsed separately")]
 struct LockPath {
     /// Lock name: 1 to 256 bytes of UTF-8, percent-encoded. Slashes need not be encoded
     #[param(min_length = 1, max_length = 256)]
@@ -57,9 +58,9 @@ struct LockPath {
 }
 
 /// Query parameters for acquiring a lock.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct AcquireQuery {
     /// The session that will hold the lock. The lock is released when the session closes or
     /// expires.
@@ -79,9 +80,9 @@ pub(crate) struct AcquireQuery {
 }
 
 /// Query parameters for releasing a lock.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ReleaseQuery {
     /// The session that holds or waits for the lock.
     #[param(minimum = 1)]
@@ -89,9 +90,9 @@ pub(crate) struct ReleaseQuery {
 }
 
 /// Query parameters for listing locks.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct ListQuery {
     /// Name prefix, up to 256 bytes. By default, all locks are listed.
     #[param(max_length = 256)]
@@ -131,14 +132,14 @@ fn lock_size_bytes(lock: &Lock<'_>) -> usize {
 /// Waiters are served in order of arrival. A wait that times out is cancelled, unless `keep=true`.
 /// After `wait_interrupted` the session may still get the lock: repeat the request, or release the
 /// lock.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_take",
     params(LockPath, AcquireQuery, WriteHeaders),
     responses(
         (status = 200, description = "The session holds the lock", body = AcquiredLock),
         AcquireErrors
     ),
-)]
+))]
 pub(crate) async fn put(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let query = Parameters::parse(&head.uri, &["session", "wait", "keep", "permits"])?;
     let permits = query.number("permits", 1, LOCK_PERMITS_MAX.into())?.unwrap_or(1);
@@ -191,7 +192,7 @@ fn parse_session_parameter(query: &Parameters) -> Result<u64, Problem> {
 }
 
 /// Get a lock
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_get",
     params(LockPath),
     responses(
@@ -202,7 +203,7 @@ fn parse_session_parameter(query: &Parameters) -> Result<u64, Problem> {
         ),
         GetErrors
     ),
-)]
+))]
 pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let name = path::lock(&uri)?;
@@ -217,14 +218,14 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
 /// Release a lock
 ///
 /// Releases the lock, or leaves its queue. The session stays open.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     delete, path = "/v1/locks/{name}", tag = "locks", operation_id = "lock_leave",
     params(LockPath, ReleaseQuery, WriteHeaders),
     responses(
         (status = 204, description = "The session no longer holds or waits for the lock"),
         ReleaseErrors
     ),
-)]
+))]
 pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
     let query = Parameters::parse(&head.uri, &["session"])?;
     let (lock, session) = (path::lock(&head.uri)?, parse_session_parameter(&query)?);
@@ -240,11 +241,11 @@ pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Probl
 /// List locks
 ///
 /// Lists the locks that are currently held, ordered by name.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/locks", tag = "locks", operation_id = "lock_list",
     params(ListQuery),
     responses((status = 200, description = "A page of locks", body = LockPage<'static>), GetErrors),
-)]
+))]
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["prefix", "after", "limit"])?;
     let prefix = query.get("prefix").unwrap_or_default();

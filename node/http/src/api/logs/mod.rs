@@ -19,7 +19,6 @@ use futures_util::stream;
 use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{Parameters, invalid_parameter};
-use utoipa::IntoParams;
 
 use crate::api::logs::follow::{LogReader, StreamMode};
 use crate::api::logs::rpc::{Filter, Level};
@@ -33,9 +32,9 @@ const LIMIT_DEFAULT: u64 = 1_000;
 errors!(LogsErrors: InvalidParameter, Overloaded);
 
 /// Query parameters for reading logs.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct LogsQuery {
     /// `cluster` for the lines of all members, or `node` for those of the responding node only.
     #[param(pattern = "^(cluster|node)$", default = "cluster")]
@@ -69,7 +68,7 @@ pub(crate) struct LogsQuery {
 ///
 /// With `follow`, the stream continues until the client or the node closes it. An idle stream sends
 /// an empty line every 15 seconds.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/logs", tag = "cluster", operation_id = "logs",
     params(LogsQuery),
     responses(
@@ -84,7 +83,7 @@ pub(crate) struct LogsQuery {
         ),
         LogsErrors,
     ),
-)]
+))]
 pub async fn logs(
     State(node): State<Arc<NodeState>>,
     uri: Uri,

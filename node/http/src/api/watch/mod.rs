@@ -19,22 +19,24 @@ use hearth_node::request::problem::{Code, Problem};
 use hearth_node::request::streams::IsStream;
 use hearth_node::server::parameters::{Parameters, invalid_parameter};
 use hearth_raft::EventId;
-use utoipa::IntoParams;
 
 use crate::api::watch::stream::{EventContents, EventStream};
 use crate::extract::RequestHead;
 use crate::extract::encoding::ValueEncoding;
-use crate::extract::range::{RangeQuery, Selection};
+use crate::extract::range::Selection;
 use crate::openapi::errors;
 use crate::response::{EVENT_STREAM, X_ACCEL_BUFFERING, data_headers};
+
+#[cfg(test)]
+use crate::extract::range::RangeQuery;
 
 errors!(WatchErrors: InvalidKey, InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Overloaded,
     NoLeader, RevisionNotReached);
 
 /// The query parameters of a watch.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "only documents the parameters, which are parsed separately")]
 pub(crate) struct WatchQuery {
     /// Selects a single key. Cannot be combined with `prefix`, `start` or `end`.
     #[param(min_length = 1)]
@@ -54,9 +56,9 @@ pub(crate) struct WatchQuery {
 }
 
 /// The header that resumes a stream.
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Header)]
-#[allow(dead_code, reason = "documents the header; hearth_raft parses it")]
 pub(crate) struct LastEventId {
     /// ID of the last event received. Takes precedence over `after` and is valid on any node.
     #[param(rename = "Last-Event-ID", pattern = "^[0-9]{1,19}(\\.[1-9][0-9]{0,8})?$")]
@@ -80,7 +82,7 @@ pub(crate) struct LastEventId {
 ///
 /// Each event has an `id`. To resume an interrupted stream on any node, pass the last `id` in
 /// `Last-Event-ID` or as `after`. An idle stream sends a comment and a new `id` every 15 seconds.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     get, path = "/v1/watch", tag = "keys", operation_id = "watch",
     params(RangeQuery, WatchQuery, ValueEncoding, LastEventId),
     responses(
@@ -98,7 +100,7 @@ pub(crate) struct LastEventId {
         ),
         WatchErrors
     ),
-)]
+))]
 pub async fn watch(
     caller: Caller,
     RequestHead { uri, headers, .. }: RequestHead,
