@@ -3,8 +3,8 @@
 //! **Design.** A request is traced if its client asks for it with `traceparent`, or if it is
 //! sampled at random. A traced request is handled inside [`with_context`], so that any code on its
 //! path can look up the [`current`] [`TraceContext`] and start a child span. The context is
-//! propagated when a request is forwarded to another node. A dedicated thread exports finished
-//! spans to the collector in batches.
+//! propagated when a request is forwarded to another node. Finished spans go to a [`SpanSink`],
+//! which the library implements with its feature `otlp`.
 //!
 //! **Invariants.**
 //! - Ending a span never blocks. If the export queue is full, the span is dropped and counted.
@@ -19,24 +19,16 @@
 //! - TLS to the collector. Run a local collector next to the node to forward spans.
 
 mod export;
+mod options;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use http::HeaderMap;
-use opentelemetry::propagation::TextMapPropagator;
-use opentelemetry::trace::{
-    SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceFlags, TraceId, TraceState,
-};
-use opentelemetry::{Context, InstrumentationScope, KeyValue, Value};
-use opentelemetry_http::HeaderExtractor;
-use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter, SpanLinks};
-use prometheus::Registry;
 
-use crate::traces::export::SpanQueue;
-pub use crate::traces::export::{TraceOptions, parse_collector_url};
+pub use crate::traces::export::{AttributeValue, SpanKind, SpanRecord, SpanSink};
+pub use crate::traces::options::{TraceOptions, parse_collector_url};
 
 /// The header that carries a request's trace ID and sampling decision:
 /// <https://www.w3.org/TR/trace-context/>.
@@ -61,6 +53,24 @@ impl TraceContext {
     }
 }
 
+/// Returns the context in a `traceparent` header and whether it is sampled, or `None` if the header
+/// is invalid.
+fn parse_traceparent(text: &str) -> Option<(TraceContext, bool)> {
+    let mut fields = text.trim().split('-');
+    let mut hex = |digits: usize| {
+        let field = fields.next().filter(|field| field.len() == digits)?;
+        let is_lowercase_hex = field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        u128::from_str_radix(field, 16).ok().filter(|_| is_lowercase_hex)
+    };
+    let (version, trace_id, span_id, flags) = (hex(2)?, hex(32)?, hex(16)?, hex(2)?);
+    // Later versions may append fields.
+    if version == 0xff || (version == 0 && fields.next().is_some()) || trace_id == 0 || span_id == 0
+    {
+        return None;
+    }
+    Some((TraceContext { trace_id, span_id: span_id.try_into().ok()? }, flags & 1 == 1))
+}
+
 tokio::task_local! {
     static CURRENT: TraceContext;
 }
@@ -78,29 +88,14 @@ pub async fn with_context<F: Future>(context: TraceContext, work: F) -> F::Outpu
 /// Makes sampling decisions, and creates and exports spans.
 #[derive(Debug)]
 pub struct Tracer {
-    export_queue: SpanQueue,
+    sink: Box<dyn SpanSink>,
     sample_percent: f64,
-    propagator: TraceContextPropagator,
-    scope: InstrumentationScope,
 }
 
 impl Tracer {
-    /// Creates a tracer that passes its spans to `exporter`. Registers
-    /// `hearth_trace_spans_total{result}`.
-    ///
-    /// # Errors
-    /// Fails if that metric is already registered.
-    pub fn new(
-        options: &TraceOptions,
-        exporter: impl SpanExporter + 'static,
-        registry: &Registry,
-    ) -> prometheus::Result<Arc<Self>> {
-        Ok(Arc::new(Self {
-            export_queue: SpanQueue::new(options, exporter, registry)?,
-            sample_percent: options.sample_percent,
-            propagator: TraceContextPropagator::new(),
-            scope: InstrumentationScope::builder("hearth").with_version(options.version).build(),
-        }))
+    /// Creates a tracer that passes its spans to `sink`. See [`TraceOptions::sample_percent`].
+    pub fn new(sample_percent: f64, sink: impl SpanSink + 'static) -> Arc<Self> {
+        Arc::new(Self { sink: Box::new(sink), sample_percent })
     }
 
     /// Starts the server span for a request with these headers, or returns `None` if the request is
@@ -110,30 +105,20 @@ impl Tracer {
         headers: &HeaderMap,
         name: impl FnOnce() -> String,
     ) -> Option<Span> {
-        let remote_context = headers.contains_key(TRACEPARENT).then(|| {
-            let context =
-                self.propagator.extract_with_context(&Context::new(), &HeaderExtractor(headers));
-            context.span().span_context().clone()
-        });
-        let (trace_id, parent) = match remote_context.filter(SpanContext::is_valid) {
-            Some(remote_context) if remote_context.is_sampled() => {
-                (remote_context.trace_id(), remote_context.span_id())
-            }
-            Some(_) => return None,
-            None if rand::random::<f64>() * 100.0 < self.sample_percent => {
-                (TraceId::from(rand::random::<u128>()), SpanId::INVALID)
-            }
-            None => return None,
+        let header = headers.get(TRACEPARENT).and_then(|value| value.to_str().ok());
+        let (trace_id, parent_id) = match header.and_then(parse_traceparent) {
+            Some((parent, true)) => (parent.trace_id, Some(parent.span_id)),
+            None if rand::random::<f64>() * 100.0 < self.sample_percent => (rand::random(), None),
+            Some((_, false)) | None => return None,
         };
-        let mut span = self.start_span(name().into(), trace_id, parent);
-        span.0.kind = SpanKind::Server;
-        span.0.parent_is_remote = parent != SpanId::INVALID;
+        let mut span = self.start_span(name().into(), trace_id, parent_id);
+        span.set_server_kind();
         Some(span)
     }
 
     /// Starts a child span of `context`.
     pub fn child_span(self: &Arc<Self>, name: &'static str, context: TraceContext) -> Span {
-        self.start_span(name.into(), context.trace_id.into(), context.span_id.into())
+        self.start_span(name.into(), context.trace_id, Some(context.span_id))
     }
 
     /// Starts a child span of the current task's request, if it is traced. See
@@ -145,27 +130,25 @@ impl Tracer {
     fn start_span(
         self: &Arc<Self>,
         name: Cow<'static, str>,
-        trace_id: TraceId,
-        parent_id: SpanId,
+        trace_id: u128,
+        parent_id: Option<u64>,
     ) -> Span {
-        Span(Box::new(ActiveSpan {
-            tracer: Arc::clone(self),
+        let record = SpanRecord {
             name,
             kind: SpanKind::Internal,
-            trace_id,
-            id: rand::random::<u64>().into(),
+            context: TraceContext { trace_id, span_id: rand::random() },
             parent_id,
-            parent_is_remote: false,
             start_time: SystemTime::now(),
             attributes: Vec::new(),
-            status: Status::Unset,
-        }))
+            error: None,
+        };
+        Span(Box::new(ActiveSpan { tracer: Arc::clone(self), record }))
     }
 
     /// Flushes the remaining spans and stops accepting new ones. Blocks for at most
     /// [`SHUTDOWN_TIMEOUT`].
     pub fn close(&self) {
-        self.export_queue.close(SHUTDOWN_TIMEOUT);
+        self.sink.close(SHUTDOWN_TIMEOUT);
     }
 }
 
@@ -177,35 +160,24 @@ pub struct Span(Box<ActiveSpan>);
 #[derive(Debug)]
 struct ActiveSpan {
     tracer: Arc<Tracer>,
-    name: Cow<'static, str>,
-    kind: SpanKind,
-    trace_id: TraceId,
-    id: SpanId,
-    parent_id: SpanId,
-    parent_is_remote: bool,
-    start_time: SystemTime,
-    attributes: Vec<KeyValue>,
-    status: Status,
+    record: SpanRecord,
 }
 
 impl Span {
     /// Returns the context for creating child spans.
     pub fn context(&self) -> TraceContext {
-        TraceContext {
-            trace_id: u128::from_be_bytes(self.0.trace_id.to_bytes()),
-            span_id: u64::from_be_bytes(self.0.id.to_bytes()),
-        }
+        self.0.record.context
     }
 
     /// Sets an attribute. Use a name from the OpenTelemetry semantic conventions where one exists:
     /// <https://opentelemetry.io/docs/specs/semconv/>.
-    pub fn set_attribute(&mut self, name: &'static str, value: impl Into<Value>) {
-        self.0.attributes.push(KeyValue::new(name, value));
+    pub fn set_attribute(&mut self, name: &'static str, value: impl Into<AttributeValue>) {
+        self.0.record.attributes.push((name, value.into()));
     }
 
     /// Sets the span's status to error.
     pub fn set_error(&mut self, reason: impl Into<Cow<'static, str>>) {
-        self.0.status = Status::error(reason);
+        self.0.record.error = Some(reason.into());
     }
 
     /// Records the status of a response. A server error makes the span fail.
@@ -218,39 +190,22 @@ impl Span {
 
     /// Marks this as a client span, which waits for another node.
     pub fn set_client_kind(&mut self) {
-        self.0.kind = SpanKind::Client;
+        self.0.record.kind = SpanKind::Client;
     }
 
     /// Marks this as a server span, whose parent is on another node.
     pub fn set_server_kind(&mut self) {
-        self.0.kind = SpanKind::Server;
-        self.0.parent_is_remote = true;
+        self.0.record.kind = SpanKind::Server;
     }
 }
 
 impl Drop for ActiveSpan {
     fn drop(&mut self) {
-        let context = SpanContext::new(
-            self.trace_id,
-            self.id,
-            TraceFlags::SAMPLED,
-            false,
-            TraceState::default(),
-        );
-        self.tracer.export_queue.push(SpanData {
-            span_context: context,
-            parent_span_id: self.parent_id,
-            parent_span_is_remote: self.parent_is_remote,
-            span_kind: self.kind.clone(),
-            name: std::mem::take(&mut self.name),
-            start_time: self.start_time,
-            end_time: SystemTime::now(),
-            attributes: std::mem::take(&mut self.attributes),
-            dropped_attributes_count: 0,
-            events: SpanEvents::default(),
-            links: SpanLinks::default(),
-            status: std::mem::take(&mut self.status),
-            instrumentation_scope: self.tracer.scope.clone(),
+        self.tracer.sink.push(SpanRecord {
+            name: std::mem::take(&mut self.record.name),
+            attributes: std::mem::take(&mut self.record.attributes),
+            error: self.record.error.take(),
+            ..self.record
         });
     }
 }

@@ -1,29 +1,16 @@
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
-use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
-use prometheus::Registry;
 
 use super::*;
-use crate::registry;
 
-/// An exporter whose collector is slow and then fails.
 #[derive(Debug)]
-struct Unreachable;
+struct Discard;
 
-impl SpanExporter for Unreachable {
-    async fn export(&self, _: Vec<SpanData>) -> OTelSdkResult {
-        std::thread::sleep(Duration::from_millis(100));
-        Err(OTelSdkError::Timeout(Duration::from_millis(100)))
-    }
-}
+impl SpanSink for Discard {
+    fn push(&self, _: SpanRecord) {}
 
-fn tracer(percent: f64) -> (Arc<Tracer>, Registry) {
-    let registry = Registry::new();
-    let endpoint = parse_collector_url("http://127.0.0.1:9").unwrap();
-    let options =
-        TraceOptions { endpoint, sample_percent: percent, node: "n1".to_owned(), version: "1.2.3" };
-    (Tracer::new(&options, Unreachable, &registry).unwrap(), registry)
+    fn close(&self, _: Duration) {}
 }
 
 fn headers_with(traceparent: &'static str) -> HeaderMap {
@@ -38,7 +25,7 @@ async fn client_sampling_decision_overrides_random_sampling() {
     const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     const NOT_SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
     const MALFORMED: &str = "00-0af7651916cd43dd8448eb211c80319c";
-    let (never, always) = (tracer(0.0).0, tracer(100.0).0);
+    let (never, always) = (Tracer::new(0.0, Discard), Tracer::new(100.0, Discard));
     let is_traced = |tracer: &Arc<Tracer>, headers: HeaderMap| {
         tracer.start_request_span(&headers, String::new).map(|span| span.context().trace_id)
     };
@@ -57,7 +44,7 @@ async fn client_sampling_decision_overrides_random_sampling() {
 
 #[tokio::test]
 async fn child_span_uses_task_local_context() {
-    let (tracer, _) = tracer(100.0);
+    let tracer = Tracer::new(100.0, Discard);
     assert_eq!(current(), None);
     assert!(tracer.current_child_span("a part").is_none());
     let request = tracer.start_request_span(&HeaderMap::new(), String::new).unwrap();
@@ -65,29 +52,29 @@ async fn child_span_uses_task_local_context() {
         with_context(request.context(), async { tracer.current_child_span("a part").unwrap() })
             .await;
     assert_eq!(child.context().trace_id, request.context().trace_id);
-    assert_eq!(child.0.parent_id, request.0.id);
+    assert_eq!(child.0.record.parent_id, Some(request.context().span_id));
     assert_eq!(current(), None);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn unexported_spans_are_counted_and_do_not_block() {
-    let (tracer, registry) = tracer(100.0);
-    let total = 20_000;
-    for _ in 0..total {
-        drop(tracer.start_request_span(&HeaderMap::new(), String::new));
+#[test]
+fn traceparent_follows_the_specification() {
+    let context = TraceContext { trace_id: 0xab, span_id: 0xcd };
+    let (trace, span) = (format!("{:032x}", 0xab), format!("{:016x}", 0xcd));
+    for (header, is_sampled) in [
+        (context.to_header_value(), Some(true)),
+        (format!("00-{trace}-{span}-03"), Some(true)),
+        (format!("00-{trace}-{span}-02"), Some(false)),
+        (format!("01-{trace}-{span}-01-more"), Some(true)),
+        (format!("00-{trace}-{span}-01-more"), None),
+        (format!("ff-{trace}-{span}-01"), None),
+        (format!("00-{trace}-{span}-+1"), None),
+        (format!("00-{trace}-cd-01"), None),
+        (format!("00-{:032}-{span}-01", 0), None),
+        (format!("00-{trace}-{:016}-01", 0), None),
+        (context.to_header_value().to_uppercase(), None),
+    ] {
+        assert_eq!(parse_traceparent(&header), is_sampled.map(|it| (context, it)), "{header}");
     }
-    tokio::task::spawn_blocking(move || tracer.export_queue.close(Duration::from_secs(60)))
-        .await
-        .unwrap();
-    let text = registry::encode(&registry).unwrap();
-    let count = |result: &str| {
-        let line =
-            text.lines().find(|line| line.contains(&format!("result=\"{result}\""))).unwrap();
-        line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()
-    };
-    assert_eq!(count("sent"), 0);
-    assert!(count("dropped") > 0, "{text}");
-    assert_eq!(count("failed") + count("dropped"), total, "{text}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The exporter that sends spans to a collector, using OTLP over HTTP.
 
+mod queue;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +13,8 @@ use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{Protocol, RetryPolicy, SpanExporter, WithExportConfig, WithHttpConfig};
 use prometheus::Registry;
 use tokio::runtime::Handle;
+
+use crate::otlp::queue::SpanQueue;
 
 /// Timeout for one request to the collector.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +39,7 @@ pub(crate) fn tracer(options: &TraceOptions, registry: &Registry) -> anyhow::Res
         .with_retry_policy(RetryPolicy::default().with_max_retries(1))
         .build()
         .context("failed to create the trace exporter")?;
-    Ok(Tracer::new(options, exporter, registry)?)
+    Ok(Tracer::new(options.sample_percent, SpanQueue::new(options, exporter, registry)?))
 }
 
 /// An HTTP client that runs its requests on the Tokio runtime, because the batch export thread has
