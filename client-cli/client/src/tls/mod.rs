@@ -1,5 +1,7 @@
 //! TLS for `https://` endpoints: trust configuration and actionable handshake errors.
 //!
+//! P-521 keys and ECDSA with SHA-512 need the feature `extra-ecdsa`.
+//!
 //! Known limitation: the files are read only once, when the client is created. A long-running
 //! application must create a new client after its certificate is renewed.
 
@@ -22,6 +24,13 @@ use tokio_rustls::client::TlsStream;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::tls::verifier::{ServerVerifier, Trust};
+
+/// Follows a message about a failure that an unsupported key or signature algorithm can cause.
+const FEATURE_HINT: &str = if hearth_api::crypto::HAS_EXTRA_ECDSA {
+    ""
+} else {
+    " (for P-521 or ECDSA with SHA-512, build with the feature `extra-ecdsa` of hearthdb-client)"
+};
 
 /// PEM files for `https://` endpoints. They are read when a client with such an endpoint is
 /// created.
@@ -122,7 +131,11 @@ fn certified_key(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<CertifiedKey, rustls::Error> {
-    let certified = CertifiedKey::new(chain, provider.key_provider.load_private_key(key)?);
+    let key = provider.key_provider.load_private_key(key).map_err(|error| match error {
+        rustls::Error::General(reason) => rustls::Error::General(reason + FEATURE_HINT),
+        other => other,
+    })?;
+    let certified = CertifiedKey::new(chain, key);
     match certified.keys_match() {
         Err(error @ rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(error),
         _ => Ok(certified),
@@ -173,7 +186,9 @@ fn describe_handshake_error(error: &io::Error, endpoint: &Endpoint) -> String {
             format!("the server does not use TLS: use {http_url}")
         }
         Some(rustls::Error::AlertReceived(alert)) => describe_client_auth_alert(*alert)
-            .unwrap_or_else(|| format!("the server rejected the TLS handshake: {alert:?}")),
+            .unwrap_or_else(|| {
+                format!("the server rejected the TLS handshake: {alert:?}{FEATURE_HINT}")
+            }),
         Some(error) => format!("TLS handshake failed: {error}"),
         None => format!(
             "connection lost during the TLS handshake: if the server does not use TLS, use \
@@ -190,6 +205,10 @@ fn describe_certificate_error(error: &CertificateError) -> String {
             "the server certificate was issued by an untrusted CA: specify the cluster's CA with \
              --ca FILE or HEARTH_CA"
                 .to_owned()
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            format!("the server certificate has an unsupported signature algorithm{FEATURE_HINT}")
         }
         CertificateError::ExpiredContext { not_after, .. } => {
             let expired_at = format_timestamp(not_after.as_secs());

@@ -1,6 +1,7 @@
 //! The properties for which a certificate is refused, and the command that reissues it.
 
 use anyhow::Context;
+use hearth_api::crypto::HAS_EXTRA_ECDSA;
 use rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;
 use x509_parser::certificate::X509Certificate;
@@ -9,6 +10,16 @@ use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
 
 use crate::security::certificates::{SERVER_AUTH, parse, verify_path};
+
+/// Follows a message about an unsupported key or signature algorithm.
+pub(super) const FEATURE_HINT: &str = if HAS_EXTRA_ECDSA {
+    ""
+} else {
+    " (for P-521 or ECDSA with SHA-512, build with the feature `etcd` of hearthdb)"
+};
+/// The supported keys other than RSA.
+pub(super) const CURVES: &str =
+    if HAS_EXTRA_ECDSA { "P-256, P-384, P-521 or Ed25519" } else { "P-256, P-384 or Ed25519" };
 
 /// What a certificate is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +40,7 @@ pub(super) enum Defect {
     Version,
     #[error("it is a CA certificate (CA:TRUE), which works only if it is itself in the CA file")]
     Authority,
-    #[error("its key is not RSA with 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519")]
+    #[error("its key is not RSA with 2048 to 8192 bits, {CURVES}{FEATURE_HINT}")]
     Key,
     #[error("its extended key usage does not allow {0}")]
     Usage(&'static str),
@@ -39,7 +50,9 @@ pub(super) enum Defect {
     Names(String),
     #[error("it or an intermediate has an unsupported critical extension")]
     CriticalExtension,
-    #[error("it or an intermediate has an unsupported signature algorithm, such as SHA-1")]
+    #[error(
+        "it or an intermediate has an unsupported signature algorithm, such as SHA-1{FEATURE_HINT}"
+    )]
     Algorithm,
     #[error(
         "no valid CA certificate issued it: a CA or intermediate is missing, has expired, or has a \
@@ -161,8 +174,10 @@ pub(super) fn has_supported_key(certificate: &X509Certificate<'_>) -> bool {
             (2048..=8192).contains(&(bytes * 8))
         }
         Ok(PublicKey::EC(_)) => key.algorithm.parameters().is_some_and(|curve| {
-            let supported = [OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521];
-            curve.as_oid().is_ok_and(|curve| supported.contains(&curve))
+            curve.as_oid().is_ok_and(|curve| {
+                [OID_EC_P256, OID_NIST_EC_P384].contains(&curve)
+                    || (HAS_EXTRA_ECDSA && curve == OID_NIST_EC_P521)
+            })
         }),
         _ => key.algorithm.algorithm == OID_SIG_ED25519,
     }

@@ -19,7 +19,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::sign::CertifiedKey;
 
 use crate::security::certificates::{self, validate_roots};
-use crate::security::defects::{Purpose, node_defects};
+use crate::security::defects::{CURVES, FEATURE_HINT, Purpose, node_defects};
 use crate::security::revocation::Revocations;
 use crate::security::tokens::TokenList;
 
@@ -210,8 +210,8 @@ impl HttpsFiles {
         let key = read_private_key(self.key_setting, &self.key)?;
         let key = PROVIDER.key_provider.load_private_key(key).map_err(|_| {
             anyhow!(
-                "{key_file}: the key is not RSA with 2048, 3072 or 4096 bits, P-256, P-384, P-521 \
-                 or Ed25519. {}",
+                "{key_file}: the key is not RSA with 2048, 3072 or 4096 bits, \
+                 {CURVES}{FEATURE_HINT}. {}",
                 Purpose::Server.remedy()
             )
         })?;

@@ -1,9 +1,7 @@
-//! The cryptography for TLS between clients and nodes.
-//!
 //! etcd accepts P-521 keys and ECDSA with SHA-512, which ring lacks. This module only registers
 //! RustCrypto's implementations of them with rustls.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use p521::ecdsa::signature::Signer as _;
 use p521::ecdsa::signature::hazmat::PrehashVerifier;
@@ -30,10 +28,8 @@ static ADDED: [(SignatureScheme, Ecdsa); 5] = [
     (SignatureScheme::ECDSA_NISTP256_SHA256, Ecdsa(Curve::P521, ECDSA_SHA256, &SHA256)),
 ];
 
-/// The ring provider of rustls, with the algorithms that it lacks.
-pub static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    #[allow(deprecated, reason = "deprecated only for lacking post-quantum key exchange")]
-    let mut provider = rustls::crypto::ring::default_provider();
+/// Adds the algorithms to `provider`.
+pub(super) fn extend(mut provider: CryptoProvider) -> CryptoProvider {
     let supported = &mut provider.signature_verification_algorithms;
     let (mut all, mut mapping) = (supported.all.to_vec(), supported.mapping.to_vec());
     mapping.push((P521_SCHEME, &[]));
@@ -49,37 +45,7 @@ pub static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     supported.all = all.leak();
     supported.mapping = mapping.leak();
     provider.key_provider = Box::leak(Box::new(Keys { ring: provider.key_provider }));
-    Arc::new(provider)
-});
-
-/// Implements the signature methods of a rustls verifier, for servers or clients, with `PROVIDER`.
-#[macro_export]
-macro_rules! signature_methods {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            message: &[u8],
-            certificate: &rustls::pki_types::CertificateDer<'_>,
-            signature: &rustls::DigitallySignedStruct,
-        ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            let algorithms = &$crate::crypto::PROVIDER.signature_verification_algorithms;
-            rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            certificate: &rustls::pki_types::CertificateDer<'_>,
-            signature: &rustls::DigitallySignedStruct,
-        ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            let algorithms = &$crate::crypto::PROVIDER.signature_verification_algorithms;
-            rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-            $crate::crypto::PROVIDER.signature_verification_algorithms.supported_schemes()
-        }
-    };
+    provider
 }
 
 #[derive(Debug)]
