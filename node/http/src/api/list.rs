@@ -301,7 +301,7 @@ pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Probl
                 "prefix: missing or empty. Specify the prefix of the keys to delete",
             ));
         }
-        Some(prefix) => path::validate_key("prefix", prefix.to_owned())?,
+        Some(prefix) => path::validate_bound("prefix", prefix.to_owned())?,
     };
     let too_large = |keys_max: u64| {
         let detail = format!(

@@ -1,90 +1,90 @@
-//! Parses keys and names from paths and queries: percent-encoded UTF-8 of limited length.
+//! Keys and names: decodes them from paths, and validates them wherever they occur.
+//!
+//! axum's `Path` extractor is not used, because it accepts a malformed escape such as `%zz`. A client
+//! that forgot to encode a key would then get no error. The permission check and the handler call
+//! the same function, so they cannot disagree.
 
 use std::borrow::Cow;
-use std::ops::Deref;
 
 use axum::http::Uri;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::percent_decode;
 use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, NAME_BYTES_MAX};
 
-/// Returns the percent-decoded key that follows `/v1/kv/` in the path.
+/// Returns the key in `/v1/kv/{*key}`.
 pub fn key(uri: &Uri) -> Result<Cow<'_, str>, Problem> {
-    validate_key("key", decode_path_suffix("key", Code::InvalidKey, uri, "/v1/kv/")?)
+    let key = decode("key", Code::InvalidKey, skip_segments(uri, 2))?;
+    check_key("key", Code::InvalidKey, &key).map(|()| key)
 }
 
-/// Validates a key or key prefix. It must be at most [`KEY_BYTES_MAX`] bytes long and must not
-/// overlap the internal keys.
-pub(crate) fn validate_key<K: Deref<Target = str>>(field: &str, key: K) -> Result<K, Problem> {
-    if key.len() > KEY_BYTES_MAX {
-        let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
-        return Err(Problem::new(Code::KeyTooLong, detail));
-    }
-    // Also reject a prefix of the reserved prefix, since it would match the internal keys.
-    if key.starts_with('\0')
-        && (key.starts_with(INTERNAL_KEY_PREFIX) || INTERNAL_KEY_PREFIX.starts_with(&*key))
-    {
-        let code = if matches!(field, "prefix" | "start" | "end") {
-            Code::InvalidParameter
-        } else {
-            Code::InvalidKey
-        };
-        return Err(Problem::new(
-            code,
-            format!(
-                "{field}: keys that start with {INTERNAL_KEY_PREFIX:?} are reserved for internal \
-                 use"
-            ),
-        ));
-    }
-    Ok(key)
-}
-
-/// Returns the percent-decoded name that follows `/age/` in the path.
+/// Returns the name in `/age/{*name}`.
 pub fn name(uri: &Uri) -> Result<String, Problem> {
-    validate_name("name", decode_path_suffix("name", Code::InvalidName, uri, "/age/")?.into_owned())
+    let name = decode("name", Code::InvalidName, skip_segments(uri, 1))?;
+    validate_name("name", name.into_owned())
 }
 
-/// Returns the percent-decoded lock name that follows `/v1/locks/` or `/v1/elections/` in the path.
+/// Returns the name in `/v1/locks/{*name}` or `/v1/elections/{*name}`.
 pub fn lock(uri: &Uri) -> Result<String, Problem> {
-    let prefix =
-        if uri.path().starts_with("/v1/elections/") { "/v1/elections/" } else { "/v1/locks/" };
-    validate_lock_name(
-        "name",
-        decode_path_suffix("name", Code::InvalidName, uri, prefix)?.into_owned(),
-    )
+    let name = decode("name", Code::InvalidName, skip_segments(uri, 2))?;
+    validate_lock_name("name", name.into_owned())
+}
+
+/// Validates a key in a query or a body.
+pub(crate) fn validate_key(field: &str, key: String) -> Result<String, Problem> {
+    check_key(field, Code::InvalidKey, &key).map(|()| key)
+}
+
+/// Validates a parameter that selects several keys: a prefix, or a bound of a range.
+pub(crate) fn validate_bound(parameter: &str, bound: String) -> Result<String, Problem> {
+    check_key(parameter, Code::InvalidParameter, &bound).map(|()| bound)
+}
+
+/// Validates that a name is 1 to [`NAME_BYTES_MAX`] bytes long.
+pub fn validate_name(field: &str, name: String) -> Result<String, Problem> {
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+        let detail = format!("{field}: {} bytes; must be 1 to {NAME_BYTES_MAX}", name.len());
+        return Err(Problem::new(Code::InvalidName, detail));
+    }
+    Ok(name)
 }
 
 /// Validates a lock name, which must be a valid name without NUL bytes.
 pub(crate) fn validate_lock_name(field: &str, name: String) -> Result<String, Problem> {
     if name.contains('\0') {
-        return Err(Problem::new(
-            Code::InvalidName,
-            format!("{field}: must not contain a NUL byte"),
-        ));
+        let detail = format!("{field}: must not contain a NUL byte");
+        return Err(Problem::new(Code::InvalidName, detail));
     }
     validate_name(field, name)
 }
 
-/// Validates that a name is 1 to [`NAME_BYTES_MAX`] bytes long.
-pub fn validate_name(field: &str, name: String) -> Result<String, Problem> {
-    if (1..=NAME_BYTES_MAX).contains(&name.len()) {
-        return Ok(name);
-    }
-    let detail = format!("{field}: {} bytes; must be 1 to {NAME_BYTES_MAX}", name.len());
-    Err(Problem::new(Code::InvalidName, detail))
+/// Returns the encoded path after the `count` segments that selected the route.
+fn skip_segments(uri: &Uri, count: usize) -> &str {
+    let path = uri.path();
+    path.match_indices('/').nth(count).map_or("", |(slash, _)| &path[slash + 1..])
 }
 
-fn decode_path_suffix<'a>(
-    field: &str,
-    code: Code,
-    uri: &'a Uri,
-    prefix: &str,
-) -> Result<Cow<'a, str>, Problem> {
-    match percent_decode(field, code, uri.path().strip_prefix(prefix).unwrap_or_default())? {
-        text if text.is_empty() => Err(Problem::new(code, format!("{field}: must not be empty"))),
-        text => Ok(text),
+/// Percent-decodes `encoded`, which must not be empty.
+fn decode<'a>(field: &str, code: Code, encoded: &'a str) -> Result<Cow<'a, str>, Problem> {
+    if encoded.is_empty() {
+        return Err(Problem::new(code, format!("{field}: must not be empty")));
     }
+    percent_decode(field, code, encoded)
+}
+
+/// Fails if `key` is too long, or with `if_reserved` if it overlaps the internal keys.
+fn check_key(field: &str, if_reserved: Code, key: &str) -> Result<(), Problem> {
+    if key.len() > KEY_BYTES_MAX {
+        let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
+        return Err(Problem::new(Code::KeyTooLong, detail));
+    }
+    let selects_internal_keys = !key.is_empty() && INTERNAL_KEY_PREFIX.starts_with(key);
+    if selects_internal_keys || key.starts_with(INTERNAL_KEY_PREFIX) {
+        let detail = format!(
+            "{field}: keys that start with {INTERNAL_KEY_PREFIX:?} are reserved for internal use"
+        );
+        return Err(Problem::new(if_reserved, detail));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{first_value, invalid_parameter};
 use hearth_raft::KeyRange;
 
-use crate::extract::path::validate_key;
+use crate::extract::path::{validate_bound, validate_key};
 
 /// OpenAPI description of the parameters that [`Selection::from_query`] parses, except `key`.
 #[cfg(test)]
@@ -35,10 +35,11 @@ impl Selection {
     /// Parses `prefix`, `key`, or `start` and `end`. The permission check and the handler both call
     /// this, so they cannot disagree. The handler must reject unknown and repeated parameters.
     pub(crate) fn from_query(uri: &Uri) -> Result<Self, Problem> {
-        let get = |name| first_value(uri, name)?.map(|value| validate_key(name, value)).transpose();
+        let bound = |name| first_value(uri, name)?.map(|it| validate_bound(name, it)).transpose();
         // An empty prefix restricts nothing.
-        let prefix = get("prefix")?.filter(|prefix| !prefix.is_empty());
-        let (key, start, end) = (get("key")?, get("start")?, get("end")?);
+        let prefix = bound("prefix")?.filter(|prefix| !prefix.is_empty());
+        let key = first_value(uri, "key")?.map(|key| validate_key("key", key)).transpose()?;
+        let (start, end) = (bound("start")?, bound("end")?);
         for (name, value) in [("key", &key), ("end", &end)] {
             if value.as_deref() == Some("") {
                 return Err(invalid_parameter(format!("{name}: must not be empty")));
