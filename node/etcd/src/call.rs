@@ -57,16 +57,16 @@ pub struct Permits {
     /// One change of users or roles at a time bounds their copies, and avoids most conflicts.
     pub(crate) accounts: Semaphore,
     /// Anyone can open a health watch, so it does not use the budget of the watches.
-    pub(crate) health_watches: Semaphore,
-    pub(crate) snapshots: Semaphore,
+    pub(crate) health_watches: Arc<Semaphore>,
+    pub(crate) snapshots: Arc<Semaphore>,
 }
 
 impl Default for Permits {
     fn default() -> Self {
         Self {
             accounts: Semaphore::new(1),
-            health_watches: Semaphore::new(HEALTH_WATCHES_MAX),
-            snapshots: Semaphore::new(SNAPSHOTS_MAX),
+            health_watches: Arc::new(Semaphore::new(HEALTH_WATCHES_MAX)),
+            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
         }
     }
 }
@@ -82,7 +82,7 @@ pub struct MemberUrl {
 /// One call. Before a handler receives it, its client is admitted for the method's action.
 pub(super) struct Call {
     pub(super) caller: Caller,
-    pub(super) listener: &'static ListenerState,
+    pub(super) listener: Arc<ListenerState>,
     pub(super) record: RequestRecord<'static>,
     /// The client certificate. Only a public method has it.
     pub(super) certificate: Option<Arc<ClientCertificate>>,
@@ -103,7 +103,7 @@ impl Deref for Call {
 impl Call {
     pub(super) fn new(
         caller: Caller,
-        listener: &'static ListenerState,
+        listener: Arc<ListenerState>,
         record: RequestRecord<'static>,
         requires_leader: bool,
     ) -> Self {

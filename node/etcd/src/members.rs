@@ -57,7 +57,7 @@ pub(super) async fn list(
 /// Returns the URL of a member's etcd API. A known URL is refreshed in the background, so that a
 /// dead member does not delay the call.
 async fn member_url(call: &Call, id: u64) -> Option<String> {
-    let refresh = request_member_url(Arc::clone(&call.node), call.listener, id);
+    let refresh = request_member_url(Arc::clone(&call.node), Arc::clone(&call.listener), id);
     let known = {
         let mut urls = call.listener.member_urls.lock();
         urls.get_mut(&id).map(|known| {
@@ -81,7 +81,7 @@ async fn member_url(call: &Call, id: u64) -> Option<String> {
 /// Requests a member's URL, and returns the latest one that is known.
 async fn request_member_url(
     node: Arc<NodeState>,
-    listener: &ListenerState,
+    listener: Arc<ListenerState>,
     id: u64,
 ) -> Option<String> {
     let store = node.store.get()?;

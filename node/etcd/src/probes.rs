@@ -62,7 +62,8 @@ pub(super) async fn health_watch(
     call: Arc<Call>,
     mut requests: BoxStream<'static, Result<HealthCheckRequest, Error>>,
 ) -> Result<BoxStream<'static, Result<HealthCheckResponse, Error>>, Error> {
-    let permit = call.listener.permits.health_watches.try_acquire().map_err(|_| {
+    let permits = Arc::clone(&call.listener.permits.health_watches);
+    let permit = permits.try_acquire_owned().map_err(|_| {
         let message = format!("{HEALTH_WATCHES_MAX} health watches are open. Use Check instead");
         Error::new(Code::ResourceExhausted, message)
     })?;

@@ -7,9 +7,8 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::header::ALLOW;
 use axum::http::request::Parts;
-use axum::http::{HeaderName, HeaderValue, Method as HttpMethod, StatusCode};
+use axum::http::{Extensions, HeaderName, HeaderValue, Method as HttpMethod, StatusCode};
 use axum::response::{IntoResponse, Response};
-use futures_util::FutureExt;
 use hearth_monitoring::traces::{self, Span, Tracer};
 use hearth_node::request::caller::Caller;
 use hearth_node::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
@@ -35,7 +34,7 @@ const LATENCY_ALERT_METHODS: [&str; 4] = ["Range", "Put", "Txn", "DeleteRange"];
 
 /// The etcd API, which several listeners can serve.
 pub struct Server {
-    state: ListenerState,
+    state: Arc<ListenerState>,
     /// Indexed like [`METHODS`].
     metrics: Vec<RouteMetrics>,
     /// Metrics for the requests that match no method.
@@ -45,21 +44,21 @@ pub struct Server {
 }
 
 /// Starts the etcd API.
-pub fn start(node: &Arc<NodeState>, state: ListenerState) -> &'static Server {
-    // Leaked, because all threads would contend for a reference count.
-    let server: &'static Server = Box::leak(Box::new(Server {
-        state,
+pub fn start(node: &Arc<NodeState>, state: ListenerState) -> Arc<Server> {
+    let state = Arc::new(state);
+    let server = Arc::new(Server {
+        state: Arc::clone(&state),
         metrics: METHODS.iter().map(|method| node.http_metrics.for_route(method.name())).collect(),
         other_metrics: node.http_metrics.for_route(UNKNOWN_ROUTE),
         probe_metrics: node.http_metrics.for_route(PROBE_ROUTE),
         tracer: node.tracer.clone(),
-    }));
+    });
     let has_alert = |it: &&RouteMetrics| LATENCY_ALERT_METHODS.contains(&&*it.template);
     server.metrics.iter().filter(has_alert).for_each(RouteMetrics::initialize_calls);
-    let (node, mut stopped) = (Arc::clone(node), server.state.stopped.clone());
+    let (node, mut stopped) = (Arc::clone(node), state.stopped.clone());
     tokio::spawn(async move {
         tokio::select! {
-            () = server.state.leader.run(&node) => {}
+            () = state.leader.run(&node) => {}
             _ = stopped.wait_for(|stopped| *stopped) => {}
         }
     });
@@ -68,25 +67,23 @@ pub fn start(node: &Arc<NodeState>, state: ListenerState) -> &'static Server {
 
 impl Server {
     /// Returns the service of `etcd.listen`.
-    pub fn service(&'static self, surface: ApiSurface) -> Service {
-        let service = tower::service_fn(move |request| {
-            let response = match self.start_span(&request) {
-                None => self.handle(surface, request).left_future(),
-                // Boxed, so that it does not enlarge the future of untraced calls.
-                Some(span) => Box::pin(traced(span, self.handle(surface, request))).right_future(),
-            };
-            response.map(Ok::<_, Infallible>)
-        });
+    pub fn service(self: &Arc<Self>, surface: ApiSurface) -> Service {
+        let service = tower::service_fn(move |request| serve(surface, request));
+        let mut state = Extensions::new();
+        state.insert(Arc::clone(self));
         Service {
             router: Router::new().fallback_service(service),
+            state,
             serves_grpc: true,
             is_long_poll: |uri| methods::is_stream(uri.path()),
         }
     }
 
     /// Adds every method to the service of `http.admin_listen`.
-    pub fn extend(&'static self, admin: Service) -> Service {
-        let etcd = self.service(ApiSurface::Full).router.into_service();
+    pub fn extend(self: &Arc<Self>, mut admin: Service) -> Service {
+        let Service { router, state, .. } = self.service(ApiSurface::Full);
+        admin.state.extend(state);
+        let etcd = router.into_service();
         let paths = METHODS.iter().map(|method| method.path);
         let paths = paths.chain(["/v3/{*path}", "/v3beta/{*path}", "/version", "/health"]);
         Service {
@@ -109,11 +106,12 @@ impl Server {
     }
 
     /// Handles a request and records its outcome.
-    async fn handle(&'static self, surface: ApiSurface, mut request: Request) -> Response {
-        let Some(connection) = Connection::take(&mut request) else {
-            // Unreachable: only the server calls the router.
-            return StatusCode::INTERNAL_SERVER_ERROR.into_response();
-        };
+    async fn handle(
+        &self,
+        connection: &Connection,
+        surface: ApiSurface,
+        request: Request,
+    ) -> Response {
         let node = &connection.server.node;
         let (transport, validated) = if grpc::is_grpc(&request) {
             (Transport::Grpc, Ok(()))
@@ -127,23 +125,25 @@ impl Server {
         if validated.is_ok() && index.is_some() && parts.method != HttpMethod::POST {
             let record = RequestRecord::new("-", address, "etcd", UNKNOWN_ROUTE);
             let result = Ok(method_not_allowed(transport));
-            return finish(&record, &connection, None, &self.other_metrics, transport, result)
-                .await;
+            return finish(&record, connection, None, &self.other_metrics, transport, result).await;
         }
         let method = index.map(|index| &METHODS[index]);
         let is_probe = parts.method.is_safe() && probes::is_probe(parts.uri.path());
-        let unlisted = if is_probe { &self.probe_metrics } else { &self.other_metrics };
-        let metrics = index.map_or(unlisted, |index| &self.metrics[index]);
-        let record = RequestRecord::new("-", address, "etcd", &metrics.template);
+        let (route, metrics) = match index {
+            Some(index) => (METHODS[index].name(), &self.metrics[index]),
+            None if is_probe => (PROBE_ROUTE, &self.probe_metrics),
+            None => (UNKNOWN_ROUTE, &self.other_metrics),
+        };
+        let record = RequestRecord::new("-", address, "etcd", route);
         let admitted = match (validated, method) {
             (Err(problem), _) => Err(problem.into()),
             (Ok(()), None) if is_probe => {
-                let result = Box::pin(probe(&connection, &record, surface, &parts)).await;
-                return finish(&record, &connection, None, metrics, transport, result).await;
+                let result = Box::pin(probe(connection, &record, surface, &parts)).await;
+                return finish(&record, connection, None, metrics, transport, result).await;
             }
             (Ok(()), None) => Err(methods::unknown_method(transport, parts.uri.path())),
             (Ok(()), Some(method)) => {
-                auth::admit(&connection, &record, &parts.headers, method.action)
+                auth::admit(connection, &record, &parts.headers, method.action)
                     .await
                     .map(|it| (method, it))
             }
@@ -151,11 +151,11 @@ impl Server {
         let (method, authorization) = match admitted {
             Ok(admitted) => admitted,
             Err(error) => {
-                return finish(&record, &connection, method, metrics, transport, Err(error)).await;
+                return finish(&record, connection, method, metrics, transport, Err(error)).await;
             }
         };
         let caller = Caller::new(Arc::clone(node), authorization);
-        let mut call = Call::new(caller, &self.state, record, requires_leader(parts));
+        let mut call = Call::new(caller, Arc::clone(&self.state), record, requires_leader(parts));
         call.caller.connection = Some(Arc::clone(&connection.buffer_share));
         call.certificate =
             connection.certificate().filter(|_| method.action == Action::Public).cloned();
@@ -168,7 +168,7 @@ impl Server {
             (Ok(()), Handler::Stream(handler)) => {
                 let call = Arc::new(call);
                 let result = handler(Arc::clone(&call), transport, body).await;
-                return finish(&call.record, &connection, Some(method), metrics, transport, result)
+                return finish(&call.record, connection, Some(method), metrics, transport, result)
                     .await;
             }
         };
@@ -178,8 +178,23 @@ impl Server {
             }
             result => result,
         };
-        finish(&call.into_record(), &connection, Some(method), metrics, transport, result).await
+        finish(&call.into_record(), connection, Some(method), metrics, transport, result).await
     }
+}
+
+/// Passes a request to the [`Server`] of its listener.
+async fn serve(surface: ApiSurface, mut request: Request) -> Result<Response, Infallible> {
+    let connection = Connection::take(&mut request);
+    let server = connection.as_ref().and_then(|it| it.server.state::<Arc<Server>>());
+    let (Some(connection), Some(server)) = (&connection, server) else {
+        // Unreachable: only the server calls the router.
+        return Ok(StatusCode::INTERNAL_SERVER_ERROR.into_response());
+    };
+    Ok(match server.start_span(&request) {
+        None => server.handle(connection, surface, request).await,
+        // Boxed, so that it does not enlarge the future of untraced calls.
+        Some(span) => Box::pin(traced(span, server.handle(connection, surface, request))).await,
+    })
 }
 
 /// Runs a call within its span, which ends when the response starts.
@@ -264,7 +279,7 @@ pub fn probe_service() -> Service {
         respond(request).await.unwrap_or_else(|error| Transport::Gateway.error_response(&error))
     };
     let router = Router::new().fallback(axum::routing::get(handler));
-    Service { router, serves_grpc: false, is_long_poll: |_| false }
+    Service { router, state: Extensions::new(), serves_grpc: false, is_long_poll: |_| false }
 }
 
 /// Consumes the headers, which a stream must not keep in memory.

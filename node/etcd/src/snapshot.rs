@@ -38,7 +38,7 @@ pub(super) async fn save(
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Error>>, Error> {
     let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
     call.receive(call.record.started, requests.try_next()).await?;
-    let permit = call.listener.permits.snapshots.acquire().await;
+    let permit = Arc::clone(&call.listener.permits.snapshots).acquire_owned().await;
     let view = match call.read_view(false, None).await {
         Err(error) if error.is_leaderless() => {
             tracing::warn!("there is no leader, so the etcd snapshot may lack the latest writes");

@@ -23,7 +23,7 @@ use prometheus::IntGauge;
 use crate::extract::EarliestSendTime;
 use crate::permissions::{KeySource, Permission};
 use crate::response::AuditObject;
-use crate::route::Route;
+use crate::route::{Route, RouteTable};
 use crate::{problem_details, request_span, revocable};
 
 const HEARTH_NODE: HeaderName = HeaderName::from_static("hearth-node");
@@ -45,8 +45,11 @@ impl Drop for InFlightGuard<'_> {
 }
 
 /// Handles a routed request, records its outcome and adds the standard response headers.
-pub(super) async fn handle_request(route: &Route, mut request: Request) -> Response {
-    let Some(connection) = Connection::take(&mut request) else {
+pub(super) async fn handle_request(route_index: usize, mut request: Request) -> Response {
+    let connection = Connection::take(&mut request);
+    let route =
+        connection.as_ref().and_then(|it| it.server.state::<RouteTable>()?.get(route_index));
+    let (Some(connection), Some(route)) = (&connection, route) else {
         // Unreachable: only the server calls the router.
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
@@ -72,10 +75,10 @@ pub(super) async fn handle_request(route: &Route, mut request: Request) -> Respo
         .and_then(|tracer| request_span::start(tracer, &request, &metrics.template, &request_id));
     let trace = span.as_ref().map(Span::context);
     let mut response = match trace {
-        None => authorize_and_handle(&connection, &record, route, request).await,
+        None => authorize_and_handle(connection, &record, route, request).await,
         // Boxed so that this branch does not enlarge the future of untraced requests.
         Some(trace) => {
-            let response = authorize_and_handle(&connection, &record, route, request);
+            let response = authorize_and_handle(connection, &record, route, request);
             Box::pin(traces::with_context(trace, response)).await
         }
     };

@@ -17,6 +17,9 @@ use crate::extract::body::{check_json_type, reject_body};
 use crate::extract::preconditions::reject_unsupported;
 use crate::permissions::Permission;
 
+/// The routes of a listener, which its server owns.
+pub(super) type RouteTable = Arc<[Route]>;
+
 /// The path and method that a request matched.
 pub(super) struct Route {
     pub(super) metrics: Arc<RouteMetrics>,

@@ -12,7 +12,7 @@ use anyhow::ensure;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{Extensions, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, any, any_service};
 use futures_util::FutureExt;
@@ -26,7 +26,7 @@ use tower::{Service, ServiceExt};
 
 use crate::endpoint::{Endpoint, allowed_methods};
 use crate::exchange::handle_request;
-use crate::route::{Requirements, Route};
+use crate::route::{Requirements, Route, RouteTable};
 use crate::{cors, routes};
 
 /// The routes that the latency rules in `monitoring/prometheus/rules.yml` select.
@@ -45,14 +45,16 @@ pub fn service(
     cors_origins: &[String],
 ) -> anyhow::Result<server::Service> {
     let node_name = HeaderValue::from_str(&node.name)?;
-    let new_route = |metrics, allow, requirements| {
-        route_service(Route {
+    let mut routes = Vec::new();
+    let mut new_route = |metrics, allow, requirements| {
+        routes.push(Route {
             metrics,
             allow,
             requirements,
             serves_operators: surface == ApiSurface::Full,
             node_name: node_name.clone(),
-        })
+        });
+        route_service(routes.len() - 1)
     };
     let unknown = Arc::new(node.http_metrics.for_route(UNKNOWN_ROUTE));
     let mut router = Router::new().fallback_service(any_service(new_route(unknown, None, None)));
@@ -63,7 +65,7 @@ pub fn service(
         let template = endpoints[0].path;
         let metrics = Arc::new(node.http_metrics.for_route(template));
         let allow = HeaderValue::try_from(allowed_methods(endpoints.iter().copied()))?;
-        let route =
+        let mut route =
             |requirements| new_route(Arc::clone(&metrics), Some(allow.clone()), requirements);
         let mut methods = MethodRouter::new();
         for endpoint in endpoints {
@@ -87,7 +89,9 @@ pub fn service(
         });
     }
     let router = router.with_state(());
-    Ok(server::Service { router, serves_grpc: false, is_long_poll: has_wait })
+    let mut state = Extensions::new();
+    state.insert(RouteTable::from(routes));
+    Ok(server::Service { router, state, serves_grpc: false, is_long_poll: has_wait })
 }
 
 /// Fails if a route of `application` matches one of Hearth's paths, which it would never receive on
@@ -105,11 +109,9 @@ pub async fn check_conflicts(application: &Router) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the service of a route. Routes are built once per listener and leaked, because axum
-/// clones the service for each request and a reference count would be contended.
+/// Returns the service of the route at `index` in the listener's [`RouteTable`].
 fn route_service(
-    route: Route,
+    index: usize,
 ) -> impl Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone {
-    let route: &'static Route = Box::leak(Box::new(route));
-    tower::service_fn(move |request| handle_request(route, request).map(Ok))
+    tower::service_fn(move |request| handle_request(index, request).map(Ok))
 }

@@ -109,7 +109,12 @@ impl Application {
             options.trust.clone(),
             security.application_https.clone(),
             address.ip(),
-            Service { router, serves_grpc: false, is_long_poll: |_| false },
+            Service {
+                router,
+                state: Default::default(),
+                serves_grpc: false,
+                is_long_poll: |_| false,
+            },
         );
         let help = "Number of open connections to app.listen. Limited by app.connections_max.";
         let connections = gauge(&state.registry, "hearth_app_connections", help)?;

@@ -121,7 +121,7 @@ fn start_etcd(
     options: &NodeOptions,
     security: &Security,
     stopped: &watch::Receiver<bool>,
-) -> anyhow::Result<&'static hearth_etcd::server::Server> {
+) -> anyhow::Result<Arc<hearth_etcd::server::Server>> {
     use anyhow::Context as _;
     use hearth_etcd::call::{ListenerState, Permits};
     use hearth_etcd::leader::LeaderMonitor;

@@ -8,19 +8,18 @@ use std::sync::Arc;
 
 use hearth_raft::principal_share;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A fixed number of units, granted in FIFO order.
 pub(crate) struct Budget {
     capacity: u32,
-    /// Leaked, so that permits need no reference count. A node creates its budgets once.
-    total: &'static Semaphore,
+    total: Arc<Semaphore>,
     shares: Mutex<HashMap<String, Arc<Semaphore>>>,
 }
 
 /// Units of a [`Budget`]. Dropping the permit returns them.
 pub struct Permit {
-    total: SemaphorePermit<'static>,
+    total: OwnedSemaphorePermit,
     share: Option<OwnedSemaphorePermit>,
 }
 
@@ -29,7 +28,7 @@ impl Budget {
         let capacity = u32::try_from(capacity).unwrap_or(u32::MAX);
         Self {
             capacity,
-            total: Box::leak(Box::new(Semaphore::new(capacity as usize))),
+            total: Arc::new(Semaphore::new(capacity as usize)),
             shares: Mutex::default(),
         }
     }
@@ -62,7 +61,7 @@ impl Budget {
             .map(|name| self.principal_semaphore(name).try_acquire_many_owned(units))
             .transpose()
             .ok()?;
-        Some(Permit { share, total: self.total.try_acquire_many(units).ok()? })
+        Some(Permit { share, total: Arc::clone(&self.total).try_acquire_many_owned(units).ok()? })
     }
 
     /// Waits for `units`, without a timeout. A request above [`Budget::limit`] takes the limit.
@@ -78,7 +77,8 @@ impl Budget {
             ),
             None => None,
         };
-        Permit { share, total: self.total.acquire_many(units).await.expect("never closed") }
+        let total = Arc::clone(&self.total).acquire_many_owned(units).await.expect("never closed");
+        Permit { share, total }
     }
 
     fn clamp(&self, principal: Option<&str>, units: usize) -> u32 {

@@ -36,7 +36,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{HeaderMap, Uri};
+use axum::http::{Extensions, HeaderMap, Uri};
 use hearth_api::headers::PROBLEM_JSON;
 use prometheus::IntGauge;
 use tokio::sync::Semaphore;
@@ -88,6 +88,9 @@ pub enum ApiSurface {
 pub struct Service {
     /// Handles every request. See [`Connection::take`](connection::Connection::take).
     pub router: Router,
+    /// The data of the routes, which they borrow through [`Server::state`]. axum clones a route for
+    /// each request, so all threads would contend for a reference count in it.
+    pub state: Extensions,
     /// Whether the clients use gRPC. Each sends all its calls over one connection that it keeps
     /// open, and its streams have no heartbeats. The service times the request bodies itself.
     pub serves_grpc: bool,
@@ -129,6 +132,11 @@ impl Server {
     pub fn for_application(self, extra_streams_max: usize, connections: IntGauge) -> Self {
         let permits = Semaphore::new(extra_streams_max.min(Semaphore::MAX_PERMITS));
         Self { extra_streams: Some(Arc::new(permits)), connections, ..self }
+    }
+
+    /// Returns the value of type `T` in [`Service::state`].
+    pub fn state<T: Send + Sync + 'static>(&self) -> Option<&T> {
+        self.service.state.get()
     }
 
     pub fn is_for_application(&self) -> bool {
