@@ -76,7 +76,7 @@ impl ExitReport {
 
     pub(crate) fn exit_code_for(self, failure: &Failure) -> u8 {
         match failure {
-            Failure::Usage(_) | Failure::Client(Error::Usage(_)) => 2,
+            Failure::Usage(_) | Failure::Client(Error::Usage(_) | Error::Tls { .. }) => 2,
             Failure::KeyNotFound(_) => EXIT_KEY_NOT_FOUND,
             Failure::LockTaken(_) | Failure::LockLost(_) => EXIT_LOCK_UNAVAILABLE,
             Failure::Exit(status) => *status,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::env;
 
 use anyhow::Result;
-use hearth_client::client::Client;
+use hearth_client::Client;
 use hearth_client::list::ListOptions;
 use hearth_client::watch::{Change, WatchOptions};
 

@@ -4,7 +4,7 @@ use std::env;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hearth_client::client::Client;
+use hearth_client::Client;
 use hearth_client::error::{Code, Error};
 use hearth_client::options::{Options, Token};
 use hearth_client::tls::Tls;

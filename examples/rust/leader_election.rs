@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{env, process};
 
 use anyhow::{Context, Result};
-use hearth_client::client::Client;
+use hearth_client::Client;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::PutOptions;
 use hearth_client::locks::LockRequest;

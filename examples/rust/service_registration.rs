@@ -8,7 +8,7 @@ use std::env;
 use std::time::Duration;
 
 use anyhow::Result;
-use hearth_client::client::Client;
+use hearth_client::Client;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::sessions::{NewSession, Session};
 use hearth_client::txn::{Op, Txn};

@@ -4,6 +4,7 @@
 //! is a checksum of everything before it. This framing is the same in every format version, so
 //! [`BackupVerifier`] can verify a file without parsing its body. Only `hearthd` reads the body.
 
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -71,6 +72,7 @@ fn is_zero(count: &u64) -> bool {
 
 /// The reason why a file is not a usable backup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum InvalidBackup {
     /// The file is not a backup.
     #[error("is not a Hearth backup")]
@@ -105,6 +107,12 @@ pub struct BackupVerifier {
     /// Hash of everything before `tail`.
     hasher: Xxh3,
     bytes: u64,
+}
+
+impl fmt::Debug for BackupVerifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupVerifier").field("bytes", &self.bytes).finish_non_exhaustive()
+    }
 }
 
 impl BackupVerifier {
@@ -164,6 +172,12 @@ impl BackupVerifier {
 
 /// A backup download in progress.
 pub struct BackupDownload(StreamingBody);
+
+impl fmt::Debug for BackupDownload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupDownload").finish_non_exhaustive()
+    }
+}
 
 impl BackupDownload {
     /// Returns the next chunk, or `None` at the end of the stream. Use [`BackupVerifier`] to detect

@@ -1,6 +1,7 @@
 //! A pool of keep-alive connections to one endpoint. Each connection carries one request at a time,
 //! and errors report whether the request may have been sent.
 
+use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -54,6 +55,16 @@ pub struct HttpResponse {
     pub headers: HeaderMap,
     /// The complete body.
     pub body: Bytes,
+}
+
+/// Omits the headers and the body, which may contain secrets.
+impl fmt::Debug for HttpResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HttpResponse")
+            .field("endpoint", &self.endpoint)
+            .field("status", &self.status)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The response to a streaming request.

@@ -24,6 +24,7 @@ pub struct Endpoint {
 
 /// An error from parsing an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum EndpointError {
     /// The input is empty or has nothing before the port.
     #[error("the host is missing: expected host:port")]

@@ -13,8 +13,11 @@ use serde_json::{Map, Value};
 use crate::endpoint::Endpoint;
 use crate::idempotency::IdempotencyKey;
 
-/// An error from a client call.
+type Source = Box<dyn std::error::Error + Send + Sync>;
+
+/// An error from a client call. Its message is complete without its source.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The server returned an error response.
     #[error("{0}")]
@@ -44,6 +47,7 @@ pub enum Error {
         /// The oldest revision after which a watch can resume, if a node reported it.
         oldest_revision: Option<u64>,
         /// The error returned by the last node.
+        #[source]
         problem: Box<Problem>,
     },
     /// An invalid response. The endpoint is not a Hearth node, or runs an incompatible version.
@@ -53,6 +57,16 @@ pub enum Error {
         endpoint: Endpoint,
         /// The problem with the response.
         reason: String,
+        /// The decoder's error, if any.
+        source: Option<Source>,
+    },
+    /// A certificate or key cannot be loaded. Nothing was sent.
+    #[error("{reason}")]
+    Tls {
+        /// The file and its problem.
+        reason: String,
+        /// The underlying error, such as an I/O error.
+        source: Option<Source>,
     },
     /// The call's arguments are invalid. Nothing was sent.
     #[error("{0}")]
@@ -99,14 +113,23 @@ pub struct Problem {
 }
 
 impl Error {
+    pub(crate) fn protocol(endpoint: Endpoint, reason: String) -> Self {
+        Self::Protocol { endpoint, reason, source: None }
+    }
+
+    pub(crate) fn tls(reason: String, source: impl Into<Source>) -> Self {
+        Self::Tls { reason, source: Some(source.into()) }
+    }
+
     /// Returns whether the write that failed with this error may have been applied. An invalid
     /// response counts as unknown.
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::Api(problem) => problem.outcome,
-            Self::Unreachable { .. } | Self::Usage(_) | Self::Compacted { .. } => {
-                Outcome::NotApplied
-            }
+            Self::Unreachable { .. }
+            | Self::Usage(_)
+            | Self::Tls { .. }
+            | Self::Compacted { .. } => Outcome::NotApplied,
             Self::OutcomeUnknown { .. } | Self::Protocol { .. } => Outcome::Unknown,
         }
     }
@@ -233,6 +256,8 @@ impl fmt::Display for Problem {
         f.write_str(")")
     }
 }
+
+impl std::error::Error for Problem {}
 
 impl EndpointFailure {
     /// Formats all failures on one line.

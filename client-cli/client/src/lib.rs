@@ -1,12 +1,12 @@
 //! The typed HTTP client for Hearth.
 //!
-//! A [`client::Client`] holds several endpoints of one cluster. Any node can serve any request. The
+//! A [`Client`] holds several endpoints of one cluster. Any node can serve any request. The
 //! client guarantees the following:
 //!
 //! - It fails over to the next endpoint when one is down, and starts with the endpoint that last
 //!   worked.
 //! - It discovers new members and forgets removed ones, so that it outlives the nodes that it was
-//!   given: see [`options::Options::discovery_interval`].
+//!   given: see [`Options::discovery_interval`].
 //! - A write is retried only if the first attempt cannot have been applied (no connection was
 //!   established, the request was never sent, or the server responded with `outcome: not_applied`
 //!   and `retryable: true`), or if it has an [`idempotency::IdempotencyKey`], which makes it apply
@@ -22,9 +22,8 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), hearth_client::store::Error> {
-//! use hearth_client::client::Client;
-//! use hearth_client::options::Options;
 //! use hearth_client::store::Key;
+//! use hearth_client::{Client, Options};
 //!
 //! const GREETING: Key<String> = Key::new("greeting");
 //!
@@ -40,11 +39,12 @@
 //! Most programs need only the typed [`store`]. For raw bytes and everything else, each API resource
 //! has its own module: [`kv`], [`list`], [`txn`], [`batch`], [`watch`], [`age`],
 //! [`compute`], [`cluster`], [`membership`], [`verification`], [`health`], [`backup`], [`logs`],
-//! [`diagnosis`], [`tokens`], [`sessions`], [`locks`]. The retry policy is in [`retry`], separate
-//! from the code that sends requests.
+//! [`diagnosis`], [`tokens`], [`sessions`], [`locks`].
 //!
 //! Known limitations: only HTTP/1.1 is supported, a date in `Retry-After` is ignored, and a renewed
 //! client certificate requires a new client.
+
+#![warn(missing_debug_implementations)]
 
 pub mod age;
 mod attempts;
@@ -53,7 +53,7 @@ pub mod batch;
 pub mod client;
 pub mod cluster;
 pub mod compute;
-pub mod connection;
+mod connection;
 pub mod diagnosis;
 mod discovery;
 pub mod endpoint;
@@ -68,11 +68,12 @@ pub mod locks;
 pub mod logs;
 pub mod membership;
 #[cfg(any(test, feature = "mock-server"))]
+#[allow(missing_debug_implementations, reason = "only tests use it")]
 pub mod mock_server;
 pub mod options;
-pub mod path;
+mod path;
 mod plaintext;
-pub mod retry;
+mod retry;
 pub mod sessions;
 pub mod store;
 mod stream_opener;
@@ -81,6 +82,18 @@ pub mod tokens;
 pub mod txn;
 pub mod verification;
 pub mod watch;
-pub mod wire;
+mod wire;
 
 pub use hearth_api::limits;
+
+#[doc(inline)]
+pub use crate::{client::Client, options::Options};
+
+/// Raw requests, for Hearth's own tools. Any release may change them.
+#[doc(hidden)]
+pub mod unstable {
+    pub use crate::connection::{HttpResponse, describe_io_error};
+    pub use crate::path::{Query, resource_path};
+    pub use crate::retry::{RequestKind, backoff_delay};
+    pub use crate::wire::format_ms;
+}

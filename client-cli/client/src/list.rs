@@ -1,5 +1,6 @@
 //! Paginated listing of keys by prefix or range: `GET /v1/kv`.
 
+use std::fmt;
 use std::time::Duration;
 use std::vec;
 
@@ -107,6 +108,12 @@ pub struct Paginator {
     items: vec::IntoIter<Item>,
     /// Whether the last page has been fetched.
     is_done: bool,
+}
+
+impl fmt::Debug for Paginator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Paginator").field("options", &self.options).finish_non_exhaustive()
+    }
 }
 
 impl Client {

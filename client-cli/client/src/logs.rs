@@ -5,6 +5,7 @@
 //! node buffers a limited number and the lines of a node that is down are unavailable.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
@@ -85,6 +86,12 @@ pub struct LogStream {
     delivered: DeliveredLines,
 }
 
+impl fmt::Debug for LogStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogStream").field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
 struct Stream {
     endpoint: Endpoint,
     body: StreamingBody,
@@ -129,7 +136,7 @@ impl LogStream {
                     }
                     let Ok(Value::Object(fields)) = serde_json::from_str(&json) else {
                         let reason = format!("invalid log line: {json:?}");
-                        return Err(Error::Protocol { endpoint: stream.endpoint.clone(), reason });
+                        return Err(Error::protocol(stream.endpoint.clone(), reason));
                     };
                     stream.has_delivered = true;
                     self.delivered.add(&json, &fields);

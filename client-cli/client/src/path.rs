@@ -33,6 +33,7 @@ fn encode_component(part: &str) -> String {
 }
 
 /// Builder for a request path and its query string.
+#[derive(Debug)]
 pub struct Query(String);
 
 impl Query {

@@ -7,6 +7,7 @@
 //! clock, which stops while the machine is suspended. Writes that must be safe in that case too
 //! need the lock's fencing token (see [`locks`](crate::locks)).
 
+use std::fmt;
 use std::time::Duration;
 
 use hearth_api::sessions::{OpenedSession, SessionPage};
@@ -158,6 +159,12 @@ pub struct Session {
     id: u64,
     state: watch::Receiver<SessionState>,
     task: JoinHandle<()>,
+}
+
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Session").field("id", &self.id).finish_non_exhaustive()
+    }
 }
 
 impl Session {

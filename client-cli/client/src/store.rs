@@ -230,7 +230,7 @@ impl From<crate::error::Error> for Error {
             ClientError::OutcomeUnknown { .. } => Code::OutcomeUnknown,
             ClientError::Compacted { .. } => Code::Compacted,
             ClientError::Protocol { .. } => Code::Internal,
-            ClientError::Usage(_) => Code::InvalidRequest,
+            ClientError::Usage(_) | ClientError::Tls { .. } => Code::InvalidRequest,
         };
         Self::new(code, error.to_string())
             .with_outcome(error.outcome(), code.retryable())

@@ -9,7 +9,7 @@ use hearth_client::cluster::{ClusterStatus, MemberState};
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::health;
-use hearth_client::retry::RequestKind;
+use hearth_client::unstable::RequestKind;
 use serde::Serialize;
 use tokio::task::JoinSet;
 

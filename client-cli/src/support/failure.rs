@@ -96,11 +96,12 @@ impl Failure {
             Self::Client(Error::Protocol { .. }) => {
                 "check that the endpoint is a Hearth node of the same version"
             }
-            Self::Usage(_) | Self::Client(Error::Usage(_)) => "see --help",
+            Self::Usage(_) | Self::Client(Error::Usage(_) | Error::Tls { .. }) => "see --help",
             Self::BinaryValue { .. } => {
                 "write it to a file with --out-file FILE, or to the terminal with --out-file -"
             }
-            Self::Output(_)
+            Self::Client(_)
+            | Self::Output(_)
             | Self::KeyNotFound(_)
             | Self::KeyExists { .. }
             | Self::Compacted(_)
@@ -121,14 +122,14 @@ impl Failure {
             Self::Client(Error::Unreachable { .. }) => "unreachable",
             Self::Client(Error::OutcomeUnknown { .. }) => Code::OutcomeUnknown.as_str(),
             Self::Client(Error::Compacted { .. }) | Self::Compacted(_) => Code::Compacted.as_str(),
-            Self::Client(Error::Usage(_)) | Self::Usage(_) => "usage",
+            Self::Client(Error::Usage(_) | Error::Tls { .. }) | Self::Usage(_) => "usage",
             Self::KeyNotFound(_) => Code::KeyNotFound.as_str(),
             Self::KeyExists { .. } => Code::PreconditionFailed.as_str(),
             Self::BinaryValue { .. } => "not_text",
             Self::Output(_) => "output",
             Self::LockTaken(_) => Code::LockTaken.as_str(),
             Self::LockLost(_) => Code::LockLost.as_str(),
-            Self::Failed(_) | Self::Exit(_) | Self::Reported => "failed",
+            Self::Client(_) | Self::Failed(_) | Self::Exit(_) | Self::Reported => "failed",
         }
     }
 

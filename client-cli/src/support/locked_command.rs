@@ -13,8 +13,8 @@ use hearth_client::client::Client;
 use hearth_client::error::{Code, Error};
 use hearth_client::limits::SESSION_NAME_BYTES_MAX;
 use hearth_client::locks::{AcquiredLock, LockRequest};
-use hearth_client::retry;
 use hearth_client::sessions::{NewSession, Session, default_grace_period};
+use hearth_client::unstable::backoff_delay;
 use hearth_client::watch::ElectionUpdate;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -227,7 +227,7 @@ impl<'a> LockedCommand<'a> {
             };
             failures = failures.saturating_add(1);
             let retry = async {
-                sleep(retry::backoff_delay(failures, rand::random())).await;
+                sleep(backoff_delay(failures, rand::random())).await;
                 if failures.is_power_of_two() {
                     self.options.print_progress(
                         output,

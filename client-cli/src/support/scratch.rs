@@ -7,7 +7,7 @@ use hearth_client::client::{Call, Client};
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::{Code, EndpointFailure, Error};
 use hearth_client::idempotency::IdempotencyKey;
-use hearth_client::retry::RequestKind;
+use hearth_client::unstable::RequestKind;
 use tokio::time::timeout;
 
 use super::failure::Failure;

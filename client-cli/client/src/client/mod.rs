@@ -1,5 +1,6 @@
 //! The HTTP client: endpoint selection, timeouts, retries and failover.
 
+use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -38,11 +39,37 @@ pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An HTTP client for a cluster. Cheap to clone; clones share their connections.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use std::time::Duration;
+///
+/// use hearth_client::{Client, Options};
+///
+/// let endpoints = vec!["127.0.0.1:8080".parse()?, "127.0.0.1:8081".parse()?];
+/// let options = Options { request_timeout: Duration::from_secs(3), ..Options::default() };
+/// let client = Client::new(endpoints, options)?;
+/// for member in client.cluster().await?.members {
+///     println!("{}", member.name);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
     /// Sent with every write of keys or ages.
     fences: Vec<Fence>,
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
+            .field("endpoints", &Vec::from_iter(self.endpoints()))
+            .field("options", &self.shared.options)
+            .field("fences", &self.fences)
+            .finish_non_exhaustive()
+    }
 }
 
 struct Shared {
@@ -56,6 +83,7 @@ struct Shared {
 }
 
 /// A request that is not yet bound to an endpoint.
+#[doc(hidden)]
 pub struct Call {
     /// Determines the retry policy.
     pub kind: RequestKind,
@@ -71,12 +99,22 @@ pub struct Call {
     pub body: Bytes,
 }
 
+/// Omits the path, the headers and the body, which may contain secrets.
+impl fmt::Debug for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Call")
+            .field("kind", &self.kind)
+            .field("method", &self.method)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Client {
     /// Creates a client for the cluster at `endpoints`. Connects on first use.
     ///
-    /// Returns [`Error::Usage`] if `endpoints` is empty, if the credentials are malformed,
-    /// if the discovery interval is zero, or if an endpoint uses `https://` and a file in
-    /// [`Options::tls`] cannot be loaded.
+    /// Returns [`Error::Usage`] if `endpoints` is empty, if the credentials are malformed, or if the
+    /// discovery interval is zero. Returns [`Error::Tls`] if an endpoint uses `https://` and a file
+    /// in [`Options::tls`] cannot be loaded.
     pub fn new(endpoints: Vec<Endpoint>, options: Options) -> Result<Self, Error> {
         if endpoints.is_empty() {
             return Err(Error::Usage("at least one endpoint is required".to_owned()));
@@ -136,6 +174,7 @@ impl Client {
 
     /// Sends the call to each endpoint in turn, retrying until it succeeds, a retry would be
     /// unsafe, or the request timeout expires.
+    #[doc(hidden)]
     pub async fn call(&self, call: Call) -> Result<HttpResponse, Error> {
         self.call_until(call, Instant::now() + self.options().request_timeout).await
     }
@@ -237,6 +276,7 @@ impl Client {
 
     /// Sends the call to `endpoint` only, which need not be one of the client's endpoints. Returns
     /// the response whatever its status.
+    #[doc(hidden)]
     pub async fn send_to(&self, endpoint: &Endpoint, call: &Call) -> Result<HttpResponse, Error> {
         let shared = &*self.shared;
         let deadline = Instant::now() + shared.options.request_timeout;
@@ -289,6 +329,7 @@ impl Client {
     }
 
     /// Serializes the request for `endpoint`, for callers that write to the connection themselves.
+    #[doc(hidden)]
     pub fn encode_request(&self, endpoint: &Endpoint, call: &Call) -> Result<Vec<u8>, Error> {
         let request = self.build_request(endpoint, call)?;
         let mut bytes = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri()).into_bytes();
@@ -301,6 +342,7 @@ impl Client {
     }
 
     /// Returns the TLS connector for `endpoint`, or `None` if the endpoint does not use TLS.
+    #[doc(hidden)]
     pub fn connector(&self, endpoint: &Endpoint) -> Result<Option<TlsConnector>, Error> {
         endpoint.is_tls().then(|| self.shared.connector().cloned()).transpose()
     }
@@ -408,7 +450,7 @@ impl Shared {
         self.discovery.observe(status, headers, &self.endpoints, &self.options);
     }
 
-    /// Creates a connection pool for `endpoint` without connecting. Returns [`Error::Usage`] if a
+    /// Creates a connection pool for `endpoint` without connecting. Returns [`Error::Tls`] if a
     /// TLS file cannot be loaded.
     fn new_pool(&self, endpoint: Endpoint) -> Result<Arc<ConnectionPool>, Error> {
         let connector = if endpoint.is_tls() { Some(self.connector()?.clone()) } else { None };
@@ -503,7 +545,7 @@ impl From<TransportError> for AttemptError {
             TransportError::NotSent(reason) => Self::NotSent(reason),
             TransportError::MaybeSent(reason) => Self::ResponseLost(reason),
             TransportError::ResponseTooLarge(endpoint, reason) => {
-                Self::Fatal(Error::Protocol { endpoint, reason })
+                Self::Fatal(Error::protocol(endpoint, reason))
             }
         }
     }
@@ -556,8 +598,11 @@ impl Call {
 impl HttpResponse {
     /// Decodes the body as JSON. Returns [`Error::Protocol`] if decoding fails.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        serde_json::from_slice(&self.body)
-            .map_err(|error| self.protocol_error(format!("invalid response body: {error}")))
+        serde_json::from_slice(&self.body).map_err(|error| Error::Protocol {
+            endpoint: self.endpoint.clone(),
+            reason: format!("invalid response body: {error}"),
+            source: Some(error.into()),
+        })
     }
 
     /// Returns the body if it is one short line of plain text. A server on the wrong port, such as
@@ -590,7 +635,7 @@ impl HttpResponse {
 
     /// Builds an [`Error::Protocol`] for this response.
     pub fn protocol_error(&self, reason: String) -> Error {
-        Error::Protocol { endpoint: self.endpoint.clone(), reason }
+        Error::protocol(self.endpoint.clone(), reason)
     }
 }
 

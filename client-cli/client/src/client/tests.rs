@@ -395,3 +395,10 @@ async fn waits_for_node_until_unreachable_timeout() {
     waiting.await.unwrap();
     assert_eq!(late.request_lines().len(), 1);
 }
+
+#[test]
+fn debug_output_omits_the_token() {
+    let options = Options { token: Some("s3cret".parse().unwrap()), ..Options::default() };
+    let text = format!("{:?}", Client::new(vec!["host1:1".parse().unwrap()], options).unwrap());
+    assert!(text.contains("host1") && !text.contains("s3cret"), "{text}");
+}

@@ -52,7 +52,7 @@ pub struct Identity {
 }
 
 impl Tls {
-    /// Reads the files and builds a connector. Fails with an [`Error::Usage`] that names the
+    /// Reads the files and builds a connector. Fails with an [`Error::Tls`] that names the
     /// invalid file.
     pub fn connector(&self) -> Result<TlsConnector, Error> {
         let pinned = self.ca.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
@@ -67,7 +67,7 @@ impl Tls {
     fn connector_with(&self, trust: Option<Trust>) -> Result<TlsConnector, Error> {
         let provider = Arc::clone(&hearth_api::crypto::PROVIDER);
         let setup_error =
-            |error: rustls::Error| Error::Usage(format!("cannot set up TLS: {error}"));
+            |error: rustls::Error| Error::tls(format!("cannot set up TLS: {error}"), error);
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(setup_error)?
@@ -78,17 +78,17 @@ impl Tls {
             Some(Identity { cert, key }) => {
                 let chain = read_certificates(cert)?;
                 let private_key =
-                    PrivateKeyDer::from_pem_slice(&read_file(key)?).map_err(|_| {
-                        Error::Usage(format!(
-                            "{} contains no unencrypted private key",
-                            key.display()
-                        ))
+                    PrivateKeyDer::from_pem_slice(&read_file(key)?).map_err(|_| Error::Tls {
+                        reason: format!("{} contains no unencrypted private key", key.display()),
+                        // The parser's error may quote the key.
+                        source: None,
                     })?;
                 let certified = certified_key(&provider, chain, private_key).map_err(|error| {
                     let (cert, key) = (cert.display(), key.display());
-                    Error::Usage(format!(
-                        "certificate {cert} does not match private key {key}: {error}"
-                    ))
+                    Error::tls(
+                        format!("certificate {cert} does not match private key {key}: {error}"),
+                        error,
+                    )
                 })?;
                 config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
             }
@@ -101,8 +101,11 @@ impl Tls {
         let mut roots = RootCertStore::empty();
         if let Some(file) = &self.ca {
             for certificate in read_certificates(file)? {
-                let invalid_ca = |error| {
-                    Error::Usage(format!("{}: invalid CA certificate: {error}", file.display()))
+                let invalid_ca = |error: rustls::Error| {
+                    Error::tls(
+                        format!("{}: invalid CA certificate: {error}", file.display()),
+                        error,
+                    )
                 };
                 roots.add(certificate).map_err(invalid_ca)?;
             }
@@ -118,7 +121,10 @@ impl Tls {
                 "no system CA certificates found{cause}: specify the cluster's CA with --ca FILE \
                  or HEARTH_CA"
             );
-            return Err(Error::Usage(message));
+            return Err(Error::Tls {
+                reason: message,
+                source: native.errors.into_iter().next().map(Into::into),
+            });
         }
         Ok(roots)
     }
@@ -148,16 +154,19 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error>
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     match parsed {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(Error::Usage(format!("{} contains no certificate", file.display()))),
+        Ok(_) => Err(Error::Tls {
+            reason: format!("{} contains no certificate", file.display()),
+            source: None,
+        }),
         Err(error) => {
-            Err(Error::Usage(format!("{} is not a valid PEM file: {error}", file.display())))
+            Err(Error::tls(format!("{} is not a valid PEM file: {error}", file.display()), error))
         }
     }
 }
 
 fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
     std::fs::read(file)
-        .map_err(|error| Error::Usage(format!("cannot read {}: {error}", file.display())))
+        .map_err(|error| Error::tls(format!("cannot read {}: {error}", file.display()), error))
 }
 
 /// Performs the TLS handshake on a new connection. On failure, returns a description of the error.

@@ -261,7 +261,7 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
         assert!(new_client("localhost:1").is_ok());
         match new_client("https://localhost:1") {
             Ok(_) => assert_eq!(expected, ""),
-            Err(Error::Usage(text)) => {
+            Err(Error::Tls { reason: text, .. }) => {
                 assert!(!expected.is_empty() && text.starts_with(&expected), "{text}")
             }
             Err(other) => panic!("{other:?}"),
@@ -273,4 +273,12 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
 fn formats_certificate_timestamps() {
     assert_eq!(super::format_timestamp(0), "1970-01-01T00:00:00Z");
     assert_eq!(super::format_timestamp(u64::MAX), "9999-12-31T23:59:59Z");
+}
+
+#[test]
+fn unreadable_file_is_the_source_of_the_error() {
+    let tls = Tls { ca: Some("/no/such/ca.crt".into()), identity: None };
+    let error = tls.connector().err().unwrap();
+    let source = std::error::Error::source(&error).unwrap().downcast_ref::<std::io::Error>();
+    assert_eq!(source.unwrap().kind(), std::io::ErrorKind::NotFound);
 }

@@ -1,5 +1,7 @@
 //! Watches the leader of an election: `GET /v1/elections/{name}?watch=true`.
 
+use std::fmt;
+
 use hyper::header::ACCEPT;
 
 use super::event::ReadOutcome;
@@ -31,6 +33,12 @@ pub struct ElectionWatch {
     name: String,
     stream: Option<Box<EventStream>>,
     opener: StreamOpener,
+}
+
+impl fmt::Debug for ElectionWatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ElectionWatch").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 impl Client {
@@ -67,7 +75,7 @@ impl ElectionWatch {
                 ReadOutcome::End(reason) | ReadOutcome::Overflow(reason) => {
                     Ok(ElectionUpdate::Disconnected { endpoint, reason })
                 }
-                ReadOutcome::Malformed(reason) => Err(Error::Protocol { endpoint, reason }),
+                ReadOutcome::Malformed(reason) => Err(Error::protocol(endpoint, reason)),
             };
             self.opener.prepare_reconnect(stream.has_delivered());
             self.stream = None;

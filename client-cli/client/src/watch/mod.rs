@@ -5,6 +5,7 @@
 //! fails if no endpoint is reachable for too long, or with [`Error::Compacted`] if events were
 //! missed.
 
+use std::fmt;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
@@ -90,6 +91,15 @@ pub struct Watch {
     opener: StreamOpener,
 }
 
+impl fmt::Debug for Watch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watch")
+            .field("options", &self.options)
+            .field("last_event_id", &self.last_event_id)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Client {
     /// Creates a watch. No request is sent until the first call to [`Watch::next`].
     pub fn watch(&self, options: WatchOptions) -> Watch {
@@ -133,7 +143,7 @@ impl Watch {
                     Ok(WatchUpdate::Disconnected { endpoint: stream.endpoint.clone(), reason })
                 }
                 ReadOutcome::Malformed(reason) => {
-                    Err(Error::Protocol { endpoint: stream.endpoint.clone(), reason })
+                    Err(Error::protocol(stream.endpoint.clone(), reason))
                 }
             };
             self.opener.prepare_reconnect(stream.has_delivered());

@@ -9,7 +9,7 @@ use hearth_client::client::{Call, Client};
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::options::Options;
-use hearth_client::retry::RequestKind;
+use hearth_client::unstable::RequestKind;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};

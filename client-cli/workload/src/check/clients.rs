@@ -6,15 +6,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_client::client::{Call, Client};
-use hearth_client::connection::HttpResponse;
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::{Error, Outcome, Problem};
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::{Consistency, store_revision};
-use hearth_client::path::{Query, resource_path};
-use hearth_client::retry::RequestKind;
 use hearth_client::txn::{Op, Txn};
-use hearth_client::wire::format_ms;
+use hearth_client::unstable::{HttpResponse, Query, RequestKind, format_ms, resource_path};
 use hyper::Method;
 use hyper::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
 use rand::rngs::StdRng;

@@ -7,8 +7,7 @@ use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::Consistency;
-use hearth_client::path::{Query, resource_path};
-use hearth_client::retry::RequestKind;
+use hearth_client::unstable::{Query, RequestKind, resource_path};
 
 use super::{Operation, Request, clients};
 

@@ -145,6 +145,7 @@ async fn collect_streams(
         let failed = |reason| Error::Protocol {
             endpoint: endpoint.clone(),
             reason: format!("the check is inconclusive: the watch stream failed: {reason}"),
+            source: None,
         };
         if let Some(changes) = changes.map_err(failed)? {
             collected.push((endpoint, changes));

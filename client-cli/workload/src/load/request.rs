@@ -1,7 +1,7 @@
 //! Prepared requests. A request is serialized once, and only the digits of the key change between
 //! sends.
 
-use hearth_client::connection::describe_io_error;
+use hearth_client::unstable::describe_io_error;
 use serde::Deserialize;
 
 use crate::load::Requester;
