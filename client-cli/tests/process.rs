@@ -359,3 +359,29 @@ async fn recognises_the_etcd_port() {
         assert!(code == 1 && text.contains("serves the etcd API"), "{line}: {code}: {text}");
     }
 }
+
+#[test]
+fn offline_commands_run_the_named_program() {
+    for (line, arguments) in [
+        ("backup restore b --data-dir d --name n1", "restore --data-dir d --name n1 -- b\n"),
+        ("cluster recover --data-dir d", "recover --data-dir d\n"),
+        ("cluster bootstrap --data-dir d", "bootstrap --data-dir d\n"),
+    ] {
+        assert_eq!(run(hearth(line).args(["--program", "echo"])).1, arguments);
+        let (code, _, stderr) = run(hearth(line).env("HEARTH_PROGRAM", "./missing"));
+        assert_eq!(code, 1);
+        assert!(
+            stderr.contains("cannot run ./missing") && stderr.contains("--program"),
+            "{stderr}"
+        );
+    }
+}
+
+#[test]
+fn security_commands_print_the_named_program() {
+    let dir = tempfile::tempdir().unwrap();
+    let print = |line| run(hearth(line).current_dir(&dir).env("HEARTH_PROGRAM", "notes")).1;
+    let init = print("security init n1=host1");
+    assert!(init.contains("  notes --config ") && init.contains(" --program notes\n"), "{init}");
+    assert!(print("security issue n2=host2").contains("  notes --config "));
+}

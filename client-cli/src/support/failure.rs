@@ -81,7 +81,8 @@ impl Failure {
                 return None;
             }
             Self::Client(Error::Unreachable { .. }) => {
-                "start a cluster with `hearthd dev`, or specify its nodes with --endpoints"
+                "start a cluster with `hearthd dev` or your application's `dev`, or specify its \
+                 nodes with --endpoints"
             }
             Self::Client(Error::OutcomeUnknown { idempotency_key: Some(key), .. }) => {
                 return Some(format!(

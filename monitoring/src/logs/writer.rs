@@ -47,7 +47,7 @@ impl<W: Write> BatchWriter<W> {
                 // Avoid `eprintln!`, which panics if standard error is closed too.
                 let _ = writeln!(
                     io::stderr(),
-                    "hearthd: dropping log lines because writing to {} failed: {error}",
+                    "dropping log lines because writing to {} failed: {error}",
                     self.name
                 );
             }

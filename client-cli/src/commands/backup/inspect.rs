@@ -13,14 +13,14 @@ use hearth_s3::listing::resolve_path;
 use super::s3_object;
 use super::summary::print_header;
 use crate::support::failure::Failure;
-use crate::support::hearthd::{hearthd_path, unavailable};
 use crate::support::output::{Format, Output};
+use crate::support::program::ProgramArgs;
 
 /// Reads a backup in full and verifies its checksum. Does not need a running cluster.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Exits with code 1 if the file is corrupt, truncated, in a newer format, or not \
-        a backup. An etcd snapshot is checked by `hearthd`, and fails if a restore would refuse it.\n\
+        a backup. An etcd snapshot is checked by --program, and fails if a restore would refuse it.\n\
         With -o json: \
         {\"hearth\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\"keys\",\"names\",\
         \"answers\",\"data_bytes\",\"state_hash\"}."
@@ -33,6 +33,8 @@ pub struct Inspect {
     /// Accept an etcd snapshot without a valid checksum, such as a copy of member/snap/db
     #[arg(long)]
     pub skip_hash_check: bool,
+    #[command(flatten)]
+    program: ProgramArgs,
 }
 
 impl Inspect {
@@ -65,10 +67,10 @@ impl Inspect {
 
     /// Only the server knows the limits of the store.
     fn check_restorable(&self) -> Result<(), Failure> {
-        let mut command = Command::new(hearthd_path());
+        let mut command = Command::new(self.program.path());
         command.args(["restore", "--check-snapshot"]);
         command.args(self.skip_hash_check.then_some("--skip-hash-check")).arg("--").arg(&self.file);
-        let status = command.status().map_err(|error| unavailable(&error))?;
+        let status = command.status().map_err(|error| self.program.unavailable(&error))?;
         // It has printed the reason.
         if status.success() { Ok(()) } else { Err(Failure::Exit(1)) }
     }

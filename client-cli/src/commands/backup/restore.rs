@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use crate::support::failure::Failure;
-use crate::support::hearthd::exec_hearthd;
+use crate::support::program::ProgramArgs;
 
 /// Creates a local data directory for a new single-node cluster. Other nodes can join once
 /// it is running.
 ///
-/// Runs `hearthd restore`. Looks for `hearthd` next to this executable, then in PATH.
+/// Runs the server program's `restore`.
 #[derive(Debug, clap::Args)]
 pub struct Restore {
     /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled
@@ -34,17 +34,27 @@ pub struct Restore {
     /// Accept an etcd snapshot without a valid checksum, such as a copy of member/snap/db
     #[arg(long)]
     pub skip_hash_check: bool,
+    #[command(flatten)]
+    program: ProgramArgs,
 }
 
 impl Restore {
-    /// Replaces this process with `hearthd`. Returns only on failure.
+    /// Replaces this process with the server program. Returns only on failure.
     pub fn run(self) -> Failure {
-        let Self { file, data_dir, name, keep_tokens, trust_clock, keep_revision, skip_hash_check } =
-            self;
+        let Self {
+            file,
+            data_dir,
+            name,
+            keep_tokens,
+            trust_clock,
+            keep_revision,
+            skip_hash_check,
+            program,
+        } = self;
         let flags =
             ["restore".into(), "--data-dir".into(), data_dir.into(), "--name".into(), name.into()];
         // `--` keeps a file name that starts with a dash from being parsed as a flag.
-        exec_hearthd(
+        program.exec(
             flags
                 .into_iter()
                 .chain(keep_tokens.then(|| "--keep-tokens".into()))

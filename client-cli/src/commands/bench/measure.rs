@@ -36,7 +36,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let (endpoints, is_node_unoptimised) = reachable_endpoints(client, output).await?;
     for (program, is_unoptimised) in
-        [("hearthd", is_node_unoptimised), ("hearth", cfg!(debug_assertions))]
+        [("the server", is_node_unoptimised), ("hearth", cfg!(debug_assertions))]
     {
         if is_unoptimised {
             output.note(&format!(

@@ -53,6 +53,6 @@ async fn warns_about_an_unoptimised_node() {
     let unoptimised = json("{}").with_header("hearth-build: unoptimised");
     for (probe, is_warned) in [(unoptimised, true), (json("{}"), false)] {
         let notes = bench("ping", vec![probe]).await.stderr;
-        assert_eq!(notes.contains("hearthd is an unoptimised build"), is_warned, "{notes}");
+        assert_eq!(notes.contains("the server is an unoptimised build"), is_warned, "{notes}");
     }
 }

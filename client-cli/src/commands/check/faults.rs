@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::support::failure::Failure;
-use crate::support::hearthd::hearthd_path;
+use crate::support::program::ProgramArgs;
 use crate::sys;
 
 const NODE_COUNT: u16 = 3;
@@ -76,8 +76,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `hearthd dev`, which restarts nodes that exit, and waits until all nodes are ready.
-    pub(super) async fn start() -> Result<Self, Failure> {
+    /// Starts `PROGRAM dev`, which restarts nodes that exit, and waits until all nodes are ready.
+    pub(super) async fn start(program: &ProgramArgs) -> Result<Self, Failure> {
         let failed =
             |context: &str, error: std::io::Error| Failure::Failed(format!("{context}: {error}"));
         let directory = TempDir::with_prefix("hearth-check-");
@@ -90,7 +90,7 @@ impl Cluster {
         let log = File::create(directory.path().join("log"));
         let log =
             log.map_err(|error| failed("cannot create a log file for the local cluster", error))?;
-        let supervisor = Command::new(hearthd_path())
+        let supervisor = Command::new(program.path())
             .args(["dev", "--nodes", &NODE_COUNT.to_string(), "--base-port", &port.to_string()])
             .args([
                 "--peer-base-port",
@@ -105,8 +105,7 @@ impl Cluster {
             .stderr(Stdio::inherit())
             .kill_on_drop(true)
             .spawn();
-        let supervisor = supervisor
-            .map_err(|error| failed(&format!("cannot run {}", hearthd_path().display()), error))?;
+        let supervisor = supervisor.map_err(|error| program.unavailable(&error))?;
         let endpoints = |first: u16| {
             (first..first + NODE_COUNT)
                 .map(|port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port))))

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use crate::support::failure::Failure;
-use crate::support::hearthd::exec_hearthd;
+use crate::support::program::ProgramArgs;
 
 /// Authorizes a one-time bootstrap of a new cluster on an empty node with `bootstrap = "manual"`.
 ///
-/// Runs `hearthd bootstrap`. Looks for `hearthd` next to this executable, then in PATH.
+/// Runs the server program's `bootstrap`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Run it on the machine of the initial member whose name sorts first, before or after starting the \
@@ -21,12 +21,14 @@ pub struct Bootstrap {
     /// Keep the cluster in this directory, although it formed unattended beside an older one
     #[arg(long)]
     pub confirm: bool,
+    #[command(flatten)]
+    program: ProgramArgs,
 }
 
 impl Bootstrap {
-    /// Replaces this process with `hearthd`. Returns only if that fails.
+    /// Replaces this process with the server program. Returns only if that fails.
     pub fn run(self) -> Failure {
         let flags = ["bootstrap".into(), "--data-dir".into(), self.data_dir.into()];
-        exec_hearthd(flags.into_iter().chain(self.confirm.then(|| "--confirm".into())))
+        self.program.exec(flags.into_iter().chain(self.confirm.then(|| "--confirm".into())))
     }
 }

@@ -3,14 +3,13 @@
 use std::path::PathBuf;
 
 use crate::support::failure::Failure;
-use crate::support::hearthd::exec_hearthd;
+use crate::support::program::ProgramArgs;
 
 /// Turns a surviving node into the only member of a new cluster, after the permanent loss of a
 /// majority.
 ///
 /// Shows the node's state and the possible data loss, and asks for confirmation. The original data
-/// is kept next to the new data. Runs `hearthd recover`. Looks for `hearthd` next to this
-/// executable, then in PATH.
+/// is kept next to the new data. Runs the server program's `recover`.
 #[derive(Debug, clap::Args)]
 pub struct Recover {
     /// Data directory of the surviving node, which must be local and stopped
@@ -28,10 +27,12 @@ pub struct Recover {
     /// Proceed even if the system clock makes the data 28 or more days old
     #[arg(long)]
     pub trust_clock: bool,
+    #[command(flatten)]
+    program: ProgramArgs,
 }
 
 impl Recover {
-    /// Replaces this process with `hearthd`. Returns only on failure.
+    /// Replaces this process with the server program. Returns only on failure.
     pub fn run(self) -> Failure {
         let flags = ["recover".into(), "--data-dir".into(), self.data_dir.into()];
         let switches = [
@@ -40,6 +41,6 @@ impl Recover {
             self.omit_damaged.then(|| "--omit-damaged".into()),
             self.trust_clock.then(|| "--trust-clock".into()),
         ];
-        exec_hearthd(flags.into_iter().chain(switches.into_iter().flatten()))
+        self.program.exec(flags.into_iter().chain(switches.into_iter().flatten()))
     }
 }

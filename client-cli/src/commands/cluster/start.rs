@@ -3,6 +3,9 @@
 use hearth_client::cluster::{ClusterStatus, Member};
 use hearth_client::endpoint::{Endpoint, is_loopback};
 
+use crate::support::program::DEFAULT_PROGRAM;
+use crate::support::text::shell_quote;
+
 /// The first client port tried for a new node when none is specified.
 const DEFAULT_HTTP_PORT: u16 = 8080;
 
@@ -31,7 +34,7 @@ pub(super) fn issue_credentials_command(node: &NewNode<'_>) -> String {
 /// `--join`.
 pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> String {
     let join: Vec<&str> = joinable_members(cluster).map(|member| member.peer.as_str()).collect();
-    let mut args = vec!["hearthd".to_owned()];
+    let mut args = vec![shell_quote(program(cluster))];
     let mut flag = |name: &str, value: &str| args.extend([format!("--{name}"), value.to_owned()]);
     if node.is_secured {
         // The flags that follow override this file.
@@ -83,6 +86,12 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     args.join(" ")
 }
 
+/// Returns the name of the cluster's application. Until it is recorded, the members report it.
+fn program(cluster: &ClusterStatus) -> &str {
+    let running = || cluster.members.iter().find_map(|member| member.application.as_deref());
+    cluster.application.as_deref().or_else(running).unwrap_or(DEFAULT_PROGRAM)
+}
+
 /// Returns a port for the etcd API if the responding node serves it. It is as far from `http_port`
 /// as on that node, which keeps the nodes of one machine apart.
 fn etcd_port(http_port: u16, cluster: &ClusterStatus) -> Option<u16> {
@@ -123,7 +132,7 @@ mod tests {
     use super::{NewNode, issue_credentials_command, start_command};
 
     #[test]
-    fn start_command_of_secured_node_uses_its_configuration() {
+    fn start_command_names_the_program_and_the_configuration() {
         let cluster = cluster_status(serde_json::json!({"members": [{}]}));
         let cluster = serde_json::from_value(cluster).unwrap();
         let node = NewNode {
@@ -144,5 +153,12 @@ mod tests {
         assert_eq!(issue_credentials_command(&node), "hearth security issue n4=host4");
         let plain = start_command(&NewNode { is_secured: false, ..node }, &cluster);
         assert!(plain.contains("--security-tokens") && !plain.contains("--no-auth"), "{plain}");
+        for fields in [
+            serde_json::json!({"application": "notes", "members": [{"application": "other"}]}),
+            serde_json::json!({"members": [{}, {"application": "notes"}]}),
+        ] {
+            let cluster = serde_json::from_value(cluster_status(fields)).unwrap();
+            assert!(start_command(&node, &cluster).starts_with("notes --config "));
+        }
     }
 }

@@ -376,7 +376,7 @@ async fn discover(client: &Client) -> Result<Vec<Endpoint>, Failure> {
     if endpoints.is_empty() {
         return Err(Failure::Failed(
             "the target does not serve the etcd API. Restart its nodes with --etcd-listen ADDRESS, \
-             or `hearthd dev` with --etcd-base-port PORT"
+             or a `dev` cluster with --etcd-base-port PORT"
                 .to_owned(),
         ));
     }

@@ -16,6 +16,7 @@ use super::node::{
 use super::secret::{generate_secret, generate_token_file, hex, random_bytes};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
+use crate::support::program::{DEFAULT_PROGRAM, ProgramArgs};
 use crate::support::text::{quote_path, shell_quote};
 use crate::support::{duration, private_files};
 
@@ -62,6 +63,8 @@ pub struct Init {
         value_parser = duration::parse_long
     )]
     pub ca_valid_for: Duration,
+    #[command(flatten)]
+    program: ProgramArgs,
 }
 
 #[derive(Serialize)]
@@ -186,18 +189,24 @@ impl Init {
                 ))?;
             }
         }
+        let program = self.program.quoted();
         let commands: BTreeSet<String> = result
             .nodes
             .iter()
-            .map(|node| format!("  hearthd --config {}", quote_path(&node.config)))
+            .map(|node| format!("  {program} --config {}", quote_path(&node.config)))
             .collect();
         commands.iter().try_for_each(|command| output.line(command))?;
         if let Some(first) = members.iter().min_by_key(|member| &member.name) {
             let data_dir = quote_path(&self.location(first, dir).data_dir());
+            let flag = if program == DEFAULT_PROGRAM {
+                String::new()
+            } else {
+                format!(" --program {program}")
+            };
             output.line(&format!(
                 "\n\
                  then create the cluster, once, on the machine of {}:\n\n  hearth cluster \
-                 bootstrap --data-dir {data_dir}",
+                 bootstrap --data-dir {data_dir}{flag}",
                 first.name
             ))?;
         }

@@ -15,6 +15,7 @@ use super::node::{
 };
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
+use crate::support::program::ProgramArgs;
 use crate::support::text::quote_path;
 use crate::support::{duration, private_files};
 
@@ -45,6 +46,8 @@ pub struct Issue {
         value_parser = duration::parse_long
     )]
     pub valid_for: Duration,
+    #[command(flatten)]
+    program: ProgramArgs,
 }
 
 #[derive(Serialize)]
@@ -120,7 +123,7 @@ impl Issue {
                     "created {node_dir}, valid until {ends_at}: copy it to the node's machine and \
                      start the node"
                 ))?;
-                output.line(&format!("\n  hearthd --config {config}\n"))?;
+                output.line(&format!("\n  {} --config {config}\n", self.program.quoted()))?;
             } else {
                 output.line(&format!(
                     "renewed {node_dir} until {ends_at}. Copy only server.crt, server.key, \

@@ -287,7 +287,7 @@ pub(super) fn write_config(
             ("join", format!("[{}]", all.join(", ")))
         }
     };
-    let mut text = String::from("# `hearthd --print-config` shows all settings.\n\n");
+    let mut text = String::from("# The server's --print-config shows all settings.\n\n");
     for (key, value) in [
         ("name", quoted(name)),
         peers,

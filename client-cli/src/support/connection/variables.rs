@@ -7,11 +7,11 @@ use crate::support::output::Output;
 
 /// The variables that a connected command reads, without `HEARTH_`.
 const OWN: &str = "CA CERT CONTEXT ENDPOINTS FENCE FROM_PASSWORD KEY NO_DISCOVERY OUTPUT \
-                   PASSWORD PASSWORD_FILE TIMEOUT TOKEN TOKEN_FILE USER";
+                   PASSWORD PASSWORD_FILE PROGRAM TIMEOUT TOKEN TOKEN_FILE USER";
 
 /// Prefixes of the variables that are meant for other programs, without `HEARTH_`.
 const OTHER_PREFIXES: [&str; 4] = [
-    // hearthd
+    // The server
     "ACCEPT_APPLICATION APP_ BACKUP_ BOOTSTRAP CLUSTER_ COMPUTE_ CONFIG DATA_DIR ETCD_ HISTORY_ \
      HTTP_ IDEMPOTENCY_ INITIAL_CLUSTER INSECURE JOIN LOG_ NAME NO_AUTH PEER_ RAFT_ REJOIN REPLACE \
      REQUEST_TIMEOUT SECURITY_ SHUTDOWN_ STORAGE_ TRACE_ WATCH_",

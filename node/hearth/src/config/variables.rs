@@ -6,7 +6,7 @@ use crate::config::file::closest_key;
 use crate::config::program::Program;
 
 /// Variables that are not settings, without `HEARTH_`: the file, and those of the CLI.
-const OTHER_VARIABLES: [&str; 19] = [
+const OTHER_VARIABLES: [&str; 20] = [
     "CONFIG",
     "CA",
     "CERT",
@@ -21,6 +21,7 @@ const OTHER_VARIABLES: [&str; 19] = [
     "OUTPUT",
     "PASSWORD",
     "PASSWORD_FILE",
+    "PROGRAM",
     "SESSION",
     "TIMEOUT",
     "TOKEN",

@@ -1,0 +1,52 @@
+//! The server program, which is `hearthd` or an application. Commands that need to know the on-disk
+//! format delegate to it.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::failure::Failure;
+use super::text::quote_path;
+
+pub(crate) const DEFAULT_PROGRAM: &str = "hearthd";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ProgramArgs {
+    /// Name or path of the server program: hearthd, or your application
+    #[arg(long, env = "HEARTH_PROGRAM", hide_env_values = true, default_value = DEFAULT_PROGRAM)]
+    program: PathBuf,
+}
+
+impl ProgramArgs {
+    /// Returns the path to run. A bare name refers to the file next to this executable, if there is
+    /// one, and is otherwise left for a PATH lookup.
+    pub(crate) fn path(&self) -> PathBuf {
+        let is_bare = self.program.parent() == Some(Path::new(""));
+        match std::env::current_exe().map(|own| own.with_file_name(&self.program)) {
+            Ok(sibling) if is_bare && sibling.is_file() => sibling,
+            _ => self.program.clone(),
+        }
+    }
+
+    /// Returns the program as a word of a printed command.
+    pub(crate) fn quoted(&self) -> String {
+        quote_path(&self.program)
+    }
+
+    /// Replaces this process with the program, which handles all output and prompts. Returns only if
+    /// it cannot be started.
+    pub(crate) fn exec(&self, args: impl IntoIterator<Item = OsString>) -> Failure {
+        self.unavailable(&Command::new(self.path()).args(args).exec())
+    }
+
+    /// Returns the failure for a program that could not be started.
+    pub(crate) fn unavailable(&self, error: &io::Error) -> Failure {
+        Failure::Failed(format!(
+            "cannot run {}, which this command requires: {error}. Name the server program with \
+             --program or HEARTH_PROGRAM",
+            self.path().display()
+        ))
+    }
+}
