@@ -70,15 +70,14 @@ pub use hearth_state::command::accounts::{
 };
 pub use hearth_state::command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
 pub use hearth_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
-pub use hearth_state::command::level::LEVEL_9;
 pub use hearth_state::command::nesting::TXN_DEPTH_MAX;
 pub use hearth_state::command::op::{
     AGE_YEARS_MAX, AddOptions, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX,
-    Condition, Expiry, IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX, LARGE_VALUE_BYTES_MAX,
-    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition,
-    Predicate, SESSION_KEYS_MAX, SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, SESSION_TTL_MS_MAX,
-    SESSIONS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp,
-    VALUE_BYTES_MAX, is_valid_session_id,
+    Condition, Expiry, IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX, LARGE_TXN_READ_BYTES_MAX,
+    LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op,
+    PREFIX_KEYS_MAX, Precondition, Predicate, SESSION_KEYS_MAX, SESSION_METADATA_BYTES_MAX,
+    SESSION_TTL_MS, SESSION_TTL_MS_MAX, SESSIONS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX,
+    TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX, is_valid_session_id,
 };
 pub use hearth_state::command::principal::{Grant, Principal, Submitter};
 pub use hearth_state::command::query::{

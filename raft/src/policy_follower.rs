@@ -64,7 +64,6 @@ struct Snapshot {
     cluster_id: u128,
     digest: u64,
     view: View,
-    feature_level: u16,
     clock_ms: u64,
     received_at: Instant,
 }
@@ -130,11 +129,6 @@ impl PolicyFollower {
     /// Returns a view that has only the tokens, users and logins.
     pub fn view(&self) -> Option<View> {
         self.shared.latest.load().as_ref().map(|it| Arc::clone(&it.view))
-    }
-
-    /// Returns the cluster's feature level.
-    pub fn feature_level(&self) -> Option<u16> {
-        self.shared.latest.load().as_ref().map(|it| it.feature_level)
     }
 
     /// Returns an estimate of the cluster clock, which keeps running during an outage.
@@ -214,7 +208,7 @@ impl Poller {
             Ok(ResponseV1::Failed(reason)) => Err(format!("{address}: {reason}")),
             Ok(_) => Err(format!("{address}: unexpected response")),
             Err(CallError::UnsupportedByPeer(_)) => Err(format!(
-                "{address}: the member runs 0.4.0 or earlier, which cannot send the policy. Upgrade \
+                "{address}: the member runs 0.4.0, which cannot send the policy. Upgrade \
                  the members"
             )),
             Err(error) => Err(error.to_string()),
@@ -223,8 +217,7 @@ impl Poller {
 
     /// Publishes `policy`, unless it is that of another application.
     fn accept(&mut self, policy: PolicyV1) -> bool {
-        let PolicyV1 { cluster_id, application, feature_level, clock_ms, peers, digest, records } =
-            policy;
+        let PolicyV1 { cluster_id, application, clock_ms, peers, digest, records } = policy;
         self.update_links(&peers);
         let shared = &self.shared;
         if let Some(own) = &self.application
@@ -241,7 +234,7 @@ impl Poller {
         };
         shared.policy.store(Arc::clone(&view.policy));
         let received_at = Instant::now();
-        let snapshot = Snapshot { cluster_id, digest, view, feature_level, clock_ms, received_at };
+        let snapshot = Snapshot { cluster_id, digest, view, clock_ms, received_at };
         shared.latest.store(Some(Arc::new(snapshot)));
         shared.changes.send_if_modified(|()| has_changed);
         *shared.unready_reason.lock() = None;

@@ -154,7 +154,7 @@ fn write_archive(
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let mut append_file = |name: &str, text: &str| {
-        // The logs of a node that runs 0.3.0 can contain login tokens.
+        // The archive is meant to be shared, so it does not rely on the nodes to omit tokens.
         let text = redact(text);
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);

@@ -22,7 +22,7 @@ import requests
 from hearth_node import Node
 
 from .cluster import Cluster
-from .routes import LEASE, MALFORMED, PASSED, ROOT, RPCS, UNAVAILABLE, Client, all_routes
+from .routes import LEASE, MALFORMED, PASSED, RPCS, UNAVAILABLE, Client, all_routes
 from .sandbox import beside_hearthd, ensure, ensure_equal, kill, run, wait_until
 
 GOLDEN = pathlib.Path(__file__).with_suffix(".txt")
@@ -368,19 +368,17 @@ def compare_with_etcd(survey, source):
 
 
 def upgrade(survey):
-    """The voter has the data of 0.3.0. With BASELINE_HEARTHD, it also runs that release."""
+    """With BASELINE_HEARTHD, the voter runs the previous release."""
     voter = survey.voter
-    voter.data_dir.mkdir()
-    run("tar", "-xzof", ROOT / "raft/tests/fixtures/0.3.0/data.tar.gz", cwd=voter.data_dir)
     voter.restart(PATIENT, hearthd=os.environ.get("BASELINE_HEARTHD"))
     add_keys(voter.anonymous)
     add_users(voter.anonymous)
     call(voter.anonymous, "/v3/auth/enable")
     survey.issue_credentials()
     survey.start_learners(PATIENT)
-    survey.record("mixed with 0.3.0")
+    survey.record("mixed with the previous release")
 
-    # A certificate's unit and the old login tokens count until the feature level is raised.
+    # A certificate's unit gives no role, and a login token survives the upgrade.
     files = [survey.files / name for name in ("ca.crt", "unit.crt", "unit.key")]
     run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/OU=read/CN=unit",
         "-addext", "basicConstraints=CA:FALSE", "-CA", files[0], "-CAkey", survey.files / "ca.key",
@@ -389,16 +387,11 @@ def upgrade(survey):
     node.flags = [flag for flag in node.flags if flag != "--security-client-cert-auth"]
     for it in voter, node:
         it.restart(PATIENT)
-    outdated = Client(node.http, node.etcd, files=files), survey.root
-    ensure_equal("at level 8", [200, 200], [it.send("GET", "/v1/kv?limit=1")[0] for it in outdated])
+    clients = Client(node.http, node.etcd, files=files), survey.root
     commit = (beside_hearthd("hearth"), "--endpoints", voter.http, "--token", survey.tokens["admin"],
               "cluster", "upgrade", "--commit", "--yes")
-    notes = run(*commit, status=1)
-    ensure("certificate unit will lose" in notes and "API token admin-token" in notes, notes)
-    # The node forgets that it has seen the certificate.
-    node.restart(PATIENT)
     wait_until("the upgrade", lambda: run(*commit))
-    ensure_equal("at level 9", [403, 401], [it.send("GET", "/v1/kv?limit=1")[0] for it in outdated])
+    ensure_equal("upgraded", [403, 200], [it.send("GET", "/v1/kv?limit=1")[0] for it in clients])
 
 
 def table(sandbox):

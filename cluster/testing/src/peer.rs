@@ -15,7 +15,7 @@ const GOLDEN_RECORDS: &str = include_str!("../../../raft/testing/golden/peer.txt
 /// The peer protocol version that this module speaks.
 pub const VERSION: u8 = 13;
 /// The feature level that this module claims to support.
-const FEATURE_LEVEL: u8 = 8;
+const FEATURE_LEVEL: u8 = 9;
 /// Timeout for the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -116,9 +116,6 @@ open_enum! {
         /// A client certificate listed in the `security.tokens` file. It has no ID, and its expiry
         /// is not shown.
         Certificate,
-        /// A client certificate whose role comes from its organisational unit (OU), and that a member
-        /// has seen since it started. It loses that role at feature level 9.
-        CertificateUnit,
     }
 }
 

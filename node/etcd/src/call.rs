@@ -14,10 +14,12 @@ use hearth_node::request::admission::Work;
 use hearth_node::request::body::BODY_COPIES;
 use hearth_node::request::buffers::Reservation;
 use hearth_node::request::caller::{Caller, Consistency};
-use hearth_node::request::problem::Problem;
 use hearth_node::request::record::RequestRecord;
 use hearth_node::security::certificates::ClientCertificate;
-use hearth_raft::{Action, CommittedWrite, KeyRange, Op, Principal, View, WriteContext};
+use hearth_raft::{
+    Action, CommittedWrite, KeyRange, LARGE_TXN_READ_BYTES_MAX, Op, Principal, Submitter, View,
+    WriteContext,
+};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tonic::Code;
@@ -241,7 +243,7 @@ impl Call {
     /// Writes `op` with the rights of the node instead of the client's.
     pub(super) async fn write_as_node(&self, op: &Op) -> Result<CommittedWrite, Error> {
         let (store, _permit) = (self.store().await?, self.admit(Work::Write).await?);
-        let submitter = store.submitter::<Problem>(Principal::Node, op, &[]).await?;
+        let submitter = Submitter::Principal(Principal::Node);
         let context = WriteContext { submitter, ..WriteContext::default() };
         Ok(store.write_with_context(&context, op).await?)
     }
@@ -251,7 +253,7 @@ impl Call {
     pub(super) async fn write(&self, op: &Op) -> Result<CommittedWrite, Error> {
         let (store, mut context) = (self.store().await?, WriteContext::default());
         if matches!(op, Op::Txn(_)) {
-            context.read_bytes_max = store.txn_read_bytes_max();
+            context.read_bytes_max = LARGE_TXN_READ_BYTES_MAX;
         }
         let written = self.caller.write(op, &mut context, None).await?;
         store.wait_for_revision(written.revision).await?;

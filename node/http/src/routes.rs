@@ -113,9 +113,6 @@ pub async fn handle_member_request(
         rpc::TOPIC => rpc::handle_request(&node.diagnostics.recent_logs, request),
         METRICS_TOPIC => node.encode_metrics().map(Into::into).map_err(|error| error.to_string()),
         diagnose::TOPIC => diagnose::collect_local(node).await,
-        tokens::UNIT_ROLES_TOPIC => {
-            Ok(serde_json::json!(*node.access.unit_roles.lock()).to_string().into())
-        }
         ETCD_URL_TOPIC => Ok(node.etcd_url.get().cloned().unwrap_or_default().into()),
         _ => Err(format!("the node does not support RPC topic {topic:?}. Upgrade it")),
     }

@@ -181,9 +181,13 @@ impl Proposer {
     /// permanently. Returns the operation of any other.
     fn validate(&self, command: &Command) -> Result<Op, ProposeError> {
         let (required, op) = command.check()?;
-        if required > LEVEL_OLDEST {
+        if required > self.state.feature_level() {
             let membership = latest_membership(&self.raft);
             let level = cluster_feature_level(membership.nodes().map(|(_, member)| member));
+            // This node is either still catching up, or about to stop for that level.
+            if level < LEVEL_OLDEST {
+                return Err(ProposeError::NotLeader(None));
+            }
             if required > level {
                 let reason = format!(
                     "requires feature level {required}, but the cluster is at level {level}. \

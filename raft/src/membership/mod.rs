@@ -20,7 +20,8 @@
 //!
 //! **Feature levels.** Each member record stores the cluster's feature level. The features of a
 //! level are used only after `hearth cluster upgrade --commit` has raised the cluster to it, which
-//! requires every member to support it.
+//! requires every member to support it. A node neither joins nor serves a cluster below the level of
+//! the previous release; see `hearth_storage::disk::upgrade`.
 //!
 //! | Module | Purpose |
 //! |---|---|

@@ -124,7 +124,7 @@ impl RaftStore {
         {
             assign_ids(&options.name, &options.initial_cluster)?;
         }
-        Ok(())
+        Ok(hearth_storage::disk::upgrade::check_level(&options.data_dir)?)
     }
 
     /// Returns this node's identity and cluster ID.

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hearth_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
 use hearth_state::state::contents::View;
 use hearth_state::threads::coalesce::Coalescer;
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::BootTime;
@@ -22,6 +24,8 @@ pub(crate) struct ReadBarrier {
     pub(super) state: StateHandle,
     pub(super) freshness: Freshness,
     is_refreshing: AtomicBool,
+    /// The cluster's feature level, if a read has found it to be below [`LEVEL_OLDEST`].
+    unsupported_level: SetOnce<u16>,
 }
 
 impl ReadBarrier {
@@ -45,18 +49,35 @@ impl ReadBarrier {
             state,
             freshness: Freshness::new(),
             is_refreshing: AtomicBool::new(false),
+            unsupported_level: SetOnce::new(),
         }
     }
 
     /// Returns a view that includes every write acknowledged before the call, or `None` if no
-    /// leader provided a read index.
+    /// leader provided a read index or the cluster's feature level is unsupported.
     pub(super) async fn view(&self) -> Option<View> {
         let requested_at = BootTime::now();
         let index = self.read_index.request().await?.ok()?;
         let view = self.state.view_at(index).await;
+        // Only a current view tells an old cluster from old entries that are being replayed. The
+        // level never decreases, so one successful check is enough.
+        if !self.state.is_confirmed() && !view.is_discarded && view.feature_level() < LEVEL_OLDEST {
+            // An error means that another read was first.
+            self.unsupported_level.set(view.feature_level()).unwrap_or_default();
+            return None;
+        }
         self.freshness.record_read_index(requested_at);
         self.state.confirm(&view);
         Some(view)
+    }
+
+    /// Waits until a read finds the cluster below [`LEVEL_OLDEST`], and returns the error.
+    pub(super) async fn wait_for_unsupported_level(&self) -> String {
+        let level = self.unsupported_level.wait().await;
+        format!(
+            "the cluster is at feature level {level}, but this version requires level \
+             {LEVEL_OLDEST}. Run Hearth 0.4.0 on this node until then. {UPGRADE_ADVICE}"
+        )
     }
 
     pub(super) fn refresh_in_background(self: &Arc<Self>) {

@@ -28,7 +28,6 @@ use crate::consensus::state_machine::StateHandle;
 use crate::store::background::history::GarbageCollector;
 use crate::store::leader_router::REPORT_TIMEOUT;
 use crate::store::status::RepairReport;
-use crate::transport::frame;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
 use crate::transport::rpc::link::CallError;
@@ -38,8 +37,6 @@ use crate::transport::rpc::message::{RequestV1, ResponseV1};
 pub(super) const TOPIC: &str = "raft/replica";
 /// The topic whose response is a [`RepairReport`].
 pub(super) const REPORT_TOPIC: &str = "raft/repairs";
-/// The first peer protocol version with these topics.
-const PROTOCOL_VERSION: u16 = 11;
 /// Time for which a member is waited for, if it is slow or behind.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a request is repeated to a member that is behind or cannot read its copy.
@@ -160,10 +157,7 @@ pub(super) async fn check_values_exist(
         let revision = own.revision();
         let request = ReplicaRequestV1::Unreadable { records, revision };
         let payload = codec::encode("replica request", &request)?;
-        let response = match ask(peers, id, member, &payload).await {
-            Err(CallError::UnsupportedByPeer(_)) => return Ok(()),
-            response => response.map_err(io::Error::other)?,
-        };
+        let response = ask(peers, id, member, &payload).await.map_err(io::Error::other)?;
         let name = &member.name;
         let response: Option<Bytes> = codec::decode("replica response", &response)?;
         let response = response.ok_or_else(|| io::Error::other(format!("{name} has no state")))?;
@@ -205,7 +199,7 @@ pub(super) fn last_copy_error(holder: &str, key: &Key) -> io::Error {
     ))
 }
 
-/// Returns a member's report, or `None` if it is unreachable, slow or of an older release.
+/// Returns a member's report, or `None` if it is unreachable or slow.
 pub(super) async fn fetch_report(peers: &Peers, id: u64, member: &Member) -> Option<RepairReport> {
     let response = call(peers, id, member, REPORT_TOPIC, &[]);
     match tokio::time::timeout(REPORT_TIMEOUT, response).await {
@@ -227,9 +221,8 @@ async fn call(
     topic: &str,
     payload: &[u8],
 ) -> Result<ResponseV1, CallError> {
-    let encode = |id| frame::encode("request", id, &RequestV1::Admin { topic, payload });
     let link = peers.link(Channel::Admin, id, &member.peer);
-    link.call_frame(PROTOCOL_VERSION, encode, TIMEOUT).await
+    link.call(&RequestV1::Admin { topic, payload }, TIMEOUT).await
 }
 
 /// Responds to another member's encoded `request`.

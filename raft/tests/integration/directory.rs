@@ -14,7 +14,7 @@ use crate::setup::{TIMEOUT, close, listen, metric, single_node_options, wait_unt
 
 const DISPLACED: &str = "is no longer the directory that this node locked";
 
-async fn open(dir: &Path) -> Result<RaftStore, OpenError> {
+pub async fn open(dir: &Path) -> Result<RaftStore, OpenError> {
     let (listener, address) = listen().await;
     RaftStore::open(single_node_options(dir, address), listener, &Registry::new()).await
 }
@@ -26,7 +26,7 @@ async fn open_and_write(dir: &Path) -> RaftStore {
 }
 
 /// Returns the checksum of every file under `dir`, by relative path.
-fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
+pub fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
     let (mut pending, mut files) = (vec![dir.to_owned()], BTreeMap::new());
     while let Some(path) = pending.pop() {
         if path.is_dir() {

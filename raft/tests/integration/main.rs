@@ -13,3 +13,4 @@ mod membership;
 mod recovery;
 mod setup;
 mod store;
+mod upgrade;

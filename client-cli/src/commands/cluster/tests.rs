@@ -117,11 +117,6 @@ fn role_and_upgrade_cases() -> Cases {
     let outdated = rejection("level_too_low", "n2, n3: unreachable or running an older release");
     let latest =
         rejection("pointless_change", "the cluster is already at the latest feature level, 5");
-    let level_8 = status_reply(8, &[Some(9); 3], "host");
-    let token_list = |source: &str| {
-        let token = json!({"id": "", "name": "ci", "role": "admin", "source": source});
-        reply(&json!({"revision": 7, "items": [token]}).to_string())
-    };
     vec![
         ("promote n3 --yes", vec![change_reply("promote n3", &learner, &THREE)]),
         (
@@ -144,10 +139,8 @@ fn role_and_upgrade_cases() -> Cases {
         ("upgrade", vec![status_reply(4, &LEVELS, "host"), upgraded.clone()]),
         ("upgrade", vec![status_reply(4, &[Some(5), Some(4), None], "host"), outdated]),
         ("upgrade -o json", vec![status_reply(5, &[Some(5)], "host"), latest.clone()]),
-        ("upgrade --commit --yes", vec![status_reply(4, &LEVELS, "host"), upgraded.clone()]),
-        ("upgrade --commit --yes", vec![status_reply(5, &LEVELS, "host"), latest]),
-        ("upgrade --commit --yes", vec![level_8.clone(), token_list("cluster"), upgraded]),
-        ("upgrade --commit --yes", vec![level_8, token_list("certificate_unit")]),
+        ("upgrade --commit --yes", vec![upgraded]),
+        ("upgrade --commit --yes", vec![latest]),
     ]
 }
 

@@ -4,7 +4,6 @@ use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Member};
 use hearth_client::error::{Code, Error, Outcome};
 use hearth_client::membership::{ChangeMode, MembershipChange};
-use hearth_client::tokens::TokenSource;
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_and_report};
@@ -53,89 +52,55 @@ struct MemberLevel<'a> {
 impl Upgrade {
     /// Prints the upgrade status, or commits the upgrade.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let cluster = client.cluster().await?;
-        if cluster.level < 9 && cluster.members.iter().all(|it| it.level_max >= Some(9)) {
-            let has_unbound = review_credentials(client, output).await?;
-            if has_unbound && self.commit {
-                let message = "the upgrade would lock out certificates that are in use. Bind or \
-                    revoke them in security.tokens first";
-                return Err(Failure::Failed(message.to_owned()));
-            }
-        }
         if self.commit {
-            let confirm_args = ConfirmArgs {
-                dry_run: false,
-                yes: self.yes,
-                force: Some(NO_DOWNGRADE_RISK.to_owned()),
-            };
-            return match apply_and_report(&MembershipChange::Upgrade, &confirm_args, client, output)
-                .await
-            {
-                // The cluster is already in the requested state.
-                Err(Failure::Client(error)) if error.has_code(Code::NoOpChange) => {
-                    output.note(
-                        "the cluster is already at the highest feature level that its members \
-                         support",
-                    );
-                    Ok(())
-                }
-                result => result,
-            };
+            self.raise_level(client, output).await
+        } else {
+            report(client, output).await
         }
-        let reason = match client
-            .change_membership(
-                &MembershipChange::Upgrade,
-                ChangeMode::DryRun,
-                Some(NO_DOWNGRADE_RISK),
-            )
-            .await
-        {
-            Ok(_) => None,
-            Err(Error::Api(problem))
-                if problem.status == 409 && problem.outcome == Outcome::NotApplied =>
-            {
-                Some(problem.detail)
+    }
+
+    async fn raise_level(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let force = Some(NO_DOWNGRADE_RISK.to_owned());
+        let confirm = ConfirmArgs { dry_run: false, yes: self.yes, force };
+        match apply_and_report(&MembershipChange::Upgrade, &confirm, client, output).await {
+            // Not a failure, so that a script can repeat the command.
+            Err(Failure::Client(error)) if error.has_code(Code::NoOpChange) => {
+                output.note(
+                    "the cluster is already at the highest feature level that its members support",
+                );
+                Ok(())
             }
-            Err(error) => return Err(error.into()),
-        };
-        match output.format {
-            Format::Json => output.json(&UpgradeOutput {
-                level: cluster.level,
-                members: cluster.members.iter().map(member_level).collect(),
-                possible: reason.is_none(),
-                reason: reason.as_deref(),
-            }),
-            Format::Table => print_status(&cluster, reason.as_deref(), output),
+            result => result,
         }
     }
 }
 
-/// Lists the credentials that feature level 9 ends, or that 0.3.0 may have issued too freely.
-/// Returns whether a certificate would lose its role.
-async fn review_credentials(client: &Client, output: &mut Output<'_>) -> Result<bool, Failure> {
-    output.note(
-        "feature level 9 ignores roles in a certificate's OU. Only the certificates that were used \
-         since the nodes started are listed here",
-    );
-    output.note(
-        "feature level 9 ends all login tokens. Restart the etcd clients that do not log in again",
-    );
-    let tokens = client.tokens().await?.items;
-    for token in &tokens {
-        let (name, role) = (&token.name, token.role.map(|it| it.to_string()).unwrap_or_default());
-        match token.source {
-            TokenSource::Cluster if !token.expired => output.note(&format!(
-                "API token {name} has the role {role}. If you did not create it, run `hearth token \
-                 revoke {name}`"
-            )),
-            TokenSource::CertificateUnit => output.note(&format!(
-                "certificate {name} will lose the role {role}. Add a [[certificate]] entry to \
-                 security.tokens on every node first"
-            )),
-            _ => {}
-        }
+async fn report(client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+    let cluster = client.cluster().await?;
+    let reason = refusal_reason(client).await?;
+    match output.format {
+        Format::Json => output.json(&UpgradeOutput {
+            level: cluster.level,
+            members: cluster.members.iter().map(member_level).collect(),
+            possible: reason.is_none(),
+            reason: reason.as_deref(),
+        }),
+        Format::Table => print_status(&cluster, reason.as_deref(), output),
     }
-    Ok(tokens.iter().any(|token| token.source == TokenSource::CertificateUnit))
+}
+
+/// Returns the reason why the leader would refuse to raise the level, if there is one.
+async fn refusal_reason(client: &Client) -> Result<Option<String>, Failure> {
+    let (change, accepted) = (MembershipChange::Upgrade, Some(NO_DOWNGRADE_RISK));
+    match client.change_membership(&change, ChangeMode::DryRun, accepted).await {
+        Ok(_) => Ok(None),
+        Err(Error::Api(problem))
+            if problem.status == 409 && problem.outcome == Outcome::NotApplied =>
+        {
+            Ok(Some(problem.detail))
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn member_level(member: &Member) -> MemberLevel<'_> {

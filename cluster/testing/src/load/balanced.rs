@@ -30,7 +30,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const READINESS_TTL: Duration = Duration::from_secs(1);
 /// Timeout for a gRPC call, and for [`BalancedLoad::wait_for_successes`].
 const RESPONSES_TIMEOUT: Duration = Duration::from_secs(60);
-/// At this size, the feature level and the number of keys decide whether a value stays in memory.
+/// At this size, the number of keys decides whether a value stays in memory.
 const VALUE_BYTES: usize = 200;
 
 /// A put creates a key, and a get verifies the client's latest put.

@@ -20,8 +20,8 @@ use hearth_etcd_api::proto::{
 use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::Problem;
 use hearth_raft::{
-    Action, ENTRY_OVERHEAD_BYTES, KeyRange, Op, RaftStore, Rejection, Reply, SessionError, Txn,
-    TxnError, TxnReply, TxnResult,
+    Action, ENTRY_OVERHEAD_BYTES, KeyRange, LARGE_TXN_READ_BYTES_MAX, Op, RaftStore, Rejection,
+    Reply, SessionError, Txn, TxnError, TxnReply, TxnResult,
 };
 
 use crate::call::Call;
@@ -168,7 +168,7 @@ fn reply_bytes(store: &RaftStore, summary: &TxnSummary, bytes_max: usize) -> usi
 /// Runs a transaction, and returns its reply and the store's revision after it.
 async fn execute(call: &Call, txn: Txn, summary: &TxnSummary) -> Result<(TxnReply, u64), Error> {
     let store = call.store().await?;
-    let bytes_max = store.txn_read_bytes_max();
+    let bytes_max = LARGE_TXN_READ_BYTES_MAX;
     // An applied write can no longer wait, so memory for its response is reserved first. Only
     // concurrent writes make the estimate too low.
     if !summary.returned.is_empty() {
@@ -198,7 +198,7 @@ async fn past_range(
     cursor: &mut Cursor,
 ) -> Result<RangeResponse, Error> {
     let (store, query) = (call.store().await?, request::range_query(request)?);
-    let (bytes_max, keys_only, limit) = (store.txn_read_bytes_max(), query.keys_only, query.limit);
+    let (bytes_max, keys_only, limit) = (LARGE_TXN_READ_BYTES_MAX, query.keys_only, query.limit);
     let view = call.read_view(true, query.revision).await?;
     let page = store.query(view, query, usize::try_from(bytes_max).unwrap_or_default()).await?;
     let is_cut_off = page.has_more && page.records.len() < limit;

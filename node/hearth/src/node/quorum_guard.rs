@@ -41,12 +41,7 @@ pub(crate) async fn wait(node: &NodeState, timeout: Duration) {
             members.map(|(id, ..)| id).partition(|id| *id == store.identity().node_id);
         let query = |id: &u64| store.query_member(*id, TOPIC, Bytes::new(), QUERY_TIMEOUT);
         let responses = join_all(others.iter().map(query)).await.into_iter();
-        let states = responses.map(|response| match response {
-            Ok(state) => state,
-            // Release 0.3.0 is running, but does not know the query.
-            Err(error) if error.contains("does not support") => READY.into(),
-            Err(_) => UNREADY.into(),
-        });
+        let states = responses.map(|response| response.unwrap_or_else(|_| UNREADY.into()));
         if own.is_empty() || !is_needed(&Vec::from_iter(states)) {
             return;
         }

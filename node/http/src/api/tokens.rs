@@ -1,15 +1,12 @@
 //! `/v1/tokens`: API tokens, which are valid on all nodes.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use axum::body::Body;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use bytes::Bytes;
-use futures_util::future::join_all;
 use hearth_api::tokens::{CreatedToken, NewToken, Role, TokenInfo, TokenList, TokenSource, redact};
 use hearth_node::addresses;
 use hearth_node::request::caller::Caller;
@@ -17,7 +14,7 @@ use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::security::tokens::{Token, TokenRecord};
 use hearth_node::server::parameters::{parse_duration, percent_decode, reject_query};
-use hearth_raft::{Grant, KEY_BYTES_MAX, LEVEL_9, Op, Rejection, Reply};
+use hearth_raft::{Grant, KEY_BYTES_MAX, Op, Rejection, Reply, State, StoredToken};
 
 use crate::api::kv::validate_ttl;
 use crate::extract::RequestHead;
@@ -26,9 +23,6 @@ use crate::extract::write::WriteOptions;
 use crate::openapi::errors;
 use crate::response::AuditObject;
 
-/// Topic of the member RPC that returns the roles which it took from certificates, by name.
-pub(crate) const UNIT_ROLES_TOPIC: &str = "unit_roles";
-const UNIT_ROLES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Memory for one listed token, excluding its name and prefixes.
 const ITEM_BYTES: usize = 256;
 /// Maximum number of prefixes of one token.
@@ -54,7 +48,7 @@ errors!(RevokeErrors: InvalidParameter, InvalidName, TokenNotFound, TokenConfigu
 pub async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Response, Problem> {
     reject_query(&head.uri)?;
     let (grant, ttl_ms) = validate_token_request(receive_json(&caller, &head, body).await?)?;
-    if configured_tokens(&caller.node).any(|known| known.name == grant.name) {
+    if configured_credentials(&caller.node).iter().any(|known| known.name == grant.name) {
         return Err(Rejection::TokenNameTaken.into());
     }
     let token = Token::generate();
@@ -84,32 +78,13 @@ pub async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Res
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     reject_query(&uri)?;
     let store = caller.store().await?;
-    let mut items: Vec<TokenInfo> = configured_tokens(&caller.node).collect();
-    if store.feature_level() < LEVEL_9 {
-        add_unit_roles(&caller.node, &mut items).await;
-    }
     let view = caller.linearizable_view().await?;
-    let size_bytes = |view: &hearth_raft::State| {
-        view.tokens().map(|token| ITEM_BYTES + 2 * token.data.len()).sum()
-    };
+    let size_bytes =
+        |view: &State| view.tokens().map(|token| ITEM_BYTES + 2 * token.data.len()).sum();
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
     let clock_ms = store.clock_ms(&view);
-    for token in view.tokens() {
-        let id = token.id.to_owned();
-        let remaining_ms = token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(clock_ms));
-        items.push(match serde_json::from_slice::<TokenRecord>(token.data) {
-            Ok(stored) => token_info(id, stored.grant, remaining_ms, TokenSource::Cluster),
-            Err(_) => TokenInfo {
-                name: token.name.to_owned(),
-                expired: token.has_expired(clock_ms),
-                id,
-                role: None,
-                prefixes: Vec::new(),
-                expires_in_ms: remaining_ms,
-                source: TokenSource::Cluster,
-            },
-        });
-    }
+    let mut items = configured_credentials(&caller.node);
+    items.extend(view.tokens().map(|token| stored_token_info(&token, clock_ms)));
     items.sort_by(|a, b| a.name.cmp(&b.name));
     reservation.into_response(&TokenList { revision: view.revision(), items })
 }
@@ -127,8 +102,7 @@ pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<Response
     let raw = head.uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
     let name_or_id = percent_decode("token", Code::InvalidName, raw)?;
     // The text may be a secret, which must reach neither the Raft log nor an error.
-    let is_match =
-        |token: hearth_raft::StoredToken<'_>| token.id == name_or_id || token.name == name_or_id;
+    let is_match = |token: StoredToken<'_>| token.id == name_or_id || token.name == name_or_id;
     if caller.linearizable_view().await?.tokens().any(is_match) {
         let op = Op::RevokeToken { name_or_id: name_or_id.to_string() };
         let (written, _) = WriteOptions::new(&head)?.write(&caller, &op).await?;
@@ -137,7 +111,8 @@ pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<Response
             return Ok((StatusCode::NO_CONTENT, object).into_response());
         }
     }
-    if configured_tokens(&caller.node)
+    if configured_credentials(&caller.node)
+        .iter()
         .any(|known| known.id == name_or_id || known.name == name_or_id)
     {
         let detail = format!(
@@ -151,7 +126,8 @@ pub(crate) async fn revoke(caller: Caller, head: RequestHead) -> Result<Response
     Err(Problem::new(Code::TokenNotFound, detail))
 }
 
-fn configured_tokens(node: &NodeState) -> impl Iterator<Item = TokenInfo> {
+/// Returns the tokens and the unrevoked certificates in this node's `security.tokens`.
+fn configured_credentials(node: &NodeState) -> Vec<TokenInfo> {
     let file = node.access.file.load();
     let remaining_ms = |expires_at: SystemTime| {
         let remaining = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
@@ -163,33 +139,35 @@ fn configured_tokens(node: &NodeState) -> impl Iterator<Item = TokenInfo> {
         token_info(id.clone(), grant, expires_in_ms, TokenSource::Configuration)
     });
     let certificates = file.certificates.iter().filter(|it| !file.is_certificate_revoked(&it.name));
-    let certificates =
-        certificates.map(|it| certificate_info(it.name.clone(), it.role, TokenSource::Certificate));
-    Vec::from_iter(tokens.chain(certificates)).into_iter()
+    let certificates = certificates.map(|certificate| TokenInfo {
+        // The API requires this field, although a certificate has no ID.
+        id: String::new(),
+        name: certificate.name.clone(),
+        role: certificate.role,
+        prefixes: Vec::new(),
+        expires_in_ms: None,
+        expired: false,
+        source: TokenSource::Certificate,
+    });
+    tokens.chain(certificates).collect()
 }
 
-/// Adds the certificates that a member has admitted by their unit, and that still have no binding.
-async fn add_unit_roles(node: &NodeState, items: &mut Vec<TokenInfo>) {
-    let members = node.member_names();
-    let calls = members
-        .iter()
-        .map(|name| node.call_member(name, UNIT_ROLES_TOPIC, Bytes::new(), UNIT_ROLES_TIMEOUT));
-    // A member that is down or outdated also prevents the upgrade for which this list is made.
-    let responses = join_all(calls).await.into_iter().flatten();
-    let seen = responses.flat_map(|json| serde_json::from_slice::<BTreeMap<String, Role>>(&json));
-    let file = node.access.file.load();
-    for (name, role) in BTreeMap::from_iter(seen.flatten()) {
-        let is_user = node.store.get().is_some_and(|store| store.policy().user(&name).is_some());
-        if !is_user && file.certificate_role(&name).is_none() && !file.is_certificate_revoked(&name)
-        {
-            items.push(certificate_info(name, Some(role), TokenSource::CertificateUnit));
-        }
+fn stored_token_info(token: &StoredToken<'_>, clock_ms: u64) -> TokenInfo {
+    let id = token.id.to_owned();
+    let expires_in_ms = token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(clock_ms));
+    match serde_json::from_slice::<TokenRecord>(token.data) {
+        Ok(record) => token_info(id, record.grant, expires_in_ms, TokenSource::Cluster),
+        // A later release wrote the token. It is listed so that it can be revoked.
+        Err(_) => TokenInfo {
+            id,
+            name: token.name.to_owned(),
+            role: None,
+            prefixes: Vec::new(),
+            expires_in_ms,
+            expired: token.has_expired(clock_ms),
+            source: TokenSource::Cluster,
+        },
     }
-}
-
-fn certificate_info(name: String, role: Option<Role>, source: TokenSource) -> TokenInfo {
-    let grant = Grant { name, role: String::new(), prefixes: Vec::new() };
-    TokenInfo { role, ..token_info(String::new(), grant, None, source) }
 }
 
 fn token_info(

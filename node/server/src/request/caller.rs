@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use bytes::Bytes;
 use hearth_raft::{
     Action, CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, RaftStore,
-    RangeRequest, Rejection, Session, State, View, WriteContext, WriteError,
+    RangeRequest, Rejection, Session, State, Submitter, View, WriteContext, WriteError,
 };
 
 use crate::request::access::authorization::Authorization;
@@ -186,26 +186,16 @@ impl Caller {
     ) -> Result<CommittedWrite, Problem> {
         let store = self.store().await?;
         let age = |it: Idempotency<'_>| it.age + it.sent_at.elapsed();
-        let submitter = async || {
-            store.submitter::<Problem>(self.check()?.into_owned(), op, &context.fences).await
+        let submitter = Submitter::new(self.check()?.into_owned(), op);
+        let context = WriteContext { submitter, ..context.clone() };
+        let written = match idempotency {
+            Some(it) => store.write_idempotent(&context, op, it.key, age(it)).await,
+            None => store.write_with_context(&context, op).await,
         };
-        let mut context = WriteContext { submitter: submitter().await?, ..context.clone() };
-        let written = loop {
-            let written = match idempotency {
-                Some(it) => store.write_idempotent(&context, op, it.key, age(it)).await,
-                None => store.write_with_context(&context, op).await,
-            };
-            if !matches!(written, Err(WriteError::Rejected(Rejection::AccessChanged))) {
-                break written;
-            }
-            // Before feature level 9, the loss of any permission refuses a user's writes in flight.
+        if matches!(written, Err(WriteError::Rejected(Rejection::AccessChanged))) {
+            // The read checks the current policy, and fails as the client's next request would.
             Box::pin(self.linearizable_view()).await?;
-            let current = submitter().await?;
-            if current == context.submitter {
-                break written;
-            }
-            context.submitter = current;
-        };
+        }
         written.map_err(|error| match error {
             WriteError::OutcomeUnknown { .. } => {
                 Problem::from(error).with_retryable(match idempotency {

@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
 use hearth_api::crypto::PROVIDER;
-use hearth_api::tokens::Role;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{
     EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeId, KeyPurposeIdIter, VerifiedPath,
@@ -130,8 +129,6 @@ fn check_validity_period(certificate: &X509Certificate<'_>) -> anyhow::Result<()
 pub struct ClientCertificate {
     /// The common names (CN). As in etcd, the last one is the principal.
     pub names: Vec<String>,
-    /// The role that an organisational unit (OU) names.
-    pub(crate) unit_role: Option<Role>,
     expires_at: SystemTime,
     /// This certificate, and then its intermediates.
     chain: Vec<CertificateId>,
@@ -147,10 +144,8 @@ impl ClientCertificate {
         let certificate = parse(der)?;
         let subject = certificate.subject();
         let ids = chain.iter().map(|it| CertificateId::of(&parse(it)?));
-        let mut units = subject.iter_organizational_unit();
         Ok(Self {
             names: common_names(subject)?,
-            unit_role: units.find_map(|it| it.as_str().ok()?.parse().ok()),
             expires_at: expires_at(der)?,
             chain: ids.collect::<anyhow::Result<_>>()?,
             revocations: Arc::clone(revocations),
@@ -196,19 +191,18 @@ mod tests {
     }
 
     #[test]
-    fn reads_name_and_role_from_subject() {
+    fn reads_name_and_expiry() {
         let (cn, ou) = (DnType::CommonName, DnType::OrganizationalUnitName);
-        for (subject, name, role) in [
-            (vec![(cn.clone(), "alice"), (ou.clone(), "write")], Some("alice"), Some(Role::Write)),
-            (vec![(ou.clone(), "admin")], None, Some(Role::Admin)),
-            (vec![(cn, "alice"), (ou, "root")], Some("alice"), None),
+        for (subject, name) in [
+            (vec![(cn, "alice"), (ou.clone(), "write")], Some("alice")),
+            (vec![(ou, "admin")], None),
         ] {
             let (certificate, names) =
                 (certificate(&subject), Vec::from_iter(name.map(str::to_owned)));
             let client =
                 ClientCertificate::new(std::slice::from_ref(&certificate), &Arc::default())
                     .unwrap();
-            assert_eq!((client.names, client.unit_role), (names, role));
+            assert_eq!(client.names, names);
             let expiry = humantime::format_rfc3339(expires_at(&certificate).unwrap());
             assert_eq!(expiry.to_string(), "2040-01-02T00:00:00Z");
         }

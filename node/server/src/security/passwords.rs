@@ -3,8 +3,6 @@
 //! Each user has one random login token, so that no number of logins can displace a token that is in
 //! use. The cluster stores its digest, and a copy that is sealed with a key from the password. The
 //! key costs as much to guess as the password's hash, so a backup is not enough to obtain the token.
-//!
-//! Before feature level 9, a login token is the password, encrypted with a key from its hash.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -70,7 +68,7 @@ impl PasswordHasher {
     pub async fn verify<P, E>(
         &self,
         (user, password, hash): (&str, &[u8], Option<&str>),
-        origin: Option<IpAddr>,
+        origin: IpAddr,
         enqueue: impl FnOnce() -> Result<P, E>,
     ) -> Result<Option<LoginKey>, E> {
         let password = significant(password);
@@ -78,14 +76,14 @@ impl PasswordHasher {
             let arguments = format!("{:?}", (user, password, hash, origin));
             hmac::sign(&self.key, arguments.as_bytes()).as_ref().to_vec()
         };
-        if let Some(key) = self.accepted.lock().get(&tag(origin)) {
+        if let Some(key) = self.accepted.lock().get(&tag(Some(origin))) {
             return Ok(key.clone());
         }
         let _permit = enqueue()?;
         let turn = self.wait_for_turn().await;
         let key = Self::run(turn, tag(None), password.to_vec(), hash.map(str::to_owned)).await;
         if key.is_some() {
-            remember(&mut self.accepted.lock(), tag(origin), key.clone());
+            remember(&mut self.accepted.lock(), tag(Some(origin)), key.clone());
         }
         Ok(key)
     }
@@ -174,19 +172,6 @@ impl LoginToken {
     /// Returns whether this is the token in a result of [`LoginKey::seal_new`].
     pub fn matches(&self, stored: &[u8]) -> bool {
         stored.starts_with(digest(&SHA256, &self.secret).as_ref())
-    }
-
-    pub(crate) fn issue_level_8(user: &str, password: &[u8], hash: &str) -> Option<String> {
-        // Padded, to hide the length.
-        let mut data = significant(password).to_vec();
-        data.resize(PASSWORD_BYTES_MAX + 1, u8::try_from(data.len()).ok()?);
-        Some(Self::format(user, &seal(hash, user, data)?))
-    }
-
-    /// Returns the password, unless the token was issued for another hash.
-    pub(crate) fn level_8_password(&self, hash: &str) -> Option<Vec<u8>> {
-        let padded = unseal(hash, &self.user, &self.secret)?;
-        Some(padded.get(..usize::from(*padded.last()?))?.to_vec())
     }
 }
 

@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hearth_state::command::level::{LEVEL_8, LEVEL_9, LEVEL_10, LEVEL_OLDEST};
+use hearth_state::command::level::{LEVEL_9, LEVEL_10};
 use hearth_state::types::member::Member;
 use hearth_state::types::membership_codec::MemberAddressV1;
 use hearth_storage::disk::data_dir::DataDirError;
 use tokio::time::Instant;
-
-use crate::transport::handshake::message;
 
 /// Interval between log messages while a node is waiting.
 pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -78,8 +76,6 @@ pub(crate) fn assign_ids(
 /// unsupported version. Each new level needs a new protocol version and a match arm here.
 pub(crate) fn feature_level_for_version(version: u16) -> u16 {
     match version {
-        message::PROTOCOL_VERSION_MIN => LEVEL_OLDEST,
-        11 => LEVEL_8,
         12 => LEVEL_9,
         13.. => LEVEL_10,
         _ => 0,

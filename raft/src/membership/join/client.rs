@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use hearth_state::command::level::LEVEL_OLDEST;
+use hearth_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
 use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
 use hearth_state::types::member::Member;
 use hearth_state::types::member_change_error::ChangeError;
@@ -155,10 +155,11 @@ impl JoinClient {
         let cluster_id = known.map_or(0, |identity| identity.cluster_id);
         let (mut is_redirected, mut last_warning) = (false, Instant::now());
         loop {
-            if let Some(mismatch) = self.find_application_mismatch(&address, cluster_id).await? {
-                return Ok(Err(ChangeError::Impossible(mismatch)));
-            }
-            let response = self.send_request(&address, cluster_id, request.clone()).await;
+            let response = match self.check_compatibility(&address, cluster_id).await {
+                Ok(None) => self.send_request(&address, cluster_id, request.clone()).await,
+                Ok(Some(response)) => Ok(response),
+                Err(error) => Err(error),
+            };
             match response.map_err(|error| error.to_string())? {
                 // Before protocol version 13, the leader does not check the cluster ID.
                 JoinResponse::Reserved(granted) | JoinResponse::Claimed(granted)
@@ -189,20 +190,47 @@ impl JoinClient {
         }
     }
 
-    /// Returns the reason why this node's application must not join the cluster at `address`.
-    async fn find_application_mismatch(
+    /// Returns `None` if the request may be sent to `address`, and otherwise the response to it.
+    async fn check_compatibility(
         &self,
         address: &str,
         cluster_id: u128,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<JoinResponse>, CallError> {
         let Some(own) = &self.application else { return Ok(None) };
         let handshake = HandshakeV1::new(Channel::Bootstrap, cluster_id, 0, &self.request.name, 0);
         match single_call::call(address, &handshake, &self.registry, &RequestV1::Application).await
         {
-            Ok((ResponseV1::Application(it), _)) => Ok(own.check(Some(it.required_name())).err()),
-            Ok(_) | Err(CallError::UnsupportedByPeer(_)) => Ok(None),
-            Err(error) => Err(error.to_string()),
+            Ok((ResponseV1::Application(it), _)) => {
+                let mismatch = own.check(Some(it.required_name())).err();
+                Ok(mismatch.map(|reason| JoinResponse::Rejected(ChangeError::Impossible(reason))))
+            }
+            Ok(_) => Ok(None),
+            Err(CallError::UnsupportedByPeer(_)) => self.check_level(address, cluster_id).await,
+            Err(error) => Err(error),
         }
+    }
+
+    /// Keeps this node from becoming a voter of a cluster in which it would stop.
+    ///
+    /// Release 0.4.0 does not tell its feature level to an empty node, but checks a caller's level
+    /// before its ID. Claiming the ID 0, which no member has, thus reveals it and changes nothing.
+    async fn check_level(
+        &self,
+        address: &str,
+        cluster_id: u128,
+    ) -> Result<Option<JoinResponse>, CallError> {
+        let probe =
+            JoinRequest { level: LEVEL_OLDEST - 1, reserved_id: Some(0), ..self.request.clone() };
+        Ok(match self.send_request(address, cluster_id, probe).await? {
+            JoinResponse::Rejected(ChangeError::LevelTooLow(_)) => None,
+            JoinResponse::Rejected(ChangeError::UnknownMember { .. }) => {
+                Some(JoinResponse::Rejected(ChangeError::LevelTooLow(format!(
+                    "the cluster is below feature level {LEVEL_OLDEST}, which this version \
+                     requires. {UPGRADE_ADVICE}"
+                ))))
+            }
+            undecided => Some(undecided),
+        })
     }
 
     /// Returns whether the leader confirms within `timeout` that the member `identity` has been
@@ -289,8 +317,8 @@ impl JoinClient {
             name: self.request.name.clone(),
             initial_members: members.map(|(id, member)| (id, member.into())).collect(),
             pending_members,
-            // Use the oldest feature level, so that the node can be downgraded until the cluster's
-            // level is raised.
+            // The previous release still opens such a directory, and so does this one after a crash
+            // amid the entries of a lower level.
             feature_level: LEVEL_OLDEST,
         }
     }

@@ -8,10 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearth_state::command::level::LEVEL_8;
-use hearth_state::command::op::{LARGE_TXN_READ_BYTES_MAX, TXN_READ_BYTES_MAX};
 use hearth_state::types::member::Member;
-use hearth_state::types::member_change::cluster_feature_level;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::oneshot;
 
@@ -68,16 +65,6 @@ impl RaftStore {
         self.disk.is_low()
             || quota.data_bytes >= quota.data_bytes_max
             || quota.memory_bytes + KEY_BYTES > quota.memory_bytes_max
-    }
-
-    /// Returns the largest [`WriteContext::read_bytes_max`](crate::WriteContext::read_bytes_max) at
-    /// the cluster's feature level.
-    pub fn txn_read_bytes_max(&self) -> u64 {
-        let membership = latest_membership(&self.raft);
-        match cluster_feature_level(membership.nodes().map(|(_, member)| member)) {
-            LEVEL_8.. => LARGE_TXN_READ_BYTES_MAX,
-            _ => TXN_READ_BYTES_MAX,
-        }
     }
 
     /// Writes a checkpoint, and then frees the disk space of this node's compacted history. Has no

@@ -24,7 +24,6 @@ use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::status::StatusReporter;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
-use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{CapacityV1, RequestV1, ResponseV1};
 
 /// Interval between checks, and between the reports of a member while entries are applied.
@@ -101,13 +100,6 @@ impl CapacityMonitor {
         let link = self.peers.link(Channel::Control, id, &member.peer);
         let report = match link.call(&RequestV1::Capacity, REPORT_TIMEOUT).await {
             Ok(ResponseV1::Capacity(report)) => Some(report),
-            // A member of an earlier release is assumed to be healthy, with the leader's capacity.
-            Err(CallError::UnsupportedByPeer(_)) => Some(CapacityV1 {
-                applied_index: u64::MAX,
-                can_lead: true,
-                needs_snapshot_after: None,
-                ..self.reporter.capacity()
-            }),
             response => {
                 tracing::debug!(%member, ?response, "failed to get a capacity report");
                 None

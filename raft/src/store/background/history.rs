@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearth_state::command::Command;
-use hearth_state::command::level::LEVEL_8;
 use hearth_state::command::op::Op;
 use hearth_state::state::contents::State;
 use hearth_state::state::deletion_summary::DeletionSummaryV1;
@@ -139,7 +138,7 @@ fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
     let is_complete = state.history.log.lost_revision() <= state.compacted_revision();
     // A compaction that discards nothing must not replace the summary of a migration.
     let has_summary = is_complete && revision > state.compacted_revision();
-    let deletions = if state.feature_level() >= LEVEL_8 && has_summary && !state.is_discarded {
+    let deletions = if has_summary && !state.is_discarded {
         DeletionSummaryV1::encode_through(state, revision).unwrap_or_else(|error| {
             tracing::warn!(%error, "discarding the summary of compacted deletions");
             Bytes::new()

@@ -36,14 +36,8 @@ pub(crate) fn check_marker(data_dir: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Keeps release 0.3.0, which would vote without the lost entries, from using a salvaged log. It
-/// refuses to start if the marker is empty. Blocks on disk I/O.
-pub(crate) fn forbid_downgrade(data_dir: &Path) -> io::Result<()> {
-    let path = data_dir.join(LOG_REGRESSION_FILE);
-    if path.try_exists()? { Ok(()) } else { marker::write_atomically(&path, &[]) }
-}
-
-/// Reverts [`forbid_downgrade`]. Blocks on disk I/O.
+/// Removes the empty marker with which release 0.4.0 keeps 0.3.0 from using a salvaged log. Blocks
+/// on disk I/O.
 pub(crate) fn allow_downgrade(data_dir: &Path) -> io::Result<()> {
     if is_downgrade_guard(data_dir) {
         fs::remove_file(data_dir.join(LOG_REGRESSION_FILE))?;
@@ -89,10 +83,10 @@ mod tests {
     #[test]
     fn marker_prevents_startup() {
         let dir = tempfile::tempdir().unwrap();
-        forbid_downgrade(dir.path()).unwrap();
+        marker::write_atomically(&dir.path().join(LOG_REGRESSION_FILE), &[]).unwrap();
         check_marker(dir.path()).unwrap();
         marker::write(&dir.path().join(LOG_REGRESSION_FILE), MAGIC, [3]).unwrap();
-        forbid_downgrade(dir.path()).and_then(|()| allow_downgrade(dir.path())).unwrap();
+        allow_downgrade(dir.path()).unwrap();
         let message = check_marker(dir.path()).unwrap_err().to_string();
         assert!(message.contains("member with ID 3") && message.contains("--rejoin"), "{message}");
     }

@@ -353,7 +353,6 @@ impl RpcServer {
     /// On shutdown, the responses to all accepted writes are sent first, followed by a final
     /// `Stopped` response. The peer retries any later writes on the next leader.
     async fn serve_writes(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
-        let version = caller.handshake.negotiated_version();
         let InboundConnection { mut reader, mut writer, .. } = caller;
         let mut stopping = self.stopping.subscribe();
         let shutdown = stopping.clone();
@@ -397,9 +396,7 @@ impl RpcServer {
                 let permit = budget.acquire(&frame).await?;
                 let (responses, id) = (responses.clone(), frame.id);
                 let reply = move |outcome: ProposeResult| {
-                    let outcome = outcome
-                        .map(Into::into)
-                        .map_err(|error| WriteRejectionV1::from(error).for_version(version));
+                    let outcome = outcome.map(Into::into).map_err(WriteRejectionV1::from);
                     match frame::encode("response", id, &ResponseV1::Write(outcome)) {
                         // If the connection is gone, the peer reports the outcome as unknown.
                         Ok(reply) => drop(responses.send((reply, permit))),

@@ -59,7 +59,6 @@ impl RpcServer {
         Ok(PolicyV1 {
             cluster_id: self.identity.cluster_id,
             application: self.status.application().map(|it| it.required_name().to_owned()),
-            feature_level: view.feature_level(),
             clock_ms: self.clock.now_ms().unwrap_or(0).max(view.clock_ms),
             peers: view.membership.nodes().map(|(_, member)| member.peer.clone()).collect(),
             digest,

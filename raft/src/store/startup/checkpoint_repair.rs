@@ -310,11 +310,6 @@ impl CheckpointLoader<'_> {
         let must_be_intact = own_index.is_some();
         let index_min = own_index.unwrap_or(self.index_min());
         let request = RequestV1::FetchCheckpoint { index_min };
-        if connection.version < request.min_protocol_version() {
-            return Err(io::Error::other(
-                "its version cannot send a checkpoint. Upgrade it, or use --rejoin",
-            ));
-        }
         connection.reader.set_read_timeout(READ_TIMEOUT);
         let encoded = frame::encode("request", 0, &request)?;
         connection.writer.write_all(&encoded).await?;

@@ -19,7 +19,6 @@ use hearth_storage::log::{LogOptions, LogStore};
 use prometheus::Registry;
 
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::store::background::log_regression::forbid_downgrade;
 use crate::store::errors::{OpenError, to_open_error};
 
 /// Size of the value cache for a state that is only inspected.
@@ -110,7 +109,7 @@ pub(super) async fn load_log(
     registry: &Registry,
 ) -> Result<(LogStore, bool), OpenError> {
     let (log_dir, state_dir) = (data_dir.join(LOG_DIR), data_dir.join(STATE_DIR));
-    let (data_dir, registry) = (data_dir.to_owned(), registry.clone());
+    let registry = registry.clone();
     run_blocking(move || {
         let damage = match open_log(&log_dir, &registry) {
             Err(error) if is_corruption(&error) => error,
@@ -121,7 +120,6 @@ pub(super) async fn load_log(
             Err(error) if is_corruption(&error) => CheckpointEnd::Unreadable,
             stored => CheckpointEnd::At(stored?),
         };
-        forbid_downgrade(&data_dir)?;
         LogStore::salvage(&log_dir, checkpoint).map_err(|error| {
             with_message(&error, format!("{damage}; cannot salvage the log: {error}"))
         })?;

@@ -15,15 +15,16 @@ use std::fmt;
 use std::time::Duration;
 
 use hearth_state::codec::MIGRATION_ADVICE;
-use hearth_state::command::level::LEVEL_LATEST;
+use hearth_state::command::level::{LEVEL_LATEST, UPGRADE_ADVICE};
 use hearth_storage::disk::data_dir::Identity;
 use serde::{Deserialize, Serialize};
 
 use crate::transport::frame::FRAME_BYTES_MAX;
 
-/// The oldest supported peer protocol version. Versions 1 to 9 belonged to unreleased builds and
-/// must not be reused.
-pub(crate) const PROTOCOL_VERSION_MIN: u16 = 10;
+/// The protocol version of release 0.2.0. Lower ones belonged to unreleased builds.
+const FIRST_RELEASED_VERSION: u16 = 10;
+/// The oldest supported peer protocol version, which is that of the previous release.
+pub(crate) const PROTOCOL_VERSION_MIN: u16 = 12;
 /// Peer protocol versions that this build supports.
 pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=13;
 
@@ -103,10 +104,10 @@ impl HandshakeV1 {
         }
     }
 
-    /// Returns the handshake of a release that supports no version after `version_max`.
+    /// Returns the handshake as release 0.2.0 sent it.
     #[cfg(test)]
-    pub(crate) fn up_to_version(self, version_max: u16) -> Self {
-        Self { version_max, ..self }
+    pub(crate) fn of_first_release(self) -> Self {
+        Self { version_min: FIRST_RELEASED_VERSION, version_max: FIRST_RELEASED_VERSION, ..self }
     }
 
     /// Returns the negotiated protocol version. Valid only if the handshake was accepted.
@@ -246,9 +247,11 @@ pub enum HandshakeRejection {
 /// this node.
 fn version_mismatch(peer_min: u16, peer_max: u16) -> String {
     let (own_min, own_max) = PROTOCOL_VERSIONS.into_inner();
+    let is_earlier_release = (FIRST_RELEASED_VERSION..own_min).contains(&peer_max);
+    let advice = if is_earlier_release { UPGRADE_ADVICE } else { MIGRATION_ADVICE };
     format!(
         "the peer supports protocol versions {peer_min} to {peer_max} and this node {own_min} to \
-         {own_max}, so they cannot run in one cluster. {MIGRATION_ADVICE}"
+         {own_max}, so they cannot run in one cluster. {advice}"
     )
 }
 
@@ -341,14 +344,14 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version { supported_min: 10, supported_max: 13 });
+        let unsupported = Rejected(Version { supported_min: 12, supported_max: 13 });
         let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
             (append(7, "n1", 2), Accepted { version: 13 }),
-            (versions(10, 10), Accepted { version: 10 }),
+            (versions(10, 12), Accepted { version: 12 }),
             (versions(10, 14), Accepted { version: 13 }),
-            (versions(2, 11), Accepted { version: 11 }),
+            (versions(10, 11), unsupported.clone()),
             (versions(14, 14), unsupported.clone()),
             (versions(2, 9), unsupported),
             (append(8, "n1", 2), Rejected(ClusterMismatch)),
@@ -383,7 +386,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let handshake = HandshakeV1::new(Channel::Forward, 1 << 8, 1, "a", 2);
-        let mut expected = b"\x01HEARTHPR\x0a\0\x0d\0\x02\0\0\0\0\x01".to_vec();
+        let mut expected = b"\x01HEARTHPR\x0c\0\x0d\0\x02\0\0\0\0\x01".to_vec();
         expected.extend([0; 14]);
         expected.extend(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\x02\0\0\0\0\0\0\0");
         assert_eq!(codec::encode("handshake", &handshake).unwrap(), expected);

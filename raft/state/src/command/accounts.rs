@@ -16,7 +16,7 @@ pub const ROOT_ROLE: &str = "root";
 pub const ACCOUNT_NAME_BYTES_MAX: usize = 200;
 /// Maximum encoded size of all users and roles: about 10,000 users.
 pub(crate) const ACCOUNTS_BYTES_MAX: usize = 1 << 20;
-/// The start of an [`Accounts::credential_id`].
+/// The start of a user's `token_id` in entries from before feature level 9.
 pub(crate) const USER_MARKER: char = '@';
 
 /// All users and roles of a cluster.
@@ -95,15 +95,8 @@ impl Accounts {
         permissions.filter(|permission| !permission.range.start.is_empty())
     }
 
-    /// Returns the `token_id` of user `name` before feature level 9. Generation 0 stands for open
-    /// access.
-    pub fn credential_id(name: &str, generation: u64) -> String {
-        // A longer name belongs to no user, even after it is shortened.
-        let name = &name[..name.ceil_char_boundary(ACCOUNT_NAME_BYTES_MAX + 1)];
-        format!("{USER_MARKER}{generation}:{name}")
-    }
-
-    /// Returns whether a result of [`Accounts::credential_id`] still has all of its access.
+    /// Returns whether the user in an entry from before feature level 9 still has all of its access.
+    /// `id` is [`USER_MARKER`] and `GENERATION:NAME`. Generation 0 stands for open access.
     pub(crate) fn accepts(&self, id: &str) -> bool {
         let parts = id.strip_prefix(USER_MARKER).and_then(|id| id.split_once(':'));
         let Some((generation, name)) = parts else { return false };

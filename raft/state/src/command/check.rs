@@ -9,17 +9,17 @@ use std::num::NonZeroU64;
 
 use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
 use crate::command::Command;
-use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts, USER_MARKER};
+use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
-use crate::command::level::{LEVEL_8, LEVEL_9, LEVEL_10, LEVEL_OLDEST};
+use crate::command::level::{LEVEL_10, LEVEL_OLDEST};
 use crate::command::op::{
     AGE_YEARS_MAX, Attachment, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX,
     IDEMPOTENCY_KEY_BYTES_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey,
     KEY_BYTES_MAX, LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX,
     LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op, Precondition, Predicate, SESSION_METADATA_BYTES_MAX,
-    SESSION_TTL_MS, SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX,
-    TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX, is_valid_session_id,
+    SESSION_TTL_MS, SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX,
+    is_valid_session_id,
 };
 use crate::command::principal::Submitter;
 use crate::command::query::{KeyValue, Operand, RangeQuery};
@@ -34,20 +34,8 @@ const REVISIONS_MAX: usize = 1024;
 /// also subject to the record limit.
 const COMMAND_BYTES_MAX: u64 = RECORD_BYTES_MAX - 1024;
 
-/// The maximum sizes that depend on the feature level.
-struct Limits {
-    key_bytes: usize,
-    value_bytes: usize,
-    txn_ops: usize,
-}
-
-const OLDEST_LIMITS: Limits =
-    Limits { key_bytes: 1024, value_bytes: VALUE_BYTES_MAX, txn_ops: TXN_OPS_MAX };
-const LEVEL_8_LIMITS: Limits = Limits {
-    key_bytes: KEY_BYTES_MAX,
-    value_bytes: LARGE_VALUE_BYTES_MAX,
-    txn_ops: TXN_TOTAL_OPS_MAX,
-};
+/// Maximum length of the name of a principal.
+const PRINCIPAL_BYTES_MAX: usize = 1024;
 
 /// Reason why a command must not enter the log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -94,26 +82,15 @@ impl Command {
         idempotency.iter().try_for_each(Idempotency::check)?;
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         let (level, op) = (op.required_level(), op.into_op(self.bytes()));
-        let level = level.max(match &context.submitter {
-            Submitter::Principal(_) => LEVEL_9,
-            Submitter::Checked { token_id: Some(id), .. } if id.starts_with(USER_MARKER) => LEVEL_8,
-            Submitter::Checked { .. } | Submitter::Unnamed => LEVEL_OLDEST,
-        });
-        if level == LEVEL_OLDEST
-            && context.read_bytes_max <= TXN_READ_BYTES_MAX
-            && op.check(&OLDEST_LIMITS).is_ok()
-        {
-            return Ok((level, op));
-        }
-        op.check(&LEVEL_8_LIMITS)?;
-        Ok((level.max(LEVEL_8), op))
+        op.check()?;
+        Ok((level, op))
     }
 }
 
 impl WriteContext {
     fn check(&self) -> CheckResult {
         if let Some(name) = self.submitter.name() {
-            check_text("principal", name, OLDEST_LIMITS.key_bytes)?;
+            check_text("principal", name, PRINCIPAL_BYTES_MAX)?;
         }
         if let Submitter::Checked { token_id: Some(id), .. } = &self.submitter {
             check_text("token_id", id, NAME_BYTES_MAX)?;
@@ -142,7 +119,7 @@ impl Idempotency {
 impl OpV1<'_> {
     /// Returns the feature level that the operation requires. The match has no wildcard, so that
     /// every new operation must declare its level. An operation that uses a new kind of condition
-    /// also needs a new level.
+    /// or of transaction operation also needs a new level.
     fn required_level(&self) -> u16 {
         match self {
             Self::Put { .. }
@@ -167,20 +144,21 @@ impl OpV1<'_> {
             | Self::Add { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }
-            | Self::Compact { .. } => LEVEL_OLDEST,
-            Self::CompactWithDeletions { .. } | Self::SetAccounts(_) => LEVEL_8,
-            Self::CreateLogin { .. } => LEVEL_9,
+            | Self::Compact { .. }
+            | Self::CompactWithDeletions { .. }
+            | Self::SetAccounts(_)
+            | Self::CreateLogin { .. }
+            | Self::Txn(_) => LEVEL_OLDEST,
             Self::SetApplication { .. } => LEVEL_10,
-            Self::Txn(txn) => txn.required_level(),
         }
     }
 }
 
 impl Op {
-    fn check(&self, limits: &Limits) -> CheckResult {
+    fn check(&self) -> CheckResult {
         match self {
             Self::Put { key, value, content_type, expiry, only_if } => {
-                check_put(limits, key, value, content_type, expiry.ttl_ms())?;
+                check_put(key, value, content_type, expiry.ttl_ms())?;
                 check_preconditions(only_if)
             }
             Self::AgeAppend { name, age } => {
@@ -188,21 +166,21 @@ impl Op {
                 check_max("age", *age, AGE_YEARS_MAX)
             }
             Self::Delete { key, only_if } | Self::Add { key, only_if, .. } => {
-                check_text("key", key, limits.key_bytes)?;
+                check_text("key", key, KEY_BYTES_MAX)?;
                 check_preconditions(only_if)
             }
-            Self::DeletePrefix { prefix } => check_text("prefix", prefix, limits.key_bytes),
+            Self::DeletePrefix { prefix } => check_text("prefix", prefix, KEY_BYTES_MAX),
             Self::Txn(txn) => {
                 check_max("operations and conditions", txn.total_ops(), TXN_TOTAL_OPS_MAX)?;
-                txn.check(limits)
+                txn.check()
             }
             Self::Import { revision_min, revision_max, puts, deletes } => {
                 check_max("revision_min", *revision_min, IMPORT_REVISION_MAX)?;
                 check_max("revision_max", *revision_max, i64::MAX.cast_unsigned())?;
                 let keys = puts.len() + deletes.len();
                 check_max("puts and deletes", keys, IMPORT_KEYS_MAX)?;
-                check_each("puts", puts, |it| check_imported_entry(limits, it))?;
-                check_each("deletes", deletes, |it| check_imported_key(limits, it))
+                check_each("puts", puts, check_restored_entry)?;
+                check_each("deletes", deletes, check_imported_key)
             }
             Self::AgeDelete { name, only_if } => {
                 check_text("name", name, NAME_BYTES_MAX)?;
@@ -232,7 +210,7 @@ impl Op {
             Self::CreateToken { id, name, ttl_ms, data } => {
                 check_text("id", id, NAME_BYTES_MAX)?;
                 check_text("name", name, NAME_BYTES_MAX)?;
-                check_put(limits, id.as_bytes(), data, "", *ttl_ms)
+                check_put(id.as_bytes(), data, "", *ttl_ms)
             }
             Self::SetAccounts(data) => {
                 check_max("accounts", data.len(), ACCOUNTS_BYTES_MAX)?;
@@ -240,7 +218,7 @@ impl Op {
                     |error: CodecError| InvalidCommand::new("accounts", error.to_string());
                 Accounts::decode(data).map(drop).map_err(invalid)
             }
-            Self::SetApplication { name, .. } => check_max("name", name.len(), limits.key_bytes),
+            Self::SetApplication { name, .. } => check_max("name", name.len(), KEY_BYTES_MAX),
             Self::CreateLogin { data, .. } => check_max("data", data.len(), NAME_BYTES_MAX),
             Self::RevokeToken { name_or_id } => check_text("token", name_or_id, NAME_BYTES_MAX),
         }
@@ -258,83 +236,77 @@ impl Txn {
     }
 
     /// Decoding has already limited the depth.
-    fn check(&self, limits: &Limits) -> CheckResult {
-        check_max("if", self.conditions.len(), limits.txn_ops)?;
-        check_each("if", &self.conditions, |it| it.check(limits))?;
+    fn check(&self) -> CheckResult {
+        check_each("if", &self.conditions, Condition::check)?;
         for (branch, ops) in [("then", &self.then), ("else", &self.or_else)] {
-            check_max(branch, ops.len(), limits.txn_ops)?;
-            check_each(branch, ops, |it| it.check(limits))?;
+            check_each(branch, ops, TxnOp::check)?;
         }
         Ok(())
     }
 }
 
 impl Condition {
-    fn check(&self, limits: &Limits) -> CheckResult {
+    fn check(&self) -> CheckResult {
         let key = &self.key;
         if !matches!(self.predicate, Predicate::Compare(_)) {
-            check_text("key", key, limits.key_bytes)?;
+            check_text("key", key, KEY_BYTES_MAX)?;
         }
         match &self.predicate {
             Predicate::Precondition(expect) => check_preconditions(std::slice::from_ref(expect)),
             Predicate::Version(_) => Ok(()),
-            Predicate::Value(value) => check_max("value", value.len(), limits.value_bytes),
+            Predicate::Value(value) => check_max("value", value.len(), LARGE_VALUE_BYTES_MAX),
             Predicate::Compare(comparison) => {
                 if let Operand::Value(value) = &comparison.operand {
-                    check_max("value", value.len(), limits.value_bytes)?;
+                    check_max("value", value.len(), LARGE_VALUE_BYTES_MAX)?;
                 }
-                check_range(limits, key, comparison.end.as_deref())
+                check_range(key, comparison.end.as_deref())
             }
         }
     }
 }
 
 impl TxnOp {
-    fn check(&self, limits: &Limits) -> CheckResult {
+    fn check(&self) -> CheckResult {
         match self {
             Self::Put { ttl_ms: Some(_), session: Some(_), .. } => {
                 Err(InvalidCommand::new("session", "cannot be combined with ttl"))
             }
             Self::Put { key, value, content_type, ttl_ms, .. } => {
-                check_put(limits, key, value, content_type, *ttl_ms)
+                check_put(key, value, content_type, *ttl_ms)
             }
-            Self::Delete { key } | Self::Get { key } => check_text("key", key, limits.key_bytes),
-            Self::Add { key, options, .. } => check_put(limits, key, b"", "", options.ttl_ms),
+            Self::Delete { key } | Self::Get { key } => check_text("key", key, KEY_BYTES_MAX),
+            Self::Add { key, options, .. } => check_put(key, b"", "", options.ttl_ms),
             Self::Set { key, value, session, .. } => {
                 let ttl_ms = if let Attachment::Ttl(ms) = session { Some(*ms) } else { None };
-                check_put(limits, key, value.as_deref().unwrap_or_default(), "", ttl_ms)
+                check_put(key, value.as_deref().unwrap_or_default(), "", ttl_ms)
             }
             Self::DeleteRange { range, .. } | Self::Range(RangeQuery { range, .. }) => {
-                check_range(limits, &range.start, range.end.as_deref())
+                check_range(&range.start, range.end.as_deref())
             }
-            Self::Txn(txn) => txn.check(limits),
+            Self::Txn(txn) => txn.check(),
         }
     }
 }
 
 /// The extra byte allows for the successor of the longest key.
-fn check_range(limits: &Limits, start: &[u8], end: Option<&[u8]>) -> CheckResult {
-    let bytes_max = limits.key_bytes + 1;
+fn check_range(start: &[u8], end: Option<&[u8]>) -> CheckResult {
+    let bytes_max = KEY_BYTES_MAX + 1;
     check_max("start", start.len(), bytes_max)?;
     check_max("end", end.unwrap_or_default().len(), bytes_max)
 }
 
-fn check_imported_key(limits: &Limits, key: &Key) -> CheckResult {
+fn check_imported_key(key: &Key) -> CheckResult {
     if key.is_internal() {
         let reason = format!("the prefix {INTERNAL_KEY_PREFIX:?} is reserved");
         return Err(InvalidCommand::new("key", reason));
     }
-    check_text("key", key, limits.key_bytes)
+    check_text("key", key, KEY_BYTES_MAX)
 }
 
-/// Checks a key from another store that bypasses the log.
+/// Checks a key from another store, which a restore or an import writes.
 pub fn check_restored_entry(entry: &KeyValue) -> CheckResult {
-    check_imported_entry(&LEVEL_8_LIMITS, entry)
-}
-
-fn check_imported_entry(limits: &Limits, entry: &KeyValue) -> CheckResult {
-    check_imported_key(limits, &entry.key)?;
-    check_max("value", entry.value.len(), limits.value_bytes)?;
+    check_imported_key(&entry.key)?;
+    check_max("value", entry.value.len(), LARGE_VALUE_BYTES_MAX)?;
     for (field, number, max) in [
         ("revision", entry.revision, IMPORT_REVISION_MAX),
         ("created_revision", entry.created_revision, entry.revision),
@@ -349,14 +321,13 @@ fn check_imported_entry(limits: &Limits, entry: &KeyValue) -> CheckResult {
 }
 
 fn check_put(
-    limits: &Limits,
     key: &[u8],
     value: &[u8],
     content_type: &str,
     ttl_ms: Option<NonZeroU64>,
 ) -> CheckResult {
-    check_text("key", key, limits.key_bytes)?;
-    check_max("value", value.len(), limits.value_bytes)?;
+    check_text("key", key, KEY_BYTES_MAX)?;
+    check_max("value", value.len(), LARGE_VALUE_BYTES_MAX)?;
     check_max("content_type", content_type.len(), CONTENT_TYPE_BYTES_MAX)?;
     // The content type is returned as a header on every read.
     if !content_type.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
@@ -454,29 +425,29 @@ mod tests {
         let held =
             |lock: &str| only_if(vec![Precondition::LockHeld { lock: lock.into(), token: 1 }]);
         assert_results([
-            (put(1024, VALUE_BYTES_MAX, &"t".repeat(256)), "level 7"),
+            (put(1024, VALUE_BYTES_MAX, &"t".repeat(256)), "level 9"),
             (put(0, 0, ""), "key: must not be empty"),
-            (put(1025, 0, ""), "level 8"),
+            (put(16384, 0, ""), "level 9"),
             (put(16385, 0, ""), "key: 16385 exceeds the limit of 16384"),
-            (put(1, VALUE_BYTES_MAX + 1, ""), "level 8"),
+            (put(1, 10 << 20, ""), "level 9"),
             (put(1, (10 << 20) + 1, ""), "value: 10485761 exceeds the limit of 10485760"),
             (put(1, 1, &"t".repeat(257)), "content_type: 257 exceeds the limit of 256"),
             (put(1, 1, "a\nb"), "content_type: must be visible ASCII"),
-            (age(&"n".repeat(256), 150), "level 7"),
-            (Op::age_delete("n"), "level 7"),
+            (age(&"n".repeat(256), 150), "level 9"),
+            (Op::age_delete("n"), "level 9"),
             (Op::age_delete(""), "name: must not be empty"),
             (age(&"n".repeat(257), 150), "name: 257 exceeds the limit of 256"),
             (age("n", 151), "age: 151 exceeds the limit of 150"),
             (Op::DeletePrefix { prefix: "".into() }, "prefix: must not be empty"),
             (Op::Expire { keys_max: u32::MAX }, "keys_max: 4294967295 exceeds the limit of 1000"),
-            (held("l"), "level 7"),
+            (held("l"), "level 9"),
             (held(""), "lock: must not be empty"),
             (only_if(vec![Precondition::Exists; 17]), "only_if: 17 exceeds the limit of 16"),
             (
                 only_if(vec![Precondition::Revisions(vec![1; 1025])]),
                 "revisions: 1025 exceeds the limit of 1024",
             ),
-            (Op::compact(u64::MAX), "level 7"),
+            (Op::compact(u64::MAX), "level 9"),
         ]);
     }
 
@@ -501,13 +472,13 @@ mod tests {
                 session(SESSION_TTL_MS_MAX + 1, 0),
                 "ttl: 9000000000001 ms; must be 1000 to 9000000000000",
             ),
-            (session(SESSION_TTL_MS_MAX, 1024), "level 7"),
-            (with_id(u64::MAX, 1000), "level 7"),
+            (session(SESSION_TTL_MS_MAX, 1024), "level 9"),
+            (with_id(u64::MAX, 1000), "level 9"),
             (with_id(0, 1000), "id: 0 is reserved; choose another ID"),
             (with_id(1, 0), "ttl: 0 ms; must be 1000 to 9000000000000"),
             (session(1000, 1025), "metadata: 1025 exceeds the limit of 1024"),
-            (Op::end_session(1), "level 7"),
-            (acquire("l", 1000, 4096), "level 7"),
+            (Op::end_session(1), "level 9"),
+            (acquire("l", 1000, 4096), "level 9"),
             (acquire("", 1, 0), "lock: must not be empty"),
             (acquire("a\0b", 1, 0), "lock: must not contain a NUL byte"),
             (acquire("l", 0, 0), "permits: must be at least 1"),
@@ -530,28 +501,14 @@ mod tests {
         };
         let has_version = |key| txn(vec![condition(key, Predicate::Version(1))], vec![], vec![]);
         assert_results([
-            (sized(128, 127, "a"), "level 7"),
-            (sized(129, 0, "a"), "level 8"),
-            (sized(0, 128, "a"), "level 8"),
+            (sized(128, 127, "a"), "level 9"),
+            (sized(129, 0, "a"), "level 9"),
+            (sized(0, 128, "a"), "level 9"),
             (sized(0, 4096, "a"), "operations and conditions: 4097 exceeds the limit of 4096"),
             (sized(0, 2, ""), "then[2].key: must not be empty"),
-            (has_version("k"), "level 7"),
+            (has_version("k"), "level 9"),
             (has_version(""), "if[0].key: must not be empty"),
         ]);
-    }
-
-    #[test]
-    fn ttls_and_bounds_in_transactions_need_level_9() {
-        let samples = crate::state::tests::golden::sample_ops();
-        let Some((_, Op::Txn(sample))) = samples.into_iter().find(|it| it.0 == "txn with ttls")
-        else {
-            unreachable!()
-        };
-        for op in sample.then {
-            let nested = TxnOp::Txn(Txn { or_else: vec![op], ..Txn::default() });
-            let txn = Op::Txn(Txn { then: vec![nested], ..Txn::default() });
-            assert_eq!(Command::encode(&txn).unwrap().check().unwrap().0, LEVEL_9);
-        }
     }
 
     #[test]

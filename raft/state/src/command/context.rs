@@ -21,7 +21,7 @@ pub struct WriteContext {
     #[serde(skip)]
     pub are_fences_implicit: bool,
     /// Maximum total size of the values that a transaction reads, up to
-    /// `RaftStore::txn_read_bytes_max`.
+    /// `LARGE_TXN_READ_BYTES_MAX`.
     pub read_bytes_max: u64,
     /// Whether the write belongs to a bulk request. Nodes pace bulk requests while they apply other
     /// writes.

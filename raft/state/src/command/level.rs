@@ -1,10 +1,8 @@
 //! Feature levels: the set of features that every member of a cluster supports, see
 //! `hearth_raft::membership`.
 
-/// The oldest level that this build supports. Data directories with a lower level are rejected.
-///
-/// Levels 1 to 6 belonged to unreleased builds and must not be reused. Release 0.2.0 has level 7.
-pub const LEVEL_OLDEST: u16 = 7;
+/// The level of release 0.2.0. Levels 1 to 6 belonged to unreleased builds and must not be reused.
+pub const LEVEL_7: u16 = 7;
 
 /// Adds larger keys, values, transactions and replies, range deletes of any number of keys,
 /// compactions with a summary of their deletions, users and roles, and small values in the value
@@ -17,6 +15,14 @@ pub const LEVEL_9: u16 = 9;
 
 /// Adds manifests that name their cluster, and the name of the application.
 pub const LEVEL_10: u16 = 10;
+
+/// The oldest level at which this build serves, which is that of the previous release. A log may
+/// begin at a lower level, so the state machine still applies the entries of every level.
+pub const LEVEL_OLDEST: u16 = LEVEL_9;
+
+/// The steps that raise a cluster to [`LEVEL_OLDEST`].
+pub const UPGRADE_ADVICE: &str = "Upgrade every member to Hearth 0.4.0, one release at a time, and \
+    run `hearth cluster upgrade --commit` with each release";
 
 /// The newest level that this build supports.
 pub const LEVEL_LATEST: u16 = LEVEL_10;

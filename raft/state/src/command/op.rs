@@ -13,11 +13,11 @@ use crate::command::query::{Comparison, KeyValue, RangeQuery};
 
 /// Maximum length of a key or key prefix.
 pub const KEY_BYTES_MAX: usize = 16 * 1024;
-/// Maximum size of a value at every feature level: 1.5 MiB, etcd's default limit for a request.
+/// Maximum size of a value by default: 1.5 MiB, etcd's default limit for a request.
 pub const VALUE_BYTES_MAX: usize = 1536 * 1024;
-/// Maximum size of a value from feature level 8 on. It is the largest request that etcd recommends.
+/// Maximum size of a value in the log. It is the largest request that etcd recommends.
 pub const LARGE_VALUE_BYTES_MAX: usize = 10 << 20;
-/// Maximum size of a transaction's reply from feature level 8 on. It must fit in a peer frame.
+/// Maximum size of a transaction's reply. It must fit in a peer frame.
 pub const LARGE_TXN_READ_BYTES_MAX: u64 = 24 << 20;
 /// Maximum length of a media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
@@ -28,8 +28,8 @@ pub const AGE_YEARS_MAX: u8 = 150;
 /// Maximum TTL, in milliseconds (100 years). Also limits how long a response is cached under an
 /// idempotency key.
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
-/// Maximum number of conditions of a transaction, and of operations in each branch, at every
-/// feature level. From level 8 on, only [`TXN_TOTAL_OPS_MAX`] applies.
+/// Maximum number of conditions of a transaction, and of operations in each branch, in the HTTP
+/// API. The leader enforces only [`TXN_TOTAL_OPS_MAX`].
 pub const TXN_OPS_MAX: usize = 128;
 /// Maximum number of conditions and operations of a transaction and all those within it.
 pub const TXN_TOTAL_OPS_MAX: usize = 4096;
@@ -495,7 +495,7 @@ pub enum TxnOp {
         key: Key,
         /// The amount to add.
         by: i64,
-        /// Anything but the default needs feature level 9.
+        /// The TTL and the bounds.
         options: AddOptions,
     },
     /// Sets the value and the session of a key. A key that keeps either must exist at this operation and,
@@ -565,7 +565,7 @@ pub enum Attachment {
     Session(u64),
     /// The key keeps its session or TTL.
     Unchanged,
-    /// The key expires after this many milliseconds. Needs feature level 9.
+    /// The key expires after this many milliseconds.
     Ttl(NonZeroU64),
 }
 

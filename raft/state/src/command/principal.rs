@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::command::op::Op;
+
 /// The client of a request. A [`Policy`](crate::state::policy::Policy) determines its rights.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Principal {
@@ -63,7 +65,8 @@ pub struct Grant {
 pub enum Submitter {
     /// A node's housekeeping, or an anonymous client with open access. It needs no envelope.
     Unnamed,
-    /// Before feature level 9: a client whose roles the receiving node has checked.
+    /// A client whose roles the receiving node has checked. Only earlier releases write this, below
+    /// feature level 9.
     Checked {
         /// The name of the principal.
         name: String,
@@ -72,11 +75,22 @@ pub enum Submitter {
         /// Whether it may use only its own sessions.
         restricted: bool,
     },
-    /// From feature level 9 on: a principal whose roles are checked when the command is applied.
+    /// A principal whose roles are checked when the command is applied.
     Principal(Principal),
 }
 
 impl Submitter {
+    /// Returns the form in which a command with `op` carries `principal`.
+    pub fn new(principal: Principal, op: &Op) -> Self {
+        let is_open = principal == Principal::Anonymous { is_admitted: true };
+        // An unnamed compaction would count as the leader's own.
+        if is_open && !matches!(op, Op::Compact { .. }) {
+            Self::Unnamed
+        } else {
+            Self::Principal(principal)
+        }
+    }
+
     pub fn name(&self) -> Option<&str> {
         match self {
             Self::Unnamed => None,

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::key::{Key, KeyRange};
-use crate::command::level::{LEVEL_9, LEVEL_OLDEST};
 use crate::command::nesting;
 use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, RangeQuery};
@@ -113,16 +112,6 @@ impl TxnV1<'_> {
             then: ops(self.then),
             or_else: ops(self.or_else),
         }
-    }
-
-    /// Returns the feature level that the operations of all branches require.
-    pub(super) fn required_level(&self) -> u16 {
-        let levels = self.then.iter().chain(&self.or_else).map(|op| match op {
-            TxnOpV1::AddWith { .. } | TxnOpV1::Set { session: Attachment::Ttl(_), .. } => LEVEL_9,
-            TxnOpV1::Txn(txn) => txn.required_level(),
-            _ => LEVEL_OLDEST,
-        });
-        levels.max().unwrap_or(LEVEL_OLDEST)
     }
 
     /// Appends the ranges whose values are compared or kept, and those whose values are returned if

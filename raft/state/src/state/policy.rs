@@ -206,7 +206,7 @@ impl Policy {
     }
 
     /// Checks the credential of a write, and everything that it accesses except sessions.
-    pub fn check_write(
+    pub(super) fn check_write(
         &self,
         principal: &Principal,
         op: &Op,
@@ -267,7 +267,7 @@ impl Policy {
     }
 
     /// Returns whether `principal` is a token that is restricted to prefixes.
-    pub fn has_prefixes(&self, principal: &Principal) -> bool {
+    pub(super) fn has_prefixes(&self, principal: &Principal) -> bool {
         matches!(self.binding(principal), Binding::Grant(grant) if !grant.prefixes.is_empty())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::command::level::LEVEL_OLDEST;
+use crate::command::level::LEVEL_7;
 
 /// The start of the name of a member that was reserved only by its peer address. The node that joins
 /// from that address takes its ID and renames it.
@@ -51,7 +51,7 @@ impl Member {
         self.reserved && self.name.starts_with(UNNAMED_MEMBER_PREFIX)
     }
 
-    /// A voter with only a name and a peer address, at the oldest supported feature level.
+    /// A voter with only a name and a peer address, at the feature level of the first release.
     #[must_use]
     pub fn new(name: impl Into<String>, peer: impl Into<String>) -> Self {
         Self {
@@ -62,7 +62,7 @@ impl Member {
             replaces: None,
             reserved: false,
             public_key: Vec::new(),
-            level: LEVEL_OLDEST,
+            level: LEVEL_7,
         }
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::level::LEVEL_OLDEST;
+use crate::command::level::LEVEL_7;
 use crate::types::member::{Member, MemberRole};
 use crate::types::member_change_error::Risk;
 
@@ -131,5 +131,5 @@ impl fmt::Display for Change {
 
 /// Returns the cluster's feature level, which is the minimum over all members.
 pub fn cluster_feature_level<'a>(members: impl Iterator<Item = &'a Member>) -> u16 {
-    members.map(|member| member.level).min().unwrap_or(LEVEL_OLDEST)
+    members.map(|member| member.level).min().unwrap_or(LEVEL_7)
 }

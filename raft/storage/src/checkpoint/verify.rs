@@ -82,6 +82,15 @@ pub fn stored_membership(dir: &Path) -> io::Result<StoredMembership> {
     membership.map_err(|error| corrupt_file(&manifest::path(dir), error))
 }
 
+/// Returns the feature level of the checkpoint in `dir`, even of a discarded one, or `None` if it
+/// has no members. Fails like [`stored_membership`].
+pub(crate) fn stored_level(dir: &Path) -> io::Result<Option<u16>> {
+    if let Some((_, placeholder)) = discard::load(dir)? {
+        return Ok(placeholder.membership.nodes().map(|(_, member)| member.level).min());
+    }
+    Ok(stored_membership(dir)?.nodes().map(|(_, member)| member.level).min())
+}
+
 /// Returns the log index of the last entry in the checkpoint in `dir`, or 0 if there is none.
 ///
 /// # Errors

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_state::codec::MIGRATION_ADVICE;
-use hearth_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
+use hearth_state::command::level::{LEVEL_7, LEVEL_LATEST, LEVEL_OLDEST, UPGRADE_ADVICE};
 use hearth_state::fs::{self, PinnedDir};
 use hearth_state::storage_error::{corruption, is_corruption};
 use hearth_state::threads::blocking::blocking;
@@ -44,7 +44,7 @@ use crate::disk::access::{check_writable, restrict_to_owner};
 use crate::disk::files::sync_directory;
 use crate::disk::lock::{FORKED_CHILD_TIMEOUT, RETRY_INTERVAL, retry_while_locked_for};
 use crate::disk::space::Ballast;
-use crate::disk::{marker, ownership};
+use crate::disk::{marker, ownership, upgrade};
 
 /// Interval at which an idle node checks that its directory is still in place.
 const DISPLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -65,7 +65,8 @@ pub struct Identity {
     /// node itself while it is invited but not yet participating. See
     /// `hearth_raft::membership::bootstrap`.
     pub pending_members: Vec<u64>,
-    /// Initial feature level of the cluster. See `hearth_raft::membership`.
+    /// On the bootstrap node, the initial feature level of the cluster. On any other node, the
+    /// oldest level of the release with which it joined. See `hearth_raft::membership`.
     pub feature_level: u16,
 }
 
@@ -73,8 +74,7 @@ pub struct Identity {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct IdentityFile {
-    /// Initial feature level of the cluster. A release that does not support this level refuses to
-    /// start.
+    /// [`Identity::feature_level`]. A release that does not know this level refuses to start.
     format: u16,
     cluster_id: String,
     node_id: u64,
@@ -150,14 +150,27 @@ pub enum DataDirError {
     },
     /// The directory has a format that this build no longer reads.
     #[error(
-        "data_dir {path} has format {found}, but this version requires at least format \
-         {LEVEL_OLDEST}; it was left untouched. {MIGRATION_ADVICE}"
+        "data_dir {path} has format {found}, which is older than every release; it was left \
+         untouched. {MIGRATION_ADVICE}"
     )]
     FormatTooOld {
         /// Path of the directory.
         path: String,
         /// The format in its identity file.
         found: u16,
+    },
+    /// The directory has not completed the upgrade to the previous release.
+    #[error(
+        "data_dir {path} is at feature level {level}, but this version requires level \
+         {LEVEL_OLDEST}; it was left untouched. {UPGRADE_ADVICE}, or restore a backup with this \
+         version. If only this node is behind, let it catch up with 0.4.0, or move the contents of \
+         data_dir elsewhere so that it joins again"
+    )]
+    UpgradeRequired {
+        /// Path of the directory.
+        path: String,
+        /// The highest feature level in its files.
+        level: u16,
     },
     /// A bootstrap was requested for a node that has a cluster.
     #[error(
@@ -438,6 +451,7 @@ pub fn confirm_cluster(path: &Path) -> Result<Identity, DataDirError> {
     let io_error = DataDirError::io_in(path);
     let no_cluster = || io_error(io::Error::other("it has no cluster to confirm. Check the path"));
     let identity = read_identity(path)?.ok_or_else(no_cluster)?;
+    upgrade::check_level(path)?;
     marker::write_atomically(&path.join(CONFIRMED_FILE), &[]).map_err(io_error)?;
     Ok(identity)
 }
@@ -675,7 +689,7 @@ pub fn read_identity(dir: &Path) -> Result<Option<Identity>, DataDirError> {
         Ok(json) => match Identity::from_json(&json).map_err(damaged)? {
             // Reported separately from corruption, because `--rejoin` would move corrupt data
             // aside.
-            Identity { feature_level: found @ ..LEVEL_OLDEST, .. } => {
+            Identity { feature_level: found @ ..LEVEL_7, .. } => {
                 Err(DataDirError::FormatTooOld { path: dir.display().to_string(), found })
             }
             identity => Ok(Some(identity)),
@@ -707,7 +721,7 @@ mod tests {
             name: "n1".into(),
             initial_members: vec![(1, Member::new("n1", "h:1"))],
             pending_members: vec![],
-            feature_level: LEVEL_OLDEST,
+            feature_level: LEVEL_7,
         }
     }
 

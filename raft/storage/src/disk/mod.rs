@@ -9,3 +9,4 @@ pub mod metrics;
 pub mod ownership;
 pub mod space;
 pub mod staging_dir;
+pub mod upgrade;

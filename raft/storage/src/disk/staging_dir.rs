@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use hearth_state::command::level::LEVEL_OLDEST;
 use hearth_state::fs::{self, remove_if_exists};
 
 use crate::disk::data_dir::{
@@ -29,6 +30,7 @@ use crate::disk::data_dir::{
 };
 use crate::disk::files::sync_directory;
 use crate::disk::ownership::check_single_cluster;
+use crate::disk::upgrade::check_level;
 
 /// The files that hold a node's data. The identity file is moved out first and moved in last.
 const NODE_FILES: [&str; 13] = [
@@ -134,20 +136,19 @@ impl Drop for StagingDir {
 ///
 /// # Errors
 /// Returns [`DataDirError::IncompleteRestore`] if the directory has uncommitted staged data and no
-/// identity, because the node would otherwise start empty.
+/// identity, because the node would otherwise start empty. Changes nothing if the directory fails
+/// [`check_level`], which runs even if there is no replacement.
 pub fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirError> {
     let io_error = DataDirError::io_in(dir);
     let staging_path = dir.join(STAGING_DIR);
     let pending = find_pending(dir).map_err(io_error)?.map(|(path, _)| path);
+    // A replacement that this build committed may have moved the log that had the level.
+    let staged = pending.as_deref().map(read_identity);
+    if !matches!(staged, Some(Ok(Some(it))) if it.feature_level >= LEVEL_OLDEST) {
+        std::iter::once(dir).chain(pending.as_deref()).try_for_each(check_level)?;
+    }
     if pending.is_none() && !staging_path.try_exists().map_err(io_error)? {
         return Ok(());
-    }
-    // A directory in an outdated format must not be modified. Other errors are ignored, because
-    // they may be the corruption that the replacement repairs.
-    for path in std::iter::once(dir).chain(pending.as_deref()) {
-        if let Err(outdated @ DataDirError::FormatTooOld { .. }) = read_identity(path) {
-            return Err(outdated);
-        }
     }
     let _lock = DataDir::lock(dir)?;
     complete_pending(dir).map_err(io_error)?;

@@ -18,12 +18,12 @@ use hearth_state::fs;
 use hearth_state::storage_error::{corruption, is_corruption};
 use hearth_state::sys::is_disk_full_error;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::raft::Entry;
+use hearth_state::types::raft::{Entry, Payload};
 
 use crate::disk::files::{RemoveOnDrop, sync_directory};
 use crate::log::entries::Position;
 use crate::log::frame::{self, Frame, HEADER_BYTES, Header};
-use crate::log::metadata::{LogMetadataV1, MetadataFiles};
+use crate::log::metadata::{self, LogMetadataV1, MetadataFiles};
 use crate::log::records::{self, HardState, PriorStateV1, Record};
 use crate::log::recovery::{self, ExpectedFrame};
 use crate::log::segment::{self, PREAMBLE_BYTES, Preamble, Segment, write_exact};
@@ -131,6 +131,28 @@ pub(super) fn for_each_entry_before(
         }
     }
     Ok(())
+}
+
+/// Returns the feature level of the last intact membership entry in `dir`. Modifies nothing.
+pub(crate) fn last_level(dir: &Path) -> io::Result<Option<u16>> {
+    let metadata = LogMetadataV1::read(dir)?.unwrap_or_default();
+    let scan = Scan::read(dir, &metadata, metadata.end)?;
+    // A snapshot with a later membership may have replaced the purged entries.
+    for entry in scan.entries.values().rev().filter(|it| Some(it.id) > scan.hard_state.purged) {
+        let record = entry.read_record(&scan.segments[&entry.position.segment])?;
+        if let (Record::Entry(entry), _) = records::read(&record)?
+            && let Payload::Membership(membership) = entry.payload
+        {
+            return Ok(membership.nodes().map(|(_, member)| member.level).min());
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether `dir` has a log without the metadata files, which release 0.4.0 introduced.
+pub(crate) fn predates_metadata(dir: &Path) -> io::Result<bool> {
+    let [first, second] = metadata::paths(dir);
+    Ok(!segment::list_files(dir)?.is_empty() && !first.try_exists()? && !second.try_exists()?)
 }
 
 /// An entry whose record is intact.

@@ -28,7 +28,7 @@ use hearth_testing::{Cluster, Options};
 const SHUTDOWN_DELAY: &str = "2s";
 /// Minimum number of requests per node between two restarts.
 const REQUESTS_BETWEEN_RESTARTS: u64 = 70;
-/// From 40,000 keys on, feature level 8 stores values of 65 to 512 bytes differently from level 7.
+/// From 40,000 keys on, values of 65 to 512 bytes are stored in value files.
 const INITIAL_KEYS: usize = 45_000;
 /// Sizes at both ends of that range, within it and above it.
 const VALUE_BYTES: [usize; 4] = [65, 200, 512, 513];

@@ -1,5 +1,5 @@
-//! This build must read the data directory and the backup of every release, and respond as that
-//! release did. `.ci/write-fixtures` writes the fixtures and describes them.
+//! This build must read the data directory of the previous release and the backup of every release,
+//! and respond as that release did. `.ci/write-fixtures` writes the fixtures and describes them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 use crate::fixture::next_event;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../raft/tests/fixtures");
+/// Releases whose data directories are refused; see `raft/tests/integration/upgrade.rs`.
+const BACKUP_ONLY: [&str; 2] = ["0.2.0", "0.3.0"];
 
 /// Returns the fixture directory of each release.
 fn releases() -> Vec<PathBuf> {
@@ -95,8 +97,9 @@ async fn assert_recorded_responses(node: &Node, path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opens_the_data_directory_of_every_release() {
-    for release in releases() {
+async fn opens_the_data_directory_of_the_previous_release() {
+    let is_supported = |release: &PathBuf| !BACKUP_ONLY.iter().any(|it| release.ends_with(it));
+    for release in releases().into_iter().filter(is_supported) {
         let mut cluster = prepare_node();
         let responses = release.join("data.jsonl");
         unpack(&release, &cluster.node(0).data_dir);

@@ -1,11 +1,10 @@
 //! Finds the principal that a request's credentials name, and admits the request.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hearth_raft::{Action, LEVEL_9, Op, Policy, Principal, Rejection, Submitter, WriteContext};
+use hearth_raft::{Action, Op, Policy, Principal, Rejection, Submitter, WriteContext};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
@@ -39,12 +38,11 @@ fn decode_basic(text: &str) -> Option<(String, String)> {
     pair.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
 }
 
-/// The last valid secrets of a connection, which need not be hashed for every request. Each
-/// has the feature level at which it was verified, because an upgrade can end it.
+/// The last valid secrets of a connection, which need not be hashed for every request.
 #[derive(Default)]
 pub struct SecretCache {
-    token: Mutex<Option<(String, u16, Arc<Identity>)>>,
-    password: Mutex<Option<(String, u16, Arc<Identity>)>>,
+    token: Mutex<Option<(String, Arc<Identity>)>>,
+    password: Mutex<Option<(String, Arc<Identity>)>>,
 }
 
 /// The sender of a request that is not authenticated yet.
@@ -73,12 +71,11 @@ impl Claimant<'_> {
             Secret::Basic(text) => Some((text, &cache.password)),
             Secret::None | Secret::Malformed(_) => None,
         };
-        let level = self.node.policy_source().feature_level();
         let known = match cached {
             // In constant time, because a proxy sends the requests of many clients on a connection.
-            Some((text, slot)) => slot.lock().as_ref().and_then(|(last, at, identity)| {
+            Some((text, slot)) => slot.lock().as_ref().and_then(|(last, identity)| {
                 let is_same = bool::from(last.as_bytes().ct_eq(text.as_bytes()));
-                (is_same && *at == level).then(|| Arc::clone(identity))
+                is_same.then(|| Arc::clone(identity))
             }),
             None => matches!(secret, Secret::None).then(|| self.without_secret(self.certificate)),
         };
@@ -93,7 +90,7 @@ impl Claimant<'_> {
         }
         let (authorization, is_by_secret) = Box::pin(self.verify(secret, action)).await?;
         if let Some((text, slot)) = cached.filter(|_| is_by_secret) {
-            *slot.lock() = Some((text.to_owned(), level, Arc::clone(&authorization.identity)));
+            *slot.lock() = Some((text.to_owned(), Arc::clone(&authorization.identity)));
         }
         Ok(authorization)
     }
@@ -232,8 +229,9 @@ impl Claimant<'_> {
                     LoginToken::parse(text).ok_or_else(|| unauthenticated(INVALID_TOKEN))?;
                 let identity = self.user(&policy, &token.user)?;
                 let detail = "the login token is no longer valid. Authenticate again";
-                self.verify_login(&policy, &token).await.ok_or_else(|| unauthenticated(detail))?;
-                Ok(Some(identity))
+                self.is_current_login(&policy, &token)
+                    .then_some(Some(identity))
+                    .ok_or_else(|| unauthenticated(detail))
             }
             Secret::Basic(text) => {
                 let detail = "Authorization: Basic requires USER:PASSWORD in Base64";
@@ -312,26 +310,17 @@ impl Claimant<'_> {
         hash.map_or(&access.unknown_names, |_| &access.failures).record(claim, password)?;
         let buffers = self.node.store.get().map_or(&self.node.diagnostic_buffers, |it| &it.buffers);
         let enqueue = || buffers.join_backlog(UNAUTHENTICATED.principal, 0);
-        let key = access.passwords.verify((name, password, hash), Some(claim.1), enqueue).await?;
+        let key = access.passwords.verify((name, password, hash), claim.1, enqueue).await?;
         let key = key.ok_or_else(|| unauthenticated("the user or the password is wrong"))?;
         access.failures.forgive(claim, password);
         Ok((identity, key))
     }
 
-    async fn verify_login(&self, policy: &Policy, token: &LoginToken) -> Option<()> {
-        let (source, name) = (self.node.policy_source(), &token.user);
-        if source.feature_level() >= LEVEL_9 {
-            let view = source.view()?;
-            return token
-                .matches(view.login(name, policy.user(name)?.password_id()?)?)
-                .then_some(());
-        }
-        let (passwords, hash) = (&self.node.access.passwords, policy.password_hash(name));
-        let password = token.level_8_password(hash?)?;
-        // Only the holder of the hash could have made this token, so it is not a guess.
-        let enqueue = || Ok::<_, Infallible>(());
-        let Ok(key) = passwords.verify((name, &password, hash), None, enqueue).await;
-        key.map(drop)
+    fn is_current_login(&self, policy: &Policy, token: &LoginToken) -> bool {
+        let password_id = policy.user(&token.user).and_then(|user| user.password_id());
+        password_id.zip(self.node.policy_source().view()).is_some_and(|(id, view)| {
+            view.login(&token.user, id).is_some_and(|stored| token.matches(stored))
+        })
     }
 
     /// Exchanges a password for a login token. An API token can be the password of its own name.
@@ -354,25 +343,19 @@ impl Claimant<'_> {
         let (_, key) = self.verify_password(&policy, name, password.as_bytes()).await?;
         let password_id = policy.user(name).and_then(|user| user.password_id()).unwrap_or_default();
         let stored = || key.unseal(name, store.unchecked_view().login(name, password_id)?);
-        let token = if store.feature_level() < LEVEL_9 {
-            policy
-                .password_hash(name)
-                .and_then(|hash| LoginToken::issue_level_8(name, password.as_bytes(), hash))
-        } else if let Some(token) = stored() {
-            Some(token)
-        } else {
-            let data = key
-                .seal_new(name)
-                .ok_or_else(|| Problem::new(Code::Internal, "cannot seal a login token"))?;
-            let op = Op::CreateLogin { user: name.to_owned(), password_id, data: data.into() };
-            let context = WriteContext {
-                submitter: Submitter::Principal(Principal::Node),
-                ..WriteContext::default()
-            };
-            store.write_with_context(&context, &op).await?;
-            store.linearizable_view(UNAUTHENTICATED).await?;
-            stored()
+        if let Some(token) = stored() {
+            return Ok(Some(token));
+        }
+        let data = key
+            .seal_new(name)
+            .ok_or_else(|| Problem::new(Code::Internal, "cannot seal a login token"))?;
+        let op = Op::CreateLogin { user: name.to_owned(), password_id, data: data.into() };
+        let context = WriteContext {
+            submitter: Submitter::Principal(Principal::Node),
+            ..WriteContext::default()
         };
-        Ok(Some(token.ok_or(Rejection::AccessChanged)?))
+        store.write_with_context(&context, &op).await?;
+        store.linearizable_view(UNAUTHENTICATED).await?;
+        Ok(Some(stored().ok_or(Rejection::AccessChanged)?))
     }
 }

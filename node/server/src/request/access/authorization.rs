@@ -93,7 +93,7 @@ impl Authorization {
     ) -> Result<Cow<'_, Principal>, Problem> {
         let source = node.policy_source();
         let policy: &Policy = &source.policy();
-        let principal = node.access.principal(&self.identity, policy, source.feature_level())?;
+        let principal = node.access.principal(&self.identity)?;
         policy.check_credential(&principal, || source.now_ms())?;
         if !policy.allowed(&principal, self.action, None) {
             return Err(denial(policy, &principal, self.action, None));

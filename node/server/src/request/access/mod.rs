@@ -1,6 +1,6 @@
 //! Access control for both APIs. See `docs/concepts/security-model.md`.
 //!
-//! A credential only names a [`Principal`] ([`authentication`]), and [`Policy::allowed`] decides.
+//! A credential only names a [`Principal`] ([`authentication`]), and `Policy::allowed` decides.
 //! The local policy may lag, so a request keeps its [`Authorization`](authorization::Authorization)
 //! and checks it again after every read. A write carries its principal to the state machine.
 
@@ -10,13 +10,10 @@ mod failures;
 mod source;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use hearth_api::tokens::Role;
-use hearth_raft::{Grant, LEVEL_9, Policy, PolicyFollower, Principal, Rejection};
-use parking_lot::Mutex;
+use hearth_raft::{Grant, PolicyFollower, Principal, Rejection};
 
 use crate::request::access::failures::FailureLimiter;
 use crate::request::buffers::Requester;
@@ -28,8 +25,6 @@ use crate::security::tokens::TokenList;
 
 /// All unauthenticated clients use a single share of each budget.
 pub const UNAUTHENTICATED: Requester<'_> = Requester { principal: Some(""), connection: None };
-/// Maximum size of [`AccessControl::unit_roles`].
-const UNIT_ROLES_MAX: usize = 1000;
 
 /// A client's verified credentials.
 pub(crate) struct Identity {
@@ -62,8 +57,6 @@ pub struct AccessControl {
     pub follower: Option<Arc<PolicyFollower>>,
     /// The contents of `security.tokens`.
     pub file: Arc<ArcSwap<TokenList>>,
-    /// The certificates seen so far whose role came from their organisational unit, by name.
-    pub unit_roles: Mutex<BTreeMap<String, Role>>,
     pub passwords: PasswordHasher,
     failures: FailureLimiter,
     /// The failures for names without a password, which must not displace those of the users.
@@ -86,7 +79,6 @@ impl AccessControl {
             has_stored_policy,
             follower,
             file: security.tokens.clone().unwrap_or_default(),
-            unit_roles: Mutex::default(),
             passwords: PasswordHasher::default(),
             failures: FailureLimiter::default(),
             unknown_names: FailureLimiter::default(),
@@ -94,12 +86,7 @@ impl AccessControl {
     }
 
     /// Returns the principal that `identity` names now, or 401 if this node refuses its credential.
-    fn principal<'a>(
-        &self,
-        identity: &'a Identity,
-        policy: &Policy,
-        feature_level: u16,
-    ) -> Result<Cow<'a, Principal>, Problem> {
+    fn principal<'a>(&self, identity: &'a Identity) -> Result<Cow<'a, Principal>, Problem> {
         match &identity.credential {
             Credential::None => {}
             Credential::Password(certificate) => self.check_certificate(certificate)?,
@@ -117,16 +104,8 @@ impl AccessControl {
             }
             Credential::Certificate(certificate) => {
                 self.check_certificate(certificate)?;
-                let Some(name) = certificate.names.last() else {
-                    return Ok(Cow::Borrowed(&identity.principal));
-                };
-                // In a certificate that was issued for etcd, the unit has no meaning.
-                let unit_role = certificate.unit_role.filter(|_| {
-                    feature_level < LEVEL_9 && !self.client_cert_auth && policy.user(name).is_none()
-                });
-                let listed = self.file.load().certificate_role(name);
-                if let Some(role) =
-                    listed.or_else(|| unit_role.inspect(|it| self.note_unit_role(name, *it)))
+                if let Some(name) = certificate.names.last()
+                    && let Some(role) = self.file.load().certificate_role(name)
                 {
                     let grant =
                         Grant { name: name.clone(), role: role.to_string(), prefixes: Vec::new() };
@@ -146,16 +125,5 @@ impl AccessControl {
             return Err(unauthenticated(detail));
         }
         Ok(())
-    }
-
-    fn note_unit_role(&self, name: &str, role: Role) {
-        let mut seen = self.unit_roles.lock();
-        if seen.len() < UNIT_ROLES_MAX && seen.insert(name.to_owned(), role).is_none() {
-            tracing::warn!(
-                name, %role,
-                "the role of a client certificate comes from its organisational unit, which feature \
-                 level 9 ignores. Add a [[certificate]] entry to security.tokens"
-            );
-        }
     }
 }

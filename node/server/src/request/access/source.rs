@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use arc_swap::Guard;
-use hearth_raft::{LEVEL_9, Policy, PolicyFollower, RaftStore, View};
+use hearth_raft::{Policy, PolicyFollower, RaftStore, View};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -69,15 +69,6 @@ impl PolicySource<'_> {
             Self::Store(store) => Some(store.unchecked_view()),
             Self::Follower(follower) => follower.view(),
             Self::None => None,
-        }
-    }
-
-    pub(super) fn feature_level(self) -> u16 {
-        match self {
-            Self::Store(store) if store.applied_index() > 0 => store.feature_level(),
-            Self::Follower(follower) => follower.feature_level().unwrap_or(LEVEL_9),
-            // Without a stored membership, the level would be the oldest, which grants more.
-            Self::Store(_) | Self::None => LEVEL_9,
         }
     }
 

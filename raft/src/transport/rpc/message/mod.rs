@@ -108,15 +108,14 @@ pub(crate) enum RequestV1<'a> {
     SessionTimeLeft {
         id: u64,
     },
-    /// Requests the node's capacity report. Since protocol version 11.
+    /// Requests the node's capacity report.
     Capacity,
     /// Requests a checkpoint that includes log index `index_min`, on the snapshot channel. The
-    /// response is `Failed`, or `CurrentVote` followed by a snapshot transfer to the caller. Since
-    /// protocol version 11.
+    /// response is `Failed`, or `CurrentVote` followed by a snapshot transfer to the caller.
     FetchCheckpoint {
         index_min: u64,
     },
-    /// Requests the node's connectivity report. Since protocol version 12.
+    /// Requests the node's connectivity report.
     Connectivity,
     /// Tells a node of another cluster that it has the address of this member of the caller's. Sent on
     /// the bootstrap channel, since protocol version 13.
@@ -147,7 +146,6 @@ pub(crate) struct PolicyV1 {
     pub(crate) cluster_id: u128,
     /// See [`ApplicationV1::required_name`].
     pub(crate) application: Option<String>,
-    pub(crate) feature_level: u16,
     pub(crate) clock_ms: u64,
     /// The peer addresses of the members.
     pub(crate) peers: Vec<String>,
@@ -378,23 +376,11 @@ pub(crate) enum WriteRejectionV1 {
         /// Description of the problem, including any limit.
         reason: String,
     },
-    /// Not proposed: the memory quota has been reached. Since protocol version 11.
+    /// Not proposed: the memory quota has been reached.
     MemoryFull {
         /// The limit, in bytes.
         memory_bytes_max: u64,
     },
-}
-
-impl WriteRejectionV1 {
-    /// Returns the closest rejection that a peer with protocol `version` can decode.
-    pub(crate) fn for_version(self, version: u16) -> Self {
-        match self {
-            Self::MemoryFull { memory_bytes_max } if version < 11 => {
-                Self::StorageFull { data_bytes_max: memory_bytes_max }
-            }
-            other => other,
-        }
-    }
 }
 
 impl From<CommittedWrite> for WriteOutcomeV1 {
@@ -634,10 +620,10 @@ impl RequestV1<'_> {
             | Self::StateDiffers { .. }
             | Self::RenewSessions { .. }
             | Self::SessionTimeLeft { .. }
-            | Self::WriteTraced { .. } => PROTOCOL_VERSION_MIN,
-            Self::Capacity => 11,
-            Self::FetchCheckpoint { .. } => 11,
-            Self::Connectivity => 12,
+            | Self::WriteTraced { .. }
+            | Self::Capacity
+            | Self::FetchCheckpoint { .. }
+            | Self::Connectivity => PROTOCOL_VERSION_MIN,
             Self::ClaimMember { .. }
             | Self::Superseded { .. }
             | Self::CompareLog(_)

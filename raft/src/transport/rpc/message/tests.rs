@@ -395,7 +395,6 @@ fn responses() -> Samples<ResponseV1> {
             ResponseV1::Policy(Box::new(PolicyV1 {
                 cluster_id: 258,
                 application: Some("a".into()),
-                feature_level: 10,
                 clock_ms: 3,
                 peers: vec!["p".into()],
                 digest: 4,
@@ -484,7 +483,7 @@ fn handshakes() -> Vec<HandshakeV1> {
         Channel::Bootstrap,
         Channel::Admin,
     ];
-    let of_first_release = |channel| HandshakeV1::new(channel, 258, 1, "a", 2).up_to_version(10);
+    let of_first_release = |channel| HandshakeV1::new(channel, 258, 1, "a", 2).of_first_release();
     channels.map(of_first_release).to_vec()
 }
 
@@ -566,13 +565,6 @@ fn golden_bytes() {
         };
         assert_eq!(reencoded.ok().as_ref(), Some(bytes), "{name} does not round-trip");
     }
-}
-
-#[test]
-fn version_10_gets_memory_quota_as_data_quota() {
-    let full = |version| WriteRejectionV1::MemoryFull { memory_bytes_max: 7 }.for_version(version);
-    assert!(matches!(full(10), WriteRejectionV1::StorageFull { data_bytes_max: 7 }));
-    assert!(matches!(full(11), WriteRejectionV1::MemoryFull { .. }));
 }
 
 #[test]

@@ -140,7 +140,7 @@ impl State {
     }
 
     /// Checks each existing session that `op` names.
-    pub fn check_sessions(
+    fn check_sessions(
         &self,
         op: &Op,
         may_use: impl Fn(&Session<'_>) -> bool,

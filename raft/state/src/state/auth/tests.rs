@@ -148,7 +148,7 @@ fn write_is_refused_if_its_client_has_lost_access() {
         let applied = [None, Some(0), Some(1), Some(3)].map(|generation| {
             let reply = match generation {
                 None => apply_when(&mut state, 0, plain(&put("k", b""))).reply,
-                Some(it) => apply_as(&mut state, &Accounts::credential_id("u", it), &put("k", b"")),
+                Some(it) => apply_as(&mut state, &format!("{USER_MARKER}{it}:u"), &put("k", b"")),
             };
             reply != Reply::Rejected(Rejection::AccessChanged)
         });

@@ -1,0 +1,62 @@
+//! Refuses a data directory that has not completed the upgrade to the previous release.
+//!
+//! No single file has the feature level. The identity never changes, and the checkpoint may predate
+//! the log entry that raised the level. A level never decreases, so the highest one counts. That
+//! entry need not be known to be committed, because a crash can lose the commit index.
+//!
+//! A directory whose level is unknown is accepted: its node has received nothing yet, or must
+//! repair its files. Like every node, it serves only once a leader has confirmed the level.
+
+use std::io;
+use std::io::ErrorKind::{InvalidData, NotADirectory, NotFound};
+use std::path::Path;
+
+use hearth_state::command::level::LEVEL_OLDEST;
+use hearth_state::sys::is_media_error;
+
+use crate::checkpoint::verify;
+use crate::disk::data_dir::{DataDirError, LOG_DIR, STATE_DIR, read_identity};
+use crate::log::salvage;
+
+/// Fails if the files in `dir` are below [`LEVEL_OLDEST`]. Modifies nothing, and needs no lock.
+/// Reads the log only if neither the identity nor the checkpoint has that level.
+pub fn check_level(dir: &Path) -> Result<(), DataDirError> {
+    let initial_level = match read_identity(dir) {
+        // A node that has only been invited, or has reserved an ID, has no data.
+        Ok(Some(identity)) if !identity.has_joined() => None,
+        Ok(identity) => identity.map(|it| it.feature_level),
+        Err(DataDirError::IdentityCorrupt { .. }) => None,
+        Err(error) => return Err(error),
+    };
+    match find_level(dir, initial_level).map_err(DataDirError::io_in(dir))? {
+        Some(level @ ..LEVEL_OLDEST) => {
+            Err(DataDirError::UpgradeRequired { path: dir.display().to_string(), level })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the first supported level in the files, or else the highest, if any is known.
+fn find_level(dir: &Path, initial_level: Option<u16>) -> io::Result<Option<u16>> {
+    if initial_level >= Some(LEVEL_OLDEST) {
+        return Ok(initial_level);
+    }
+    let checkpointed = unless_damaged(verify::stored_level(&dir.join(STATE_DIR)))?.flatten();
+    if checkpointed >= Some(LEVEL_OLDEST) {
+        return Ok(checkpointed);
+    }
+    let log_dir = dir.join(LOG_DIR);
+    let logged = unless_damaged(salvage::last_level(&log_dir))?.flatten();
+    // Release 0.4.0 writes level 7 to the identity of a node that joins at any level.
+    let is_older_release = unless_damaged(salvage::predates_metadata(&log_dir))? == Some(true);
+    Ok(checkpointed.max(logged).max(initial_level.filter(|_| is_older_release)))
+}
+
+/// Returns `None` for a missing or damaged file, which the start repairs or reports.
+fn unless_damaged<T>(read: io::Result<T>) -> io::Result<Option<T>> {
+    match read {
+        Err(error) if matches!(error.kind(), InvalidData | NotFound | NotADirectory) => Ok(None),
+        Err(error) if is_media_error(&error) => Ok(None),
+        read => read.map(Some),
+    }
+}

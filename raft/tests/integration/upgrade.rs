@@ -1,0 +1,136 @@
+//! A store opens only a directory that has completed the upgrade to the previous release.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use hearth_raft::{Identity, Member, RaftStore, SurvivingNode, confirm_cluster, rejoin};
+use hearth_state::command::level::LEVEL_OLDEST;
+use hearth_state::types::raft::{Entry, LogId, Payload};
+use hearth_storage::checkpoint::Checkpoints;
+use hearth_storage::checkpoint::verify::stored_membership;
+use hearth_storage::disk::data_dir::{DataDir, read_identity};
+use hearth_storage::disk::upgrade::check_level;
+use hearth_storage::log::{LogOptions, LogStore};
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use prometheus::Registry;
+use tempfile::TempDir;
+use tokio::time::timeout;
+
+use crate::directory::{checksums, open};
+use crate::setup::{TIMEOUT, close, single_node_options};
+
+const ADVICE: &str = "hearth cluster upgrade --commit";
+
+fn unpack(release: &str) -> TempDir {
+    let dir = TempDir::new().unwrap();
+    let archive = format!("{}/tests/fixtures/{release}/data.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let status = Command::new("tar").args(["-xzof", &archive]).current_dir(&dir).status();
+    assert!(status.unwrap().success());
+    dir
+}
+
+/// Opens the log, which adds the metadata files as release 0.4.0 does.
+fn open_log(dir: &Path) -> LogStore {
+    LogStore::open(&dir.join("log"), &LogOptions::default(), &Registry::new()).unwrap()
+}
+
+fn set_identity_level(dir: &Path, feature_level: u16) {
+    let identity = Identity { feature_level, ..read_identity(dir).unwrap().unwrap() };
+    DataDir::lock(dir).unwrap().write_identity(&identity).unwrap();
+}
+
+/// Appends the entry with which release 0.4.0 raises the level, but not its commit index.
+async fn append_upgrade(dir: &Path) {
+    let stored = stored_membership(&dir.join("state")).unwrap();
+    let raised = stored.nodes().map(|(id, it)| (*id, Member { level: LEVEL_OLDEST, ..it.clone() }));
+    let payload = Payload::Membership(BTreeMap::from_iter(raised).into());
+    let mut log = open_log(dir);
+    let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
+    let log_id = LogId { index: last.index + 1, ..last };
+    log.blocking_append([Entry { log_id, payload }]).await.unwrap();
+}
+
+async fn assert_refused_unchanged(dir: &Path) {
+    let (before, options) = (checksums(dir), single_node_options(dir, "h:1".into()));
+    for error in [
+        open(dir).await.err().unwrap().to_string(),
+        RaftStore::validate_options(&options).unwrap_err().to_string(),
+        rejoin(&options).await.unwrap_err().to_string(),
+        SurvivingNode::inspect(dir).await.err().unwrap().to_string(),
+        confirm_cluster(dir).unwrap_err().to_string(),
+    ] {
+        assert!(error.contains("left untouched") && error.contains(ADVICE), "{error}");
+    }
+    assert_eq!(checksums(dir), before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn older_directory_is_refused_even_if_damaged() {
+    for dir in ["0.2.0", "0.3.0"].map(unpack) {
+        assert_refused_unchanged(dir.path()).await;
+        fs::write(dir.path().join("state/manifest"), "damaged").unwrap();
+        assert_refused_unchanged(dir.path()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uncommitted_upgrade_is_refused() {
+    let dir = unpack("0.3.0");
+    drop(open_log(dir.path()));
+    assert_refused_unchanged(dir.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn older_files_are_read_once_the_log_has_the_upgrade() {
+    for dir in ["0.2.0", "0.3.0"].map(unpack) {
+        append_upgrade(dir.path()).await;
+        // The second start finds the level in the checkpoint.
+        for _ in 0..2 {
+            let store = open(dir.path()).await.unwrap();
+            let view = store.linearizable_view().await.unwrap();
+            assert_eq!(view.feature_level(), LEVEL_OLDEST);
+            for prefix in ["base/large", "journal/large", "log/large"] {
+                assert_eq!(view.scan_prefix(prefix).count(), 1, "{prefix}");
+            }
+            drop(view);
+            close(store).await;
+        }
+    }
+}
+
+#[test]
+fn joined_node_of_the_previous_release_is_accepted_even_if_damaged_or_empty() {
+    let temp = unpack("0.4.0");
+    let dir = temp.path();
+    set_identity_level(dir, 7);
+    check_level(dir).expect("intact");
+    fs::write(dir.join("state/manifest"), "damaged").unwrap();
+    check_level(dir).expect("damaged");
+
+    for name in ["log", "state"] {
+        fs::remove_dir_all(dir.join(name)).unwrap();
+        fs::create_dir(dir.join(name)).unwrap();
+    }
+    for name in ["log-newest", "log-metadata"] {
+        fs::remove_file(dir.join(name)).unwrap();
+    }
+    check_level(dir).expect("lost");
+    LogStore::create(&dir.join("log")).unwrap();
+    drop(open_log(dir));
+    Checkpoints::create(&dir.join("state")).unwrap();
+    check_level(dir).expect("empty");
+}
+
+/// A node that joined with this release opens its directory amid old entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_stops_without_serving_if_its_cluster_is_too_old() {
+    let dir = unpack("0.3.0");
+    set_identity_level(dir.path(), LEVEL_OLDEST);
+    let store = open(dir.path()).await.unwrap();
+    let reason = timeout(TIMEOUT, store.wait_for_failure()).await.unwrap();
+    assert!(reason.contains("feature level 8") && reason.contains(ADVICE), "{reason}");
+    assert!(!store.is_policy_known());
+    close(store).await;
+}
