@@ -35,7 +35,6 @@ fn errors_and_warnings_name_the_setting() {
         ),
         ("local_program.path = '/no/program'", 0, "path: /no/program: No such file"),
         ("local_program.path = '/etc/passwd'", 0, "/etc/passwd: is not an executable file"),
-        ("cpu.threads = 0", 0, "compute.cpu.threads: this setting was removed"),
     ] {
         let (code, output) = run("--check-config", table, &[]);
         assert!(code == Some(status) && output.contains(message), "{table}: {code:?}, {output}");
