@@ -53,22 +53,23 @@ pub(crate) struct Proposer {
     tracer: Option<Arc<Tracer>>,
 }
 
+/// The components that a [`Proposer`] shares with the rest of the node, and its limits.
+pub(crate) struct ProposerParts {
+    pub(crate) raft: Raft,
+    pub(crate) state: StateHandle,
+    pub(crate) values: Arc<ValueDirectory>,
+    pub(crate) limits: ProposalLimits,
+    pub(crate) metrics: Arc<ConsensusMetrics>,
+    pub(crate) capacity: Arc<ClusterCapacity>,
+    pub(crate) stall: StallDetector,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) tracer: Option<Arc<Tracer>>,
+}
+
 impl Proposer {
-    #[allow(
-        clippy::too_many_arguments,
-        reason = "called once, with the node's singleton components"
-    )]
-    pub(crate) fn new(
-        raft: Raft,
-        state: StateHandle,
-        values: Arc<ValueDirectory>,
-        limits: ProposalLimits,
-        metrics: Arc<ConsensusMetrics>,
-        capacity: Arc<ClusterCapacity>,
-        stall: StallDetector,
-        clock: Arc<Clock>,
-        tracer: Option<Arc<Tracer>>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(parts: ProposerParts) -> Arc<Self> {
+        let ProposerParts { raft, state, values, limits, metrics, capacity, stall, clock, tracer } =
+            parts;
         let batcher = ProposalBatcher::new(
             raft.clone(),
             Arc::clone(&clock),

@@ -26,9 +26,13 @@ use crate::store::background::{
     key_expiry, log_recovery, log_regression, purge_log, raft_failure, scrub, staleness,
 };
 use crate::store::leadership_transfer::LeadershipTransfer;
+use crate::store::options::StoreOptions;
 use crate::store::rpc_server::RpcServer;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::startup::checkpoint_repair::{VERIFY_TOPIC, verify_values};
+use crate::store::startup::identity::LocalNode;
+use crate::store::startup::metrics::Metrics;
+use crate::store::startup::replica::Replica;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
 use crate::store::{RaftStore, replicas, rpc_server, verification};
@@ -45,6 +49,30 @@ pub(super) struct TaskContext {
     /// A task sends a reason to stop the node.
     pub(super) failure: watch::Sender<Option<String>>,
     pub(super) caught_up: watch::Sender<bool>,
+}
+
+impl TaskContext {
+    pub(super) fn new(
+        options: &StoreOptions,
+        node: &LocalNode,
+        replica: &Replica,
+        metrics: &Metrics,
+    ) -> Self {
+        Self {
+            data_dir: Arc::clone(&node.data_dir),
+            elections: Arc::clone(&replica.elections),
+            capacity: Arc::new(ClusterCapacity::new(
+                node.identity.node_id,
+                options.data_bytes_max,
+                options.memory_bytes_max,
+                Arc::clone(&node.disk),
+            )),
+            peer_metrics: metrics.peers.clone(),
+            verify_metrics: metrics.verify.clone(),
+            failure: watch::Sender::new(None),
+            caught_up: watch::Sender::new(false),
+        }
+    }
 }
 
 impl RaftStore {
