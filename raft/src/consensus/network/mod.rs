@@ -1,36 +1,33 @@
 //! The openraft network implementation, through which this node's Raft instance reaches its peers.
 
+mod pipeline;
+mod replication;
+
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
-use hearth_state::codec;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
+use futures_util::{Stream, stream};
 use hearth_state::types::member::Member;
 use hearth_state::types::raft::{TypeConfig, Vote};
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::errors::{
-    NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
-};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::consensus::network::replication::ReplicationState;
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::snapshot_sender::send_snapshot;
 use crate::transport::frame;
-use crate::transport::frame::{FrameReader, KEEPALIVE};
 use crate::transport::handshake::client::Connection;
 use crate::transport::handshake::message::{Channel, PROTOCOL_VERSIONS};
 use crate::transport::handshake::registry::check_term;
@@ -38,22 +35,7 @@ use crate::transport::peers::Peers;
 use crate::transport::peers::match_index::MatchPosition;
 use crate::transport::peers::reachability::Reachability;
 use crate::transport::rpc::link::CallError;
-use crate::transport::rpc::message::{AppendResultV1, RequestV1, ResponseV1, StreamAppendV1};
-use crate::transport::socket::stream::PeerReader;
-
-/// Maximum number of in-flight append requests per replication session.
-const PIPELINE_DEPTH: usize = 32;
-
-/// Time after which a replication session is restarted if a request has no response. Long enough
-/// for a slow fsync on the follower, and short enough to detect a connection whose host has died.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Maximum extension of [`PROGRESS_TIMEOUT`] for a follower whose previous response was slow.
-const PROGRESS_EXTENSION_MAX: Duration = Duration::from_secs(12);
-
-/// Minimum duration of a replication session without entries. While openraft sends a snapshot, it
-/// starts such a session on every commit, and nothing on the follower waits for them.
-const EMPTY_SESSION_DURATION_MIN: Duration = Duration::from_millis(10);
+use crate::transport::rpc::message::{AppendResultV1, RequestV1, ResponseV1};
 
 /// Timeout for a heartbeat response on a fast network. Short enough to report a lost peer promptly.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -260,20 +242,6 @@ impl Peer {
         }
     }
 
-    fn progress_timeout(&self) -> Duration {
-        PROGRESS_TIMEOUT + PROGRESS_EXTENSION_MAX.min(2 * *self.last_append_wait.lock())
-    }
-
-    /// Returns the error that ends a session which has reached `index`, if it delays a purge.
-    fn lag_error(&self, index: u64) -> Option<RpcError> {
-        if index >= self.peers.purge_index.load(Ordering::Relaxed) {
-            return None;
-        }
-        let reason = "the peer lags by more than the retained log and needs a snapshot";
-        tracing::warn!(peer = %self.reachability.member, "{reason}");
-        Some(network_error(reason))
-    }
-
     fn address(&self) -> &str {
         &self.reachability.member.peer
     }
@@ -428,233 +396,6 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let steps =
             [50, 100, 200].into_iter().chain(std::iter::repeat(400)).map(Duration::from_millis);
         Some(Backoff::new(steps))
-    }
-}
-
-/// The state of a replication session.
-enum ReplicationState<S> {
-    /// No connection has been opened because no entries have been sent. Requests that only carry
-    /// the commit index use the control link. While sending a snapshot, openraft starts a session
-    /// for each such request.
-    Unconnected {
-        input: S,
-        since: Instant,
-        has_sent: bool,
-    },
-    Connected(ReplicationSession),
-}
-
-/// One response of a replication session, and the session's next state.
-type ReplicationStep<S> = (Result<AppendResult<TypeConfig>, RpcError>, Option<ReplicationState<S>>);
-
-impl<S> ReplicationState<S>
-where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-{
-    fn new(input: S) -> Self {
-        Self::Unconnected { input, since: Instant::now(), has_sent: false }
-    }
-
-    /// Returns the next response, or `None` once the input has ended and every request has a
-    /// response.
-    async fn next_step(self, peer: &Peer) -> Option<ReplicationStep<S>> {
-        let mut session = match self {
-            Self::Connected(session) => session,
-            Self::Unconnected { mut input, since, has_sent } => {
-                let Some(request) = input.next().await else {
-                    tokio::time::sleep_until(since + EMPTY_SESSION_DURATION_MIN).await;
-                    return None;
-                };
-                if request.entries.is_empty() {
-                    // The log withholds a damaged entry, so this session would never end.
-                    let index = request.prev_log_id.map_or(0, |id| id.index);
-                    if has_sent && let Some(error) = peer.lag_error(index) {
-                        return Some((Err(error), None));
-                    }
-                    // Do not use openraft's timeout, which is shorter than the heartbeat interval.
-                    // On a link with a longer round trip, no session would ever start.
-                    let response = peer.append_empty(&request, peer.progress_timeout()).await;
-                    let next = matches!(response, Ok(Ok(_))).then_some(Self::Unconnected {
-                        input,
-                        since,
-                        has_sent: true,
-                    });
-                    return Some((response, next));
-                }
-                let input = stream::iter([request]).chain(input);
-                match peer.connect(Channel::Append).await {
-                    Ok(connection) => {
-                        let confirmed = peer.peers.match_positions.get(peer.target);
-                        ReplicationSession::start(
-                            Arc::clone(&peer.peers),
-                            connection,
-                            input,
-                            confirmed,
-                        )
-                    }
-                    Err(error) => return Some((Err(error), None)),
-                }
-            }
-        };
-        match session.next_response(peer).await {
-            Ok(None) => None,
-            Ok(Some(response)) => {
-                peer.reachability.record_success(Channel::Append);
-                if let Ok(Some(matched)) = &response
-                    && let Some(error) = peer.lag_error(matched.index)
-                {
-                    return Some((Err(error), None));
-                }
-                Some((Ok(response), Some(Self::Connected(session))))
-            }
-            Err(error) => {
-                peer.reachability.record_failure(Channel::Append, &error);
-                Some((Err(error), None))
-            }
-        }
-    }
-}
-
-/// A pipelined replication session on a dedicated connection. Responses arrive in request order.
-struct ReplicationSession {
-    reader: FrameReader<PeerReader>,
-    /// In-flight requests. The channel closes when no more will be sent, and its capacity limits
-    /// the pipeline depth.
-    in_flight: mpsc::Receiver<SentAppend>,
-    writer: AbortHandle,
-    /// The peer's match position before this session started.
-    confirmed: Option<MatchPosition>,
-}
-
-/// The parts of an append request that are needed to validate its response.
-struct SentAppend {
-    vote: VoteV1,
-    /// ID of the entry that precedes the sent entries.
-    prev: Option<LogIdV1>,
-    /// ID of the last sent entry, or of the preceding entry if none were sent.
-    last: Option<LogIdV1>,
-}
-
-impl SentAppend {
-    fn new(request: &AppendEntriesRequest<TypeConfig>) -> Self {
-        let prev = request.prev_log_id.map(Into::into);
-        let last = request.entries.last().map(|entry| entry.log_id.into()).or(prev);
-        Self { vote: request.vote.into(), prev, last }
-    }
-
-    /// Checks that `response` is consistent with the request. openraft trusts responses and commits
-    /// whatever peers acknowledge.
-    fn check(&self, response: &StreamAppendV1) -> io::Result<()> {
-        let is_consistent = match response {
-            StreamAppendV1::Matched(id) => *id == self.last,
-            StreamAppendV1::Conflict(id) => Some(*id) == self.prev,
-            StreamAppendV1::HigherVote(vote) => return check_term(*vote, self.vote.term),
-        };
-        if is_consistent {
-            Ok(())
-        } else {
-            Err(io::Error::other(format!("the response does not match the request: {response:?}")))
-        }
-    }
-}
-
-impl Drop for ReplicationSession {
-    fn drop(&mut self) {
-        self.writer.abort();
-    }
-}
-
-impl ReplicationSession {
-    fn start<S>(
-        peers: Arc<Peers>,
-        connection: Connection,
-        mut input: S,
-        confirmed: Option<MatchPosition>,
-    ) -> Self
-    where
-        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-    {
-        let Connection { reader, mut writer, .. } = connection;
-        let (sent, in_flight) = mpsc::channel(PIPELINE_DEPTH);
-        let write = tokio::spawn(async move {
-            let mut keepalive = frame::keepalive_interval();
-            loop {
-                let request = tokio::select! {
-                    biased;
-                    request = input.next() => request,
-                    _ = keepalive.tick() => {
-                        // A failed write is detected by the reader, as below.
-                        drop(writer.write_all(&KEEPALIVE).await);
-                        continue;
-                    }
-                };
-                let Some(request) = request else { break };
-                peers.record_advertised_commit(&request);
-                let frame = match RequestV1::encode_append_frame(0, &request) {
-                    Ok(frame) => frame,
-                    Err(error) => {
-                        tracing::error!(%error, "cannot encode log entries for a peer");
-                        return;
-                    }
-                };
-                // The reader detects a failed write, because the response never arrives.
-                if sent.send(SentAppend::new(&request)).await.is_err()
-                    || writer.write_all(&frame).await.is_err()
-                {
-                    return;
-                }
-            }
-            // Keep the write half open until all responses have arrived. Dropping the session
-            // aborts this task.
-            drop(sent);
-            std::future::pending::<()>().await;
-        });
-        Self { reader, in_flight, writer: write.abort_handle(), confirmed }
-    }
-
-    /// Returns the response to the oldest in-flight request, or `None` if there is none and no more
-    /// will be sent.
-    async fn next_response(
-        &mut self,
-        peer: &Peer,
-    ) -> Result<Option<AppendResult<TypeConfig>>, RpcError> {
-        let Some(sent) = self.in_flight.recv().await else {
-            return Ok(None);
-        };
-        let (timeout, started) = (peer.progress_timeout(), Instant::now());
-        let frame = tokio::time::timeout(timeout, self.reader.next_frame()).await;
-        *peer.last_append_wait.lock() = started.elapsed();
-        let frame = frame
-            .map_err(|_| {
-                RPCError::Timeout(Timeout {
-                    action: RPCTypes::AppendEntries,
-                    id: peer.peers.node_id,
-                    target: peer.target,
-                    timeout,
-                })
-            })?
-            .map_err(network_error)?
-            .ok_or_else(|| network_error("the peer closed the replication session"))?;
-        match codec::decode::<ResponseV1>("response", &frame.body).map_err(network_error)? {
-            ResponseV1::StreamAppend(result) => {
-                sent.check(&result).map_err(network_error)?;
-                let term = sent.vote.term;
-                match result {
-                    StreamAppendV1::Matched(last) => {
-                        peer.record_match(term, last.map(|id| id.index))
-                    }
-                    StreamAppendV1::Conflict(id) => {
-                        peer.check_conflict(term, id.index, self.confirmed)?
-                    }
-                    StreamAppendV1::HigherVote(_) => {}
-                }
-                Ok(Some(result.into()))
-            }
-            ResponseV1::Failed(reason) => Err(network_error(reason)),
-            other => {
-                Err(network_error(format!("unexpected response to an append request: {other:?}")))
-            }
-        }
     }
 }
 

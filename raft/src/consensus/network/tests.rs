@@ -3,15 +3,20 @@
 use std::sync::Mutex;
 
 use futures_util::{StreamExt, stream};
+use hearth_state::codec;
+use hearth_state::types::id_codec::{LogIdV1, VoteV1};
 use hearth_state::types::raft::{Entry, LogId, Payload};
 use openraft::network::NetStreamAppend;
 
 use super::*;
+use crate::consensus::network::pipeline::SentAppend;
+use crate::consensus::network::replication::EMPTY_SESSION_DURATION_MIN;
 use crate::transport::handshake::message::{AdmissionV1, HandshakeV1, LocalIdentity};
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::handshake::server::accept_handshake;
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::rpc::link::Link;
+use crate::transport::rpc::message::StreamAppendV1;
 use crate::transport::socket::tcp::{TcpListener, TcpStream};
 
 const CLUSTER: u128 = 7;

@@ -175,7 +175,7 @@ impl RaftStore {
             stopping: self.stopping.clone(),
             metrics: context.peer_metrics.clone(),
         });
-        self.spawn(rpc_server::serve(listener, server));
+        self.spawn(rpc_server::listener::serve(listener, server));
         self.spawn(admission.finish_bootstrap(self.raft.clone(), self.state.clone()));
     }
 

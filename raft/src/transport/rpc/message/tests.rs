@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use hearth_state::codec;
+use hearth_state::codec::CodecError;
 use hearth_state::command::Command;
 use hearth_state::command::batch::CommandBatch;
 use hearth_state::command::op::Op;
@@ -16,8 +17,10 @@ use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1
 use hearth_state::types::member::{Member, MemberRole};
 use hearth_state::types::member_change::{Change, ChangeMode, ChangeOutcome, MemberSummary};
 use hearth_state::types::member_change_error::{ChangeError, Risk};
-use hearth_state::types::raft::{LogId, Membership, Vote};
+use hearth_state::types::membership_codec::MemberAddressV1;
+use hearth_state::types::raft::{Entry, LogId, Membership, TypeConfig, Vote};
 use openraft::EntryPayload;
+use openraft::raft::AppendEntriesRequest;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
@@ -28,6 +31,7 @@ use crate::transport::handshake::message::{
     AdmissionV1, Channel, HandshakeRejection, HandshakeResponseV1, HandshakeV1, NodeInfoV1,
     ProcessV1,
 };
+use crate::transport::rpc::message::replication::EntryV1;
 
 const VOTE: VoteV1 = VoteV1 { term: 3, node_id: 2, committed: true };
 const DIGEST: DigestV1 = DigestV1 { recomputed: 1, incremental: 2 };
