@@ -114,10 +114,13 @@ fn conflict(argument: &str, other: &str) -> Error {
 
 /// Returns the parser. Empty environment variables are parsed as unset; see [`Variables`].
 fn command() -> Command {
-    Cli::command().mut_args(|arg| {
+    // Any of the variables may hold a misplaced secret.
+    without_empty_variables(Cli::command().mut_args(|arg| arg.hide_env_values(true)))
+}
+
+fn without_empty_variables(command: Command) -> Command {
+    command.mut_subcommands(without_empty_variables).mut_args(|arg| {
         let is_empty = arg.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());
-        // Any of the variables may hold a misplaced secret.
-        let arg = arg.hide_env_values(true);
         if is_empty { arg.env(None::<&'static str>) } else { arg }
     })
 }

@@ -384,4 +384,6 @@ fn security_commands_print_the_named_program() {
     let init = print("security init n1=host1");
     assert!(init.contains("  notes --config ") && init.contains(" --program notes\n"), "{init}");
     assert!(print("security issue n2=host2").contains("  notes --config "));
+    let unset = run(hearth("security issue n3=host3").current_dir(&dir).env("HEARTH_PROGRAM", ""));
+    assert!(unset.1.contains("  hearthd --config "), "{unset:?}");
 }

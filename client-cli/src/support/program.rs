@@ -19,15 +19,19 @@ pub(crate) struct ProgramArgs {
     program: PathBuf,
 }
 
+/// Returns the path to run. A bare name refers to the file next to this executable, if there is one,
+/// and is otherwise left for a PATH lookup.
+pub(crate) fn locate(program: &Path) -> PathBuf {
+    let is_bare = program.parent() == Some(Path::new(""));
+    match std::env::current_exe().map(|own| own.with_file_name(program)) {
+        Ok(sibling) if is_bare && sibling.is_file() => sibling,
+        _ => program.to_owned(),
+    }
+}
+
 impl ProgramArgs {
-    /// Returns the path to run. A bare name refers to the file next to this executable, if there is
-    /// one, and is otherwise left for a PATH lookup.
     pub(crate) fn path(&self) -> PathBuf {
-        let is_bare = self.program.parent() == Some(Path::new(""));
-        match std::env::current_exe().map(|own| own.with_file_name(&self.program)) {
-            Ok(sibling) if is_bare && sibling.is_file() => sibling,
-            _ => self.program.clone(),
-        }
+        locate(&self.program)
     }
 
     /// Returns the program as a word of a printed command.

@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::support::failure::Failure;
-use crate::support::program::ProgramArgs;
+use crate::support::program::{DEFAULT_PROGRAM, locate};
 use crate::sys;
 
 const NODE_COUNT: u16 = 3;
@@ -76,8 +76,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `PROGRAM dev`, which restarts nodes that exit, and waits until all nodes are ready.
-    pub(super) async fn start(program: &ProgramArgs) -> Result<Self, Failure> {
+    /// Starts `hearthd dev`, which restarts nodes that exit, and waits until all nodes are ready.
+    pub(super) async fn start() -> Result<Self, Failure> {
         let failed =
             |context: &str, error: std::io::Error| Failure::Failed(format!("{context}: {error}"));
         let directory = TempDir::with_prefix("hearth-check-");
@@ -90,7 +90,8 @@ impl Cluster {
         let log = File::create(directory.path().join("log"));
         let log =
             log.map_err(|error| failed("cannot create a log file for the local cluster", error))?;
-        let supervisor = Command::new(program.path())
+        let hearthd = locate(DEFAULT_PROGRAM.as_ref());
+        let supervisor = Command::new(&hearthd)
             .args(["dev", "--nodes", &NODE_COUNT.to_string(), "--base-port", &port.to_string()])
             .args([
                 "--peer-base-port",
@@ -105,7 +106,8 @@ impl Cluster {
             .stderr(Stdio::inherit())
             .kill_on_drop(true)
             .spawn();
-        let supervisor = supervisor.map_err(|error| program.unavailable(&error))?;
+        let supervisor = supervisor
+            .map_err(|error| failed(&format!("cannot run {}", hearthd.display()), error))?;
         let endpoints = |first: u16| {
             (first..first + NODE_COUNT)
                 .map(|port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port))))

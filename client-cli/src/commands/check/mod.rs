@@ -23,7 +23,6 @@ use crate::support::connection::ConnectionArgs;
 use crate::support::credentials::{log_in, warn_if_unencrypted};
 use crate::support::failure::Failure;
 use crate::support::output::{Output, progress_style};
-use crate::support::program::ProgramArgs;
 use crate::support::scratch::{reachable_endpoints, unique_prefix};
 use crate::support::{duration, scratch};
 
@@ -79,8 +78,6 @@ pub struct Check {
     /// Write an HTML report with the verdict and a timeline of each violation to this file
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    #[command(flatten)]
-    program: ProgramArgs,
 }
 
 impl Check {
@@ -98,7 +95,7 @@ impl Check {
         if let Some(path) = &self.html {
             write_page(path, "")?;
         }
-        let cluster = if self.faults { Some(Cluster::start(&self.program).await?) } else { None };
+        let cluster = if self.faults { Some(Cluster::start().await?) } else { None };
         let client = match &cluster {
             Some(cluster) => cluster.client()?,
             None => connection.client(output)?,

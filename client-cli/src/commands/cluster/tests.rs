@@ -64,7 +64,7 @@ fn dev_status() -> Reply {
 }
 
 const THREE: [&str; 3] = ["n1 voter", "n2 voter", "n3 voter"];
-const LEVELS: [Option<u16>; 3] = [Some(5); 3];
+const LEVELS: [Option<u16>; 3] = [Some(10); 3];
 
 /// Command lines, each with its scripted responses.
 type Cases = Vec<(&'static str, Vec<Reply>)>;
@@ -81,16 +81,16 @@ fn add_and_remove_cases() -> Cases {
     let risk = "n3 is unreachable, and this change removes a reachable voter";
     let forced = change_reply("remove n2", &THREE, &["n1 voter", "n3 voter unreachable"]);
     vec![
-        ("add n4 --peer host4:7080 --yes", add(status_reply(5, &LEVELS, "host"))),
+        ("add n4 --peer host4:7080 --yes", add(status_reply(10, &LEVELS, "host"))),
         (
             "add n4 --peer host4:7080 --http host4:80 --learner --yes -o json",
-            add(status_reply(5, &LEVELS, "host")),
+            add(status_reply(10, &LEVELS, "host")),
         ),
         ("add n4 --peer 127.0.0.1:7083 --yes", add(dev_status())),
         ("add n4 --peer host4:7080 --yes", add(dev_status())),
         (
             "replace n3 n4 --peer 127.0.0.4:7080 --yes",
-            vec![replace, status_reply(5, &LEVELS, "127.0.0.")],
+            vec![replace, status_reply(10, &LEVELS, "127.0.0.")],
         ),
         ("remove n3 --yes", remove(&["n1 voter", "n2 voter", "n3 voter unreachable"], &THREE[..2])),
         ("remove n3 --dry-run", remove(&THREE, &THREE[..2])),
@@ -116,7 +116,7 @@ fn role_and_upgrade_cases() -> Cases {
     let upgraded = change_reply("upgrade", &THREE, &THREE);
     let outdated = rejection("level_too_low", "n2, n3: unreachable or running an older release");
     let latest =
-        rejection("pointless_change", "the cluster is already at the latest feature level, 5");
+        rejection("pointless_change", "the cluster is already at the latest feature level, 10");
     vec![
         ("promote n3 --yes", vec![change_reply("promote n3", &learner, &THREE)]),
         (
@@ -136,11 +136,12 @@ fn role_and_upgrade_cases() -> Cases {
             "update-address n3 --peer host9:7080 --yes",
             vec![change_reply("update the address of n3", &THREE, &THREE)],
         ),
-        ("upgrade", vec![status_reply(4, &LEVELS, "host"), upgraded.clone()]),
-        ("upgrade", vec![status_reply(4, &[Some(5), Some(4), None], "host"), outdated]),
-        ("upgrade -o json", vec![status_reply(5, &[Some(5)], "host"), latest.clone()]),
-        ("upgrade --commit --yes", vec![upgraded]),
-        ("upgrade --commit --yes", vec![latest]),
+        ("upgrade", vec![status_reply(9, &LEVELS, "host"), upgraded.clone()]),
+        ("upgrade", vec![status_reply(9, &[Some(10), Some(9), None], "host"), outdated]),
+        ("upgrade -o json", vec![status_reply(10, &[Some(10)], "host"), latest.clone()]),
+        ("upgrade --commit --yes", vec![status_reply(9, &LEVELS, "host"), upgraded]),
+        ("upgrade --commit --yes", vec![status_reply(10, &LEVELS, "host"), latest]),
+        ("upgrade --commit --yes", vec![status_reply(8, &[Some(9)], "host")]),
     ]
 }
 

@@ -12,6 +12,9 @@ use crate::support::output::{Format, Output};
 
 /// The risk that `--commit` accepts implicitly.
 const NO_DOWNGRADE_RISK: &str = "no-downgrade";
+/// The feature level of the previous release, and its version.
+const LEVEL_OLDEST: u16 = 9;
+const PREVIOUS_RELEASE: &str = "0.4.0";
 
 /// Shows whether the cluster's feature level can be raised, and raises it with --commit.
 #[derive(Debug, clap::Args)]
@@ -52,10 +55,19 @@ struct MemberLevel<'a> {
 impl Upgrade {
     /// Prints the upgrade status, or commits the upgrade.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let cluster = client.cluster().await?;
+        // Only the CLI of a release knows which clients its level would lock out.
+        if cluster.level < LEVEL_OLDEST {
+            return Err(Failure::Failed(format!(
+                "the cluster is at feature level {}, and this version upgrades only from level \
+                 {LEVEL_OLDEST}. Run this command with the hearth of {PREVIOUS_RELEASE}",
+                cluster.level
+            )));
+        }
         if self.commit {
             self.raise_level(client, output).await
         } else {
-            report(client, output).await
+            report(&cluster, client, output).await
         }
     }
 
@@ -75,8 +87,11 @@ impl Upgrade {
     }
 }
 
-async fn report(client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-    let cluster = client.cluster().await?;
+async fn report(
+    cluster: &ClusterStatus,
+    client: &Client,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
     let reason = refusal_reason(client).await?;
     match output.format {
         Format::Json => output.json(&UpgradeOutput {
@@ -85,7 +100,7 @@ async fn report(client: &Client, output: &mut Output<'_>) -> Result<(), Failure>
             possible: reason.is_none(),
             reason: reason.as_deref(),
         }),
-        Format::Table => print_status(&cluster, reason.as_deref(), output),
+        Format::Table => print_status(cluster, reason.as_deref(), output),
     }
 }
 
