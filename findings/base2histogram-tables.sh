@@ -6,7 +6,8 @@
 # Actual:       26 MiB. The first histogram initialises tables for every supported precision, used
 #               or not, and they are never freed. Later histograms have the documented size.
 # Consequence:  openraft 0.10.0-alpha.37 records batch sizes in these histograms, so every Raft
-#               process pays for the tables even if the histograms are never read.
+#               process pays for the tables even if the histograms are never read. openraft
+#               0.10.2 creates them only with its feature runtime-stats.
 # Versions:     base2histogram 0.2.3 on Linux.
 #
 # Needs cargo. Writes only to a temporary directory. Exit status: 0 if the behaviour is unchanged, 1

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use axum::BoxError;
-use hearth_raft::{DataDirError, OpenError};
+use hearth_raft::{BootstrapError, DataDirError, OpenError, RecoveryError};
 
 /// The reason why a node did not start, or has stopped.
 ///
@@ -39,9 +39,9 @@ pub enum NodeErrorKind {
     Bind,
     /// Another node has locked the data directory.
     DataDirInUse,
-    /// The store cannot be opened, has stopped, or cannot be closed.
+    /// The store cannot be opened or closed, or has stopped for any reason after it was opened.
     Store,
-    /// The node may not be a member: the cluster or the data directory belongs to another cluster,
+    /// The node was refused at its start: its peers or its data directory belong to another cluster,
     /// application or node.
     Membership,
     /// The application's setup failed, or its routes or jobs conflict.
@@ -75,19 +75,39 @@ impl NodeError {
     }
 
     pub(crate) fn of_open(error: anyhow::Error) -> Self {
-        let kind = match error.downcast_ref() {
-            Some(OpenError::DataDir(DataDirError::InUse { .. })) => NodeErrorKind::DataDirInUse,
-            Some(
-                OpenError::DataDir(DataDirError::NameMismatch { .. })
-                | OpenError::Bootstrap(_)
-                | OpenError::ClusterMismatch { .. }
-                | OpenError::ApplicationMismatch { .. }
-                | OpenError::Superseded { .. }
-                | OpenError::DuplicateNode { .. },
-            ) => NodeErrorKind::Membership,
+        let kind = match (error.downcast_ref(), error.downcast_ref()) {
+            (Some(error), _) | (_, Some(RecoveryError::Open(error))) => open_kind(error),
+            (_, Some(RecoveryError::DataDir(error))) => data_dir_kind(error),
+            (_, Some(RecoveryError::Rejected { .. })) => NodeErrorKind::Membership,
             _ => NodeErrorKind::Store,
         };
         Self::new(kind, error)
+    }
+}
+
+fn open_kind(error: &OpenError) -> NodeErrorKind {
+    match error {
+        OpenError::DataDir(error) | OpenError::Bootstrap(BootstrapError::DataDir(error)) => {
+            data_dir_kind(error)
+        }
+        OpenError::Bootstrap(
+            BootstrapError::InvalidMemberList(_) | BootstrapError::NotConfigured,
+        )
+        | OpenError::InvalidTimeouts(_) => NodeErrorKind::Config,
+        OpenError::Bootstrap(_)
+        | OpenError::ClusterMismatch { .. }
+        | OpenError::ApplicationMismatch { .. }
+        | OpenError::Superseded { .. }
+        | OpenError::DuplicateNode { .. } => NodeErrorKind::Membership,
+        _ => NodeErrorKind::Store,
+    }
+}
+
+fn data_dir_kind(error: &DataDirError) -> NodeErrorKind {
+    match error {
+        DataDirError::InUse { .. } => NodeErrorKind::DataDirInUse,
+        DataDirError::NameMismatch { .. } => NodeErrorKind::Membership,
+        _ => NodeErrorKind::Store,
     }
 }
 

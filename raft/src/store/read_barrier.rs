@@ -76,7 +76,7 @@ impl ReadBarrier {
         let level = self.unsupported_level.wait().await;
         format!(
             "the cluster is at feature level {level}, but this version requires level \
-             {LEVEL_OLDEST}. Run Hearth 0.4.0 on this node until then. {UPGRADE_ADVICE}"
+             {LEVEL_OLDEST}. {UPGRADE_ADVICE}"
         )
     }
 

@@ -22,7 +22,9 @@ pub(crate) fn clap_error(error: &clap::Error, sources: &Sources) -> ConfigError 
             let cause = error.source().map(ToString::to_string).unwrap_or_default();
             format!("invalid value {value:?} for {name}: {cause}")
         }
-        (ErrorKind::InvalidValue, None) => format!("{name} requires a value"),
+        (ErrorKind::InvalidValue | ErrorKind::ValueValidation, None) => {
+            format!("{name} requires a value")
+        }
         (ErrorKind::InvalidValue, Some(value)) => {
             let valid = context(ContextKind::ValidValue).unwrap_or_default();
             format!("invalid value {value:?} for {name}: expected one of {valid}")
@@ -44,6 +46,9 @@ pub(crate) fn clap_error(error: &clap::Error, sources: &Sources) -> ConfigError 
                 "unexpected argument {command}: expected a flag or one of the subcommands dev, \
                  bootstrap, restore and recover"
             )
+        }
+        (ErrorKind::ArgumentConflict, _) if argument.is_empty() => {
+            "a subcommand must be the first argument. Put its flags after it".to_owned()
         }
         (ErrorKind::ArgumentConflict, _) => match context(ContextKind::PriorArg) {
             Some(prior) if prior != argument => format!("{name} cannot be used with {prior}"),

@@ -32,7 +32,7 @@ async fn invalid_settings_are_named_by_their_keys() {
         (valid().set("log.level", "debug"), "log.level: has no effect"),
         (valid().request_timeout(Duration::ZERO), "request_timeout: "),
         (valid().name("a b"), "\"a b\" for name"),
-        (valid().join(Vec::<SocketAddr>::new()), "join"),
+        (valid().join(Vec::<SocketAddr>::new()), "join requires a value"),
         (valid().join(["[::1]:7080", "[::1]:0"]), "for join: cannot connect to port 0"),
         (valid().initial_cluster([("a", "h:1"), ("a", "h:2")]), "a is listed twice"),
         (valid().http_advertise("host"), "for http_advertise"),
@@ -96,7 +96,10 @@ async fn unusable_data_directories_have_distinct_kinds() {
     let config = single_node(&directory);
     let node = empty_app().start(config.clone()).await.unwrap();
     within_timeout(node.ready()).await.unwrap();
-    assert_eq!(failure(empty_app(), config.clone()).await.kind(), NodeErrorKind::DataDirInUse);
+    let second = |rejoin| failure(empty_app(), config.clone().set("rejoin", rejoin));
+    for error in futures_util::future::join_all([false, true].map(second)).await {
+        assert_eq!(error.kind(), NodeErrorKind::DataDirInUse, "{error}");
+    }
     node.shutdown().await.unwrap();
     assert_eq!(failure(empty_app(), config.name("other")).await.kind(), NodeErrorKind::Membership);
 }
