@@ -228,6 +228,7 @@ impl Client {
 }
 
 /// Builds the request for `operations`.
+#[doc(hidden)]
 pub fn build_request(
     operations: &[Operation],
     idempotency_key: Option<&IdempotencyKey>,

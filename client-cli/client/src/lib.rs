@@ -21,14 +21,13 @@
 //! - A [`watch::Watch`] neither loses nor duplicates events, even when it switches endpoints.
 //!
 //! ```no_run
-//! # async fn example() -> Result<(), hearth_client::store::Error> {
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use hearth_client::store::Key;
 //! use hearth_client::{Client, Options};
 //!
 //! const GREETING: Key<String> = Key::new("greeting");
 //!
-//! let addresses = ["127.0.0.1:8080", "127.0.0.1:8081"];
-//! let endpoints = addresses.iter().flat_map(|text| text.parse()).collect();
+//! let endpoints = vec!["127.0.0.1:8080".parse()?, "127.0.0.1:8081".parse()?];
 //! let store = Client::new(endpoints, Options::default())?.store();
 //! let revision = store.put(GREETING, "hello").if_absent().await?;
 //! assert_eq!(store.get(GREETING).await?.map(|entry| entry.revision), Some(revision));
@@ -87,7 +86,7 @@ mod wire;
 pub use hearth_api::limits;
 
 #[doc(inline)]
-pub use crate::{client::Client, options::Options};
+pub use crate::{client::Client, error::Error, options::Options};
 
 /// Raw requests, for Hearth's own tools. Any release may change them.
 #[doc(hidden)]

@@ -46,7 +46,7 @@ pub struct LogsOptions {
     /// Maximum number of past lines, keeping the most recent. Does not limit new lines when
     /// following.
     pub limit: Option<u64>,
-    /// Maximum time to spend reconnecting after the stream breaks.
+    /// Maximum time to spend reconnecting after the stream breaks. The default is zero.
     pub reconnect_timeout: Duration,
 }
 

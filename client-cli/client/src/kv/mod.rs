@@ -191,6 +191,7 @@ impl Client {
 
 impl Consistency {
     /// Adds the query parameter for this level, unless it is the server's default.
+    #[doc(hidden)]
     pub fn add_to_query(self, query: Query) -> Query {
         match self {
             Self::Linearizable => query,
@@ -203,6 +204,7 @@ impl Consistency {
 }
 
 /// Returns the store revision reported in the response headers, if any.
+#[doc(hidden)]
 pub fn store_revision(headers: &hyper::HeaderMap) -> Option<u64> {
     headers.get(HEARTH_REVISION)?.to_str().ok()?.parse().ok()
 }

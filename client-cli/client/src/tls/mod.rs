@@ -171,6 +171,7 @@ fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
 
 /// Performs the TLS handshake on a new connection. On failure, returns a description of the error.
 /// No request data has been sent at that point.
+#[doc(hidden)]
 pub async fn connect_tls(
     connector: &TlsConnector,
     endpoint: &Endpoint,
@@ -287,6 +288,7 @@ fn as_rustls_error(error: &io::Error) -> Option<&rustls::Error> {
 }
 
 /// Formats a Unix timestamp in seconds, for example as `2027-12-21T00:00:00Z`.
+#[doc(hidden)]
 pub fn format_timestamp(seconds: u64) -> String {
     /// The end of the year 9999, which means "no expiry" in certificates. Later times cannot be
     /// formatted.
