@@ -33,11 +33,11 @@ pub struct NodeError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum NodeErrorKind {
-    /// A setting is unknown or invalid, or names a certificate, secret or directory that is unusable.
+    /// A setting is unknown or invalid, or names an unusable certificate, secret or backup directory.
     Config,
     /// An address cannot be bound. The source is an `io::Error`.
     Bind,
-    /// Another node has locked the data directory.
+    /// Another node has locked the data directory, and did not release it within ten seconds.
     DataDirInUse,
     /// The store cannot be opened or closed, or has stopped for any reason after it was opened.
     Store,

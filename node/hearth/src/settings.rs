@@ -29,7 +29,8 @@ use std::time::Duration;
 
 /// The argument of [`App::setup`](crate::App::setup). Every field must be a long flag.
 pub trait Settings: clap::Args + Send + 'static {
-    /// The fields that diagnostics must not reveal.
+    /// The fields that diagnostics, errors and the help must not reveal. `--print-config` prints
+    /// them.
     const SECRETS: &'static [&'static str] = &[];
     /// The tables of the file that the fields belong to, for messages. With `mail.smtp`, the field
     /// `mail_smtp_host` is called `mail.smtp.host`.

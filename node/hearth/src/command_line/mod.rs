@@ -12,7 +12,7 @@ use crate::config::layers::{collect_flags, read_config_file};
 use crate::config::options::{self, NodeOptions};
 use crate::config::program::Program;
 use crate::config::settings::{DEFAULT_APP_LISTEN, Settings};
-use crate::config::sources::{Source, Sources};
+use crate::config::sources::Source;
 use crate::config::{help, otel, resolve, variables};
 use crate::dev::options::DevOptions;
 use crate::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
@@ -144,7 +144,7 @@ fn parse_action(
     let without_variables =
         |command: clap::Command| command.mut_args(|arg| arg.env(None::<&'static str>));
     let command = without_variables(parser(program)).mut_subcommands(without_variables);
-    let mut sources = Sources::new(program.tables);
+    let mut sources = program.new_sources();
     let parsed = command.clone().try_get_matches_from(&args).or_else(|error| match error.kind() {
         // A required setting may be in a variable or the file.
         ErrorKind::MissingRequiredArgument => {

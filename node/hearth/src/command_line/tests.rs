@@ -685,3 +685,32 @@ fn application_has_its_argument_groups_and_its_listener() {
             .contains("serves everything on http_listen")
     );
 }
+
+#[test]
+fn secrets_are_not_revealed() {
+    #[derive(clap::Args)]
+    struct Bank<const HAS_TYPO: bool> {
+        // A variable that every process has.
+        #[arg(long, env = "PATH")]
+        card_pin: u16,
+    }
+    impl<const HAS_TYPO: bool> crate::settings::Settings for Bank<HAS_TYPO> {
+        const SECRETS: &[&str] = &[if HAS_TYPO { "card-pin" } else { "card_pin" }];
+    }
+
+    let bank = program().with_settings::<Bank<false>>();
+    for (program, argument, expected) in [
+        (bank, "--help", "[env: PATH]"),
+        (bank, "--card-pin=s3cret", "invalid value for --card-pin: invalid digit"),
+        (program().with_settings::<Bank<true>>(), "--card-pin=1", "not the name of a field"),
+    ] {
+        let action = parse_action(&program, vec!["bank".into(), argument.into()], |_| None);
+        let text = format!("{action:?}");
+        assert!(text.contains(expected) && !text.contains("s3cret"), "{text}");
+    }
+}
+
+#[test]
+fn misplaced_subcommand_is_explained() {
+    assert!(parse_error(&[], &["--name=a", "recover"]).contains("must be the first argument"));
+}

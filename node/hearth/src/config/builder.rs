@@ -13,7 +13,7 @@ use crate::config::error::{ConfigError, clap_error};
 use crate::config::options::NodeOptions;
 use crate::config::program::Program;
 use crate::config::settings::Settings;
-use crate::config::sources::{Source, Sources};
+use crate::config::sources::Source;
 use crate::config::{layers, resolve};
 
 /// The settings of the `tracing` subscriber, which only `App::main` installs.
@@ -69,7 +69,7 @@ impl Config {
     }
 
     /// Sets the address of the application's router. The default is 127.0.0.1:8000. Any but a
-    /// loopback address requires `app.tls_cert` or `app.insecure`.
+    /// loopback address requires [TLS](Self::app_tls_files) or `set("app.insecure", true)`.
     pub fn app_listen(self, address: impl Into<SocketAddr>) -> Self {
         self.set("app.listen", address.into())
     }
@@ -123,6 +123,11 @@ impl Config {
         self.insert("security.tls_cert", cert.as_ref()).insert("security.tls_key", key.as_ref())
     }
 
+    /// Sets the PEM certificate chain and private key of the application's router.
+    pub fn app_tls_files(self, cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Self {
+        self.insert("app.tls_cert", cert.as_ref()).insert("app.tls_key", key.as_ref())
+    }
+
     /// Requires credentials of clients, and sets the file of tokens from `hearth security init`.
     pub fn tokens_file(self, path: impl AsRef<Path>) -> Self {
         self.insert("security.tokens", path.as_ref())
@@ -158,7 +163,7 @@ impl Config {
     pub(crate) fn resolve(&self, program: &Program) -> Result<NodeOptions, ConfigError> {
         program.check_keys(&Settings::keys())?;
         let keys = program.keys().no_binary_name(true).mut_args(|key| key.env(None::<&str>));
-        let (mut flags, mut sources) = (Vec::new(), Sources::new(program.tables));
+        let (mut flags, mut sources) = (Vec::new(), program.new_sources());
         for (id, text) in &self.values {
             let key = layers::find_key(&keys, id, program.tables).map_err(ConfigError)?;
             sources.insert(id, Source::Code);

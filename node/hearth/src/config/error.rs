@@ -16,8 +16,14 @@ pub(crate) struct ConfigError(pub(crate) String);
 pub(crate) fn clap_error(error: &clap::Error, sources: &Sources) -> ConfigError {
     let context = |kind| error.get(kind).map(ToString::to_string).filter(|text| !text.is_empty());
     let argument = context(ContextKind::InvalidArg).unwrap_or_default();
-    let name = sources.name_of_flag(argument.split(' ').next().unwrap_or_default());
+    let flag = argument.split(' ').next().unwrap_or_default();
+    let name = sources.name_of_flag(flag);
     let message = match (error.kind(), context(ContextKind::InvalidValue)) {
+        (_, Some(value)) if sources.secret_flags.iter().any(|secret| secret == flag) => {
+            let cause = error.source().map(|cause| format!(": {cause}"));
+            let cause = cause.filter(|cause| !cause.contains(&value)).unwrap_or_default();
+            format!("invalid value for {name}{cause}")
+        }
         (ErrorKind::ValueValidation, Some(value)) => {
             let cause = error.source().map(ToString::to_string).unwrap_or_default();
             format!("invalid value {value:?} for {name}: {cause}")

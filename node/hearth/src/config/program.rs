@@ -2,11 +2,12 @@
 
 use std::any::Any;
 
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::config::error::ConfigError;
 use crate::config::help;
 use crate::config::settings::{SECTIONS, Settings, split_section, variable_name};
+use crate::config::sources::Sources;
 use crate::settings::{self, Check};
 
 /// The application's settings, whose type only its `setup` knows.
@@ -19,7 +20,7 @@ pub(crate) struct Program {
     /// Whether the application has a router, or a setup that may add one.
     pub(crate) has_router: bool,
     pub(crate) is_single_address: bool,
-    pub(super) secrets: &'static [&'static str],
+    pub(crate) secrets: &'static [&'static str],
     pub(crate) tables: &'static [&'static str],
     augment: fn(Command) -> Command,
     pub(super) parse: fn(&ArgMatches, &mut Check<'_>) -> clap::error::Result<ApplicationSettings>,
@@ -64,6 +65,7 @@ impl Program {
             let id = arg.get_id().as_str();
             let heading = split_section(id).map_or("Application", |_| help::heading(id));
             let arg = arg.clone().help_heading(heading);
+            let arg = if self.secrets.contains(&id) { arg.hide_env_values(true) } else { arg };
             if arg.get_env().is_some() { arg } else { arg.env(variable_name(id)) }
         };
         (self.augment)(Command::new("keys")).get_arguments().map(complete).collect()
@@ -71,13 +73,25 @@ impl Program {
 
     /// Rejects settings of the application that the parser cannot tell from those in `own`.
     pub(crate) fn check_keys(&self, own: &Command) -> Result<(), ConfigError> {
-        for arg in self.application_keys() {
+        let keys = self.application_keys();
+        if let Some(id) = self.secrets.iter().find(|id| keys.iter().all(|it| it.get_id() != *id)) {
+            return Err(ConfigError(format!(
+                "Settings::SECRETS has {id:?}, which is not the name of a field. Correct it"
+            )));
+        }
+        for arg in keys {
             let is_same = |it: &Arg| it.get_id() == arg.get_id() || it.get_long() == arg.get_long();
             let reason = match arg.get_long() {
                 None => "is not a long flag. Add #[arg(long)]",
                 Some("help" | "version") => "has the name of a built-in flag. Rename it",
                 Some(_) if own.get_arguments().any(is_same) => {
                     "has the name of one of Hearth's. Rename it"
+                }
+                Some(_) if matches!(arg.get_short(), Some('h' | 'V')) => {
+                    "has the short name of a built-in flag. Change it"
+                }
+                Some(_) if matches!(arg.get_action(), ArgAction::Count | ArgAction::SetFalse) => {
+                    "has an action that a file cannot express. Make it a bool or a number"
                 }
                 Some(_) => continue,
             };
@@ -93,6 +107,14 @@ impl Program {
     pub(crate) fn extend(&self, command: Command) -> Command {
         let application = (self.augment)(Command::new("keys"));
         command.args(self.application_keys()).groups(application.get_groups())
+    }
+
+    /// Returns the record of where the settings come from, which is still empty.
+    pub(crate) fn new_sources(&self) -> Sources {
+        let keys = self.application_keys();
+        let secrets = keys.iter().filter(|key| self.secrets.contains(&key.get_id().as_str()));
+        let flags = secrets.filter_map(Arg::get_long).map(|name| format!("--{name}"));
+        Sources::new(self.tables, flags.collect())
     }
 
     /// Returns all settings.

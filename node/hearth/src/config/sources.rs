@@ -21,11 +21,13 @@ pub(crate) struct Sources {
     explicit: BTreeMap<String, Source>,
     /// See [`Settings::TABLES`](crate::settings::Settings::TABLES).
     tables: &'static [&'static str],
+    /// The flags whose values no error may quote.
+    pub(super) secret_flags: Vec<String>,
 }
 
 impl Sources {
-    pub(crate) fn new(tables: &'static [&'static str]) -> Self {
-        Self { explicit: BTreeMap::new(), tables }
+    pub(crate) fn new(tables: &'static [&'static str], secret_flags: Vec<String>) -> Self {
+        Self { explicit: BTreeMap::new(), tables, secret_flags }
     }
 
     pub(crate) fn insert(&mut self, id: &str, source: Source) {

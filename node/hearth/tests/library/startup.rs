@@ -38,6 +38,7 @@ async fn invalid_settings_are_named_by_their_keys() {
         (valid().http_advertise("host"), "for http_advertise"),
         (valid().peer_advertise("host"), "for peer_advertise"),
         (valid().app_listen(([127, 0, 0, 1], 0)), "app.listen: test serves everything"),
+        (valid().app_tls_files("cert", "key"), "app.tls_cert: test serves everything"),
         (valid().tls_files("/missing/cert", "/missing/key"), "/missing/"),
         (valid().tokens_file("/missing/tokens"), "/missing/tokens"),
         (valid().peer_secret_file("/missing/secret"), "/missing/secret"),
