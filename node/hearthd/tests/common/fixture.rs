@@ -108,7 +108,7 @@ pub fn assert_error(reply: &Reply, status: u16, code: &str) {
     );
 }
 
-/// Flips a bit in the middle of the log records in `data_dir`, and returns the file's path and new
+/// Flips bits in the middle of the log records in `data_dir`, and returns the file's path and new
 /// contents.
 pub fn corrupt_log(data_dir: &Path) -> (PathBuf, Vec<u8>) {
     let files = std::fs::read_dir(data_dir.join("log")).unwrap().map(|file| file.unwrap().path());
@@ -118,7 +118,8 @@ pub fn corrupt_log(data_dir: &Path) -> (PathBuf, Vec<u8>) {
         .unwrap();
     let mut bytes = std::fs::read(&file).unwrap();
     let middle = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 2;
-    bytes[middle] ^= 4;
+    // A single byte may be a sector tag or part of a header, whose damage loses no entry.
+    bytes[middle..][..256].iter_mut().for_each(|byte| *byte ^= 4);
     std::fs::write(&file, &bytes).unwrap();
     (file, bytes)
 }
