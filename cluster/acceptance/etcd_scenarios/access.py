@@ -22,7 +22,7 @@ import requests
 from hearth_node import Node
 
 from .cluster import Cluster
-from .routes import LEASE, MALFORMED, PASSED, RPCS, UNAVAILABLE, Client, all_routes
+from .routes import LEASE, MALFORMED, PASSED, ROOT, RPCS, UNAVAILABLE, Client, all_routes
 from .sandbox import beside_hearthd, ensure, ensure_equal, kill, run, wait_until
 
 GOLDEN = pathlib.Path(__file__).with_suffix(".txt")
@@ -368,9 +368,15 @@ def compare_with_etcd(survey, source):
 
 
 def upgrade(survey):
-    """With BASELINE_HEARTHD, the voter runs the previous release."""
+    """The voter has the data of 0.4.0. With BASELINE_HEARTHD, it also runs that release."""
     voter = survey.voter
+    voter.data_dir.mkdir()
+    run("tar", "-xzof", ROOT / "raft/tests/fixtures/0.4.0/data.tar.gz", cwd=voter.data_dir)
     voter.restart(PATIENT, hearthd=os.environ.get("BASELINE_HEARTHD"))
+    # That data has a root user of its own.
+    token = call(voter.anonymous, "/v3/auth/authenticate", name="root", password="root")["token"]
+    call(Client(voter.http, voter.etcd, token), "/v3/auth/disable")
+    call(voter.anonymous, "/v3/auth/user/delete", name="root")
     add_keys(voter.anonymous)
     add_users(voter.anonymous)
     call(voter.anonymous, "/v3/auth/enable")
