@@ -126,6 +126,8 @@ const COUNT_PREFIX: &str = "checks of ";
 const SEEDS_MIN: u64 = Procedure::ALL.len() as u64;
 /// Number of lines that are shown from the end of a failed seed's output.
 const FAILURE_LINES: usize = 80;
+/// Real time after which a seed fails. A task that never waits stops the simulated clock.
+const SEED_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Returns the trace of a simulation, and whether every invariant held. It runs in a child process,
 /// because tokio's random choices depend on how many runtimes the process has created.
@@ -158,6 +160,11 @@ fn no_seed_breaks_an_invariant() {
     if std::env::var_os(LOG_VAR).is_some() {
         tracing::subscriber::set_global_default(log::LogSubscriber::default()).unwrap();
     }
+    std::thread::spawn(|| {
+        std::thread::sleep(SEED_TIMEOUT);
+        eprintln!("the seed did not finish within {SEED_TIMEOUT:?}. Look for a busy loop");
+        std::process::exit(1);
+    });
     let seed = seed.parse().unwrap();
     let mut run = Run::new(seed);
     let result = run.run_phases(Procedure::of_seed(seed));

@@ -240,8 +240,17 @@ impl LeaderRouter {
     pub(super) async fn wait_before_retry(&self) {
         let mut leadership = self.leadership.clone();
         leadership.mark_unchanged();
-        // The caller retries whether leadership changed, the channel closed or the delay elapsed.
-        drop(tokio::time::timeout(RETRY_DELAY, leadership.changed()).await);
+        wait_for_change(&mut leadership, RETRY_DELAY).await;
+    }
+}
+
+/// Waits until `leadership` changes or `delay` has passed. The channel closes if Raft fails, which
+/// must not turn the caller's retries into a busy loop.
+pub(super) async fn wait_for_change(leadership: &mut watch::Receiver<Leadership>, delay: Duration) {
+    tokio::select! {
+        biased;
+        Ok(()) = leadership.changed() => {}
+        () = tokio::time::sleep(delay) => {}
     }
 }
 
@@ -303,4 +312,16 @@ pub(super) fn watch_leadership(
         }
     });
     (receiver, task)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_is_delayed_after_raft_has_failed() {
+        let (mut closed, started) = (watch::channel(Leadership::default()).1, Instant::now());
+        wait_for_change(&mut closed, RETRY_DELAY).await;
+        assert_eq!(started.elapsed(), RETRY_DELAY);
+    }
 }

@@ -14,7 +14,7 @@ use openraft::async_runtime::WatchReceiver;
 use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::{BootTime, Clock, ClockSample, wall_clock_ms};
 use crate::consensus::state_machine::StateHandle;
-use crate::store::leader_router::LeaderRouter;
+use crate::store::leader_router::{LeaderRouter, wait_for_change};
 use crate::transport::handshake::message::Channel;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 use crate::transport::rpc::single_call;
@@ -40,7 +40,7 @@ pub(crate) async fn run(
     let mut delay = INITIAL_RETRY_DELAY;
     while !initialize_clock(&router, &state, &clock).await {
         // Retry whether leadership changed, the channel closed or the delay elapsed.
-        drop(tokio::time::timeout(delay, leadership.changed()).await);
+        wait_for_change(&mut leadership, delay).await;
         delay = (delay * 2).min(SYNC_INTERVAL);
     }
     // Write the anchors after every start, because the machine may have rebooted.
