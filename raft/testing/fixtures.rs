@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hearth_state::codec::{decode_v2, encode_v2};
 use hearth_state::command::Command;
 use hearth_state::command::context::WriteContext;
-use hearth_state::command::key::Key;
+use hearth_state::command::key::{Key, KeyRange};
 use hearth_state::command::op::{Condition, Expiry, Op, Precondition, Predicate, Txn, TxnOp};
 use hearth_state::command::principal::Submitter;
 use hearth_state::command::reply::{Reply, TxnError};
@@ -69,6 +69,17 @@ pub(crate) fn plain(op: &Op) -> Command {
 pub(crate) fn idempotent(op: &Op, key: &str, window_ms: u64) -> Command {
     let (key, window) = (key.parse().unwrap(), Duration::from_millis(window_ms));
     Command::encode_idempotent(&WriteContext::default(), op, &key, window).unwrap()
+}
+
+pub(crate) fn sequenced_key(sequence: u128, number: u64) -> String {
+    format!("~{sequence:032x}~{number:016x}")
+}
+
+/// Applies a membership with this feature level at the next log index.
+pub(crate) fn set_level(state: &mut State, level: u16) {
+    let members = BTreeMap::from([(1, Member { level, ..Member::new("n1", "localhost:1") })]);
+    let membership = Membership::new(vec![[1].into()], members).unwrap();
+    state.apply_membership(LogId::new_term_index(1, state.applied_index() + 1), membership);
 }
 
 /// Applies `command` at the next log index and returns its events.
@@ -143,6 +154,16 @@ pub(crate) fn acquire(lock: &str, session: u64, permits: u32) -> Op {
 
 pub(crate) fn condition(key: &str, predicate: Predicate) -> Condition {
     Condition { key: key.into(), predicate }
+}
+
+pub(crate) fn unchanged(range: KeyRange, revision: u64, count: u64) -> Condition {
+    let predicate = Predicate::Unchanged { end: range.end, revision, count };
+    Condition { key: range.start, predicate }
+}
+
+pub(crate) fn txn_put_keeping_expiry(key: &str, value: impl AsRef<[u8]>) -> TxnOp {
+    let value = Bytes::copy_from_slice(value.as_ref());
+    TxnOp::PutKeepingExpiry { key: key.into(), value, content_type: "t".into() }
 }
 
 pub(crate) fn txn_get(key: &str) -> TxnOp {

@@ -70,6 +70,8 @@ struct Model {
     locks: BTreeMap<String, Vec<QueueEntry>>,
     /// Cached replies, oldest first.
     cached_replies: Vec<CachedReply>,
+    /// Whether the feature level is 10.
+    has_sequences: bool,
 }
 
 impl Model {
@@ -79,6 +81,9 @@ impl Model {
             Some(&*cached.idempotency_key) == idempotency_key
                 && cached.expires_at_ms > self.clock_ms
         });
+        // The steps use only one sequence.
+        let sequenced = idempotency_key.filter(|key| self.has_sequences && key.starts_with('~'));
+        let is_later = |it: &CachedReply| sequenced.is_some_and(|key| *it.idempotency_key > *key);
         let reply = match (cached, idempotency_key) {
             (Some(cached), _) if cached.op == *op => {
                 return CommittedWrite {
@@ -88,11 +93,15 @@ impl Model {
                 };
             }
             (Some(_), _) => Reply::KeyReused,
+            (None, _) if self.cached_replies.iter().any(is_later) => Reply::KeyReused,
             (None, None) => self.apply_and_count(op, 4 << 20),
             (None, Some(idempotency_key)) => {
                 let reply = self.apply_and_count(op, 16 << 10);
                 if !matches!(reply, Reply::Rejected(_)) {
                     self.evict_expired();
+                    if sequenced.is_some() {
+                        self.cached_replies.retain(|it| !it.idempotency_key.starts_with('~'));
+                    }
                     self.cached_replies.push(CachedReply {
                         idempotency_key: idempotency_key.into(),
                         op: op.clone(),
@@ -337,7 +346,9 @@ impl Model {
                 }
                 Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
                 Predicate::Version(expected) => value.map_or(0, |v| v.version) == *expected,
-                Predicate::Compare(_) => unreachable!("not generated"),
+                Predicate::Compare(_) | Predicate::Unchanged { .. } => {
+                    unreachable!("not generated")
+                }
             }
         });
         let before = self.clone();
@@ -370,6 +381,13 @@ impl Model {
                 }
                 let created = self.put(revision, key, value, content_type, *ttl_ms);
                 self.keys.get_mut(key).unwrap().session = *session;
+                TxnResult::Put { created }
+            }
+            TxnOp::PutKeepingExpiry { key, value, content_type } => {
+                let kept = self.keys.get(key).map(|old| (old.expires_at_ms, old.session));
+                let created = self.put(revision, key, value, content_type, None);
+                let new = self.keys.get_mut(key).unwrap();
+                (new.expires_at_ms, new.session) = kept.unwrap_or_default();
                 TxnResult::Put { created }
             }
             TxnOp::Delete { key } => {
@@ -526,13 +544,14 @@ fn with_valid_ids(mut op: Op, model: &Model) -> Op {
     op
 }
 
-/// One test step: either an operation with an offset to the leader's clock, or a round trip of the
-/// state through its items or a checkpoint.
+/// One test step: an operation with an offset to the leader's clock, a round trip of the state
+/// through its items or a checkpoint, or an upgrade.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
     Apply { op: Op, idempotency_key: Option<String>, clock_ms: i64 },
     Rebuild,
     Checkpoint,
+    RaiseLevel,
 }
 
 fn key() -> impl Strategy<Value = Key> {
@@ -589,6 +608,9 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
                 session: session.filter(|_| ttl_ms.is_none())
             }
         ),
+        (key(), value(), content_type()).prop_map(|(key, value, content_type)| {
+            TxnOp::PutKeepingExpiry { key, value, content_type }
+        }),
         key().prop_map(|key| TxnOp::Delete { key }),
         key().prop_map(|key| TxnOp::Get { key }),
         (key(), -9..9i64, ttl(), prop::option::of(-9..0i64), prop::option::of(0..9i64)).prop_map(
@@ -669,17 +691,22 @@ fn session_op() -> impl Strategy<Value = Op> {
 }
 
 fn apply_step() -> impl Strategy<Value = Step> {
-    let idempotency_key =
-        prop::option::weighted(0.4, prop::sample::select(vec!["k1", "k2", "k3", "k4", "k5"]));
+    let keys = (1..5).flat_map(|number| [format!("k{number}"), sequenced_key(1, number)]);
+    let idempotency_key = prop::option::weighted(0.5, prop::sample::select(Vec::from_iter(keys)));
     (op(), idempotency_key, -200..500i64).prop_map(|(op, idempotency_key, clock_ms)| Step::Apply {
         op,
-        idempotency_key: idempotency_key.map(String::from),
+        idempotency_key,
         clock_ms,
     })
 }
 
 pub(crate) fn step() -> impl Strategy<Value = Step> {
-    prop_oneof![20 => apply_step(), 1 => Just(Step::Rebuild), 2 => Just(Step::Checkpoint)]
+    prop_oneof![
+        20 => apply_step(),
+        1 => Just(Step::Rebuild),
+        2 => Just(Step::Checkpoint),
+        2 => Just(Step::RaiseLevel),
+    ]
 }
 
 /// Runs `steps`. `checkpoint` writes a checkpoint and returns the state to continue with.
@@ -710,6 +737,11 @@ pub(crate) fn run_steps(steps: Vec<Step>, mut checkpoint: impl FnMut(State) -> S
                     "{op:?} with idempotency key {key:?}"
                 );
                 model.assert_matches(&state);
+            }
+            Step::RaiseLevel => {
+                index += 1;
+                set_level(&mut state, 10);
+                (model.has_sequences, model.revision) = (true, model.revision.max(1));
             }
             Step::Rebuild => {
                 let restored = rebuild(&state);

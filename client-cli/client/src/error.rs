@@ -13,6 +13,9 @@ use serde_json::{Map, Value};
 use crate::endpoint::Endpoint;
 use crate::idempotency::IdempotencyKey;
 
+/// The end of the error with which release 0.4.0 rejects a long transaction.
+pub(crate) const OLD_TXN_LIMIT: &str = "entries; the limit is 128";
+
 type Source = Box<dyn std::error::Error + Send + Sync>;
 
 /// An error from a client call. Its message is complete without its source.
@@ -108,6 +111,8 @@ pub struct Problem {
     pub oldest_revision: Option<u64>,
     /// For `compacted` and `future_revision`, the newest revision that can be read.
     pub newest_revision: Option<u64>,
+    /// For an error that depends on the data, such as `key_not_found`, the revision of the store.
+    pub store_revision: Option<u64>,
     /// For `risky_change`, the name with which to accept the risk.
     pub risk: Option<String>,
 }
@@ -163,6 +168,7 @@ impl Problem {
             current_revision: None,
             oldest_revision: None,
             newest_revision: None,
+            store_revision: None,
             risk: None,
         }
     }
@@ -207,6 +213,7 @@ impl Problem {
                 .oldest_revision
                 .or(header(HEARTH_OLDEST_REVISION).parse().ok()),
             newest_revision: details.newest_revision,
+            store_revision: crate::kv::store_revision(headers),
             risk: Some(header(HEARTH_RISK).to_owned()).filter(|risk| !risk.is_empty()),
         })
     }
@@ -222,6 +229,8 @@ impl Problem {
     /// or on the principal.
     pub(crate) fn is_definitive(&self) -> bool {
         match self.status {
+            // A later release may have applied a transaction that is too long for 0.4.0.
+            413 if self.detail.ends_with(OLD_TXN_LIMIT) => false,
             400 | 412 | 413 | 414 | 415 | 422 | 431 => true,
             // Other conflicts depend on the current cluster membership.
             404 | 409 => [
@@ -319,6 +328,7 @@ mod tests {
                 current_revision: Some(7),
                 oldest_revision: Some(5),
                 newest_revision: Some(9),
+                store_revision: None,
                 risk: Some("quorum".into()),
             }
         );

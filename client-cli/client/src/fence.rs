@@ -18,6 +18,13 @@ impl Fence {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// Returns the decoded name of the lock, and the token.
+    pub(crate) fn parts(&self) -> (String, u64) {
+        let (name, token) = self.0.rsplit_once('/').unwrap_or_default();
+        let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
+        (name.into_owned(), token.parse().unwrap_or_default())
+    }
 }
 
 impl FromStr for Fence {

@@ -21,7 +21,7 @@ pub struct ListOptions {
     /// Groups the keys that contain this string after the prefix into [`Page::prefixes`]. It must
     /// not be empty, and cannot be combined with a range.
     pub delimiter: Option<String>,
-    /// The first key of a range, inclusive. A range cannot be combined with a prefix.
+    /// The first key of a range, inclusive. A range narrows the prefix.
     pub start: Option<String>,
     /// The end of a range, exclusive.
     pub end: Option<String>,
@@ -32,6 +32,8 @@ pub struct ListOptions {
     pub count: bool,
     /// The key or common prefix after which to start, in listing order.
     pub after: Option<String>,
+    /// Number of keys to skip after that. Cannot be combined with a delimiter.
+    pub offset: u64,
     /// Maximum number of entries per page, from 1 to [`PAGE_KEYS_MAX`], or `None` for the server's
     /// default. A page is also limited to 4 MiB.
     pub page_keys_max: Option<u16>,
@@ -150,6 +152,7 @@ impl ListOptions {
             .add_to_query(query)
             .with_optional("delimiter", self.delimiter.as_ref())
             .with_optional("after", self.after.as_ref())
+            .with_optional("offset", (self.offset > 0).then_some(self.offset))
             .with_optional("limit", self.page_keys_max)
             .with_flag("values", self.values)
             .with_flag("reverse", self.reverse)
@@ -183,6 +186,7 @@ impl Paginator {
         }
         let page = self.client.kv_list(&self.options).await?;
         self.options.revision = Some(page.revision);
+        self.options.offset = 0;
         self.options.count &= self.options.delimiter.is_some();
         match &page.next {
             Some(next) => self.options.after = Some(next.clone()),
@@ -240,8 +244,11 @@ mod tests {
             json(&format!(r#"{{"revision":9,"items":[{last}],"next":null}}"#)),
         ])
         .await;
-        let mut paginator =
-            server.client().kv_paginate(ListOptions { count: true, ..ListOptions::default() });
+        let mut paginator = server.client().kv_paginate(ListOptions {
+            count: true,
+            offset: 2,
+            ..ListOptions::default()
+        });
         let mut keys = Vec::new();
         let mut found = None;
         while let Some(item) = paginator.next().await.unwrap() {
@@ -266,7 +273,7 @@ mod tests {
         assert_eq!(
             server.request_lines(),
             [
-                "GET /v1/kv?prefix=&count=true",
+                "GET /v1/kv?prefix=&offset=2&count=true",
                 "GET /v1/kv?prefix=&after=b&revision=9",
                 "GET /v1/kv?prefix=&after=bb&revision=9"
             ]

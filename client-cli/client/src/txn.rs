@@ -44,10 +44,11 @@ pub struct Txn {
     pub or_else: Vec<Op>,
 }
 
-/// A condition. Exactly one field other than `key` must be set.
+/// A condition. Exactly one field other than `key` must be set. With `unchanged`, `key` is empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Condition {
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exists: Option<bool>,
@@ -61,11 +62,33 @@ pub struct Condition {
     pub text: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unchanged: Option<Unchanged>,
+}
+
+/// The keys that have `prefix`, from `start` up to but excluding `end`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Range {
+    pub prefix: Option<String>,
+    pub start: Option<String>,
+    pub end: Option<String>,
+}
+
+/// A [`Range`] that must still have the `count` keys that it had at `revision`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Unchanged {
+    pub prefix: Option<String>,
+    pub start: Option<String>,
+    pub end: Option<String>,
+    pub revision: u64,
+    pub count: u64,
 }
 
 /// An operation on a key, in a transaction or a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
+#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Op {
     /// Exactly one of `value` and `text` must be set.
     Put {
@@ -80,10 +103,13 @@ pub enum Op {
         ttl: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         session: Option<u64>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        keep_expiry: bool,
     },
     Delete {
         key: String,
     },
+    DeleteRange(Range),
     Get {
         key: String,
     },
@@ -151,6 +177,10 @@ impl Condition {
             self.token.is_some(),
         ];
         match present.into_iter().filter(|present| *present).count() {
+            0 if self.unchanged.is_some() && self.key.is_empty() => Ok(()),
+            _ if self.unchanged.is_some() || self.key.is_empty() => {
+                Err("specify either key, or only unchanged")
+            }
             1 => Ok(()),
             _ => Err("specify exactly one of exists, revision, version, value, text, token"),
         }
@@ -167,7 +197,7 @@ impl Op {
         session: Option<u64>,
     ) -> Self {
         let (value, ttl) = (Some(Base64(value)), ttl.map(format_ms));
-        Self::Put { key, value, text: None, content_type, ttl, session }
+        Self::Put { key, value, text: None, content_type, ttl, session, keep_expiry: false }
     }
 
     /// Returns an addition without a TTL or bounds.

@@ -50,6 +50,14 @@ pub fn hearth() -> Result<PathBuf> {
     locate(&hearthd()?.with_file_name("hearth"))
 }
 
+/// Returns the path of the example `hosted`, which is [`hearthd`] with an application's routes.
+///
+/// # Errors
+/// Fails if either file does not exist.
+pub fn hosted() -> Result<PathBuf> {
+    locate(&hearthd()?.with_file_name("examples/hosted")).context("build with --examples")
+}
+
 fn locate(program: &Path) -> Result<PathBuf> {
     program.canonicalize().with_context(|| {
         format!("cannot find {}. Run `cargo build` with the same profile", program.display())

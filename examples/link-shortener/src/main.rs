@@ -11,7 +11,7 @@ use axum::response::{Html, Redirect, Response};
 use axum::routing::{delete, get, post};
 use axum::{Form, Json, Router};
 use futures_util::StreamExt;
-use hearth::{App, Code, Error, Event, Events, Key, Result, Role, Store, Table, Txn};
+use hearth::{App, Code, Error, Event, Events, Key, Result, Role, Store, Table};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -68,31 +68,39 @@ async fn create(
         return Ok((StatusCode::TOO_MANY_REQUESTS, "try again in a minute\n".to_owned()));
     }
     let ttl = Duration::from_secs(link.seconds.unwrap_or(30 * 24 * 3600));
-    let txn = Txn::new()
-        .if_absent(LINKS.key(&link.name))
-        .put_with_ttl(LINKS.key(&link.name), &link.url, ttl)
-        .put_with_ttl(CLICKS.key(&link.name), &0, ttl);
-    match store.commit(txn).await {
-        Ok(_) => Ok((StatusCode::CREATED, format!("/go/{}\n", link.name))),
-        Err(error) if error.is_conflict() => Ok((StatusCode::CONFLICT, "name taken\n".to_owned())),
-        Err(error) => Err(error),
-    }
+    store
+        .transact(async |tx| {
+            if tx.get(LINKS.key(&link.name)).await?.is_some() {
+                return Ok((StatusCode::CONFLICT, "name taken\n".to_owned()));
+            }
+            tx.put(LINKS.key(&link.name), &link.url).ttl(ttl);
+            tx.put(CLICKS.key(&link.name), &0).ttl(ttl);
+            Ok((StatusCode::CREATED, format!("/go/{}\n", link.name)))
+        })
+        .await
 }
 
+/// A load balancer may repeat a GET after a crash, so a click can count twice.
 async fn follow(store: Store, Path(name): Path<String>) -> Result<Redirect> {
-    let link = store.get(LINKS.key(&name)).await?.ok_or_else(Error::not_found)?;
-    // A load balancer may repeat a GET after a crash, so a click can count twice. Without the
-    // condition, a click could bring back the counter of a link that has just expired.
-    let click = Txn::new().if_exists(CLICKS.key(&name)).add(CLICKS.key(&name), 1);
-    match store.commit(click).await {
-        Err(error) if !error.is_conflict() => Err(error),
-        _ => Ok(Redirect::temporary(&link.value)),
-    }
+    store
+        .transact(async |tx| {
+            let url = tx.get(LINKS.key(&name)).await?.ok_or_else(Error::not_found)?;
+            let clicks = tx.get(CLICKS.key(&name)).await?.ok_or_else(Error::not_found)?;
+            // The counter keeps its TTL.
+            tx.put(CLICKS.key(&name), &(clicks + 1));
+            Ok(Redirect::temporary(&url))
+        })
+        .await
 }
 
 async fn remove(store: Store, Path(name): Path<String>) -> Result<StatusCode> {
-    store.commit(Txn::new().delete(LINKS.key(&name)).delete(CLICKS.key(&name))).await?;
-    Ok(StatusCode::NO_CONTENT)
+    store
+        .transact(async |tx| {
+            tx.delete(LINKS.key(&name));
+            tx.delete(CLICKS.key(&name));
+            Ok(StatusCode::NO_CONTENT)
+        })
+        .await
 }
 
 async fn top(store: Store) -> Result<Json<Vec<(String, i64)>>> {

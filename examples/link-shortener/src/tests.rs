@@ -66,7 +66,7 @@ async fn ranking_survives_the_loss_of_any_node() -> Result<(), BoxError> {
     for node in 0..3 {
         cluster.kill(node);
         let other = (node + 1) % 3;
-        let clicks = cluster.store(other).add(CLICKS.key("a"), 1).once(node.to_string()).await?;
+        let clicks = cluster.store(other).add(CLICKS.key("a"), 1).await?;
         let top = || client().get(cluster.url(other) + "/top").call()?.body_mut().read_to_string();
         wait_until(|| top().is_ok_and(|top| top == format!(r#"[["a",{clicks}]]"#))).await;
         cluster.restart(node).await?;

@@ -15,7 +15,15 @@ pub const SESSION_NAME_BYTES_MAX: usize = 256;
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
 /// The prefix of the server's internal keys.
 pub const RESERVED_PREFIX: &[u8] = b"\0hearth/";
-/// Maximum number of operations in a transaction, and of conditions.
-pub const TXN_OPS_MAX: usize = 128;
 /// Maximum length of an idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
+/// Maximum number of keys and ranges that a closure transaction reads, if it also writes.
+pub const TRANSACTION_READS_MAX: usize = 1000;
+/// Maximum number of keys and ranges that it writes.
+pub const TRANSACTION_WRITES_MAX: usize = 1000;
+/// Maximum size of the keys and values in its commit. In Base64, they fit into an HTTP request.
+pub const TRANSACTION_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of keys in the ranges that it deletes.
+pub const TRANSACTION_DELETED_KEYS_MAX: u64 = 100_000;
+/// Maximum size of the entries that one of its attempts reads.
+pub const TRANSACTION_READ_BYTES_MAX: usize = 64 << 20;

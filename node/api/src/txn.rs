@@ -21,7 +21,7 @@ pub struct TxnResponse {
 /// The result of one operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(tag = "op", rename_all = "lowercase")]
+#[serde(tag = "op", rename_all = "snake_case")]
 pub enum TxnOpResult {
     /// A key was set.
     Put {
@@ -36,6 +36,11 @@ pub enum TxnOpResult {
         key: String,
         /// Whether the key existed.
         deleted: bool,
+    },
+    /// The keys of a range were deleted.
+    DeleteRange {
+        /// The number of keys.
+        deleted: u64,
     },
     /// A counter was changed.
     Add {

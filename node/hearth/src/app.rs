@@ -83,8 +83,8 @@ impl App {
     ///
     /// Routes are public unless they have a [`Role`](crate::Role). Handlers and layers can extract a
     /// [`Store`], a [`RequestId`](crate::RequestId), and `ConnectInfo<SocketAddr>`, which honours
-    /// `http.proxies`. As in axum, a handler is dropped if its client disconnects, so use a
-    /// [`Txn`](crate::Txn) for writes that belong together. `docs/reference/hosting.md` lists the
+    /// `http.proxies`. As in axum, a handler is dropped if its client disconnects, so use
+    /// [`Store::transact`] for writes that belong together. `docs/reference/hosting.md` lists the
     /// differences from `axum::serve`.
     ///
     /// ```
@@ -144,8 +144,7 @@ impl App {
     /// the store.
     ///
     /// After an error or a panic, the job starts again on some node, with a delay of up to 30
-    /// seconds. An election can fail a call of the store, so expect that occasionally. After it
-    /// returns `Ok`, it starts again only when another node takes over.
+    /// seconds. After it returns `Ok`, it starts again only when another node takes over.
     ///
     /// ```
     /// use std::time::Duration;

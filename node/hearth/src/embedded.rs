@@ -10,6 +10,7 @@ use hearth_monitoring::logs::recent::RecentLogs;
 use hearth_node::request::health::pending_setup;
 use hearth_node::runtime;
 use hearth_store::Store;
+use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
 use crate::app::App;
@@ -48,6 +49,14 @@ pub struct Node {
     command: watch::Sender<Command>,
     exit: Exit,
     thread: JoinHandle<()>,
+    pub(crate) runtimes: Runtimes,
+}
+
+/// The runtimes on which all tasks of a node run.
+#[derive(Debug)]
+pub(crate) struct Runtimes {
+    pub(crate) node: Handle,
+    pub(crate) application: Handle,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,8 +90,8 @@ impl App {
         });
         let thread = thread.map_err(NodeError::other)?;
         match listening.await {
-            Ok((context, http_address, app_address)) => {
-                Ok(Node { context, http_address, app_address, command, exit, thread })
+            Ok((context, http_address, app_address, runtimes)) => {
+                Ok(Node { context, http_address, app_address, command, exit, thread, runtimes })
             }
             Err(_) => Err(wait_for_failure(exit).await),
         }
@@ -164,7 +173,7 @@ fn run(
     app: App,
     mut options: NodeOptions,
     mut commands: watch::Receiver<Command>,
-    listens: oneshot::Sender<(Context, SocketAddr, SocketAddr)>,
+    listens: oneshot::Sender<(Context, SocketAddr, SocketAddr, Runtimes)>,
 ) -> anyhow::Result<()> {
     let (runtime, application) = (runtime::new("node")?, runtime::new("application")?);
     descriptors::apply_budget(&mut options, descriptors::current_limit())?;
@@ -180,7 +189,9 @@ fn run(
         let serving = node::serve(app, options, host).await?;
         // The data directory must stay locked until no task can write to it.
         let context = Context::new(state.insert(Arc::clone(&serving.state)));
-        drop(listens.send((context, serving.http_address, serving.app_address)));
+        let runtimes =
+            Runtimes { node: Handle::current(), application: application.handle().clone() };
+        drop(listens.send((context, serving.http_address, serving.app_address, runtimes)));
         // This also completes if the node is dropped.
         let stop = async { drop(commands.wait_for(|it| *it != Command::Run).await) };
         let stopping = serving.run_until(stop).await?;

@@ -25,7 +25,8 @@
 //! |---|---|
 //! | serve a router, add jobs, and run | [`App`] |
 //! | require the cluster's credentials | [`Role`], [`Principal`] |
-//! | read, write and watch | [`Store`], [`Table`], [`Txn`] |
+//! | read, write and watch | [`Store`], [`Table`], [`Id`] |
+//! | read and write several keys together | [`Store::transact`], [`Transaction`] |
 //! | add settings, metrics or background tasks | [`App::setup`], [`App::on_shutdown`], [`settings`] |
 //! | keep your own `main` | [`App::start`], [`Config`], [`Node`], [`NodeError`] |
 //! | test on three nodes | [`testing::Cluster`] |
@@ -78,16 +79,18 @@ pub use embedded::Node;
 pub use error::{NodeError, NodeErrorKind};
 pub use hearth_http::application::{Principal, RequestId, RequireRole, Role, label_route};
 pub use hearth_store::{
-    Code, Entry, Error, Event, Events, Key, Outcome, Result, Store, Table, Txn,
+    Code, Entry, Error, Event, Events, Id, Key, Name, NamePart, NamePrefix, Outcome, Result, Store,
+    Table, ToName, Transaction,
 };
 pub use {axum, clap, prometheus};
 
 /// The requests that a [`Store`] returns, with their options.
 pub mod request {
-    pub use hearth_store::{Add, Delete, Get, List, Put, Watch};
+    pub use hearth_store::{Add, Delete, Get, List, Put, TransactionPut, Watch};
 }
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 #[doc = include_str!("../../../docs/build-an-application.md")]
+#[doc = include_str!("../../../docs/concepts/transactions.md")]
 struct Guides;

@@ -28,6 +28,5 @@ const _: () = {
     assert!(limits::VALUE_BYTES_MAX == hearth_raft::VALUE_BYTES_MAX);
     assert!(limits::CONTENT_TYPE_BYTES_MAX == hearth_raft::CONTENT_TYPE_BYTES_MAX);
     assert!(limits::NAME_BYTES_MAX == hearth_raft::NAME_BYTES_MAX);
-    assert!(limits::TXN_OPS_MAX == hearth_raft::TXN_OPS_MAX);
     assert!(limits::TTL_MS_MAX == hearth_raft::TTL_MS_MAX);
 };

@@ -1,15 +1,18 @@
 //! The untyped operations that a [`Store`](crate::Store) needs. Their arguments are within the
 //! limits of [`hearth_api::limits`].
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
+pub use crate::range::KeyRange;
+pub use crate::sequenced_key::SequencedKey;
 use crate::{Entry, Event, Result};
 
-/// The media type of every value that is written.
+/// The media type of every value that is put.
 pub const CONTENT_TYPE: &str = "application/json";
 
 /// The events of a watch, before they are decoded.
@@ -34,9 +37,9 @@ pub fn deletion(name: String, revision: u64, is_expired: bool) -> Event<Bytes> {
 pub trait Backend: Send + Sync {
     /// Reads a key.
     fn get(&self, key: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>>;
-    /// Reads one page of a prefix.
+    /// Reads one page of a range.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
-    /// Applies a write, at most once for an `idempotency_key`.
+    /// Applies a write, at most once for an `idempotency_key`, by default a [`SequencedKey`].
     fn write(
         &self,
         write: Write,
@@ -45,28 +48,95 @@ pub trait Backend: Send + Sync {
     /// Returns the changes of a prefix after a revision, or after the call. The stream ends after
     /// an error.
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>>;
+    /// Begins an attempt of a transaction. Under contention, waits until it is likely to succeed.
+    fn begin(self: Arc<Self>, progress: Progress) -> BoxFuture<'static, Result<Box<dyn Attempt>>>;
+}
+
+/// What is known about a transaction before an attempt.
+#[derive(Debug, Clone)]
+pub struct Progress {
+    /// The start of the first attempt.
+    pub started: Instant,
+    /// The number of earlier attempts.
+    pub conflicts: u32,
+    /// The time for which the closure ran in the previous attempt.
+    pub run_time: Duration,
+    /// A key that the transaction is going to write.
+    pub key: Option<String>,
+    /// The key or prefix that most likely caused the conflict of the previous attempt.
+    pub busy_key: Option<String>,
+}
+
+impl Progress {
+    /// Waits for a random time that grows with the age of the transaction.
+    pub async fn back_off(&self) {
+        const PAUSE_MAX: Duration = Duration::from_millis(200);
+        tokio::time::sleep(self.started.elapsed().min(PAUSE_MAX).mul_f64(rand::random())).await;
+    }
+}
+
+/// One run of a transaction's closure. All of its reads see one snapshot, which includes every write
+/// that was acknowledged before the transaction began.
+///
+/// A read that fails with [`Code::PreconditionFailed`](crate::Code::PreconditionFailed) ends the
+/// attempt like a conflict, and the closure does not see the error.
+pub trait Attempt: Send + Sync {
+    /// Reads a key.
+    fn get(&self, key: String) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>>;
+    /// Reads one page of a range. The request has no revision, and is not local.
+    fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
+    /// Returns whether the snapshot may include writes that have not committed. The reads must then
+    /// be validated by a commit, even one without operations.
+    fn is_speculative(&self) -> bool;
+    /// Applies the operations if the reads are still valid. Returns false only if it is certain that
+    /// they were not applied, and never will be.
+    fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<bool>>;
+}
+
+/// The reads and writes of an [`Attempt`].
+#[derive(Debug, Default)]
+pub struct Commit {
+    /// The keys that were read outside of `ranges`, with their revisions if they existed.
+    pub keys: Vec<(String, Option<u64>)>,
+    /// The ranges that were read, with their numbers of keys in the snapshot.
+    pub ranges: Vec<(KeyRange, u64)>,
+    /// The range deletes, followed by at most one operation for each key.
+    pub operations: Vec<Operation>,
 }
 
 /// The selection of a page.
 #[derive(Debug, Clone)]
 pub struct PageRequest {
-    /// The prefix of the keys.
-    pub prefix: String,
-    /// The key after which the page starts.
+    /// The keys to list or count.
+    pub range: KeyRange,
+    /// The key after which the page starts, in list order. Not set for a count.
     pub after: Option<String>,
+    /// The number of keys to skip. Zero for a count.
+    pub offset: u64,
     /// The revision to read, or `None` for the current one.
     pub revision: Option<u64>,
-    /// Maximum number of entries.
+    /// Maximum number of entries, at least 1.
     pub limit: u16,
     /// Whether the order is descending.
     pub is_reverse: bool,
-    /// Whether to count the keys instead of reading them.
-    pub is_count: bool,
+    /// What to return.
+    pub projection: Projection,
     /// Whether the result may be stale.
     pub is_local: bool,
 }
 
-/// Consecutive entries of a prefix.
+/// The contents of a [`Page`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Projection {
+    /// Whole entries.
+    Entries,
+    /// Entries whose values are empty.
+    Keys,
+    /// Only the count.
+    Count,
+}
+
+/// Consecutive entries of a range.
 #[derive(Debug)]
 pub struct Page {
     /// The revision that was read.
@@ -75,7 +145,7 @@ pub struct Page {
     pub entries: Vec<Entry<Bytes>>,
     /// Whether more entries follow.
     pub has_more: bool,
-    /// The number of keys with the prefix, if they were counted.
+    /// The number of keys in the range, if they were counted.
     pub count: u64,
 }
 
@@ -107,27 +177,28 @@ pub enum Expiry {
 pub enum Write {
     Put { key: String, value: Bytes, expiry: Expiry, only_if: Option<Condition> },
     Delete { key: String, only_if: Option<Condition> },
-    Txn { conditions: Vec<(String, Condition)>, operations: Vec<Operation> },
+    Add { key: String, by: i64, ttl_ms: Option<u64>, max: Option<i64> },
 }
 
 /// A part of a transaction.
 #[derive(Debug, Clone)]
-#[allow(missing_docs, reason = "the fields are the arguments of the methods of Txn")]
+#[allow(missing_docs, reason = "the fields are the arguments of the methods of Transaction")]
 pub enum Operation {
-    Put { key: String, value: Bytes, ttl: Option<Duration> },
+    Put { key: String, value: Bytes, expiry: Expiry },
     Delete { key: String },
-    Add { key: String, by: i64, ttl: Option<Duration>, max: Option<i64> },
+    Add { key: String, by: i64 },
+    DeleteRange(KeyRange),
 }
 
 /// The result of a [`Write`].
 #[derive(Debug, Default)]
 pub struct Written {
-    /// The revision of the store after a put or a transaction.
+    /// The revision of the store after a put.
     pub revision: u64,
     /// Whether a condition did not hold.
     pub is_conflict: bool,
     /// Whether a delete found its key.
     pub is_deleted: bool,
-    /// The result of the last operation, if that is an addition.
+    /// The result of an addition.
     pub sum: Option<i64>,
 }

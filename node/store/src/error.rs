@@ -42,6 +42,7 @@ struct Parts {
     is_retryable: bool,
     retry_after: Option<Duration>,
     limit: Option<&'static str>,
+    key: Option<String>,
 }
 
 impl Error {
@@ -55,6 +56,7 @@ impl Error {
             is_retryable: code.retryable(),
             retry_after: code.retry_after(),
             limit: None,
+            key: None,
         }))
     }
 
@@ -74,6 +76,17 @@ impl Error {
     /// Returns the error for a request with two `options` that exclude each other.
     pub(crate) fn exclusive(options: &str) -> Self {
         Self::new(Code::InvalidParameter, format!("{options} cannot be combined. Remove one"))
+    }
+
+    pub(crate) fn with_key(mut self, key: &str) -> Self {
+        self.0.key = Some(key.to_owned());
+        self
+    }
+
+    /// Returns the whole key of an entry whose name or value cannot be decoded. The code is then
+    /// [`Code::UnexpectedValue`].
+    pub fn key(&self) -> Option<&str> {
+        self.0.key.as_deref()
     }
 
     /// Sets the delay that the response suggests in `Retry-After`.
@@ -116,9 +129,9 @@ impl Error {
         self.code() == Code::PreconditionFailed
     }
 
-    /// Returns whether a write that failed may have been applied. That is [`Outcome::Unknown`] if,
-    /// for example, the leader failed before it responded. Repeat such a write only if it has a
-    /// condition, or an idempotency key from `once`.
+    /// Returns whether a write that failed may have been applied. That is [`Outcome::Unknown`] if
+    /// an outage began during the write and outlasted the request timeout. Repeat such a write only
+    /// if it checks for its own effect, or has an idempotency key from `once`.
     pub fn outcome(&self) -> Outcome {
         self.0.outcome
     }

@@ -1,6 +1,5 @@
-//! Typed keys, and the encoding of their values.
+//! Tables, keys and entries.
 
-use std::any::type_name;
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::fmt;
@@ -9,50 +8,81 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use hearth_api::limits::KEY_BYTES_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Code, Error, Result};
+use crate::name::{Name, NamePrefix, ToName, decode_name, key_text};
+use crate::{Code, Error, Result, value};
 
-/// The keys with a common prefix, whose values have the type `T`.
+/// The keys with a common prefix, whose values have the type `T`. The rest of each key is a
+/// [`Name`] of the type `K`.
 ///
 /// A table needs no creation. Declare it as a constant, and end its prefix with a separator, so that
 /// it does not overlap another: `const LINKS: Table<String> = Table::new("links/")`.
 ///
-/// Values are stored as JSON. One that `serde_json` cannot read back, such as a NaN or more than 127
-/// levels of nesting, fails every read that includes it, until it is overwritten or deleted.
-///
 /// ```
-/// use hearth::Table;
+/// use hearth::{Id, Table};
 ///
-/// const ORDERS: Table<u32> = Table::new("orders/");
+/// const LINKS: Table<String> = Table::new("links/");
+/// const COMMENTS: Table<String, (Id, u64)> = Table::new("comments/");
 ///
-/// assert_eq!(ORDERS.within("ann/").key(7).as_str(), "orders/ann/7");
+/// assert_eq!(LINKS.key("home").as_str(), "links/home");
+///
+/// let article = Id::new();
+/// let comments: Table<String, u64> = COMMENTS.within(article);
+/// assert_eq!(comments.key(7).as_str(), COMMENTS.key((article, 7)).as_str());
 /// ```
-pub struct Table<T> {
+///
+/// # Values
+/// Values are stored as JSON. Maps are sorted by key, but a set is an array to serde, so use a
+/// `BTreeSet` if equal values need equal bytes. A write fails with [`Code::InvalidBody`] if the value
+/// would not read back, such as a NaN, `Some(None)` or more than 127 levels of nesting.
+///
+/// Reading an entry that does not match `T` or `K` fails with [`Code::UnexpectedValue`], and
+/// [`Error::key`] returns its key. [`List::stream`](crate::List::stream) continues after such errors.
+///
+/// # Unknown fields
+/// A transaction that reads a key and then puts it keeps the stored fields that `T` ignores, at any
+/// depth. An old version of a program therefore does not erase the fields of a new one. To drop
+/// them, use [`Transaction::replace`](crate::Transaction::replace).
+///
+/// - Unknown fields stay with the JSON object at their path, even if another struct is assigned to
+///   it, or another variant of an enum with `#[serde(tag)]` or `#[serde(untagged)]`.
+/// - They are dropped with that object: if it is removed, skipped or written under another name.
+/// - An element of an array is recognized if it is unchanged, or by its field `id`. Without an `id`,
+///   a changed element is taken for the one that had its index, if none was moved or removed, and its
+///   first field and half of all its fields are unchanged.
+/// - If an element with unknown fields and without an `id` is not recognized, and the array has a new
+///   one, the put fails with [`Code::UnexpectedValue`]. So give elements an `id`, or use a map.
+pub struct Table<T, K = String> {
     prefix: Cow<'static, str>,
-    value: PhantomData<fn() -> T>,
+    types: PhantomData<fn() -> (T, K)>,
 }
 
-impl<T> Table<T> {
+impl<T, K> Table<T, K> {
     /// Returns the table of the keys that begin with `prefix`.
     pub const fn new(prefix: &'static str) -> Self {
-        Self { prefix: Cow::Borrowed(prefix), value: PhantomData }
+        Self { prefix: Cow::Borrowed(prefix), types: PhantomData }
     }
 
     /// Returns the key that consists of the prefix and `name`.
     ///
-    /// Keys are listed in byte order, so pad numbers with zeros: `format!("{id:020}")`.
-    pub fn key(&self, name: impl fmt::Display) -> Key<T> {
-        let (text, prefix_bytes) = (format!("{}{name}", self.prefix), self.prefix.len());
-        Key { text: text.into(), prefix_bytes, value: PhantomData }
+    /// If `K` is `String`, `name` may be any `Display` type, and sorts as text: 10 precedes 9.
+    pub fn key(&self, name: impl ToName<K>) -> Key<T, K> {
+        let (text, prefix_bytes) = (key_text(&self.prefix, &name), self.prefix.len());
+        Key { text: text.into(), prefix_bytes, types: PhantomData }
     }
 
-    /// Returns the part of this table whose names begin with `prefix`, such as the orders of one
-    /// customer: `ORDERS.within(format!("{customer}/"))`. The names of its entries omit `prefix`.
-    pub fn within(&self, prefix: impl fmt::Display) -> Self {
-        Self { prefix: self.key(prefix).text, value: PhantomData }
+    /// Returns the part of this table whose names begin with `prefix`, such as the comments of one
+    /// article. The names of its entries omit `prefix`.
+    ///
+    /// The parts of a tuple must be equal, so `within("ann")` excludes `("anna", 1)`. If `K` is
+    /// `String`, any beginning matches, so include a separator: `within("ann/")`.
+    pub fn within<P: NamePrefix<K>>(&self, prefix: P) -> Table<T, P::Rest> {
+        let mut text = self.prefix.to_string();
+        prefix.append_prefix(&mut text);
+        Table { prefix: text.into(), types: PhantomData }
     }
 
     pub(crate) fn into_prefix(self) -> Result<String> {
@@ -71,18 +101,20 @@ impl<T> Table<T> {
 /// assert_eq!(TOTAL, Table::new("visits/").key("total"));
 /// assert_eq!(TOTAL.to_string(), "visits/total");
 /// ```
-pub struct Key<T> {
+pub struct Key<T, K = String> {
     text: Cow<'static, str>,
     pub(crate) prefix_bytes: usize,
-    value: PhantomData<fn() -> T>,
+    types: PhantomData<fn() -> (T, K)>,
 }
 
 impl<T> Key<T> {
     /// Returns a key that belongs to no table: `const VISITS: Key<i64> = Key::new("visits")`.
     pub const fn new(key: &'static str) -> Self {
-        Self { text: Cow::Borrowed(key), prefix_bytes: 0, value: PhantomData }
+        Self { text: Cow::Borrowed(key), prefix_bytes: 0, types: PhantomData }
     }
+}
 
+impl<T, K> Key<T, K> {
     /// Returns the whole key, as the CLI and the HTTP API know it.
     pub fn as_str(&self) -> &str {
         &self.text
@@ -96,7 +128,7 @@ impl<T> Key<T> {
     }
 }
 
-fn validate(field: &str, key: Cow<'static, str>) -> Result<String> {
+pub(crate) fn validate(field: &str, key: Cow<'static, str>) -> Result<String> {
     if key.len() > KEY_BYTES_MAX {
         let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
         return Err(Error::new(Code::KeyTooLong, detail));
@@ -108,14 +140,14 @@ fn validate(field: &str, key: Cow<'static, str>) -> Result<String> {
     Ok(key.into_owned())
 }
 
-// Derived implementations would require the same traits of `T`.
-impl<T> Clone for Table<T> {
+// Derived implementations would require the same traits of `T` and `K`.
+impl<T, K> Clone for Table<T, K> {
     fn clone(&self) -> Self {
-        Self { prefix: self.prefix.clone(), value: PhantomData }
+        Self { prefix: self.prefix.clone(), types: PhantomData }
     }
 }
 
-impl<T> Clone for Key<T> {
+impl<T, K> Clone for Key<T, K> {
     fn clone(&self) -> Self {
         Self { text: self.text.clone(), ..*self }
     }
@@ -124,45 +156,45 @@ impl<T> Clone for Key<T> {
 /// Implements the usual traits by the text in `$field`.
 macro_rules! impl_as_text {
     ($type:ident, $field:ident) => {
-        impl<T> fmt::Debug for $type<T> {
+        impl<T, K> fmt::Debug for $type<T, K> {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 fmt::Debug::fmt(&self.$field, f)
             }
         }
 
-        impl<T> fmt::Display for $type<T> {
+        impl<T, K> fmt::Display for $type<T, K> {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 fmt::Display::fmt(&self.$field, f)
             }
         }
 
-        impl<T> PartialEq for $type<T> {
+        impl<T, K> PartialEq for $type<T, K> {
             fn eq(&self, other: &Self) -> bool {
                 self.$field == other.$field
             }
         }
 
-        impl<T> Eq for $type<T> {}
+        impl<T, K> Eq for $type<T, K> {}
 
-        impl<T> PartialOrd for $type<T> {
+        impl<T, K> PartialOrd for $type<T, K> {
             fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
                 Some(self.cmp(other))
             }
         }
 
-        impl<T> Ord for $type<T> {
+        impl<T, K> Ord for $type<T, K> {
             fn cmp(&self, other: &Self) -> Ordering {
                 self.$field.cmp(&other.$field)
             }
         }
 
-        impl<T> Hash for $type<T> {
+        impl<T, K> Hash for $type<T, K> {
             fn hash<H: Hasher>(&self, state: &mut H) {
                 self.$field.hash(state);
             }
         }
 
-        impl<T> From<&$type<T>> for $type<T> {
+        impl<T, K> From<&$type<T, K>> for $type<T, K> {
             fn from(borrowed: &Self) -> Self {
                 borrowed.clone()
             }
@@ -176,42 +208,26 @@ impl_as_text!(Key, text);
 /// A stored value.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 #[non_exhaustive]
-pub struct Entry<T> {
+pub struct Entry<T, K = String> {
     /// The key without the prefix of its table.
-    pub name: String,
+    pub name: K,
     /// The decoded value.
     pub value: T,
     /// The revision of the last write to the key. Revisions increase with every change in the store,
-    /// and never repeat.
+    /// and never repeat. It is 0 for a transaction's own write.
     pub revision: u64,
     /// The time until the key expires, if it has a TTL.
     pub expires_in: Option<Duration>,
 }
 
 impl Entry<Bytes> {
-    /// Decodes the value, and removes the table's prefix from the name.
-    pub(crate) fn decode<T: DeserializeOwned>(self, prefix_bytes: usize) -> Result<Entry<T>> {
-        let Self { mut name, value, revision, expires_in } = self;
-        let value = serde_json::from_slice(&value).map_err(|cause| {
-            let detail = format!(
-                "the value of {name:?} is not the JSON of a {}. Correct or delete it",
-                type_name::<T>()
-            );
-            Error::new(Code::UnexpectedValue, detail).with_cause(cause)
-        })?;
-        name.drain(..prefix_bytes);
+    /// Decodes the value, and the name that follows the table's prefix.
+    pub(crate) fn decode<T: DeserializeOwned, K: Name>(
+        self,
+        prefix_bytes: usize,
+    ) -> Result<Entry<T, K>> {
+        let Self { name: key, value, revision, expires_in } = self;
+        let (name, value) = (decode_name(&key, prefix_bytes)?, value::decode(&key, &value)?);
         Ok(Entry { name, value, revision, expires_in })
     }
-}
-
-pub(crate) fn encode<V: Serialize + ?Sized>(value: &V) -> Result<Bytes> {
-    let json = serde_json::to_vec(value).map_err(|cause| {
-        let detail = format!("cannot encode a {} as JSON", type_name::<V>());
-        Error::new(Code::Internal, detail).with_cause(cause)
-    })?;
-    if json.len() > VALUE_BYTES_MAX {
-        let detail = format!("value: {} bytes; the limit is {VALUE_BYTES_MAX}", json.len());
-        return Err(Error::new(Code::BodyTooLarge, detail));
-    }
-    Ok(json.into())
 }

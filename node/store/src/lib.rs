@@ -2,15 +2,22 @@
 //! the same code runs within a node and in another process.
 //!
 //! A [`Store`] validates and encodes its arguments, and passes them to a backend: the node's request
-//! layer, or the HTTP client. The tests of both are in `node/hearth/tests/library/store.rs`.
+//! layer, or the HTTP client. The tests of both are in `node/hearth/tests/library`.
 
 #![warn(missing_debug_implementations)]
 
 #[doc(hidden)]
 pub mod backend;
 mod error;
+mod id;
 mod key;
+mod list;
+mod name;
+mod range;
 mod read;
+mod sequenced_key;
+mod transaction;
+mod value;
 mod watch;
 mod write;
 
@@ -21,15 +28,20 @@ use axum_core::extract::FromRequestParts;
 pub use error::{Error, Result};
 pub use hearth_api::error::{Code, Outcome};
 use http::request::Parts;
+pub use id::Id;
 pub use key::{Entry, Key, Table};
-pub use read::{Get, List};
+pub use list::List;
+pub use name::{Name, NamePart, NamePrefix, ToName};
+pub use read::Get;
+pub use transaction::{Transaction, TransactionPut};
 pub use watch::{Event, Events, Watch};
-pub use write::{Add, Delete, Put, Txn};
+pub use write::{Add, Delete, Put};
 
 /// The replicated key-value store. Values are JSON. Cloning it is cheap.
 ///
 /// Reads are linearizable: they reflect every write that was acknowledged on any node before they
-/// began. A write returns after a majority of the voters have synced it to disk.
+/// began. A write returns after a majority of the voters have synced it to disk. To read or write
+/// several keys together, use [`Store::transact`].
 ///
 /// Most methods return a request that has options, and does nothing until it is awaited:
 /// `store.put(key, &value).ttl(ttl).await`. To spawn one, call `into_future`.
@@ -62,9 +74,11 @@ pub use write::{Add, Delete, Put, Txn};
 ///
 /// # Errors
 /// Any call may fail with [`Code::NoLeader`] if no leader is reached in time, with
-/// [`Code::Overloaded`], or with [`Code::Forbidden`] if the principal may not access the key. A
-/// write that fails may still have been applied: see [`Error::outcome`]. So may one that is dropped
-/// before it completes.
+/// [`Code::Overloaded`], or with [`Code::Forbidden`] if the principal may not access the key.
+///
+/// A write is sent again if the leader fails, and is applied once. Only if an outage outlasts the
+/// request timeout can it fail although it was applied: see [`Error::outcome`]. A write that is
+/// dropped before it completes may also be applied.
 #[derive(Clone)]
 pub struct Store(Arc<dyn backend::Backend>);
 

@@ -10,14 +10,15 @@ use futures_util::stream::{self, BoxStream, Stream};
 use futures_util::{StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 
-use crate::backend::{Changes, PageRequest};
-use crate::read::continue_list;
+use crate::backend::{Changes, KeyRange};
+use crate::name::{Name, decode_name};
+use crate::read::{continue_list, first_page};
 use crate::{Entry, Error, Result, Store, Table};
 
 impl Store {
     /// Watches a table. The result is a stream of [`Events`], with every change that is made on any
     /// node after this call has completed: in order, and without gaps or duplicates.
-    pub fn watch<T>(&self, table: impl Into<Table<T>>) -> Watch<T> {
+    pub fn watch<T, K>(&self, table: impl Into<Table<T, K>>) -> Watch<T, K> {
         Watch { store: self.clone(), table: table.into(), after: None, has_current: false }
     }
 }
@@ -25,14 +26,14 @@ impl Store {
 /// A request from [`Store::watch`].
 #[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
-pub struct Watch<T> {
+pub struct Watch<T, K = String> {
     store: Store,
-    table: Table<T>,
+    table: Table<T, K>,
     after: Option<u64>,
     has_current: bool,
 }
 
-impl<T> Watch<T> {
+impl<T, K> Watch<T, K> {
     /// Begins with an [`Event::Put`] for each current entry, and then [`Event::Synced`].
     pub fn with_current(self) -> Self {
         Self { has_current: true, ..self }
@@ -50,7 +51,7 @@ impl<T> Watch<T> {
 
 /// The stream of a [`Watch`]. Read it with `futures_util::StreamExt::next`.
 ///
-/// It continues across elections, and after a value that is not a `T`, which it reports as
+/// It continues across elections, and after an entry that it cannot decode, which it reports as
 /// [`Code::UnexpectedValue`](crate::Code::UnexpectedValue). Any other error is its last item: the
 /// node is stopping or cannot reach a leader, or unread events were compacted. To recover, watch
 /// again [`with_current`](Watch::with_current).
@@ -71,17 +72,17 @@ impl<T> Watch<T> {
 /// # Ok(()) }
 /// ```
 #[must_use = "a stream does nothing until it is polled"]
-pub struct Events<T>(BoxStream<'static, Result<Event<T>>>);
+pub struct Events<T, K = String>(BoxStream<'static, Result<Event<T, K>>>);
 
-impl<T> Stream for Events<T> {
-    type Item = Result<Event<T>>;
+impl<T, K> Stream for Events<T, K> {
+    type Item = Result<Event<T, K>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.0.poll_next_unpin(cx)
     }
 }
 
-impl<T> fmt::Debug for Events<T> {
+impl<T, K> fmt::Debug for Events<T, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Events").finish_non_exhaustive()
     }
@@ -90,14 +91,14 @@ impl<T> fmt::Debug for Events<T> {
 /// A change in a table. The changes of one transaction have the same revision.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum Event<T> {
+pub enum Event<T, K = String> {
     /// A key was written, or is one of the current entries.
-    Put(Entry<T>),
+    Put(Entry<T, K>),
     /// A key was deleted, or has expired.
     #[non_exhaustive]
     Delete {
         /// The key without the prefix of its table.
-        name: String,
+        name: K,
         /// The revision of the change.
         revision: u64,
         /// Whether the key's TTL had ended.
@@ -111,26 +112,27 @@ pub enum Event<T> {
     },
 }
 
-impl<T: DeserializeOwned + Send + 'static> IntoFuture for Watch<T> {
-    type Output = Result<Events<T>>;
+impl<T: DeserializeOwned + Send + 'static, K: Name> IntoFuture for Watch<T, K> {
+    type Output = Result<Events<T, K>>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let request = self.store.list(self.table).request?;
-            let prefix_bytes = request.prefix.len();
+            let prefix = self.table.into_prefix()?;
+            let prefix_bytes = prefix.len();
             let decode = move |event: Result<Event<Bytes>>| {
                 Ok(match event? {
                     Event::Put(entry) => Event::Put(entry.decode(prefix_bytes)?),
-                    Event::Delete { mut name, revision, is_expired } => {
-                        Event::Delete { name: name.split_off(prefix_bytes), revision, is_expired }
+                    Event::Delete { name, revision, is_expired } => {
+                        let name = decode_name(&name, prefix_bytes)?;
+                        Event::Delete { name, revision, is_expired }
                     }
                     Event::Synced { revision } => Event::Synced { revision },
                 })
             };
             let changes = match (self.has_current, self.after) {
-                (false, after) => self.store.0.watch(request.prefix, after).await?,
-                (true, None) => open_with_current(self.store, request).await?,
+                (false, after) => self.store.0.watch(prefix, after).await?,
+                (true, None) => open_with_current(self.store, prefix).await?,
                 (true, Some(_)) => return Err(Error::exclusive("with_current and after")),
             };
             Ok(Events(changes.map(decode).fuse().boxed()))
@@ -138,10 +140,11 @@ impl<T: DeserializeOwned + Send + 'static> IntoFuture for Watch<T> {
     }
 }
 
-async fn open_with_current(store: Store, request: PageRequest) -> Result<Changes> {
+async fn open_with_current(store: Store, prefix: String) -> Result<Changes> {
+    let request = first_page(KeyRange::prefix(prefix.clone()));
     let page = store.0.list(request.clone()).await?;
     let revision = page.revision;
-    let changes = store.0.watch(request.prefix.clone(), Some(revision)).await?;
+    let changes = store.0.watch(prefix, Some(revision)).await?;
     let contents = continue_list(store, request, page).map_ok(Event::Put);
     let events = contents.chain(stream::iter([Ok(Event::Synced { revision })])).chain(changes);
     // After an incomplete list, `Synced` would be false.

@@ -1,47 +1,44 @@
-//! Writes of one key, transactions, and read-modify-write loops.
+//! Writes of one key.
 
 use std::borrow::Borrow;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearth_api::limits::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPS_MAX};
+use hearth_api::limits::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep};
 
-use crate::backend::{Condition, Expiry, Operation, Write, Written};
-use crate::key::encode;
-use crate::{Code, Entry, Error, Key, Outcome, Result, Store};
-
-/// Time for which [`Store::update`] repeats after conflicts.
-const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum pause between two attempts of an update.
-const UPDATE_PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Maximum size of the keys and values of a transaction. In Base64, it fits into an HTTP request.
-const TXN_BYTES_MAX: usize = 2 << 20;
+use crate::backend::{Condition, Expiry, Write, Written};
+use crate::transaction::run::check_outside_closure;
+use crate::value::encode;
+use crate::{Code, Error, Key, Outcome, Result, Store};
 
 impl Store {
     /// Sets a key to a value of up to 1.5 MiB of JSON, and removes any earlier TTL. The result is
     /// the revision of the write, a `u64`.
-    pub fn put<T, V>(&self, key: impl Into<Key<T>>, value: &V) -> Put
+    ///
+    /// This replaces the whole value. To change a part of it, use [`Store::update`].
+    ///
+    /// Fails with [`Code::InvalidBody`] if the value would not read back, such as a NaN.
+    pub fn put<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> Put
     where
-        T: Borrow<V>,
+        T: Borrow<V> + DeserializeOwned,
         V: Serialize + ?Sized,
     {
-        let entry = key.into().into_text().and_then(|key| Ok((key, encode(value)?)));
+        let entry = key.into().into_text().and_then(|key| Ok((key, encode::<T, V>(value)?)));
         Put { store: self.clone(), entry, expiry: Ok(Expiry::Never), only_if: Ok(None), once: None }
     }
 
     /// Deletes a key. The result is whether it existed, a `bool`.
-    pub fn delete<T>(&self, key: impl Into<Key<T>>) -> Delete {
+    pub fn delete<T, K>(&self, key: impl Into<Key<T, K>>) -> Delete {
         Delete { store: self.clone(), key: key.into().into_text(), only_if: Ok(None), once: None }
     }
 
     /// Adds to a counter atomically. A missing key counts as 0. The result is the sum, an `i64`.
     ///
     /// Fails with [`Code::NotAnInteger`] or [`Code::IntegerOverflow`].
-    pub fn add(&self, key: impl Into<Key<i64>>, by: i64) -> Add {
+    pub fn add<K>(&self, key: impl Into<Key<i64, K>>, by: i64) -> Add {
         Add {
             store: self.clone(),
             key: key.into().into_text(),
@@ -52,83 +49,8 @@ impl Store {
         }
     }
 
-    /// Replaces a value with the result of `change`, and returns the new entry. The key keeps its
-    /// TTL.
-    ///
-    /// `change` receives the current value, if there is one, and can refuse by returning an error.
-    /// If the key is written in the meantime, `change` is called again, so it must have no side
-    /// effects. It is never called again after a write that may have been applied.
-    ///
-    /// Fails with [`Code::Overloaded`] after ten seconds of conflicts. For a counter, use
-    /// [`Store::add`], which has none.
-    pub async fn update<T>(
-        &self,
-        key: impl Into<Key<T>>,
-        mut change: impl FnMut(Option<T>) -> Result<T>,
-    ) -> Result<Entry<T>>
-    where
-        T: Serialize + DeserializeOwned + 'static,
-    {
-        let (key, started) = (key.into(), Instant::now());
-        while started.elapsed() < UPDATE_TIMEOUT {
-            let (old, only_if, expires_in) = match self.get(&key).await? {
-                Some(it) => (Some(it.value), Condition::Revision(it.revision), it.expires_in),
-                None => (None, Condition::Absent, None),
-            };
-            let value = change(old)?;
-            let put = Put { only_if: Ok(Some(only_if)), ..self.put(&key, &value).keep_ttl() };
-            match put.await {
-                Ok(revision) => {
-                    let name = key.as_str()[key.prefix_bytes..].to_owned();
-                    return Ok(Entry { name, value, revision, expires_in });
-                }
-                // Random pauses that grow with the wait let the contenders take turns.
-                Err(error) if error.is_conflict() => {
-                    sleep(started.elapsed().min(UPDATE_PAUSE_MAX).mul_f64(rand::random())).await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        let detail =
-            format!("other writers kept changing {key:?} for {UPDATE_TIMEOUT:?}. Retry later");
-        Err(Error::new(Code::Overloaded, detail))
-    }
-
-    /// Applies all operations of `txn` atomically, and returns the revision of the store after that.
-    ///
-    /// If a condition does not hold, changes nothing and fails with an error that
-    /// [`is_conflict`](Error::is_conflict).
-    pub async fn commit(&self, txn: Txn) -> Result<u64> {
-        let Txn { conditions, operations, error, once } = txn;
-        if let Some(error) = error {
-            return Err(error);
-        }
-        let size = |operation: &Operation| match operation {
-            Operation::Put { key, value, .. } => key.len() + value.len(),
-            Operation::Delete { key } | Operation::Add { key, .. } => key.len(),
-        };
-        let sizes = operations.iter().map(size).chain(conditions.iter().map(|(key, _)| key.len()));
-        for (count, unit, max) in [
-            (conditions.len(), "conditions", TXN_OPS_MAX),
-            (operations.len(), "operations", TXN_OPS_MAX),
-            (sizes.sum(), "bytes", TXN_BYTES_MAX),
-        ] {
-            if count > max {
-                let detail = format!("the transaction has {count} {unit}; the limit is {max}");
-                return Err(Error::new(Code::BodyTooLarge, detail));
-            }
-        }
-        let write = Write::Txn { conditions, operations };
-        match self.write(write, once).await? {
-            Written { is_conflict: true, .. } => {
-                let detail = "a condition of the transaction does not hold. Nothing was changed";
-                Err(Error::new(Code::PreconditionFailed, detail))
-            }
-            written => Ok(written.revision),
-        }
-    }
-
     async fn write(&self, write: Write, idempotency_key: Option<String>) -> Result<Written> {
+        check_outside_closure()?;
         if let Some(key) = &idempotency_key
             && !((1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len())
                 && key.bytes().all(|byte| byte.is_ascii_graphic()))
@@ -162,7 +84,7 @@ impl Store {
 }
 
 /// Returns a TTL in milliseconds, rounded up.
-fn ttl_ms(ttl: Duration) -> Result<u64> {
+pub(crate) fn ttl_ms(ttl: Duration) -> Result<u64> {
     let ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).ok();
     ms.filter(|ms| (1..=TTL_MS_MAX).contains(ms)).ok_or_else(|| {
         let detail = format!("ttl: {ttl:?} is not between 1 ms and 100 years");
@@ -224,15 +146,12 @@ impl Put {
 
     /// Applies the write at most once, however often and on whichever nodes it is repeated with the
     /// same `idempotency_key`. A repetition returns the first result, even if that was a conflict.
-    /// The write is also retried automatically if the leader fails before it responds.
     ///
     /// The key has 1 to 128 visible ASCII characters, and is remembered for `idempotency.window`,
     /// ten minutes by default. It identifies one write with exactly the same arguments, so these
     /// must not contain the time or a random number. Any other write with the same key fails with
     /// [`Code::IdempotencyKeyReused`]. Each principal has its own keys: each authenticated client,
     /// the public routes, and the jobs together with `Context::store`.
-    ///
-    /// The remote client generates a key for each write that has none.
     pub fn once(self, idempotency_key: impl Into<String>) -> Self {
         Self { once: Some(idempotency_key.into()), ..self }
     }
@@ -322,132 +241,12 @@ impl IntoFuture for Add {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let ttl = self.ttl.map(ttl_ms).transpose()?.map(Duration::from_millis);
-            let add = Operation::Add { key: self.key?, by: self.by, ttl, max: self.max };
-            let write = Write::Txn { conditions: Vec::new(), operations: vec![add] };
+            let ttl_ms = self.ttl.map(ttl_ms).transpose()?;
+            let write = Write::Add { key: self.key?, by: self.by, ttl_ms, max: self.max };
             self.store.write(write, self.once).await?.sum.ok_or_else(|| {
                 Error::new(Code::Internal, "the store returned no sum")
                     .with_outcome(Outcome::Unknown, false)
             })
         })
-    }
-}
-
-/// Conditions and writes of several keys, which [`Store::commit`] applies atomically.
-///
-/// To change keys according to their values, read them first, require their revisions with
-/// [`Txn::if_revision`], and start again after a conflict:
-///
-/// ```
-/// # use hearth_store::{Result, Store, Table, Txn};
-/// const PENDING: Table<String> = Table::new("pending/");
-/// const CLAIMED: Table<String> = Table::new("claimed/");
-///
-/// async fn claim(store: &Store, id: u64) -> Result<Option<String>> {
-///     while let Some(job) = store.get(PENDING.key(id)).await? {
-///         let txn = Txn::new()
-///             .if_revision(PENDING.key(id), job.revision)
-///             .delete(PENDING.key(id))
-///             .put(CLAIMED.key(id), &job.value);
-///         match store.commit(txn).await {
-///             Err(error) if error.is_conflict() => {}
-///             result => return result.map(|_| Some(job.value)),
-///         }
-///     }
-///     Ok(None)
-/// }
-/// ```
-///
-/// The conditions are checked first. The operations then apply in order, and may repeat a key. A
-/// conflict costs as much as a write, and does not say which condition failed.
-///
-/// A transaction has at most 128 conditions, 128 operations, and 2 MiB of keys and values.
-#[derive(Debug, Clone, Default)]
-#[must_use = "a transaction does nothing until it is committed"]
-pub struct Txn {
-    conditions: Vec<(String, Condition)>,
-    operations: Vec<Operation>,
-    /// The first invalid argument.
-    error: Option<Error>,
-    once: Option<String>,
-}
-
-impl Txn {
-    /// Returns an empty transaction.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Requires that `key` does not exist.
-    pub fn if_absent<T>(self, key: impl Into<Key<T>>) -> Self {
-        self.require(key.into().into_text(), Condition::Absent)
-    }
-
-    /// Requires that `key` exists.
-    pub fn if_exists<T>(self, key: impl Into<Key<T>>) -> Self {
-        self.require(key.into().into_text(), Condition::Exists)
-    }
-
-    /// Requires that `key` exists and has this [`Entry::revision`].
-    pub fn if_revision<T>(self, key: impl Into<Key<T>>, revision: u64) -> Self {
-        self.require(key.into().into_text(), Condition::Revision(revision))
-    }
-
-    /// See [`Store::put`].
-    pub fn put<T, V>(self, key: impl Into<Key<T>>, value: &V) -> Self
-    where
-        T: Borrow<V>,
-        V: Serialize + ?Sized,
-    {
-        let put = |key| Ok(Operation::Put { key, value: encode(value)?, ttl: None });
-        self.push(key.into().into_text().and_then(put))
-    }
-
-    /// Like [`Txn::put`], for a key that expires after `ttl`.
-    pub fn put_with_ttl<T, V>(self, key: impl Into<Key<T>>, value: &V, ttl: Duration) -> Self
-    where
-        T: Borrow<V>,
-        V: Serialize + ?Sized,
-    {
-        self.push(key.into().into_text().and_then(|key| {
-            let ttl = Some(Duration::from_millis(ttl_ms(ttl)?));
-            Ok(Operation::Put { key, value: encode(value)?, ttl })
-        }))
-    }
-
-    /// See [`Store::delete`].
-    pub fn delete<T>(self, key: impl Into<Key<T>>) -> Self {
-        self.push(key.into().into_text().map(|key| Operation::Delete { key }))
-    }
-
-    /// See [`Store::add`].
-    pub fn add(self, key: impl Into<Key<i64>>, by: i64) -> Self {
-        self.push(key.into().into_text().map(|key| Operation::Add {
-            key,
-            by,
-            ttl: None,
-            max: None,
-        }))
-    }
-
-    /// See [`Put::once`].
-    pub fn once(self, idempotency_key: impl Into<String>) -> Self {
-        Self { once: Some(idempotency_key.into()), ..self }
-    }
-
-    fn require(mut self, key: Result<String>, condition: Condition) -> Self {
-        match key {
-            Ok(key) => self.conditions.push((key, condition)),
-            Err(error) => self.error = self.error.or(Some(error)),
-        }
-        self
-    }
-
-    fn push(mut self, operation: Result<Operation>) -> Self {
-        match operation {
-            Ok(operation) => self.operations.push(operation),
-            Err(error) => self.error = self.error.or(Some(error)),
-        }
-        self
     }
 }

@@ -3,7 +3,8 @@
 //! Deduplicating a write requires its response to stay cached for the whole idempotency window. To
 //! guarantee that, a leader whose table is full rejects the write before proposing it. A write that
 //! has been proposed is always applied and cached, so in-flight writes (at most
-//! `raft.proposals_max`) may exceed the limit.
+//! `raft.proposals_max`) may exceed the limit. A sequenced key that replaces a response is accepted
+//! until the memory limit is exceeded by a quarter.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -77,6 +78,11 @@ impl IdempotencyQuota {
         let (principal, _) = IdempotencyKey::split_scope(&idempotency.key);
         let is_full = |state: &State| {
             let table = &state.cached_responses;
+            // A replacement adds no key. Its reply may be larger, so it needs some limit.
+            if state.superseded_responses(&idempotency.key).next().is_some() {
+                let bytes_max = bytes_max.saturating_add(bytes_max / 4);
+                return table.byte_usage.limit_reached(principal, bytes_max).is_some();
+            }
             table.key_usage.limit_reached(principal, keys_max).is_some()
                 || table.byte_usage.limit_reached(principal, bytes_max).is_some()
         };
@@ -140,7 +146,7 @@ mod tests {
 
     use super::*;
     use crate::clock::cluster_clock::BootTime;
-    use crate::testing::fixtures::{age, apply_at, idempotent};
+    use crate::testing::fixtures::{age, apply_at, idempotent, sequenced_key, set_level};
 
     fn write(key: &str) -> Command {
         idempotent(&age("n", 1), key, 60_000)
@@ -177,6 +183,20 @@ mod tests {
             }
         }
         new_quota(bytes + 1, 3).check(&state_handle, &clock, &another).unwrap();
+    }
+
+    #[test]
+    fn full_table_accepts_the_next_key_of_a_sequence() {
+        // The level, the sequence, and the limit as a percentage of the usage.
+        for case in [(10, 1, 100), (10, 1, 75), (10, 2, 100), (9, 1, 100)] {
+            let (mut state, (level, sequence, percent)) = (State::default(), case);
+            set_level(&mut state, level);
+            apply_at(&mut state, 2, 1000, write(&sequenced_key(1, 1)));
+            let quota = new_quota(state.cached_responses.memory_bytes() * percent / 100, 1);
+            let next = write(&sequenced_key(sequence, 2));
+            let result = quota.check(&StateHandle::new(Arc::new(state)), &Clock::new(None), &next);
+            assert_eq!(result.is_ok(), case == (10, 1, 100), "{case:?}");
+        }
     }
 
     /// The state's clock does not advance while every write is rejected.

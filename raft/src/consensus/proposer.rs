@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use hearth_monitoring::traces::{self, Span, TraceContext, Tracer};
 use hearth_state::command::Command;
 use hearth_state::command::check::InvalidCommand;
@@ -166,7 +167,7 @@ impl Proposer {
         }
         let (values, metrics) = (Arc::clone(&self.values), Arc::clone(&self.metrics));
         let batcher = Arc::downgrade(&self.batcher);
-        tokio::spawn(async move {
+        let mut propose = Box::pin(async move {
             let read = read_values(&values, &records, false);
             let error = match tokio::time::timeout_at(proposal.caller.deadline, read).await {
                 Ok(Ok(_)) => return batcher.upgrade().map_or((), |it| it.propose(proposal)),
@@ -176,6 +177,11 @@ impl Proposer {
             metrics.count_failed_proposal(&error);
             proposal.caller.respond(Err(error));
         });
+        // The page cache usually has the values. Commands that build on each other then keep their
+        // order, which tasks would not.
+        if (&mut propose).now_or_never().is_none() {
+            tokio::spawn(propose);
+        }
     }
 
     /// Rejects a command that some member could not apply, because the entry would halt that member

@@ -233,6 +233,7 @@ impl Replay {
         for op in txn.then.iter().chain(&txn.or_else) {
             match op {
                 TxnOp::Put { key, .. }
+                | TxnOp::PutKeepingExpiry { key, .. }
                 | TxnOp::Set { key, .. }
                 | TxnOp::Add { key, .. }
                 | TxnOp::Delete { key } => drop(self.uncertain_keys.insert(key.clone())),

@@ -51,6 +51,12 @@ pub(crate) struct Leadership {
     pub(super) is_leader: bool,
 }
 
+impl Leadership {
+    pub(super) fn leader_id(&self) -> Option<u64> {
+        self.leader.as_ref().map(|(id, _)| *id)
+    }
+}
+
 /// A router that sends writes and read index requests to the leader.
 pub(crate) struct LeaderRouter {
     pub(super) leadership: watch::Receiver<Leadership>,
@@ -111,6 +117,29 @@ impl LeaderRouter {
         };
         self.metrics.count_forwarded(label);
         result
+    }
+
+    /// Like [`LeaderRouter::try_write`], but gives up soon after another node has become the
+    /// leader. A deposed leader that is cut off from its successor never learns the outcome.
+    pub(super) async fn try_idempotent_write(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> ProposeResult {
+        let mut leadership = self.leadership.clone();
+        let leader = leadership.borrow().leader_id();
+        let replaced = async {
+            let has_successor = |it: &Leadership| it.leader.is_some() && it.leader_id() != leader;
+            leadership.wait_for(has_successor).await.map(drop).ok()?;
+            // After a leadership transfer, a definite response is about to arrive.
+            tokio::time::sleep(Duration::from_millis(self.raft.config().heartbeat_interval)).await;
+            Some(ProposeError::OutcomeUnknown("the leader was replaced".to_owned()))
+        };
+        tokio::select! {
+            biased;
+            result = self.try_write(command, deadline) => result,
+            Some(error) = replaced => Err(error),
+        }
     }
 
     /// Makes one attempt to perform a membership change through the leader.
@@ -292,7 +321,7 @@ pub(super) fn watch_leadership(
                     return false;
                 }
                 // An address change alone is not a leader change.
-                let id = |status: &Leadership| status.leader.as_ref().map(|(id, _)| *id);
+                let id = Leadership::leader_id;
                 if id(&leadership).is_some()
                     && (id(before), before.term) != (id(&leadership), leadership.term)
                     && is_settled

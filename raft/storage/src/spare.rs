@@ -138,9 +138,9 @@ fn for_each_logged_value(
                     puts.iter().try_for_each(|put| visit(&put.key, &put.value))
                 }
                 Op::Txn(txn) => txn.all_ops().into_iter().try_for_each(|op| match op {
-                    TxnOp::Put { key, value, .. } | TxnOp::Set { key, value: Some(value), .. } => {
-                        visit(key, value)
-                    }
+                    TxnOp::Put { key, value, .. }
+                    | TxnOp::PutKeepingExpiry { key, value, .. }
+                    | TxnOp::Set { key, value: Some(value), .. } => visit(key, value),
                     _ => Ok(()),
                 }),
                 _ => Ok(()),

@@ -30,6 +30,7 @@ use crate::fence::Fence;
 use crate::idempotency::{IdempotencyKey, WriteResult};
 use crate::options::Options;
 use crate::retry::{EndpointBackoff, FailureKind, RequestKind, RetryDecision};
+use crate::store::queue::RetryQueues;
 
 /// Maximum time for which a write is retried after an attempt with an unknown outcome. This is half
 /// of the cluster's default retention time for idempotency keys.
@@ -59,7 +60,8 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Client {
     shared: Arc<Shared>,
     /// Sent with every write of keys or ages.
-    fences: Vec<Fence>,
+    pub(crate) fences: Vec<Fence>,
+    pub(crate) retry_queues: Arc<RetryQueues>,
 }
 
 impl fmt::Debug for Client {
@@ -132,7 +134,7 @@ impl Client {
         };
         let connections = endpoints.into_iter().map(|endpoint| shared.new_pool(endpoint));
         shared.endpoints = Arc::new(EndpointSet::new(connections.collect::<Result<_, _>>()?));
-        Ok(Self { shared: Arc::new(shared), fences: Vec::new() })
+        Ok(Self { shared: Arc::new(shared), fences: Vec::new(), retry_queues: Arc::default() })
     }
 
     /// Returns a client whose writes of keys and ages, including transactions and batches, fail

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_REVISION, HEARTH_VERSION, etag_revision};
+use hearth_api::headers::{
+    HEARTH_EXPIRES_IN, HEARTH_REVISION, HEARTH_SESSION, HEARTH_VERSION, etag_revision,
+};
 use hearth_api::kv::CompactRequest;
 pub use hearth_api::kv::{CompactResponse, DeletePrefixResponse, PutResponse};
 pub use hearth_store::backend::Condition;
@@ -77,6 +79,8 @@ pub struct Value {
     pub version: u64,
     /// Time until the key expires, or `None` if it has no TTL.
     pub expires_in: Option<Duration>,
+    /// The session that the key is attached to, if any.
+    pub session: Option<u64>,
 }
 
 impl Client {
@@ -86,8 +90,7 @@ impl Client {
         key: &str,
         consistency: Consistency,
     ) -> Result<Option<Value>, Error> {
-        let query = Query::new(resource_path("/v1/kv", "key", key)?);
-        self.get_value(consistency.add_to_query(query)).await
+        Ok(self.get_value(key, None, consistency).await?.0)
     }
 
     /// Returns the value that `key` had at `revision`, or `None` if the key did not exist then.
@@ -100,22 +103,33 @@ impl Client {
         revision: u64,
         consistency: Consistency,
     ) -> Result<Option<Value>, Error> {
-        let query = Query::new(resource_path("/v1/kv", "key", key)?).with("revision", revision);
-        self.get_value(consistency.add_to_query(query)).await
+        Ok(self.get_value(key, Some(revision), consistency).await?.0)
     }
 
-    async fn get_value(&self, query: Query) -> Result<Option<Value>, Error> {
-        let result = self.call(Call::get(RequestKind::Read, query.finish())).await;
-        let Some(response) = none_if(Code::KeyNotFound, result)? else {
-            return Ok(None);
+    /// Returns the value of `key`, and the revision of the store that was read.
+    pub(crate) async fn get_value(
+        &self,
+        key: &str,
+        revision: Option<u64>,
+        consistency: Consistency,
+    ) -> Result<(Option<Value>, Option<u64>), Error> {
+        let query = Query::new(resource_path("/v1/kv", "key", key)?);
+        let query = consistency.add_to_query(query.with_optional("revision", revision));
+        let response = match self.call(Call::get(RequestKind::Read, query.finish())).await {
+            Err(Error::Api(problem)) if problem.has_code(Code::KeyNotFound) => {
+                return Ok((None, problem.store_revision));
+            }
+            result => result?,
         };
-        Ok(Some(Value {
+        let value = Value {
             revision: parse_etag_revision(&response)?,
             version: response.header(&HEARTH_VERSION).parse().unwrap_or_default(),
             content_type: Some(response.content_type().to_owned()).filter(|text| !text.is_empty()),
             expires_in: parse_ms(response.header(&HEARTH_EXPIRES_IN)),
+            session: response.header(&HEARTH_SESSION).parse().ok(),
             bytes: response.body,
-        }))
+        };
+        Ok((Some(value), store_revision(&response.headers)))
     }
 
     /// Sets `key` to `bytes`.

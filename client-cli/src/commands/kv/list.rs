@@ -130,6 +130,7 @@ impl List {
         let mut remaining = if self.all { u64::MAX } else { self.limit.unwrap_or(LIMIT_DEFAULT) };
         let page_keys = u16::try_from(remaining).unwrap_or(PAGE_KEYS_MAX).min(PAGE_KEYS_MAX);
         let options = list::ListOptions {
+            offset: 0,
             prefix: self.keys.prefix,
             delimiter: self.delimiter,
             start: self.keys.start,

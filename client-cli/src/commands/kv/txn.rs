@@ -25,11 +25,13 @@ The transaction is a JSON object. Every part is optional:
 
 A condition has a key and one of exists (true or false), revision, version (for both, 0 means \
 that the key is absent), text, value (base64), or token (the key names a lock that is held with \
-this fencing token). The operations are put (key, text or value, optional \
-content_type, optional ttl or session), delete (key), get (key), touch (key, ttl) and add \
+this fencing token). Alternatively, it has only unchanged, an object with a range (any of prefix, \
+start and end) and the revision and count of its listing. The operations are put \
+(key, text or value, optional content_type, optional ttl, session or keep_expiry), delete (key), \
+delete_range (a range), get (key), touch (key, ttl) and add \
 (key, optional by, default 1; optional ttl for a new key; optional min and max; the value is a \
 decimal 64-bit integer). Each operation sees the effects of earlier \
-ones. The limit is 128 operations and 128 conditions.
+ones. The limit is 1,000 operations and 1,000 conditions.
 
 The command succeeds even if `else` was applied. With -o json: {\"succeeded\",\"revision\",\
 \"results\":[{\"op\",\"key\",…}]}, with values in base64.")]
@@ -80,6 +82,9 @@ fn row(op_result: &TxnOpResult) -> [String; 3] {
         TxnOpResult::Get { key, record: Some(stored), .. } => {
             let value = stored.value.as_ref().map_or(&[][..], |value| &value.0);
             ("get", key, format!("revision {}: {}", stored.revision, preview_value(value)))
+        }
+        TxnOpResult::DeleteRange { deleted } => {
+            ("delete_range", &String::new(), format!("{deleted} deleted"))
         }
         TxnOpResult::Touch { key } => ("touch", key, "renewed".to_owned()),
     };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::http::HeaderValue;
 use hearth_http::routes;
 use hearth_node::request::admission::AdmissionGate;
+use hearth_node::request::local_store::contention;
 use hearth_node::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
 use hearth_node::security::Security;
 use hearth_raft::{RaftStore, StoreOptions, stored_name};
@@ -78,6 +79,7 @@ pub(super) fn publish_store(
             match &*topic {
                 ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
                 quorum_guard::TOPIC => Ok(quorum_guard::local_state(&node).await.into()),
+                contention::TOPIC => node.contention.handle(&request).await,
                 backups::TOPIC => {
                     let store = node.store.get().ok_or("the node is starting")?;
                     Ok(backups::unavailable_reason(store).into())

@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
 mod application_name;
+mod backends;
 mod differential;
+mod failover;
 mod handlers;
 mod http;
 mod lifecycle;
@@ -13,6 +15,7 @@ mod routes;
 mod singleton;
 mod startup;
 mod store;
+mod transactions;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -21,7 +21,7 @@ pub const TOKENS: &str =
     concat!("--security-tokens=", env!("CARGO_MANIFEST_DIR"), "/../hearthd/tests/tokens.toml");
 
 /// Returns the token of the reader of `app/` for 1, and that of the administrator for 3.
-fn token(digit: &str) -> String {
+pub fn token(digit: &str) -> String {
     format!("hearth_{}_{}", digit.repeat(16), digit.repeat(64))
 }
 

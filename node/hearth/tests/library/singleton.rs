@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hearth::testing::Cluster;
-use hearth::{App, Code, Error, Key, Result, Store, Txn};
+use hearth::{App, Code, Error, Key, Result, Store, Table};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::backends::write;
 use crate::{client, config, empty_app, start, wait_until, within_timeout};
 
 const COUNT: Key<i64> = Key::new("count");
@@ -41,7 +42,12 @@ async fn former_instance_cannot_commit() {
     let (old, mut alive) = within_timeout(instances.recv()).await.unwrap();
     old.add(COUNT, 1).once("applied").await.unwrap();
     let line = format!("DELETE /v1/sessions/{}", holder(&cluster, 0).await.1);
-    client(&cluster, 0).request_ok(&line, "").await.unwrap();
+    let overtaken = old.transact(async |tx| {
+        tx.delete_range(Table::<i64>::new("c"), ..).await?;
+        client(&cluster, 0).request_ok(&line, "").await.unwrap();
+        Ok(())
+    });
+    let overtaken = overtaken.await;
 
     let (new, _alive) = within_timeout(instances.recv()).await.unwrap();
     for result in [
@@ -49,7 +55,9 @@ async fn former_instance_cannot_commit() {
         old.put(COUNT, &0).await.map(drop),
         old.delete(COUNT).await.map(drop),
         old.update(COUNT, |_| Ok(0)).await.map(drop),
-        old.commit(Txn::new().delete(COUNT)).await.map(drop),
+        write(&old, |tx| tx.delete(COUNT)).await,
+        old.transact(async |tx| tx.get(COUNT).await.map(drop)).await,
+        overtaken,
         old.add(COUNT, 1).once("refused").await.map(drop),
         old.add(COUNT, 1).once("refused").await.map(drop),
     ] {

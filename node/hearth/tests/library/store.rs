@@ -4,49 +4,17 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt};
-use hearth::{Code, Entry, Error, Event, Events, Key, Outcome, Result, Store, Table, Txn};
-use hearth_client::client::Client;
-use hearth_client::options::Options;
+use hearth::{Code, Entry, Error, Event, Events, Key, Result, Store, Table};
 use serde::{Deserialize, Serialize};
 
-use crate::{TIMEOUT, empty_app, start, wait_until, within_timeout};
+use crate::backends::{assert_fails, on_both, write};
+use crate::{wait_until, within_timeout};
 
 const TEXTS: Table<String> = Table::new("table/");
 const NUMBERS: Table<i64> = Table::new("table/");
 const HOUR: Duration = Duration::from_secs(3600);
 
-macro_rules! on_both {
-    ($($test:ident),* $(,)?) => {$(
-        mod $test {
-            #[tokio::test]
-            async fn local() {
-                super::run(false, super::$test).await;
-            }
-
-            #[tokio::test]
-            async fn remote() {
-                super::run(true, super::$test).await;
-            }
-        }
-    )*};
-}
-
-on_both!(single_keys, counters, updates, transactions, lists, watches, idempotency, invalid_input);
-
-async fn run(is_remote: bool, test: impl AsyncFnOnce(Store) -> Result<()>) {
-    let cluster = start(2, empty_app, &[]).await;
-    let follower = 1 - cluster.leader().await.unwrap();
-    let options = Options { request_timeout: TIMEOUT, ..Options::default() };
-    let client = Client::new(vec![cluster.url(follower).parse().unwrap()], options).unwrap();
-    test(if is_remote { client.store() } else { cluster.store(follower) }).await.unwrap();
-}
-
-#[track_caller]
-fn assert_fails<T: std::fmt::Debug>(result: Result<T>, code: Code, text: &str) {
-    let error = result.unwrap_err();
-    assert!(error.code() == code && error.detail().contains(text), "{error}");
-    assert_eq!((error.outcome(), error.is_retryable()), (Outcome::NotApplied, false), "{error}");
-}
+on_both!(single_keys, counters, updates, lists, watches, idempotency, invalid_input);
 
 async fn number(store: &Store, name: &str) -> Result<Option<i64>> {
     Ok(store.get(NUMBERS.key(name)).await?.map(|entry| entry.value))
@@ -127,42 +95,15 @@ async fn updates(store: Store) -> Result<()> {
     let updated = join(4).await?;
     assert_fails(store.update(TEAM, |_| Err(Error::not_found())).await, Code::NotFound, "");
     let stored = store.get(TEAM).await?.unwrap();
-    assert!(stored.revision == updated.revision && stored.expires_in.is_some());
-    Ok(())
-}
-
-async fn transactions(store: Store) -> Result<()> {
-    let key = &Key::<i64>::new("repeated");
-    store.commit(Txn::new().put(key, &9).delete(key).add(key, 1).add(key, 2)).await?;
-    assert_eq!(store.get(key).await?.unwrap().value, 3);
-
-    let [a, b, c] = &["a", "b", "c"].map(|name| NUMBERS.key(name));
-    let revision =
-        store.commit(Txn::new().if_absent(a).put(a, &10).put_with_ttl(c, &1, HOUR)).await?;
-    assert!(
-        store.get(c).await?.is_some_and(|it| it.revision == revision && it.expires_in.is_some())
-    );
-    let transfer = Txn::new().add(a, -3).add(b, 3).delete(c);
-    for refused in [
-        transfer.clone().if_absent(a),
-        transfer.clone().if_exists(b),
-        transfer.clone().if_revision(b, 0),
-        transfer.clone().if_exists(a).if_revision(a, revision + 1),
-    ] {
-        assert_fails(store.commit(refused).await, Code::PreconditionFailed, "condition");
-    }
-    assert_fails(store.commit(transfer.clone().add(b, i64::MAX)).await, Code::IntegerOverflow, "");
-    store.commit(transfer.if_revision(a, revision).if_absent(b)).await?;
-    let values = try_join_all(["a", "b", "c"].map(|name| number(&store, name))).await?;
-    assert_eq!(values, [Some(7), Some(3), None]);
+    assert!(stored.value.members == updated.members && stored.expires_in.is_some());
     Ok(())
 }
 
 /// Writes the numbers below `count` under their names with four digits.
 async fn fill(store: &Store, count: i64) -> Result<()> {
-    for numbers in Vec::from_iter(0..count).chunks(128) {
-        let put = |txn: Txn, number| txn.put(NUMBERS.key(format!("{number:04}")), number);
-        store.commit(numbers.iter().fold(Txn::new(), put)).await?;
+    for numbers in Vec::from_iter(0..count).chunks(1000) {
+        let key = |number| NUMBERS.key(format!("{number:04}"));
+        write(store, |tx| numbers.iter().for_each(|it| _ = tx.put(key(it), it))).await?;
     }
     Ok(())
 }
@@ -176,13 +117,16 @@ async fn lists(store: Store) -> Result<()> {
     assert_eq!(values(store.list(NUMBERS).after("0007").limit(2).await?), [8, 9]);
     assert_eq!(values(store.list(NUMBERS).reverse().limit(1050).await?)[1049], 50);
     assert!(store.list(NUMBERS).limit(0).await?.is_empty());
+    let teens = || store.list(NUMBERS).range("0013".to_owned().."0020".to_owned());
+    assert_eq!(teens().reverse().offset(1).limit(2).names().await?, ["0018", "0017"]);
+    assert_eq!(teens().after("0014").offset(2).count().await?, 3);
     let part = store.list(NUMBERS.within("109")).local().await?;
     assert_eq!((part.len(), &*part[3].name, part[3].value), (10, "3", 1093));
 
     // The second page does not see a later write.
     let mut entries = store.list(NUMBERS).stream();
     entries.try_next().await?;
-    store.delete(NUMBERS.key(1099)).await?;
+    store.delete(NUMBERS.key("1099")).await?;
     assert!(values(entries.try_collect().await?).into_iter().eq(1..1100));
     Ok(())
 }
@@ -228,11 +172,10 @@ async fn idempotency(store: Store) -> Result<()> {
     let key = &NUMBERS.key("a");
     for _ in 0..2 {
         assert_eq!(store.add(key, 1).once("add").await?, 1);
-        store.commit(Txn::new().add(key, 10).once("txn")).await?;
         store.put(NUMBERS.key("b"), &1).if_absent().once("put").await?;
         assert!(store.delete(NUMBERS.key("b")).once("delete").await?);
     }
-    assert_eq!(number(&store, "a").await?, Some(11));
+    assert_eq!(number(&store, "a").await?, Some(1));
     assert_fails(store.add(key, 2).once("add").await, Code::IdempotencyKeyReused, "different");
     Ok(())
 }
@@ -261,18 +204,10 @@ async fn invalid_input(store: Store) -> Result<()> {
         store.put(key, "").ttl(HOUR).keep_ttl().await.map(drop),
         store.put(key, "").keep_ttl().ttl(HOUR).await.map(drop),
         store.delete(key).if_revision(1).if_revision(2).await.map(drop),
-        store.list(TEXTS).after("a").count().await.map(drop),
         store.watch(TEXTS).after(1).with_current().await.map(drop),
     ] {
         assert_fails(contradictory, Code::InvalidParameter, "cannot be combined");
     }
-    let many = (0..129).fold(Txn::new(), |txn, name| txn.delete(TEXTS.key(name)));
-    assert_fails(store.commit(many).await, Code::BodyTooLarge, "129 operations");
-    assert_fails(
-        store.commit(Txn::new().put(key, "").if_absent(any.key(""))).await,
-        Code::InvalidKey,
-        "",
-    );
     assert_eq!(store.list(any).count().await?, 1);
     Ok(())
 }

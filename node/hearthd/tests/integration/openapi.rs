@@ -387,12 +387,13 @@ fn body_validation_matches_schema() {
         let mut bodies = Vec::new();
         for pointer in json_pointers(&base, String::new()) {
             let name = pointer.rsplit('/').next().unwrap().to_owned();
+            // Exactly one of these fields must be present. A condition has `key` or `unchanged`.
+            let is_one_of = ONE_OF_FIELDS.contains(&name.as_str()) || pointer == "/if/0/key";
             for value in &values {
                 let mut body = base.clone();
                 *body.pointer_mut(&pointer).unwrap() = value.clone();
-                // Exactly one of these fields must be present.
-                let is_one_of = ONE_OF_FIELDS.contains(&name.as_str()) && value.is_null();
-                if !is_one_of
+                let omits_one_of = is_one_of && value.is_null() || body == json!({"if": [{}]});
+                if !omits_one_of
                     && !has_non_schema_constraint(&name, value.as_str().unwrap_or_default())
                 {
                     bodies.push(body);
@@ -406,7 +407,7 @@ fn body_validation_matches_schema() {
                 };
                 match value {
                     Some(value) => _ = fields.insert(name.to_owned(), value),
-                    None if ONE_OF_FIELDS.contains(&name) => continue,
+                    None if is_one_of => continue,
                     None => _ = fields.remove(name),
                 }
                 bodies.push(body);

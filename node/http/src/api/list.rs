@@ -63,6 +63,8 @@ pub(crate) struct ListQuery {
     delimiter: Option<String>,
     /// List only the entries after this one, in list order. Pass the previous page's `next`.
     after: Option<String>,
+    /// Number of keys to skip, after applying `after`. Cannot be combined with `delimiter`.
+    offset: Option<u64>,
     /// Maximum number of keys and common prefixes to return. A page also ends once it exceeds
     /// 4 MiB.
     #[param(minimum = 1, maximum = 1000, default = 100)]
@@ -105,12 +107,13 @@ pub(crate) struct DeleteQuery {
     responses((status = 200, description = "A page of keys", body = KeyPage<'static>), ListErrors),
 ))]
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    const LIST_PARAMETERS: [&str; 12] = [
+    const LIST_PARAMETERS: [&str; 13] = [
         "prefix",
         "delimiter",
         "start",
         "end",
         "after",
+        "offset",
         "limit",
         "values",
         "text",
@@ -128,6 +131,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
         range: Selection::from_query(&uri)?.range,
         rollup: parse_rollup(&params)?,
         after: params.get("after").map(parse_cursor).transpose()?,
+        offset: params.number("offset", 0, u64::MAX)?.unwrap_or(0),
         revision: params.number("revision", 1, u64::MAX)?,
         limit,
         bytes_max: PAGE_BYTES_MAX,
@@ -171,9 +175,9 @@ fn parse_rollup(params: &Parameters) -> Result<Option<Rollup>, Problem> {
     let Some(delimiter) = params.get("delimiter") else {
         return Ok(None);
     };
-    if params.get("start").or(params.get("end")).is_some() {
+    if params.get("start").or(params.get("end")).or(params.get("offset")).is_some() {
         return Err(invalid_parameter(
-            "delimiter: cannot be combined with start or end. Use prefix and after",
+            "delimiter: cannot be combined with start, end or offset. Use prefix and after",
         ));
     }
     let prefix = params.get("prefix").unwrap_or_default();

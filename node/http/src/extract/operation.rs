@@ -37,6 +37,10 @@ pub(crate) struct OperationFields {
     pub(crate) exists: Option<bool>,
     pub revision: Option<JsonInteger<u64>>,
     pub(crate) idempotency_key: Option<String>,
+    pub(crate) keep_expiry: Option<bool>,
+    pub(crate) prefix: Option<String>,
+    pub(crate) start: Option<String>,
+    pub(crate) end: Option<String>,
 }
 
 impl OperationFields {
@@ -83,6 +87,10 @@ impl OperationFields {
             exists,
             revision,
             idempotency_key,
+            keep_expiry,
+            prefix,
+            start,
+            end,
         } = self;
         let remaining = [
             ("key", key.is_some()),
@@ -99,6 +107,10 @@ impl OperationFields {
             ("exists", exists.is_some()),
             ("revision", revision.is_some()),
             ("idempotency_key", idempotency_key.is_some()),
+            ("keep_expiry", keep_expiry.is_some()),
+            ("prefix", prefix.is_some()),
+            ("start", start.is_some()),
+            ("end", end.is_some()),
         ];
         match remaining.into_iter().find(|(_, is_present)| *is_present) {
             Some((name, _)) => Err(format!("unknown field `{name}` for operation `{op}`")),

@@ -3,7 +3,7 @@
 use axum::http::Uri;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::{first_value, invalid_parameter};
-use hearth_raft::KeyRange;
+use hearth_raft::{KEY_BYTES_MAX, Key, KeyRange};
 
 use crate::extract::path::{validate_bound, validate_key};
 
@@ -12,8 +12,8 @@ use crate::extract::path::{validate_bound, validate_key};
 #[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct RangeQuery {
-    /// Selects the keys with this prefix, of up to 16,384 bytes. Cannot be combined with `start` or
-    /// `end`. By default, all keys are selected.
+    /// Selects the keys with this prefix, of up to 16,384 bytes. By default, all keys are selected.
+    /// `start` and `end` narrow the selection.
     prefix: Option<String>,
     /// Selects the keys from this one on, in byte order. Each bound may be as long as a key, but
     /// the path and query must fit in 24 KiB.
@@ -32,39 +32,47 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Parses `prefix`, `key`, or `start` and `end`. The permission check and the handler both call
+    /// Parses `key`, or `prefix`, `start` and `end`. The permission check and the handler both call
     /// this, so they cannot disagree. The handler must reject unknown and repeated parameters.
     pub(crate) fn from_query(uri: &Uri) -> Result<Self, Problem> {
-        let bound = |name| first_value(uri, name)?.map(|it| validate_bound(name, it)).transpose();
+        let (start, end) = (first_value(uri, "start")?, first_value(uri, "end")?);
         // An empty prefix restricts nothing.
-        let prefix = bound("prefix")?.filter(|prefix| !prefix.is_empty());
-        let key = first_value(uri, "key")?.map(|key| validate_key("key", key)).transpose()?;
-        let (start, end) = (bound("start")?, bound("end")?);
-        for (name, value) in [("key", &key), ("end", &end)] {
-            if value.as_deref() == Some("") {
-                return Err(invalid_parameter(format!("{name}: must not be empty")));
+        let prefix = first_value(uri, "prefix")?.filter(|prefix| !prefix.is_empty());
+        let has_bound = start.is_some() || end.is_some();
+        match first_value(uri, "key")? {
+            None => {
+                let field = if has_bound { "start and end" } else { "prefix" };
+                Ok(Self { range: parse_range(prefix, start, end)?, field })
+            }
+            Some(key) if key.is_empty() => Err(invalid_parameter("key: must not be empty")),
+            Some(_) if has_bound || prefix.is_some() => {
+                Err(invalid_parameter("key: cannot be combined with prefix, start or end"))
+            }
+            Some(key) => {
+                Ok(Self { range: KeyRange::single(validate_key("key", key)?), field: "key" })
             }
         }
-        let (field, range) = match (prefix, key, start, end) {
-            (None, None, None, None) => ("prefix", KeyRange::all()),
-            (Some(prefix), None, None, None) => ("prefix", KeyRange::prefix(prefix)),
-            (None, Some(key), None, None) => ("key", KeyRange::single(key)),
-            (None, None, Some(start), Some(end)) if start > end => {
-                return Err(invalid_parameter(format!(
-                    "start: {start:?} sorts after end ({end:?}). Swap them"
-                )));
-            }
-            (None, None, start, end) => {
-                let (start, end) = (start.unwrap_or_default().into(), end.map(Into::into));
-                ("start and end", KeyRange { start, end })
-            }
-            (_, Some(_), ..) => {
-                return Err(invalid_parameter("key: cannot be combined with prefix, start or end"));
-            }
-            (Some(_), None, ..) => {
-                return Err(invalid_parameter("prefix: cannot be combined with start or end"));
-            }
-        };
-        Ok(Self { range, field })
+    }
+}
+
+/// Returns the keys that have `prefix`, from `start` up to but excluding `end`.
+pub(crate) fn parse_range(
+    prefix: Option<String>,
+    start: Option<String>,
+    end: Option<String>,
+) -> Result<KeyRange, Problem> {
+    let bound = |name, text: String| match text.strip_suffix('\0') {
+        // The successor of the longest key.
+        Some(key) if key.len() == KEY_BYTES_MAX => validate_bound(name, key.into()).map(|_| text),
+        _ => validate_bound(name, text),
+    };
+    let prefix = KeyRange::prefix(validate_bound("prefix", prefix.unwrap_or_default())?);
+    let start = bound("start", start.unwrap_or_default())?;
+    match end.map(|end| bound("end", end)).transpose()? {
+        Some(end) if end.is_empty() => Err(invalid_parameter("end: must not be empty")),
+        Some(end) if start > end => {
+            Err(invalid_parameter(format!("start: {start:?} sorts after end ({end:?}). Swap them")))
+        }
+        end => Ok(prefix.intersect(&KeyRange { start: start.into(), end: end.map(Key::from) })),
     }
 }

@@ -24,9 +24,9 @@ use crate::runtime::yield_to_consensus;
 
 /// Delay before a patient write is offered again to a leader that is at `raft.proposals_max`.
 const BUSY_LEADER_DELAY: Duration = Duration::from_millis(10);
-/// Maximum number of keys visited to estimate the cost of `count=true`.
-const COUNT_PROBE_KEYS_MAX: usize = 8192;
-/// Number of keys that can be counted for the cost of one operation.
+/// Maximum estimated cost of a list, so that one list leaves capacity for other bulk requests.
+const SCAN_COST_MAX: usize = 1024;
+/// Number of keys that can be counted or skipped for the cost of one operation.
 const COUNTED_KEYS_PER_COST: usize = 32;
 /// A value up to this size that is already in memory counts as part of the fixed cost of a request,
 /// like its headers.
@@ -147,10 +147,10 @@ impl Caller {
         self.store().await?.admit(self.requester(), work).await
     }
 
-    /// Paces a list, and admits it as a scan if it counts keys or reads the past.
+    /// Paces a list, and admits it as a scan if it counts common prefixes or reads the past.
     pub async fn admit_scan(&self, request: &RangeRequest) -> Result<Option<Permit>, Problem> {
         self.pace(scan_cost(self.store().await?, request)).await?;
-        if request.count || request.revision.is_some() {
+        if request.count && request.rollup.is_some() || request.revision.is_some() {
             return self.admit(Work::Scan).await.map(Some);
         }
         Ok(None)
@@ -352,19 +352,28 @@ impl Caller {
     }
 }
 
-/// Estimates the cost of a count and of reading past records, from the local state.
+/// Estimates the cost of reading the past and of counting common prefixes, from the local state.
+/// In the present, the index provides a count or an offset in logarithmic time.
 fn scan_cost(store: &RaftStore, request: &RangeRequest) -> Cost {
-    // Each key of the page that changed since the revision needs a read from disk.
-    let newer_revisions = request.revision.map_or(0, |past| store.revision().saturating_sub(past));
-    let mut cost = usize::try_from(newer_revisions).unwrap_or(usize::MAX).min(request.limit);
-    if request.count {
-        let view = store.unchecked_view();
-        let keys = view.range(&request.range).take(COUNT_PROBE_KEYS_MAX).count();
-        // The keys of the listed common prefixes are counted a second time.
-        let passes = 1 + usize::from(request.rollup.is_some());
-        cost += passes * keys / COUNTED_KEYS_PER_COST;
+    let saturate = |number| usize::try_from(number).unwrap_or(usize::MAX);
+    let range_cost = || {
+        saturate(store.unchecked_view().count_client_keys(&request.range)) / COUNTED_KEYS_PER_COST
+    };
+    let mut cost = 0;
+    if let Some(past) = request.revision {
+        let newer_revisions = saturate(store.revision().saturating_sub(past));
+        // Each key of the page that changed since the revision needs a read from disk.
+        cost +=
+            newer_revisions.min(request.limit) + saturate(request.offset) / COUNTED_KEYS_PER_COST;
+        if request.count {
+            // A count visits the leaves of the index that have received a key since.
+            cost += newer_revisions.min(range_cost());
+        }
     }
-    Cost(cost)
+    if request.count && request.rollup.is_some() {
+        cost += 2 * range_cost();
+    }
+    Cost(cost.min(SCAN_COST_MAX))
 }
 
 impl FromRequestParts<Arc<NodeState>> for Caller {

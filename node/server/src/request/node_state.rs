@@ -9,10 +9,10 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use hearth_monitoring::metrics::gauge_vec;
+use hearth_monitoring::metrics::{counter, gauge_vec};
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
-use prometheus::{IntGaugeVec, Registry};
+use prometheus::{IntCounter, IntGaugeVec, Registry};
 use tokio::runtime::Handle;
 
 use crate::request::access::AccessControl;
@@ -22,6 +22,8 @@ use crate::request::admission::AdmissionGate;
 use crate::request::buffers::Buffers;
 use crate::request::denials::{DenialCounter, DenialLimiter};
 use crate::request::diagnostics::Diagnostics;
+use crate::request::local_store::chain::Chain;
+use crate::request::local_store::contention::Contention;
 use crate::request::metrics::HttpMetrics;
 use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
@@ -96,6 +98,10 @@ pub struct NodeState {
     pub openapi: OnceLock<bytes::Bytes>,
     /// Detects ongoing writes, which take priority over compute requests.
     write_activity: WriteActivity,
+    /// The application's transactions that wait for busy keys.
+    pub(crate) chain: Chain,
+    pub contention: Contention,
+    pub(crate) transaction_retries: IntCounter,
     /// The open watch streams.
     pub streams: Streams,
     /// The diagnostic data that this node provides about itself.
@@ -144,6 +150,13 @@ impl NodeState {
             application_openapi: OnceLock::new(),
             openapi: OnceLock::new(),
             write_activity: WriteActivity::new(),
+            chain: Chain::default(),
+            contention: Contention::default(),
+            transaction_retries: counter(
+                &registry,
+                "hearth_transaction_retries_total",
+                "Times that the closure of an application's transaction ran again.",
+            )?,
             streams,
             diagnostics,
             registry,

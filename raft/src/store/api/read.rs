@@ -52,7 +52,8 @@ impl RaftStore {
     /// requested revision, and the errors of [`RaftStore::read_value`].
     pub async fn range(&self, view: View, request: RangeRequest) -> Result<RangePage, ReadError> {
         let is_current = check_revision(&view, request.revision, view.compacted_revision())?;
-        let is_quick = is_current && !(request.count && request.rollup.is_some());
+        let is_quick =
+            is_current && (request.rollup.is_none() || !request.count && request.offset == 0);
         self.scan(is_quick, move || range::read_page(&view, &request)).await
     }
 

@@ -136,6 +136,11 @@ impl RaftStore {
         self.sessions.refresh_metrics();
     }
 
+    /// Returns the member ID of the leader, if known.
+    pub fn leader_id(&self) -> Option<u64> {
+        self.router.leadership.borrow().leader_id()
+    }
+
     /// Returns the leader, if known.
     pub fn leader(&self) -> Option<Arc<Member>> {
         self.router.leadership.borrow().leader.as_ref().map(|(_, member)| Arc::clone(member))

@@ -115,10 +115,13 @@ impl RaftStore {
         let mut unknown_outcome_reason = None;
         let error = loop {
             let command = encode().map_err(|error| WriteError::Invalid(error.to_string()))?;
-            let attempt = if self.is_application_checked.load(Ordering::Relaxed) {
-                Attempt::from(self.router.try_write(command, deadline).await)
-            } else {
-                Attempt::NotProposed
+            let attempt = match delivery {
+                _ if !self.is_application_checked.load(Ordering::Relaxed) => Attempt::NotProposed,
+                Delivery::AtMostOnce => self.router.try_write(command, deadline).await.into(),
+                // Boxed, so that it does not enlarge the future of every write.
+                Delivery::Idempotent => {
+                    Box::pin(self.router.try_idempotent_write(command, deadline)).await.into()
+                }
             };
             match attempt {
                 Attempt::Applied(written) => return Ok(written),

@@ -39,7 +39,6 @@ pub(crate) async fn run(
     let mut leadership = router.leadership.clone();
     let mut delay = INITIAL_RETRY_DELAY;
     while !initialize_clock(&router, &state, &clock).await {
-        // Retry whether leadership changed, the channel closed or the delay elapsed.
         wait_for_change(&mut leadership, delay).await;
         delay = (delay * 2).min(SYNC_INTERVAL);
     }

@@ -118,8 +118,7 @@ impl Idempotency {
 
 impl OpV1<'_> {
     /// Returns the feature level that the operation requires. The match has no wildcard, so that
-    /// every new operation must declare its level. An operation that uses a new kind of condition
-    /// or of transaction operation also needs a new level.
+    /// every new operation must declare its level.
     fn required_level(&self) -> u16 {
         match self {
             Self::Put { .. }
@@ -147,8 +146,8 @@ impl OpV1<'_> {
             | Self::Compact { .. }
             | Self::CompactWithDeletions { .. }
             | Self::SetAccounts(_)
-            | Self::CreateLogin { .. }
-            | Self::Txn(_) => LEVEL_OLDEST,
+            | Self::CreateLogin { .. } => LEVEL_OLDEST,
+            Self::Txn(txn) => txn.required_level(),
             Self::SetApplication { .. } => LEVEL_10,
         }
     }
@@ -248,12 +247,13 @@ impl Txn {
 impl Condition {
     fn check(&self) -> CheckResult {
         let key = &self.key;
-        if !matches!(self.predicate, Predicate::Compare(_)) {
+        if !matches!(self.predicate, Predicate::Compare(_) | Predicate::Unchanged { .. }) {
             check_text("key", key, KEY_BYTES_MAX)?;
         }
         match &self.predicate {
             Predicate::Precondition(expect) => check_preconditions(std::slice::from_ref(expect)),
             Predicate::Version(_) => Ok(()),
+            Predicate::Unchanged { end, .. } => check_range(key, end.as_deref()),
             Predicate::Value(value) => check_max("value", value.len(), LARGE_VALUE_BYTES_MAX),
             Predicate::Compare(comparison) => {
                 if let Operand::Value(value) = &comparison.operand {
@@ -273,6 +273,9 @@ impl TxnOp {
             }
             Self::Put { key, value, content_type, ttl_ms, .. } => {
                 check_put(key, value, content_type, *ttl_ms)
+            }
+            Self::PutKeepingExpiry { key, value, content_type } => {
+                check_put(key, value, content_type, None)
             }
             Self::Delete { key } | Self::Get { key } => check_text("key", key, KEY_BYTES_MAX),
             Self::Add { key, options, .. } => check_put(key, b"", "", options.ttl_ms),
@@ -394,9 +397,11 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::command::key::KeyRange;
     use crate::command::op::Expiry;
     use crate::testing::fixtures::{
         age, condition, idempotent, plain, txn, txn_add, txn_get, txn_of, txn_put,
+        txn_put_keeping_expiry, unchanged,
     };
 
     fn put(key_bytes: usize, value_bytes: usize, content_type: &str) -> Op {
@@ -500,7 +505,15 @@ mod tests {
             txn(vec![is_empty; conditions], then, vec![])
         };
         let has_version = |key| txn(vec![condition(key, Predicate::Version(1))], vec![], vec![]);
+        let is_unchanged =
+            |range| Txn { conditions: vec![unchanged(range, 1, 0)], ..Txn::default() };
+        let too_long = KeyRange::all().before([1; 16386]);
         assert_results([
+            (Op::Txn(is_unchanged(KeyRange::all())), "level 10"),
+            (txn(vec![], vec![], vec![TxnOp::Txn(is_unchanged(KeyRange::all()))]), "level 10"),
+            (Op::Txn(is_unchanged(too_long)), "if[0].end: 16386 exceeds the limit of 16385"),
+            (txn_of([txn_put_keeping_expiry("k", "")]), "level 10"),
+            (txn_of([txn_put_keeping_expiry("", "")]), "then[0].key: must not be empty"),
             (sized(128, 127, "a"), "level 9"),
             (sized(129, 0, "a"), "level 9"),
             (sized(0, 128, "a"), "level 9"),

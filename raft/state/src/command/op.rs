@@ -443,10 +443,24 @@ impl Txn {
 /// A condition of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Condition {
-    /// The key: 1..=[`KEY_BYTES_MAX`] bytes. For a [`Comparison`], the start of its range.
+    /// The key: 1..=[`KEY_BYTES_MAX`] bytes. For a predicate on a range, its start.
     pub key: Key,
     /// The predicate that the key must satisfy.
     pub predicate: Predicate,
+}
+
+impl Condition {
+    /// Returns the keys that the condition reads.
+    pub fn range(&self) -> KeyRange {
+        match &self.predicate {
+            Predicate::Compare(Comparison { end, .. }) | Predicate::Unchanged { end, .. } => {
+                KeyRange { start: self.key.clone(), end: end.clone() }
+            }
+            Predicate::Precondition(_) | Predicate::Value(_) | Predicate::Version(_) => {
+                KeyRange::single(&self.key)
+            }
+        }
+    }
 }
 
 /// Predicate of a [`Condition`].
@@ -460,6 +474,15 @@ pub enum Predicate {
     Version(u64),
     /// A comparison holds for every key of a range.
     Compare(Comparison),
+    /// A range has the same keys and records as when it was read. Needs feature level 10.
+    Unchanged {
+        /// The first key after the range, or `None` if it has no upper bound.
+        end: Option<Key>,
+        /// The revision that was read. The predicate is false for a compacted or future one.
+        revision: u64,
+        /// The number of keys in the range at that revision, without internal ones.
+        count: u64,
+    },
 }
 
 /// An operation within a transaction. It sees the effects of the preceding operations.
@@ -477,6 +500,15 @@ pub enum TxnOp {
         ttl_ms: Option<NonZeroU64>,
         /// The session to attach the key to. Cannot be combined with `ttl_ms`.
         session: Option<u64>,
+    },
+    /// Sets a key like [`Expiry::Keep`], with the result of a put. Needs feature level 10.
+    PutKeepingExpiry {
+        /// The key to set.
+        key: Key,
+        /// The new value.
+        value: Bytes,
+        /// The media type, or empty.
+        content_type: String,
     },
     /// Removes a key. A missing key is not an error.
     Delete {
@@ -528,7 +560,8 @@ impl TxnOp {
     /// Returns whether the operation can change a key.
     pub fn is_write(&self) -> bool {
         match self {
-            Self::Put { .. } | Self::Set { .. } | Self::Add { .. } => true,
+            Self::Put { .. } | Self::PutKeepingExpiry { .. } => true,
+            Self::Set { .. } | Self::Add { .. } => true,
             Self::Delete { .. } | Self::DeleteRange { .. } => true,
             Self::Get { .. } | Self::Range(_) => false,
             Self::Txn(txn) => !txn.is_read_only(),
@@ -571,6 +604,9 @@ pub enum Attachment {
 
 /// Client-chosen identifier of a write, which is applied only once no matter how often it is
 /// retried.
+///
+/// A *sequenced key* is `~SEQUENCE~NUMBER`, with 32 and 16 lowercase hexadecimal digits. From
+/// feature level 10, it supersedes the lower numbers of its sequence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdempotencyKey(String);
 
@@ -590,6 +626,17 @@ impl IdempotencyKey {
     pub fn split_scope(scoped: &str) -> (&str, &str) {
         // Keys contain no spaces.
         scoped.rsplit_once(' ').unwrap_or(("", scoped))
+    }
+
+    /// Returns the result of [`Self::scoped_to`] without its number, if the key is sequenced.
+    pub(crate) fn sequence_of(scoped: &str) -> Option<&str> {
+        let is_part = |part: &[u8]| {
+            part[0] == b'~' && part[1..].iter().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
+        };
+        let (rest, number) = scoped.as_bytes().split_last_chunk::<17>()?;
+        let (scope, sequence) = rest.split_last_chunk::<33>()?;
+        (matches!(scope, [] | [.., b' ']) && is_part(sequence) && is_part(number))
+            .then(|| &scoped[..rest.len()])
     }
 }
 

@@ -57,7 +57,8 @@ pub enum Reply {
         /// Number of keys removed.
         keys: u64,
     },
-    /// The idempotency key was already used for a different write. Nothing was changed.
+    /// The idempotency key was already used for a different write, or a later key of its sequence
+    /// has superseded it. This command changed nothing.
     KeyReused,
     /// The session has an entry in the queue of a lock.
     Lock {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::key::{Key, KeyRange};
+use crate::command::level::{LEVEL_10, LEVEL_OLDEST};
 use crate::command::nesting;
 use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, RangeQuery};
@@ -42,6 +43,13 @@ pub(super) enum ConditionV1<'a> {
         #[serde(with = "serde_bytes")]
         key: &'a [u8],
         comparison: Comparison,
+    },
+    Unchanged {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        end: Option<Key>,
+        revision: u64,
+        count: u64,
     },
 }
 
@@ -89,6 +97,13 @@ pub(super) enum TxnOpV1<'a> {
         by: i64,
         options: AddOptions,
     },
+    PutKeepingExpiry {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        #[serde(with = "serde_bytes")]
+        value: &'a [u8],
+        content_type: &'a str,
+    },
 }
 
 impl<'a> From<&'a Txn> for TxnV1<'a> {
@@ -114,6 +129,31 @@ impl TxnV1<'_> {
         }
     }
 
+    /// Returns the feature level that all branches require. The matches have no wildcard, so that
+    /// every new variant must declare its level.
+    pub(super) fn required_level(&self) -> u16 {
+        let conditions = self.conditions.iter().map(|condition| match condition {
+            ConditionV1::Expect { .. }
+            | ConditionV1::Value { .. }
+            | ConditionV1::Version { .. }
+            | ConditionV1::Compare { .. } => LEVEL_OLDEST,
+            ConditionV1::Unchanged { .. } => LEVEL_10,
+        });
+        let ops = self.then.iter().chain(&self.or_else).map(|op| match op {
+            TxnOpV1::Put { .. }
+            | TxnOpV1::Delete { .. }
+            | TxnOpV1::Get { .. }
+            | TxnOpV1::Add { .. }
+            | TxnOpV1::AddWith { .. }
+            | TxnOpV1::Set { .. }
+            | TxnOpV1::DeleteRange { .. }
+            | TxnOpV1::Range(_) => LEVEL_OLDEST,
+            TxnOpV1::PutKeepingExpiry { .. } => LEVEL_10,
+            TxnOpV1::Txn(nested) => nested.required_level(),
+        });
+        conditions.chain(ops).fold(LEVEL_OLDEST, u16::max)
+    }
+
     /// Appends the ranges whose values are compared or kept, and those whose values are returned if
     /// `is_reply_cached`.
     pub(super) fn collect_deciding_ranges(&self, is_reply_cached: bool, out: &mut Vec<KeyRange>) {
@@ -126,7 +166,9 @@ impl TxnV1<'_> {
                         out.push(KeyRange { start, end });
                     }
                 }
-                ConditionV1::Expect { .. } | ConditionV1::Version { .. } => {}
+                ConditionV1::Expect { .. }
+                | ConditionV1::Version { .. }
+                | ConditionV1::Unchanged { .. } => {}
             }
         }
         for op in self.then.iter().chain(&self.or_else) {
@@ -155,6 +197,9 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
             Predicate::Value(value) => Self::Value { key, value },
             Predicate::Version(version) => Self::Version { key, version: *version },
             Predicate::Compare(comparison) => Self::Compare { key, comparison: comparison.clone() },
+            Predicate::Unchanged { end, revision, count } => {
+                Self::Unchanged { key, end: end.clone(), revision: *revision, count: *count }
+            }
         }
     }
 }
@@ -166,6 +211,9 @@ impl ConditionV1<'_> {
             Self::Value { key, value } => (key, Predicate::Value(command.slice_ref(value))),
             Self::Version { key, version } => (key, Predicate::Version(version)),
             Self::Compare { key, comparison } => (key, Predicate::Compare(comparison)),
+            Self::Unchanged { key, end, revision, count } => {
+                (key, Predicate::Unchanged { end, revision, count })
+            }
         };
         Condition { key: key.into(), predicate }
     }
@@ -176,6 +224,9 @@ impl<'a> From<&'a TxnOp> for TxnOpV1<'a> {
         match op {
             TxnOp::Put { key, value, content_type, ttl_ms, session } => {
                 Self::Put { key, value, content_type, ttl_ms: *ttl_ms, session: *session }
+            }
+            TxnOp::PutKeepingExpiry { key, value, content_type } => {
+                Self::PutKeepingExpiry { key, value, content_type }
             }
             TxnOp::Delete { key } => Self::Delete { key },
             TxnOp::Get { key } => Self::Get { key },
@@ -207,6 +258,11 @@ impl TxnOpV1<'_> {
                 content_type: content_type.to_owned(),
                 ttl_ms,
                 session,
+            },
+            Self::PutKeepingExpiry { key, value, content_type } => TxnOp::PutKeepingExpiry {
+                key: key.into(),
+                value: command.slice_ref(value),
+                content_type: content_type.to_owned(),
             },
             Self::Delete { key } => TxnOp::Delete { key: key.into() },
             Self::Get { key } => TxnOp::Get { key: key.into() },

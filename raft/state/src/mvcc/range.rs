@@ -25,6 +25,9 @@ pub struct RangeRequest {
     pub rollup: Option<Rollup>,
     /// The last key or common prefix of the previous page. It does not affect any count.
     pub after: Option<Key>,
+    /// The number of entries to skip after `after`. It does not affect any count. This takes
+    /// logarithmic time, unless there is a rollup or the range has changed since `revision`.
+    pub offset: u64,
     /// The revision to read, or `None` for that of the view.
     pub revision: Option<u64>,
     /// Maximum number of keys and common prefixes in the page.
@@ -46,6 +49,7 @@ impl RangeRequest {
             range,
             rollup: None,
             after: None,
+            offset: 0,
             revision: None,
             limit: usize::MAX,
             bytes_max: usize::MAX,
@@ -137,8 +141,7 @@ type Keys<'a> = Box<dyn Iterator<Item = (&'a Key, Source<'a>)> + 'a>;
 pub fn read_page(state: &State, request: &RangeRequest) -> io::Result<RangePage> {
     let revision = request.revision.unwrap_or(state.revision());
     assert!((state.compacted_revision()..=state.revision()).contains(&revision));
-    let (rest, rollup) = (request.remaining_range(), request.rollup.as_ref());
-    let mut keys = keys_at(state, &rest, revision, request.reverse, rollup);
+    let (mut keys, rollup) = (page_keys(state, request, revision), request.rollup.as_ref());
     let count = |range: &KeyRange| count_at(state, range, revision);
     let mut record_of = record_reader(state, revision);
     let (mut records, mut prefixes, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -169,6 +172,25 @@ pub fn read_page(state: &State, request: &RangeRequest) -> io::Result<RangePage>
         has_more: keys.next().is_some(),
         count: request.count.then(|| count(&request.range)),
     })
+}
+
+/// Returns the keys of the entries that follow the request's `after` and `offset`.
+fn page_keys<'a>(state: &'a State, request: &'a RangeRequest, revision: u64) -> Keys<'a> {
+    let (rest, &RangeRequest { offset, reverse, .. }) = (request.remaining_range(), request);
+    let keys = |range: &_| keys_at(state, range, revision, reverse, request.rollup.as_ref());
+    if offset == 0 {
+        return keys(&rest);
+    }
+    let count = count_at(state, &rest, revision);
+    if request.rollup.is_some() || !state.is_unchanged(&rest, revision, count) {
+        return Box::new(keys(&rest).skip(usize::try_from(offset).unwrap_or(usize::MAX)));
+    }
+    let last_skipped = if reverse { count.saturating_sub(offset) } else { offset - 1 };
+    match state.keys.key_at(&rest.without_internal_keys(), last_skipped) {
+        Some(key) if reverse => keys(&rest.before(key)),
+        Some(key) => keys(&rest.after(key)),
+        None => Box::new(std::iter::empty()),
+    }
 }
 
 /// Reads the first page of `query`, and counts its range. See [`read_page`].

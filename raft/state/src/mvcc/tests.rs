@@ -221,6 +221,9 @@ impl Model {
         }
         let count = request.count.then_some(expected.len() as u64);
         loop {
+            let offset = if rng.random() { 0 } else { rng.random_range(0..expected.len() + 2) };
+            request.offset = offset as u64;
+            expected.drain(..offset.min(expected.len()));
             let mut bytes = 0;
             let fitting = expected.iter().take(request.limit).take_while(|(key, v)| {
                 let fits = bytes == 0 || bytes < request.bytes_max;

@@ -15,6 +15,7 @@ impl State {
     /// that no longer change.
     pub fn freeze(&mut self) -> FrozenState {
         self.history.log.seal();
+        self.dirty.seal();
         let next = DirtySet::tracking_since(self.last_applied, self.revision);
         let dirty = std::mem::replace(&mut self.dirty, next);
         FrozenState { view: Arc::new(self.clone()), dirty }

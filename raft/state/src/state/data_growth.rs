@@ -36,10 +36,15 @@ impl State {
     pub fn writes_value(&self, op: &Op) -> bool {
         match op {
             Op::Put { .. } | Op::Add { .. } | Op::AgeAppend { .. } => true,
-            Op::Txn(txn) => self
-                .expected_ops(txn)
-                .into_iter()
-                .any(|op| matches!(op, TxnOp::Put { .. } | TxnOp::Set { .. } | TxnOp::Add { .. })),
+            Op::Txn(txn) => self.expected_ops(txn).into_iter().any(|op| {
+                matches!(
+                    op,
+                    TxnOp::Put { .. }
+                        | TxnOp::PutKeepingExpiry { .. }
+                        | TxnOp::Set { .. }
+                        | TxnOp::Add { .. }
+                )
+            }),
             Op::Import { puts, .. } => !puts.is_empty(),
             _ => internal_value_bytes(op, None).is_some(),
         }

@@ -5,11 +5,19 @@
 //! settings can differ between nodes. Responses are removed in revision order once they expire.
 //!
 //! **Size limit.** When the table is full, the leader rejects writes with idempotency keys before
-//! proposing them (`hearth_raft::consensus::idempotency_quota`). Applying a write never evicts an
-//! unexpired response and needs no limit of its own: the table exceeds the leader's limit only by
-//! the writes that were in flight when it was reached.
+//! proposing them (`hearth_raft::consensus::idempotency_quota`). Applying a write never evicts a
+//! response that is in use and needs no limit of its own: the table exceeds the leader's limit only
+//! by the writes that were in flight when it was reached.
+//!
+//! **Sequences.** A client uses the next number of a [sequenced key](IdempotencyKey) only when it
+//! no longer retries the previous one (Ongaro, *Consensus: Bridging Theory and Practice*, 6.3). The
+//! new response therefore replaces the earlier ones, and causes their delayed commands to be
+//! refused.
+
+use std::ops::Bound::{self, Excluded, Unbounded};
 
 use crate::codec::CodecError;
+use crate::command::level::LEVEL_10;
 use crate::command::op::{Idempotency, IdempotencyKey};
 use crate::command::reply::Reply;
 use crate::state::contents::State;
@@ -17,8 +25,8 @@ use crate::state::hash;
 use crate::state::idempotency_table::{ByRevision, CachedResponse, IdempotencyEntry};
 use crate::types::write_outcome::CommittedWrite;
 
-/// Maximum number of expired responses that one command removes, which keeps each command fast. A
-/// command adds at most one response, so an oversized table still shrinks.
+/// Maximum number of expired responses that one command removes, and of superseded ones, which
+/// keeps it fast. A command adds at most one response, so an oversized table still shrinks.
 const EVICTIONS_PER_COMMAND_MAX: usize = 64;
 
 impl State {
@@ -27,7 +35,36 @@ impl State {
         self.cached_responses.contains_unexpired(&key.scoped_to(principal), self.clock_ms)
     }
 
-    /// Returns the reply to a command whose idempotency key was used before.
+    /// Returns the responses that one under the scoped `key` replaces. Only a sequence that began
+    /// below feature level 10 has several.
+    pub fn superseded_responses<'a>(
+        &'a self,
+        key: &'a str,
+    ) -> impl Iterator<Item = &'a IdempotencyEntry> {
+        self.responses_in_sequence(key, move |sequence| (Excluded(sequence), Excluded(key)))
+    }
+
+    fn is_superseded(&self, key: &str) -> bool {
+        self.responses_in_sequence(key, |_| (Excluded(key), Unbounded)).next().is_some()
+    }
+
+    /// Returns the first responses of the sequence of `key`, if any, that are within its `bounds`.
+    fn responses_in_sequence<'a>(
+        &'a self,
+        key: &'a str,
+        bounds: impl Fn(&'a str) -> (Bound<&'a str>, Bound<&'a str>),
+    ) -> impl Iterator<Item = &'a IdempotencyEntry> {
+        let sequence =
+            IdempotencyKey::sequence_of(key).filter(|_| self.feature_level() >= LEVEL_10);
+        sequence.into_iter().flat_map(move |sequence| {
+            (self.cached_responses.range(bounds(sequence)))
+                .take(EVICTIONS_PER_COMMAND_MAX)
+                .take_while(move |entry| entry.key().starts_with(sequence))
+                .filter(move |entry| IdempotencyKey::sequence_of(entry.key()) == Some(sequence))
+        })
+    }
+
+    /// Returns the reply to a command whose idempotency key was used or superseded before.
     ///
     /// # Errors
     /// [`CodecError`] if the cached reply is corrupt. The node must then stop.
@@ -37,6 +74,7 @@ impl State {
     ) -> Result<Option<CommittedWrite>, CodecError> {
         let cached = self.cached_responses.get(&idempotency.key);
         Ok(match cached.filter(|cached| cached.expires_at_ms() > self.clock_ms) {
+            None if self.is_superseded(&idempotency.key) => Some(self.outcome(Reply::KeyReused)),
             None => None,
             Some(cached) if cached.fingerprint() != idempotency.fingerprint => {
                 Some(self.outcome(Reply::KeyReused))
@@ -60,6 +98,10 @@ impl State {
     ) -> Result<Reply, CodecError> {
         // Any existing entry for this key has expired.
         self.remove_cached_response(&idempotency.key);
+        let superseded: Vec<_> = self.superseded_responses(&idempotency.key).cloned().collect();
+        for entry in superseded {
+            self.remove_cached_response(entry.key());
+        }
         let response = CachedResponse {
             fingerprint: idempotency.fingerprint,
             revision: self.revision,

@@ -28,12 +28,23 @@ pub struct KeyIndex {
     len: usize,
     /// No key was created after this revision. Removals do not lower it.
     created_max: u64,
+    /// The highest revision of any record, or 0. It is exact, so a search never descends in vain.
+    revision_max: u64,
 }
 
 #[derive(Clone)]
 enum Node {
     Leaf(Vec<(Key, Record)>),
     Branch(Vec<(Key, KeyIndex)>),
+}
+
+impl Node {
+    fn revision_max(&self) -> u64 {
+        match self {
+            Self::Leaf(all) => all.iter().fold(0, |max, it| it.1.revision.max(max)),
+            Self::Branch(all) => all.iter().fold(0, |max, it| it.1.revision_max.max(max)),
+        }
+    }
 }
 
 fn search(entries: &[(Key, Record)], key: &[u8]) -> Result<usize, usize> {
@@ -69,6 +80,7 @@ fn split_child(children: &mut Vec<(Key, KeyIndex)>, index: usize) {
             Node::Branch(entries) => halve(entries, Node::Branch),
         };
         left.len -= right.1.len;
+        left.forget_revision(right.1.revision_max);
         insert_exact(children, index + 1, right);
     }
 }
@@ -81,7 +93,15 @@ impl KeyIndex {
                 (all.iter().map(|it| it.1.len).sum(), all.iter().map(|it| it.1.created_max).max())
             }
         };
-        Self { node: Arc::new(node), len, created_max: created_max.unwrap_or(0) }
+        let revision_max = node.revision_max();
+        Self { node: Arc::new(node), len, created_max: created_max.unwrap_or(0), revision_max }
+    }
+
+    /// Updates `revision_max` after a record with `revision` has left this subtree.
+    fn forget_revision(&mut self, revision: u64) {
+        if revision == self.revision_max {
+            self.revision_max = self.node.revision_max();
+        }
     }
 
     fn width(&self) -> usize {
@@ -179,6 +199,11 @@ impl KeyIndex {
         };
         self.len += usize::from(old.is_none());
         self.created_max = self.created_max.max(record.created_revision);
+        if record.revision >= self.revision_max {
+            self.revision_max = record.revision;
+        } else if let Some(old) = &old {
+            self.forget_revision(old.revision);
+        }
         (record, old)
     }
 
@@ -216,6 +241,7 @@ impl KeyIndex {
             }
         };
         self.len -= 1;
+        self.forget_revision(removed.1.revision);
         Some(removed)
     }
 
@@ -246,6 +272,30 @@ impl KeyIndex {
                 count + child.count_ranks(ranks, revision)
             }),
         }
+    }
+
+    /// Returns whether a record in `range` has a revision above `revision`.
+    pub(crate) fn has_newer(&self, range: &KeyRange, revision: u64) -> bool {
+        self.has_newer_rank(self.ranks(range), revision)
+    }
+
+    fn has_newer_rank(&self, Range { mut start, mut end }: Range<usize>, revision: u64) -> bool {
+        match &*self.node {
+            _ if start == end || self.revision_max <= revision => false,
+            Node::Leaf(entries) => entries[start..end].iter().any(|it| it.1.revision > revision),
+            Node::Branch(children) => children.iter().any(|(_, child)| {
+                let ranks = start.min(child.len)..end.min(child.len);
+                (start, end) = (start - ranks.start, end - ranks.end);
+                child.has_newer_rank(ranks, revision)
+            }),
+        }
+    }
+
+    /// Returns the key at `position` among those in two ranges, in logarithmic time.
+    pub(crate) fn key_at(&self, [low, high]: &[KeyRange; 2], position: u64) -> Option<&Key> {
+        let mut ranks = self.ranks(low).chain(self.ranks(high));
+        let (leaf, index) = self.leaf_at(ranks.nth(usize::try_from(position).ok()?)?);
+        Some(&leaf[index].0)
     }
 
     fn ranks(&self, range: &KeyRange) -> Range<usize> {
@@ -341,6 +391,13 @@ mod tests {
     use super::*;
     use crate::state::record::{Metadata, ValueV1};
 
+    fn assert_exact_revisions(index: &KeyIndex) {
+        assert_eq!(index.revision_max, index.node.revision_max());
+        if let Node::Branch(children) = &*index.node {
+            children.iter().for_each(|(_, child)| assert_exact_revisions(child));
+        }
+    }
+
     #[test]
     fn index_and_its_clones_match_a_sorted_map() {
         let mut rng = StdRng::seed_from_u64(crate::testing::seed::seed());
@@ -350,7 +407,9 @@ mod tests {
             let key = random_key(&mut rng);
             // The tree grows, churns and vanishes.
             if rng.random_bool([0.9, 0.5, 0.0, 0.0][(step / 3000 % 4) as usize]) {
-                let metadata = Metadata::new("".into(), step, step, 1, None);
+                // An import can lower the revision of a key.
+                let revision = if rng.random_ratio(1, 4) { step / 2 } else { step };
+                let metadata = Metadata::new("".into(), revision, revision, 1, None);
                 let record = Record::new(metadata, ValueV1::Inline(b""));
                 assert_eq!(index.insert(key.clone(), record.clone()), model.insert(key, record));
             } else {
@@ -371,6 +430,10 @@ mod tests {
             let (mut found, mut expected) = (index.range(&range), model.range(range.bounds()));
             let old = expected.clone().filter(|(_, record)| record.created_revision <= revision);
             assert_eq!(index.count_created(&range, revision), old.count());
+            assert_exact_revisions(&index);
+            if let Some(newest @ 1..) = expected.clone().map(|(_, record)| record.revision).max() {
+                assert!(index.has_newer(&range, newest - 1) && !index.has_newer(&range, newest));
+            }
             for _ in 0..=model.len() {
                 if rng.random() {
                     assert_eq!(found.next(), expected.next());

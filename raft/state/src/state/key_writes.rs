@@ -27,12 +27,22 @@ impl State {
             Expiry::Session(session) => {
                 self.put_in_session(changes, key, value, content_type, session)
             }
-            Expiry::Keep => {
-                // The field encodes either the expiry time or the session.
-                let kept = self.keys.get(&key).and_then(|old| old.expires_at_ms);
-                Ok(self.put_with_expiry(changes, key, value, content_type, kept))
-            }
+            Expiry::Keep => Ok(self.put_keeping_expiry(changes, key, value, content_type)),
         }
+    }
+
+    /// Sets a key without changing its expiry time or session, and returns whether it was created.
+    pub(super) fn put_keeping_expiry(
+        &mut self,
+        changes: &mut Changes,
+        key: Key,
+        value: &[u8],
+        content_type: &str,
+    ) -> bool {
+        // The field encodes either the expiry time or the session.
+        self.upsert(changes, key, value, |old| {
+            (content_type.into(), old.and_then(|old| old.expires_at_ms))
+        })
     }
 
     /// Sets a key and returns whether it was created.

@@ -68,6 +68,14 @@ pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
                     };
                     put.growth_bytes(key, state)
                 }
+                TxnOp::PutKeepingExpiry { key, value, content_type } => {
+                    let put = Put {
+                        value_bytes: Some(value.len()),
+                        content_type_bytes: content_type.len(),
+                        is_expiring: None,
+                    };
+                    put.growth_bytes(key, state)
+                }
                 TxnOp::Set { key, value, session, .. } => {
                     let kept = old(key).filter(|_| value.is_none());
                     let put = Put {

@@ -8,7 +8,7 @@ use imbl::OrdMap;
 use crate::command::accounts::{Accounts, ROOT_ROLE, User};
 use crate::command::context::Fence;
 use crate::command::key::KeyRange;
-use crate::command::op::{Op, Predicate, Txn, TxnOp};
+use crate::command::op::{Condition, Op, Txn, TxnOp};
 use crate::command::principal::{Grant, Principal};
 use crate::command::reply::Rejection;
 
@@ -244,18 +244,13 @@ impl Policy {
         let may_write = |range: &_, is_returned: bool| {
             self.allowed(principal, Action::Write, Some(range)) && (!is_returned || may_read(range))
         };
-        let mut compared = txn.conditions.iter().map(|condition| match &condition.predicate {
-            Predicate::Compare(it) => {
-                KeyRange { start: condition.key.clone(), end: it.end.clone() }
-            }
-            _ => KeyRange::single(&condition.key),
-        });
+        let mut compared = txn.conditions.iter().map(Condition::range);
         let may_apply = |op: &TxnOp| match op {
             TxnOp::Get { key } => may_read(&KeyRange::single(key)),
             TxnOp::Range(query) => may_read(&query.range),
-            TxnOp::Put { key, .. } | TxnOp::Delete { key } => {
-                may_write(&KeyRange::single(key), false)
-            }
+            TxnOp::Put { key, .. }
+            | TxnOp::PutKeepingExpiry { key, .. }
+            | TxnOp::Delete { key } => may_write(&KeyRange::single(key), false),
             TxnOp::Add { key, .. } => may_write(&KeyRange::single(key), true),
             TxnOp::Set { key, return_previous, .. } => {
                 may_write(&KeyRange::single(key), *return_previous)

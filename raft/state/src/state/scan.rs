@@ -106,6 +106,26 @@ impl State {
         self.keys.count_created(&KeyRange::prefix(prefix), u64::MAX)
     }
 
+    /// Counts the keys in `range`, without the internal ones, in logarithmic time.
+    pub fn count_client_keys(&self, range: &KeyRange) -> u64 {
+        let count = |part| self.keys.count_created(&part, u64::MAX) as u64;
+        range.without_internal_keys().into_iter().map(count).sum()
+    }
+
+    /// Returns whether `range` is certain to have the same records as at `revision`, when it had
+    /// `count` keys. Ignores internal keys, and takes logarithmic time.
+    ///
+    /// A key that is not newer than `revision` had the same record then. If all keys are such, an
+    /// equal count shows that none was removed.
+    pub fn is_unchanged(&self, range: &KeyRange, revision: u64, count: u64) -> bool {
+        // Imports and restores write records with old revisions, but both compact the history.
+        let is_retained = (self.compacted_revision()..=self.revision).contains(&revision);
+        let has_newer = |part| self.keys.has_newer(&part, revision);
+        is_retained
+            && self.count_client_keys(range) == count
+            && !range.without_internal_keys().into_iter().any(has_newer)
+    }
+
     /// Removes `keys` without a revision or history, from a copy that is saved without them.
     pub fn omit(&mut self, keys: &[Key]) {
         for key in keys {

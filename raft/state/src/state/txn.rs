@@ -141,6 +141,9 @@ impl State {
             TxnOp::Put { key, value, content_type, ttl_ms, session: None } => TxnResult::Put {
                 created: self.put(changes, key.clone(), value, content_type, *ttl_ms),
             },
+            TxnOp::PutKeepingExpiry { key, value, content_type } => TxnResult::Put {
+                created: self.put_keeping_expiry(changes, key.clone(), value, content_type),
+            },
             TxnOp::Delete { key } => {
                 TxnResult::Deleted { existed: self.remove(changes, key, Removal::Deleted) }
             }
@@ -387,7 +390,10 @@ impl State {
         // subtracted only once.
         let mut keys = HashSet::new();
         let deltas = self.expected_ops(txn).into_iter().rev().map(|op| match op {
-            TxnOp::Put { key, value, content_type, .. } if keys.insert(key) => {
+            TxnOp::Put { key, value, content_type, .. }
+            | TxnOp::PutKeepingExpiry { key, value, content_type }
+                if keys.insert(key) =>
+            {
                 self.put_size_delta(key, value.len(), content_type)
             }
             TxnOp::Set { key, value: Some(value), .. } if keys.insert(key) => {
@@ -414,6 +420,7 @@ fn can_fail(op: &TxnOp) -> bool {
         op,
         TxnOp::Delete { .. }
             | TxnOp::Put { session: None, .. }
+            | TxnOp::PutKeepingExpiry { .. }
             | TxnOp::Set {
                 value: Some(_),
                 session: Attachment::Detached,

@@ -1,7 +1,7 @@
 //! Evaluates the conditions of a transaction. All of them, including those of nested transactions,
 //! see the state before the transaction, so its path is known before anything changes.
 
-use crate::command::key::{Key, KeyRange};
+use crate::command::key::Key;
 use crate::command::op::{Condition, PREFIX_KEYS_MAX, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, Operator};
 use crate::command::reply::{TxnReply, TxnResult};
@@ -87,7 +87,7 @@ impl State {
     fn condition_holds(
         &self,
         changes: &Changes,
-        Condition { key, predicate }: &Condition,
+        condition @ Condition { key, predicate }: &Condition,
         budget: &mut TxnBudget,
     ) -> Result<bool, Failure> {
         Ok(match predicate {
@@ -103,10 +103,12 @@ impl State {
             Predicate::Version(version) => {
                 self.get(key).map_or(0, |record| record.version) == *version
             }
+            Predicate::Unchanged { revision, count, .. } => {
+                self.is_unchanged(&condition.range(), *revision, *count)
+            }
             Predicate::Compare(comparison) => {
-                let (start, end) = (key.clone(), comparison.end.clone());
                 let mut is_empty = true;
-                for entry in self.client_keys(&KeyRange { start, end }) {
+                for entry in self.client_keys(&condition.range()) {
                     budget.visit_key()?;
                     if !self.compare(changes, Some(entry), comparison, budget)? {
                         return Ok(false);

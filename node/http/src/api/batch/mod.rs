@@ -27,7 +27,8 @@ use hearth_raft::{Expiry, IdempotencyKey, Op, Precondition, TxnOp};
 use serde::Deserialize;
 
 use crate::api::batch::executor::{BatchExecutor, OpTarget, ValidatedOp};
-use crate::api::txn::{self};
+use crate::api::txn;
+use crate::api::txn::operation::{TxnOperation, validate_key};
 use crate::extract::body::{
     JsonInteger, ReceivedBody, invalid_body, read_json, receive, strip_bom,
 };
@@ -41,7 +42,7 @@ use crate::response::data_headers;
 
 #[cfg(test)]
 use {
-    crate::api::txn::Base64Text, crate::extract::write::WriteHeaders,
+    crate::api::txn::operation::Base64Text, crate::extract::write::WriteHeaders,
     hearth_api::schema::TimeToLive,
 };
 
@@ -296,8 +297,10 @@ impl BatchOperation {
                 idempotency_key,
             } => {
                 let only_if = parse_precondition(field, exists, revision)?;
-                let put = txn::TxnOperation::Put { key, value, text, content_type, ttl, session }
-                    .validate(field)?;
+                let keep_expiry = None;
+                let put =
+                    TxnOperation::Put { key, value, text, content_type, ttl, session, keep_expiry }
+                        .validate(field)?;
                 let TxnOp::Put { key, value, content_type, ttl_ms, session } = put else {
                     return Err(Problem::unexpected_response());
                 };
@@ -312,7 +315,7 @@ impl BatchOperation {
                 (target, Some((op, idempotency_key)))
             }
             Self::Delete { key, exists, revision, idempotency_key } => {
-                let key = txn::validate_key(field, key)?;
+                let key = validate_key(field, key)?;
                 let target = OpTarget::Key(key.clone());
                 let op = Op::Delete {
                     key: key.into(),
@@ -321,7 +324,7 @@ impl BatchOperation {
                 (target, Some((op, idempotency_key)))
             }
             Self::Add { key, by, exists, revision, idempotency_key } => {
-                let key = txn::validate_key(field, key)?;
+                let key = validate_key(field, key)?;
                 let target = OpTarget::Key(key.clone());
                 let op = Op::Add {
                     key: key.into(),
@@ -343,7 +346,7 @@ impl BatchOperation {
                     Some((Op::AgeAppend { name, age }, idempotency_key)),
                 )
             }
-            Self::Get { key } => (OpTarget::Key(txn::validate_key(field, key)?), None),
+            Self::Get { key } => (OpTarget::Key(validate_key(field, key)?), None),
         })
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 use crate::command::Command;
 use crate::command::accounts::{Permission, User};
-use crate::command::op::TxnOp;
+use crate::command::op::{Txn, TxnOp};
 use crate::command::principal::Grant;
 use crate::testing::fixtures::*;
 
@@ -205,6 +205,8 @@ fn roles_cover_whole_ranges() {
         let may = |principal: &_, action| state.policy.allowed(principal, action, Some(&range));
         assert_eq!(may(&user("u"), Action::Write), is_covered, "{range:?}");
         assert_eq!(may(&reader, Action::Read), is_covered, "{range:?}");
+        let txn = Txn { conditions: vec![unchanged(range.clone(), 1, 0)], ..Txn::default() };
+        assert_eq!(state.policy.allows_txn(&reader, &txn), is_covered, "{range:?}");
         assert!(!may(&reader, Action::Write) && !may(&user("admin"), Action::Read), "{range:?}");
     }
 }

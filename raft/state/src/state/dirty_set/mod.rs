@@ -13,9 +13,12 @@
 //! - A dirty set is valid only on top of the checkpoint at `since`. On top of any other, the full
 //!   state is written.
 
+use std::collections::BTreeSet;
+
 use smol_str::SmolStr;
 
 use crate::command::key::Key;
+use crate::command::op::IdempotencyKey;
 use crate::state::ages::AgeList;
 use crate::state::idempotency_table::IdempotencyEntry;
 use crate::state::record::Record;
@@ -36,6 +39,9 @@ pub struct DirtySet {
     pub keys: Vec<Key>,
     pub age_lists: Vec<(SmolStr, Option<CheckpointedList>)>,
     pub cached_responses: Vec<IdempotencyEntry>,
+    /// The new responses under sequenced keys. Most are superseded before the next checkpoint, and
+    /// then take neither memory nor space in the journal.
+    sequenced_responses: BTreeSet<IdempotencyEntry>,
     /// Whether tracking was abandoned, either because the set overflowed or because it belongs to a
     /// view.
     pub abandoned: bool,
@@ -95,16 +101,23 @@ impl DirtySet {
 
     /// Records a newly cached response.
     pub(crate) fn mark_response_added(&mut self, entry: IdempotencyEntry) {
-        if !self.abandoned {
-            self.cached_responses.push(entry);
+        match IdempotencyKey::sequence_of(entry.key()) {
+            _ if self.abandoned => {}
+            Some(_) => drop(self.sequenced_responses.insert(entry)),
+            None => self.cached_responses.push(entry),
         }
     }
 
     /// Records the removal of a cached response.
     pub(crate) fn mark_response_removed(&mut self, entry: &IdempotencyEntry) {
-        if !self.can_skip_marking(entry.revision()) {
+        if !self.sequenced_responses.remove(entry) && !self.can_skip_marking(entry.revision()) {
             self.cached_responses.push(entry.clone());
         }
+    }
+
+    /// Moves the sequenced responses to the others, where they stay even if they are superseded.
+    pub(crate) fn seal(&mut self) {
+        self.cached_responses.extend(std::mem::take(&mut self.sequenced_responses));
     }
 
     /// Adds the changes of `earlier`, which ends where this set begins but was never written.
@@ -112,6 +125,7 @@ impl DirtySet {
         earlier.keys.append(&mut self.keys);
         earlier.age_lists.append(&mut self.age_lists);
         earlier.cached_responses.append(&mut self.cached_responses);
+        earlier.sequenced_responses.append(&mut self.sequenced_responses);
         earlier.abandoned |= self.abandoned;
         *self = earlier;
     }
@@ -124,7 +138,10 @@ impl DirtySet {
     }
 
     fn len(&self) -> usize {
-        self.keys.len() + self.age_lists.len() + self.cached_responses.len()
+        self.keys.len()
+            + self.age_lists.len()
+            + self.cached_responses.len()
+            + self.sequenced_responses.len()
     }
 }
 

@@ -147,6 +147,11 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
         ("compact", Op::compact(258)),
         ("compact with deletions", Op::Compact { revision: 258, deletions: "d".into() }),
         ("put keeping expiry", typed_put(Expiry::Keep, vec![Precondition::Exists])),
+        (
+            "txn with unchanged range",
+            txn(vec![unchanged(KeyRange::prefix("a"), 258, 3)], vec![], vec![]),
+        ),
+        ("txn keeping expiry", txn_of([txn_put_keeping_expiry("a", "v")])),
         ("txn with version", txn(vec![condition("a", Predicate::Version(258))], vec![], vec![])),
     ]
 }

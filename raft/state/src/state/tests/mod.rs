@@ -2,7 +2,9 @@ pub(crate) mod golden;
 mod import;
 mod model;
 mod ranges;
+mod sequences;
 mod stored_values;
+mod validation;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;

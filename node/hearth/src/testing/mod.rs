@@ -1,16 +1,20 @@
 //! A cluster for the tests of an application.
 
+mod faults;
+mod network;
+
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::anyhow;
 use futures_util::future::try_join_all;
 use hearth_store::Store;
 use tempfile::TempDir;
-use tokio::net::TcpSocket;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use self::faults::BlockedWorker;
+use self::network::{Network, Port, Relay, node_name};
 use crate::app::App;
 use crate::config::builder::Config;
 use crate::embedded::Node;
@@ -19,8 +23,15 @@ use crate::error::{NodeError, NodeErrorKind};
 /// Maximum time to wait for a leader, generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The settings that the cluster chooses for each node.
-const OWN_KEYS: [&str; 6] =
-    ["name", "data_dir", "app_listen", "http_listen", "peer_listen", "initial_cluster"];
+const OWN_KEYS: [&str; 7] = [
+    "name",
+    "data_dir",
+    "app_listen",
+    "http_listen",
+    "peer_listen",
+    "peer_advertise",
+    "initial_cluster",
+];
 
 /// Real nodes within the test's process, with temporary data directories and free loopback ports.
 /// They replicate over TCP and sync their disks, and are stopped when the cluster is dropped.
@@ -45,6 +56,7 @@ const OWN_KEYS: [&str; 6] =
 pub struct Cluster {
     app: Box<dyn Fn() -> App + Send + Sync>,
     members: Vec<Member>,
+    network: watch::Sender<Network>,
     _directory: TempDir,
 }
 
@@ -53,27 +65,12 @@ struct Member {
     http: Port,
     /// `None` unless the application has its own listener.
     app: Option<Port>,
-    _peer: Port,
+    relay: Relay,
+    /// Empty unless the node is paused.
+    blocked_workers: Vec<BlockedWorker>,
     node: Option<Node>,
     /// The store of the latest start.
     store: Option<Store>,
-}
-
-/// A port that no other socket gets while its node is down.
-struct Port {
-    address: SocketAddr,
-    _reservation: Option<TcpSocket>,
-}
-
-impl Port {
-    fn reserve() -> std::io::Result<Self> {
-        let socket = TcpSocket::new_v4()?;
-        socket.set_reuseaddr(true)?;
-        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
-        let address = socket.local_addr()?;
-        // Only Linux lets the node listen on a port that such a socket is bound to.
-        Ok(Self { address, _reservation: cfg!(target_os = "linux").then_some(socket) })
-    }
 }
 
 impl Cluster {
@@ -106,16 +103,19 @@ impl Cluster {
             return invalid(anyhow!("{key}: a test cluster chooses this for each node. Remove it"));
         }
         let directory = TempDir::with_prefix("hearth-").map_err(NodeError::other)?;
-        let ports = (1..=nodes).map(|n| Ok((format!("n{n}"), Port::reserve()?, Port::reserve()?)));
+        let ports = (0..nodes).map(|n| Ok((node_name(n), Port::reserve()?, Relay::reserve()?)));
         let ports: Vec<_> = ports.collect::<std::io::Result<_>>().map_err(NodeError::other)?;
-        let config = config.initial_cluster(ports.iter().map(|(name, _, it)| (name, it.address)));
-        let members = ports.into_iter().map(|(name, http, peer)| {
+        let peers = ports.iter().map(|(name, _, relay)| (name, relay.advertised.address));
+        let config = config.initial_cluster(peers);
+        let members = ports.into_iter().map(|(name, http, relay)| {
             let config = config.clone().data_dir(directory.path().join(&name)).name(name);
-            let config = config.http_listen(http.address).peer_listen(peer.address);
-            Member { config, http, app: None, _peer: peer, node: None, store: None }
+            let config = config.http_listen(http.address).peer_listen(relay.target.address);
+            let config = config.peer_advertise(relay.advertised.address);
+            let blocked_workers = Vec::new();
+            Member { config, http, app: None, relay, blocked_workers, node: None, store: None }
         });
-        let members = members.collect();
-        let mut cluster = Self { app: Box::new(app), members, _directory: directory };
+        let (members, network) = (members.collect(), watch::Sender::default());
+        let mut cluster = Self { app: Box::new(app), members, network, _directory: directory };
         // The first node bootstraps the cluster, and does not wait if the others are listening.
         for node in (0..nodes).rev() {
             cluster.spawn(node).await?;
@@ -143,16 +143,16 @@ impl Cluster {
         self.members[node].store.clone().expect("the node has been started")
     }
 
-    /// Waits until exactly one node is the leader, and returns it.
+    /// Waits until exactly one node is the leader, and returns it. Ignores a node that is paused, or
+    /// partitioned from the majority.
     ///
     /// # Errors
     /// Fails after a minute.
     pub async fn leader(&self) -> Result<usize, NodeError> {
-        let is_leader =
-            |node: &usize| self.members[*node].node.as_ref().is_some_and(Node::is_leader);
         let elected = async {
             loop {
-                if let [leader] = Vec::from_iter((0..self.members.len()).filter(is_leader))[..] {
+                let leaders = self.reachable().filter(|(_, node)| node.is_leader());
+                if let [(leader, _)] = Vec::from_iter(leaders)[..] {
                     return leader;
                 }
                 sleep(Duration::from_millis(10)).await;
@@ -167,6 +167,7 @@ impl Cluster {
     /// # Errors
     /// See [`Node::shutdown`].
     pub async fn stop(&mut self, node: usize) -> Result<(), NodeError> {
+        self.resume(node);
         match self.members[node].node.take() {
             Some(node) => node.shutdown().await,
             None => Ok(()),
@@ -176,18 +177,19 @@ impl Cluster {
     /// Stops a node as a crash does, if it is running. Its handlers and jobs are dropped at their
     /// next `await`, its connections are closed, and it hands over nothing.
     pub fn kill(&mut self, node: usize) {
+        self.resume(node);
         self.members[node].node.take().into_iter().for_each(Node::kill);
     }
 
     /// Starts a node again with its data, and stops it first if it is running. If a majority of the
-    /// nodes then run, waits until they are ready.
+    /// nodes then run and are connected, waits until they are ready.
     ///
     /// # Errors
     /// See [`App::start`].
     pub async fn restart(&mut self, node: usize) -> Result<(), NodeError> {
         self.stop(node).await?;
         self.spawn(node).await?;
-        if 2 * self.running().count() > self.members.len() {
+        if 2 * self.reachable().count() > self.members.len() {
             self.wait_until_ready().await?;
         }
         Ok(())
@@ -200,17 +202,16 @@ impl Cluster {
             member.config = member.config.clone().app_listen(port.address);
         }
         let started = app.start(member.config.clone()).await?;
-        member.store = Some(member.node.insert(started).store());
-        Ok(())
-    }
-
-    fn running(&self) -> impl Iterator<Item = &Node> {
-        self.members.iter().filter_map(|member| member.node.as_ref())
+        let started = member.node.insert(started);
+        member.store = Some(started.store());
+        let _runtime = started.runtimes.node.enter();
+        member.relay.spawn(node_name(node), self.network.clone()).map_err(NodeError::other)
     }
 
     async fn wait_until_ready(&self) -> Result<(), NodeError> {
-        let ready = timeout(TIMEOUT, try_join_all(self.running().map(Node::ready))).await;
-        ready
+        let ready = try_join_all(Vec::from_iter(self.reachable().map(|(_, node)| node.ready())));
+        timeout(TIMEOUT, ready)
+            .await
             .map_err(|_| NodeError::other(anyhow!("the nodes were not ready within a minute")))?
             .map(drop)
     }

@@ -14,6 +14,12 @@
 //! # }
 //! ```
 
+mod attempt;
+mod error;
+pub(crate) mod queue;
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,12 +27,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use hearth_store::backend::{
-    self, Backend, CONTENT_TYPE, Changes, Condition, Expiry, Operation, Page, PageRequest, Write,
-    Written,
+    self, Attempt, Backend, CONTENT_TYPE, Changes, Expiry, KeyRange, Page, PageRequest, Progress,
+    Projection, SequencedKey, Write, Written,
 };
 pub use hearth_store::{
-    Add, Code, Delete, Entry, Error, Event, Events, Get, Key, List, Outcome, Put, Result, Store,
-    Table, Txn, Watch,
+    Add, Code, Delete, Entry, Error, Event, Events, Get, Id, Key, List, Name, NamePart, NamePrefix,
+    Outcome, Put, Result, Store, Table, ToName, Transaction, TransactionPut, Watch,
 };
 
 use crate::client::Client;
@@ -42,6 +48,14 @@ impl Client {
     ///
     /// Every write has an idempotency key, so it is retried on other nodes until the request
     /// timeout, and applied only once.
+    ///
+    /// Each read of a transaction is a request, and all read the revision of the first. A fence
+    /// costs one more request, so that a transaction that only reads also fails with
+    /// [`Code::LockLost`]. Transactions that conflict on a key take turns, so a busy key commits
+    /// once per two round trips.
+    ///
+    /// Until an upgrade from 0.4.0 is committed, a transaction keeps a TTL by setting the remaining
+    /// time again, which delays the expiry by the duration of the commit.
     pub fn store(&self) -> Store {
         Store::new(Arc::new(RemoteStore(self.clone())))
     }
@@ -59,19 +73,24 @@ impl Backend for RemoteStore {
 
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {
         Box::pin(async move {
+            let txn::Range { prefix, start, end } = to_range(request.range);
+            let is_count = request.projection == Projection::Count;
             let options = ListOptions {
-                prefix: request.prefix,
+                prefix: prefix.unwrap_or_default(),
+                start,
+                end,
+                offset: request.offset,
                 after: request.after,
                 revision: request.revision,
-                page_keys_max: Some(request.limit),
+                page_keys_max: Some(if is_count { 1 } else { request.limit }),
                 reverse: request.is_reverse,
-                count: request.is_count,
-                values: !request.is_count,
+                count: is_count,
+                values: request.projection == Projection::Entries,
                 consistency: consistency(request.is_local),
                 ..ListOptions::default()
             };
             let page = self.0.kv_list(&options).await?;
-            let entries = page.items.into_iter().filter(|_| !request.is_count).map(|item| {
+            let entries = page.items.into_iter().filter(|_| !is_count).map(|item| {
                 let (name, value) =
                     (key_text(item.key, item.binary_key)?, item.value.unwrap_or_default());
                 Ok(backend::entry(name, value, item.revision, item.expires_in))
@@ -87,8 +106,8 @@ impl Backend for RemoteStore {
 
     fn write(&self, write: Write, once: Option<String>) -> BoxFuture<'_, Result<Written>> {
         Box::pin(async move {
-            let key = once.map_or_else(|| Ok(IdempotencyKey::random()), |key| key.parse());
-            let key = key.map_err(|error| Error::new(Code::InvalidRequest, error.to_string()))?;
+            let sequenced = SequencedKey::acquire();
+            let key = parse_key(&once.unwrap_or_else(|| sequenced.to_string()))?;
             match self.send(write, key).await {
                 Err(error) if error.has_code(Code::PreconditionFailed) => {
                     Ok(Written { is_conflict: true, ..Written::default() })
@@ -109,6 +128,10 @@ impl Backend for RemoteStore {
             };
             Ok(stream::try_unfold(watch, next).boxed())
         })
+    }
+
+    fn begin(self: Arc<Self>, progress: Progress) -> BoxFuture<'static, Result<Box<dyn Attempt>>> {
+        Box::pin(async move { Ok(attempt::begin(self, progress).await) })
     }
 }
 
@@ -142,23 +165,15 @@ impl RemoteStore {
                     self.0.kv_delete(&key, &DeleteOptions { only_if, idempotency_key }).await?;
                 Written { is_deleted: revision.is_some(), ..written }
             }
-            Write::Txn { conditions, operations } => {
-                let txn = txn::Txn {
-                    conditions: conditions.into_iter().map(to_condition).collect(),
-                    then: operations.into_iter().map(to_op).collect(),
-                    or_else: Vec::new(),
-                };
+            Write::Add { key, by, ttl_ms, max } => {
+                let ttl = ttl_ms.map(Duration::from_millis).map(format_ms);
+                let txn = txn::Txn::unconditional([txn::Op::Add { key, by, ttl, min: None, max }]);
                 let response = self.0.txn(&txn, idempotency_key.as_ref()).await?;
                 let sum = match response.results.last() {
                     Some(TxnOpResult::Add { result, .. }) => Some(*result),
                     _ => None,
                 };
-                Written {
-                    revision: response.revision,
-                    is_conflict: !response.succeeded,
-                    sum,
-                    ..written
-                }
+                Written { revision: response.revision, sum, ..written }
             }
         })
     }
@@ -178,27 +193,23 @@ fn key_text(key: String, binary_key: Option<Bytes>) -> Result<String> {
     }
 }
 
-fn to_condition((key, condition): (String, Condition)) -> txn::Condition {
-    let (exists, revision) = match condition {
-        Condition::Absent => (Some(false), None),
-        Condition::Exists => (Some(true), None),
-        // No key has this revision, but in the HTTP API it stands for a missing key.
-        Condition::Revision(0) => (None, Some(u64::MAX)),
-        Condition::Revision(revision) => (None, Some(revision)),
-    };
-    txn::Condition { key, exists, revision, ..txn::Condition::default() }
+fn parse_key(key: &str) -> Result<IdempotencyKey> {
+    key.parse::<IdempotencyKey>()
+        .map_err(|error| Error::new(Code::InvalidRequest, error.to_string()))
 }
 
-fn to_op(operation: Operation) -> txn::Op {
-    match operation {
-        Operation::Put { key, value, ttl } => {
-            txn::Op::put(key, value, Some(CONTENT_TYPE.to_owned()), ttl, None)
-        }
-        Operation::Delete { key } => txn::Op::Delete { key },
-        Operation::Add { key, by, ttl, max } => {
-            txn::Op::Add { key, by, ttl: ttl.map(format_ms), min: None, max }
-        }
+/// Uses either a prefix or bounds where possible, because release 0.4.0 rejects the combination.
+fn to_range(KeyRange { prefix, start, end }: KeyRange) -> txn::Range {
+    if start == prefix && end.is_none() && !prefix.is_empty() {
+        return txn::Range { prefix: Some(prefix), ..txn::Range::default() };
     }
+    let mut successor = prefix.clone().into_bytes();
+    // UTF-8 has no byte 0xff.
+    successor.last_mut().into_iter().for_each(|last| *last += 1);
+    let successor = String::from_utf8(successor).ok().filter(|it| !it.is_empty());
+    let prefix = successor.is_none().then_some(prefix);
+    let end = end.into_iter().chain(successor).min();
+    txn::Range { prefix, start: end.iter().cloned().chain([start]).min(), end }
 }
 
 fn to_event(event: watch::Event) -> Result<Event<Bytes>> {
@@ -210,30 +221,4 @@ fn to_event(event: watch::Event) -> Result<Event<Bytes>> {
         }
         change => backend::deletion(name, revision, change == Change::Expire),
     })
-}
-
-impl From<crate::error::Error> for Error {
-    fn from(error: crate::error::Error) -> Self {
-        use crate::error::Error as ClientError;
-
-        let code = match &error {
-            ClientError::Api(problem) => {
-                let code = Code::ALL.iter().copied().find(|code| problem.has_code(*code));
-                let error = Self::new(code.unwrap_or(Code::Internal), &problem.detail)
-                    .with_outcome(
-                        problem.outcome,
-                        problem.retryable && problem.outcome == Outcome::NotApplied,
-                    );
-                return problem.retry_after.into_iter().fold(error, Self::with_retry_after);
-            }
-            ClientError::Unreachable { .. } => Code::NoLeader,
-            ClientError::OutcomeUnknown { .. } => Code::OutcomeUnknown,
-            ClientError::Compacted { .. } => Code::Compacted,
-            ClientError::Protocol { .. } => Code::Internal,
-            ClientError::Usage(_) | ClientError::Tls { .. } => Code::InvalidRequest,
-        };
-        Self::new(code, error.to_string())
-            .with_outcome(error.outcome(), code.retryable())
-            .with_cause(error)
-    }
 }

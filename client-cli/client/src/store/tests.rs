@@ -1,0 +1,112 @@
+use std::time::Instant;
+
+use futures_util::FutureExt;
+use hearth_store::backend::{Commit, Operation};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::mock_server::{MockServer, Reply, json, rejection, text_reply};
+
+fn progress(conflicts: u32) -> Progress {
+    Progress {
+        started: Instant::now(),
+        conflicts,
+        run_time: Duration::ZERO,
+        key: Some("k".into()),
+        busy_key: None,
+    }
+}
+
+async fn begin(client: Client) -> Box<dyn Attempt> {
+    attempt::begin(Arc::new(RemoteStore(client)), progress(0)).await
+}
+
+fn missing() -> Reply {
+    rejection(404, "key_not_found").with_header("hearth-revision: 7")
+}
+
+fn unknown_field() -> Reply {
+    let body = json!({"title": "Invalid body", "status": 400, "code": "invalid_body",
+        "detail": "unknown field", "retryable": false, "outcome": "not_applied"});
+    text_reply(400, "application/problem+json", &body.to_string())
+}
+
+#[test]
+fn combines_a_prefix_with_bounds_only_if_its_successor_is_not_text() {
+    for (prefix, start, end, expected) in [
+        ("a/", "a/", None, [Some("a/"), None, None]),
+        ("a/", "a/b", None, [None, Some("a/b"), Some("a0")]),
+        ("a/", "a/", Some("b"), [None, Some("a/"), Some("a0")]),
+        ("a/", "a/c", Some("a/b"), [None, Some("a/b"), Some("a/b")]),
+        ("ÿ", "ÿb", None, [Some("ÿ"), Some("ÿb"), None]),
+        ("", "", None, [Some(""), Some(""), None]),
+    ] {
+        let (prefix, start, end) = (prefix.into(), start.into(), end.map(Into::into));
+        let range = to_range(KeyRange { prefix, start, end });
+        assert_eq!([&range.prefix, &range.start, &range.end].map(Option::as_deref), expected);
+    }
+}
+
+#[tokio::test]
+async fn concurrent_reads_share_a_revision_whose_compaction_is_a_conflict() {
+    let server = MockServer::start(vec![missing(), rejection(410, "compacted")]).await;
+    let attempt = begin(server.client()).await;
+    let (a, b) = tokio::join!(attempt.get("a".into()), attempt.get("b".into()));
+    assert!(a.unwrap().is_none() && b.unwrap_err().is_conflict());
+    assert_eq!(
+        server.request_lines(),
+        ["GET /v1/kv/a", "GET /v1/kv/b?revision=7&consistency=local"]
+    );
+}
+
+#[tokio::test]
+async fn a_read_checks_the_fence() {
+    let lock = r#"{"name":"a b","permits":1,"holders":[{"session":1,"token":5}],"waiting":[]}"#;
+    for (fence, expected) in [("a%20b/5", None), ("a%20b/4", Some(Code::LockLost))] {
+        let server = MockServer::start(vec![missing(), json(lock)]).await;
+        let attempt = begin(server.client().fenced(fence.parse().unwrap())).await;
+        assert_eq!(attempt.get("a".into()).await.err().map(|it| it.code()), expected);
+        assert_eq!(server.request_lines()[1], "GET /v1/locks/a%20b");
+    }
+}
+
+#[tokio::test]
+async fn keeps_a_ttl_on_the_previous_release() {
+    let expiring = json("1").with_header("etag: \"3\"").with_header("hearth-expires-in: 900ms");
+    let committed = json(r#"{"succeeded":true,"revision":8,"results":[]}"#);
+    let server = MockServer::start(vec![missing(), unknown_field(), expiring, committed]).await;
+    let attempt = begin(server.client()).await;
+    attempt.get("a".into()).await.unwrap();
+    let put =
+        |key: &str| Operation::Put { key: key.into(), value: "1".into(), expiry: Expiry::Keep };
+    let (keys, operations) = (vec![("a".into(), None)], vec![put("a"), put("b")]);
+    assert!(attempt.commit(Commit { keys, ranges: Vec::new(), operations }).await.unwrap());
+
+    let sent: Value = serde_json::from_slice(&server.requests()[3].body).unwrap();
+    assert_eq!(sent["if"], json!([{"key": "a", "revision": 0}, {"key": "b", "revision": 3}]));
+    assert_eq!(sent["then"][1]["ttl"], "900ms");
+    assert!(!sent.to_string().contains("keep_expiry"));
+    let mut keys = server.header_values("idempotency-key");
+    keys.retain(|key| key.starts_with('~'));
+    assert_eq!(keys[0], keys[1]);
+}
+
+#[tokio::test]
+async fn a_range_on_the_previous_release_names_the_upgrade() {
+    let server = MockServer::start(vec![unknown_field()]).await;
+    let ranges = vec![(KeyRange { prefix: "a".into(), start: "a".into(), end: None }, 0)];
+    let result = begin(server.client()).await.commit(Commit { ranges, ..Commit::default() }).await;
+    assert!(result.unwrap_err().detail().ends_with("hearth cluster upgrade --commit"));
+}
+
+#[tokio::test]
+async fn a_queue_outlasts_stuck_and_cancelled_transactions() {
+    let queues = Arc::new(queue::RetryQueues::default());
+    assert!(queues.wait(&progress(0)).await.is_none());
+    let _stuck = queues.wait(&progress(1)).await.unwrap();
+    assert!(queues.wait(&progress(1)).now_or_never().is_none());
+    drop(queues.wait(&progress(0)).await.unwrap());
+    while queues.is_busy("k") {
+        tokio::task::yield_now().await;
+    }
+}

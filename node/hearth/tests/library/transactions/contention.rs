@@ -1,0 +1,182 @@
+//! Many writers of one key, with closures that misbehave among them.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use hearth::{Code, Error, Key, Result, Store, Transaction};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use crate::transactions::ROWS;
+use crate::{empty_app, start};
+
+const WRITERS: usize = 64;
+const BUSY: Key<i64> = Key::new("busy");
+/// The number of increments by misbehaving closures that have committed.
+const EXTRA: Key<i64> = Key::new("extra");
+/// A value that is written but never committed.
+const POISON: i64 = -1_000_000;
+
+#[derive(Debug, Clone, Copy)]
+enum Behaviour {
+    Slow,
+    Nested,
+    Refusing,
+    Panicking,
+    FailingInCommit,
+    CancelledInClosure,
+    CancelledInCommit,
+}
+
+async fn add_extra(tx: &Transaction) -> Result<()> {
+    tx.put(BUSY, &(tx.get(BUSY).await?.unwrap() + 1));
+    tx.add(EXTRA, 1);
+    Ok(())
+}
+
+/// Writes until it has a conflict, and then misbehaves, because other transactions now wait for it.
+async fn misbehave(store: Store, behaviour: Behaviour) -> Result<()> {
+    loop {
+        let (attempts, cancel) = (AtomicU32::new(0), Notify::new());
+        let transaction = store.transact(async |tx| {
+            add_extra(tx).await?;
+            match (attempts.fetch_add(1, Ordering::Relaxed), behaviour) {
+                (0, _) | (2.., Behaviour::Slow) => {}
+                (_, Behaviour::Slow) => sleep(Duration::from_millis(200)).await,
+                (_, Behaviour::Nested) => store.transact(async |tx| add_extra(tx).await).await?,
+                (_, Behaviour::Refusing) => return Err(Error::not_found()),
+                (_, Behaviour::Panicking) => panic!("a panic that this test expects"),
+                (_, Behaviour::FailingInCommit) => {
+                    tx.put(BUSY, &POISON);
+                    tx.add(EXTRA, i64::MAX - 1);
+                }
+                (_, Behaviour::CancelledInClosure) => {
+                    tx.put(BUSY, &POISON);
+                    cancel.notify_one();
+                    return pending().await;
+                }
+                (_, Behaviour::CancelledInCommit) => cancel.notify_one(),
+            }
+            Ok(())
+        });
+        tokio::select! {
+            result = transaction => result?,
+            () = cancel.notified() => {}
+        }
+        if attempts.load(Ordering::Relaxed) > 1 {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the values that it has written.
+async fn increment(store: Store, is_done: Arc<AtomicBool>) -> Result<Vec<i64>> {
+    let mut values = Vec::new();
+    while values.len() < 4 || !is_done.load(Ordering::Relaxed) {
+        // A refusal is a read, so the caller must not get one that an uncommitted value caused.
+        let next = |it: Option<i64>| Ok(it.filter(|it| *it >= 0).ok_or_else(Error::not_found)? + 1);
+        values.push(store.update(BUSY, next).await?);
+    }
+    Ok(values)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_writer_fails() -> Result<()> {
+    let cluster = start(3, empty_app, &[]).await;
+    let (store, is_done) = (cluster.store(0), Arc::new(AtomicBool::new(false)));
+    store.put(BUSY, &1).await?;
+    store.put(EXTRA, &1).await?;
+    let writers = (0..WRITERS).map(|it| increment(cluster.store(it % 3), Arc::clone(&is_done)));
+    let writers = try_join_all(writers.map(tokio::spawn));
+    let cases = [
+        (Behaviour::Slow, Some(Ok(()))),
+        (Behaviour::Nested, Some(Err(Code::Internal))),
+        (Behaviour::Refusing, Some(Err(Code::NotFound))),
+        (Behaviour::Panicking, None),
+        (Behaviour::FailingInCommit, Some(Err(Code::IntegerOverflow))),
+        (Behaviour::CancelledInClosure, Some(Ok(()))),
+        (Behaviour::CancelledInCommit, Some(Ok(()))),
+    ];
+    let tasks =
+        cases.map(|(it, _)| [0, 1, 2].map(|node| tokio::spawn(misbehave(cluster.store(node), it))));
+    for ((behaviour, expected), tasks) in cases.into_iter().zip(tasks) {
+        for task in tasks {
+            let result = task.await.ok().map(|result| result.map_err(|error| error.code()));
+            assert_eq!(result, expected, "{behaviour:?}");
+        }
+    }
+    is_done.store(true, Ordering::Relaxed);
+    let values = Result::<Vec<_>>::from_iter(writers.await.unwrap())?;
+    assert!(values.iter().all(|it| it.is_sorted()), "{values:?}");
+    let values = values.concat();
+    assert_eq!(BTreeSet::from_iter(&values).len(), values.len(), "an update was lost");
+    let increments = store.transact(async |tx| -> Result<_> {
+        Ok(tx.get(BUSY).await?.unwrap() - tx.get(EXTRA).await?.unwrap())
+    });
+    assert_eq!(increments.await?, values.len() as i64);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_writers_of_a_remote_client_take_turns() -> Result<()> {
+    let cluster = start(1, empty_app, &[]).await;
+    let (store, attempts) = (crate::backends::remote(&cluster, 0), AtomicU32::new(0));
+    store.put(BUSY, &0).await?;
+    let add = async |tx: &Transaction| {
+        attempts.fetch_add(1, Ordering::Relaxed);
+        add_extra(tx).await
+    };
+    let writer = async |_| store.transact(add).await.and(store.transact(add).await);
+    try_join_all((0..WRITERS).map(writer)).await?;
+    println!("{attempts:?} attempts");
+    assert_eq!(store.get(BUSY).await?.unwrap().value, 2 * WRITERS as i64);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn counts_of_a_busy_range_are_exact() -> Result<()> {
+    let cluster = start(3, empty_app, &[]).await;
+    let insert = async |row: usize| {
+        let insert = async |tx: &Transaction| {
+            let count = tx.list(ROWS).count().await?;
+            if count < 50 {
+                tx.put(ROWS.key(row as u64), &0);
+            }
+            Result::<_>::Ok(count)
+        };
+        cluster.store(row % 3).transact(insert).await
+    };
+    let mut counts = try_join_all((0..WRITERS).map(insert)).await?;
+    counts.sort_unstable();
+    assert_eq!(counts, Vec::from_iter((0..WRITERS as u64).map(|count| count.min(50))));
+
+    let store = cluster.store(0);
+    let error = store.transact(async |_| store.add(BUSY, 1).await).await.unwrap_err();
+    assert!(error.detail().contains("Use its argument"), "{error}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plain_writes_on_the_leader_do_not_starve_a_follower() -> Result<()> {
+    const KEYS: u64 = 40;
+
+    let cluster = start(3, empty_app, &[]).await;
+    let leader = cluster.leader().await.unwrap();
+    let add = async |row| loop {
+        cluster.store(leader).add(ROWS.key(row), 1).await.unwrap();
+    };
+    let read_all = async |tx: &Transaction| {
+        try_join_all((0..KEYS).map(|row| tx.get(ROWS.key(row)))).await?;
+        tx.add(EXTRA, 1);
+        Ok(())
+    };
+    let follower = cluster.store((leader + 1) % 3);
+    tokio::select! {
+        _ = futures_util::future::join_all((0..KEYS).map(add)) => unreachable!(),
+        result = follower.transact(read_all) => result,
+    }
+}

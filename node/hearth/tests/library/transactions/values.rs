@@ -1,0 +1,96 @@
+//! The parts of an entry that a transaction keeps, and values that cannot be decoded.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use hearth::{Code, Key, Result, Store, Table};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{ROWS, fill};
+use crate::backends::{assert_fails, on_both, write};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+on_both!(ttls, unknown_fields, undecodable_value);
+
+async fn ttls(store: Store) -> Result<()> {
+    write(&store, |tx| (0..8_u64).for_each(|row| tx.put(ROWS.key(row), &0).ttl(HOUR))).await?;
+    let changed = store.transact(async |tx| -> Result<_> {
+        tx.put(ROWS.key(0), &(tx.get(ROWS.key(0)).await?.unwrap() + 1));
+        tx.put(ROWS.key(1), &1);
+        tx.replace(ROWS.key(2), &1);
+        tx.add(ROWS.key(3), 1);
+        tx.put(ROWS.key(4), &0).ttl(2 * HOUR);
+        tx.put(ROWS.key(4), &0);
+        tx.add(ROWS.key(4), 1);
+        tx.put(ROWS.key(5), &1).no_ttl();
+        tx.delete(ROWS.key(6));
+        tx.delete_range(ROWS, 7..8).await?;
+        (6..9_u64).for_each(|row| _ = tx.put(ROWS.key(row), &1));
+        Ok(())
+    });
+    changed.await?;
+    let entries = store.list(ROWS).await?;
+    assert!(entries.iter().all(|it| it.value == 1), "{entries:?}");
+    let hours = entries.iter().map(|it| it.expires_in.map_or(0, |it| (it.as_secs() + 1800) / 3600));
+    assert_eq!(Vec::from_iter(hours), [1, 1, 1, 1, 2, 0, 0, 0, 0]);
+    Ok(())
+}
+
+async fn unknown_fields(store: Store) -> Result<()> {
+    #[derive(Serialize, Deserialize)]
+    struct User {
+        visits: u32,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        bio: Option<String>,
+    }
+    const OLD: Table<User> = Table::new("users/");
+    const NEW: Key<Value> = Key::new("users/ann");
+    let stored = async || store.get(NEW).await.unwrap().unwrap().value;
+
+    store.put(NEW, &json!({"visits": 0, "bio": "known", "email": "unknown"})).await?;
+    store.update(OLD.key("ann"), |_| Ok(User { visits: 1, bio: None })).await?;
+    assert_eq!(stored().await, json!({"visits": 1, "email": "unknown"}));
+
+    let listed = store.transact(async |tx| -> Result<_> {
+        for entry in tx.list(OLD).await? {
+            tx.put(OLD.key(&entry.name), &entry.value);
+            tx.put(OLD.key(&entry.name), &User { visits: 2, ..entry.value });
+        }
+        Ok(())
+    });
+    listed.await?;
+    assert_eq!(stored().await, json!({"visits": 2, "email": "unknown"}));
+
+    let replaced = store.transact(async |tx| -> Result<_> {
+        tx.replace(OLD.key("ann"), &tx.get(OLD.key("ann")).await?.unwrap());
+        Ok(())
+    });
+    replaced.await?;
+    assert_eq!(stored().await, json!({"visits": 2}));
+    Ok(())
+}
+
+async fn undecodable_value(store: Store) -> Result<()> {
+    fill(&store, &ROWS, 0..3).await?;
+    let key = &ROWS.key(1);
+    store.put(Table::<String>::new("").key(key.as_str()), "text").await?;
+    let listed = store.transact(async |tx| tx.list(ROWS).await).await;
+    assert_fails(listed, Code::UnexpectedValue, key.as_str());
+    let entries: Vec<_> = store.list(ROWS).stream().collect().await;
+    let found = entries.iter().map(|entry| entry.as_ref().err().and_then(|it| it.key()));
+    assert_eq!(Vec::from_iter(found), [None, Some(key.as_str()), None]);
+
+    let repaired = store.transact(async |tx| -> Result<_> {
+        for name in tx.list(ROWS).names().await? {
+            if tx.get(ROWS.key(name)).await.is_err_and(|it| it.code() == Code::UnexpectedValue) {
+                tx.put(ROWS.key(name), &7);
+            }
+        }
+        Ok(())
+    });
+    repaired.await?;
+    assert!(store.list(ROWS).await?.iter().map(|it| it.value).eq([0, 7, 0]));
+    Ok(())
+}

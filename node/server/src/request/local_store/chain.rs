@@ -1,0 +1,193 @@
+//! Runs a node's contended transactions in order, so that many of them commit with one sync.
+//!
+//! A transaction joins the chain after a conflict, or if it writes a
+//! [busy](super::contention) key. In a *round*, the members get a [`Slot`] one after another, oldest
+//! first. Each reads the round's view and the pending writes of its predecessors. Their commands are
+//! then sent together, in the same order.
+//!
+//! Safety does not depend on any of this. Every command validates its own reads, those of pending
+//! writes by their values. If a predecessor fails or is overtaken, its dependants have a conflict.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::future::{BoxFuture, join_all};
+use hearth_raft::{KeyRange, RaftStore, View};
+use hearth_store::backend::Written;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
+use tokio::time::timeout;
+
+use crate::request::local_store::contention::{announce_busy, end_turn, wait_for_turn};
+use crate::request::local_store::effect::{Effect, PendingWrites};
+use crate::request::local_store::stopped;
+use crate::request::node_state::NodeState;
+use crate::request::problem::{Code, Problem};
+
+/// Time after which a round continues without a member, which then commits alone.
+pub(super) const SLOT_TIME_MAX: Duration = Duration::from_millis(50);
+/// A round takes no further member after this time, this many commands, or this many bytes.
+const ROUND_TIME_MAX: Duration = Duration::from_millis(100);
+const ROUND_COMMANDS_MAX: usize = 128;
+const ROUND_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of members that wait for a slot.
+const WAITING_MAX: usize = 8192;
+
+/// The transactions of one node that wait for a round.
+#[derive(Default)]
+pub(crate) struct Chain(Mutex<Queue>);
+
+#[derive(Default)]
+struct Queue {
+    /// In the order in which their transactions started.
+    members: VecDeque<(Instant, oneshot::Sender<Slot>)>,
+    /// Alive while a task runs the rounds. That task ends with its runtime.
+    driver: Weak<()>,
+}
+
+impl Chain {
+    /// Waits for a slot, for a transaction that began at `started`. Returns `None` if the chain makes
+    /// no progress, so that the caller proceeds alone and learns why.
+    pub(super) async fn join(
+        &self,
+        node: &Arc<NodeState>,
+        started: Instant,
+    ) -> Result<Option<Slot>, Problem> {
+        let (sender, slot) = oneshot::channel();
+        {
+            let mut queue = self.0.lock();
+            if queue.members.len() >= WAITING_MAX {
+                let detail = format!("{WAITING_MAX} writes are waiting for busy keys. Retry later");
+                return Err(Problem::new(Code::Overloaded, detail));
+            }
+            let index = queue.members.partition_point(|(other, _)| *other <= started);
+            queue.members.insert(index, (started, sender));
+            if queue.driver.strong_count() == 0 {
+                let driver = Arc::new(());
+                queue.driver = Arc::downgrade(&driver);
+                // On the handlers' runtime, a slot is passed on without waking another thread.
+                node.application_runtime.spawn(drive(Arc::clone(node), driver));
+            }
+        }
+        Ok(timeout(node.timeouts.request_timeout, slot).await.ok().and_then(Result::ok))
+    }
+
+    /// Removes the oldest member, if its transaction began by `time`.
+    fn pop(&self, time: Instant) -> Option<oneshot::Sender<Slot>> {
+        Some(self.0.lock().members.pop_front_if(|(started, _)| *started <= time)?.1)
+    }
+}
+
+/// The place of a member in a round, which continues when the slot is submitted or dropped.
+pub(super) struct Slot {
+    /// A linearizable view, from after the start of the transaction.
+    pub(super) view: View,
+    pub(super) pending: Arc<PendingWrites>,
+    is_round_over: Arc<AtomicBool>,
+    submission: oneshot::Sender<Submission>,
+}
+
+struct Submission {
+    reads: Vec<KeyRange>,
+    effects: Vec<Effect>,
+    send: BoxFuture<'static, Result<Written, Problem>>,
+    result: oneshot::Sender<Result<Written, Problem>>,
+}
+
+impl Slot {
+    /// Ends the round for a read that must wait for the pending writes, as those of the next members
+    /// probably would. Returns the error that restarts the transaction.
+    pub(super) fn defer(&self) -> Problem {
+        self.is_round_over.store(true, Ordering::Relaxed);
+        Problem::new(Code::PreconditionFailed, "the keys have pending writes")
+    }
+
+    /// Runs `send` with the other commands of the round, even if this future is dropped.
+    pub(super) async fn submit(
+        self,
+        reads: Vec<KeyRange>,
+        effects: Vec<Effect>,
+        send: BoxFuture<'static, Result<Written, Problem>>,
+    ) -> Result<Written, Problem> {
+        drop((self.view, self.pending));
+        let (result, written) = oneshot::channel();
+        match self.submission.send(Submission { reads, effects, send, result }) {
+            Ok(()) => written.await.unwrap_or_else(|_| Err(stopped().with_unknown_outcome())),
+            Err(late) => late.send.await,
+        }
+    }
+}
+
+/// Runs rounds until no member waits.
+async fn drive(node: Arc<NodeState>, driver: Arc<()>) {
+    let Some(store) = node.store.get() else { return };
+    loop {
+        while !node.chain.0.lock().members.is_empty() {
+            wait_for_turn(store).await;
+            run_round(&node, store).await;
+        }
+        end_turn(store).await;
+        let queue = node.chain.0.lock();
+        if queue.members.is_empty() {
+            return drop(driver);
+        }
+    }
+}
+
+async fn run_round(node: &Arc<NodeState>, store: &RaftStore) {
+    let requested = Instant::now();
+    let Ok(view) = store.linearizable_view().await else {
+        return node.chain.0.lock().members.clear();
+    };
+    let submissions = collect(&node.chain, &view, requested).await;
+    drop(view);
+    let sends = submissions.into_iter().map(|Submission { reads, send, result, .. }| async move {
+        // A command that had to yield would be overtaken.
+        let written = unconstrained(send).await;
+        let is_conflict = written.as_ref().is_ok_and(|written| written.is_conflict);
+        // The member may have been cancelled.
+        drop(result.send(written));
+        (is_conflict && !reads.is_empty()).then_some(reads)
+    });
+    // A writer outside the chains has won, and one that always wins would never join by itself.
+    // Protecting the oldest loser is enough for progress.
+    if let Some(reads) = join_all(sends).await.into_iter().flatten().next() {
+        tokio::spawn(announce_busy(Arc::clone(node), reads));
+    }
+}
+
+/// Runs the members that began before `view` was `requested`, and returns their commands.
+async fn collect(chain: &Chain, view: &View, requested: Instant) -> Vec<Submission> {
+    let (mut submissions, mut pending) = (Vec::new(), Arc::new(PendingWrites::default()));
+    let (started, is_round_over) = (Instant::now(), Arc::new(AtomicBool::new(false)));
+    while submissions.len() < ROUND_COMMANDS_MAX
+        && pending.bytes < ROUND_BYTES_MAX
+        && started.elapsed() < ROUND_TIME_MAX
+        && !is_round_over.load(Ordering::Relaxed)
+        && let Some(member) = chain.pop(requested)
+    {
+        let (submission, mut submitted) = oneshot::channel();
+        let is_round_over = Arc::clone(&is_round_over);
+        // If the member was cancelled, this drops the slot.
+        drop(member.send(Slot {
+            view: view.clone(),
+            pending: pending.clone(),
+            is_round_over,
+            submission,
+        }));
+        let in_time = timeout(SLOT_TIME_MAX, &mut submitted).await;
+        // A submission must be either received here or returned to its member.
+        submitted.close();
+        if let Some(mut submission) = in_time.map_or_else(|_| submitted.try_recv().ok(), Result::ok)
+        {
+            for effect in submission.effects.drain(..) {
+                Arc::make_mut(&mut pending).push(view, effect);
+            }
+            submissions.push(submission);
+        }
+    }
+    submissions
+}

@@ -1,0 +1,155 @@
+//! Conversions between the types of the typed store and those of the state machine.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hearth_raft::{
+    AddOptions, Key, KeyRange, Op, PinnedRecord, Precondition, Predicate, RangeRequest, Reply,
+    SessionError, Txn, TxnError, TxnOp, TxnResult,
+};
+use hearth_store::Entry;
+use hearth_store::backend::{
+    self, CONTENT_TYPE, Condition, Expiry, Operation, PageRequest, Projection, Write, Written,
+};
+
+use crate::request::problem::{Code, Problem};
+
+/// A page ends with the entry that makes it reach this size. A stream keeps its page without a
+/// reservation, so this is less than for the HTTP API.
+const PAGE_BYTES_MAX: usize = 256 * 1024;
+
+pub(super) fn key_text(key: &Key) -> Result<String, Problem> {
+    str::from_utf8(key).map(str::to_owned).map_err(|_| {
+        let detail = format!("the key {:?} is not UTF-8. Delete it", key.to_string_lossy());
+        Problem::new(Code::UnexpectedValue, detail)
+    })
+}
+
+pub(super) fn new_entry(
+    store: &hearth_raft::RaftStore,
+    name: String,
+    record: &PinnedRecord,
+    value: Bytes,
+) -> Entry<Bytes> {
+    let time_left = |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(store.now_ms()));
+    backend::entry(name, value, record.revision, record.expires_at_ms().map(time_left))
+}
+
+pub(super) fn to_range(range: &backend::KeyRange) -> KeyRange {
+    let (start, end) = (Key::from(&range.start), range.end.as_ref().map(Key::from));
+    KeyRange::prefix(&range.prefix).intersect(&KeyRange { start, end })
+}
+
+pub(super) fn to_range_request(page: &PageRequest) -> RangeRequest {
+    let count = page.projection == Projection::Count;
+    RangeRequest {
+        after: page.after.as_ref().map(Key::from),
+        offset: page.offset,
+        revision: page.revision,
+        limit: if count { 0 } else { page.limit.into() },
+        bytes_max: PAGE_BYTES_MAX,
+        count_values: page.projection == Projection::Entries,
+        reverse: page.is_reverse,
+        count,
+        ..RangeRequest::new(to_range(&page.range))
+    }
+}
+
+/// Returns the predicate that a key has `revision`, or does not exist.
+pub(super) fn has_revision(revision: Option<u64>) -> Predicate {
+    let precondition = revision.map(|revision| Precondition::Revisions(vec![revision]));
+    Predicate::Precondition(precondition.unwrap_or(Precondition::Absent))
+}
+
+pub(super) fn to_op(write: Write) -> Op {
+    let precondition = |condition| match condition {
+        Condition::Absent => Precondition::Absent,
+        Condition::Exists => Precondition::Exists,
+        Condition::Revision(revision) => Precondition::Revisions(vec![revision]),
+    };
+    match write {
+        Write::Put { key, value, expiry, only_if } => {
+            let expiry = match expiry {
+                Expiry::Never => hearth_raft::Expiry::Never,
+                Expiry::TtlMs(ms) => hearth_raft::Expiry::new(None, NonZeroU64::new(ms)),
+                Expiry::Keep => hearth_raft::Expiry::Keep,
+            };
+            let only_if = Vec::from_iter(only_if.map(precondition));
+            Op::Put {
+                key: key.into(),
+                value,
+                content_type: CONTENT_TYPE.to_owned(),
+                expiry,
+                only_if,
+            }
+        }
+        Write::Delete { key, only_if } => {
+            Op::Delete { key: key.into(), only_if: Vec::from_iter(only_if.map(precondition)) }
+        }
+        Write::Add { key, by, ttl_ms, max } => {
+            let options = AddOptions { ttl_ms: ttl_ms.and_then(NonZeroU64::new), min: None, max };
+            Op::Txn(Txn {
+                then: vec![TxnOp::Add { key: key.into(), by, options }],
+                ..Txn::default()
+            })
+        }
+    }
+}
+
+pub(super) fn to_txn_op(operation: Operation) -> TxnOp {
+    match operation {
+        Operation::Put { key, value, expiry } => {
+            let (key, content_type) = (key.into(), CONTENT_TYPE.to_owned());
+            let ttl_ms = match expiry {
+                Expiry::Never => None,
+                Expiry::TtlMs(ms) => NonZeroU64::new(ms),
+                Expiry::Keep => return TxnOp::PutKeepingExpiry { key, value, content_type },
+            };
+            TxnOp::Put { key, value, content_type, ttl_ms, session: None }
+        }
+        Operation::Delete { key } => TxnOp::Delete { key: key.into() },
+        Operation::Add { key, by } => {
+            TxnOp::Add { key: key.into(), by, options: AddOptions::default() }
+        }
+        Operation::DeleteRange(range) => {
+            TxnOp::DeleteRange { range: to_range(&range), return_previous: false }
+        }
+    }
+}
+
+pub(super) fn to_written(reply: Reply, revision: u64) -> Result<Written, Problem> {
+    let written = Written { revision, ..Written::default() };
+    let (code, detail) = match reply {
+        Reply::Written { .. } => return Ok(written),
+        Reply::Deleted { existed } => return Ok(Written { is_deleted: existed, ..written }),
+        Reply::PreconditionFailed { .. } => return Ok(Written { is_conflict: true, ..written }),
+        Reply::Txn(reply) => {
+            let sum = match reply.results.last() {
+                Some(TxnResult::Added(sum)) => Some(*sum),
+                _ => None,
+            };
+            return Ok(Written { is_conflict: !reply.succeeded, sum, ..written });
+        }
+        Reply::TxnFailed { reason: TxnError::NotAnInteger, .. } => {
+            (Code::NotAnInteger, "add: the value is not a decimal 64-bit integer")
+        }
+        Reply::TxnFailed { reason: TxnError::Overflow, .. } => {
+            (Code::IntegerOverflow, "add: the sum overflows a 64-bit integer")
+        }
+        Reply::TxnFailed {
+            reason: TxnError::OutOfBounds { value, bound, expires_in_ms }, ..
+        } => {
+            return Err(Problem::out_of_bounds("", value, bound, expires_in_ms));
+        }
+        Reply::KeyReused => {
+            (Code::IdempotencyKeyReused, "the idempotency key was used for a different write")
+        }
+        Reply::SessionFailed(SessionError::NotHeld) => (
+            Code::LockLost,
+            "this instance of the job has lost its lock. The write was not applied",
+        ),
+        _ => return Err(Problem::unexpected_response()),
+    };
+    Err(Problem::new(code, detail))
+}

@@ -1,0 +1,96 @@
+//! Reads of keys and pages.
+
+use bytes::Bytes;
+use hearth_raft::{Action, KeyRange, PinnedRecord, RangePage, RangeRequest, View};
+use hearth_store::Entry;
+use hearth_store::backend::{Page, PageRequest};
+
+use crate::request::caller::{Caller, Consistency, ResultSize};
+use crate::request::local_store::convert::{key_text, new_entry, to_range_request};
+use crate::request::local_store::{LocalStore, should_retry};
+use crate::request::problem::Problem;
+
+impl LocalStore {
+    pub(super) async fn get(
+        &self,
+        key: String,
+        is_local: bool,
+    ) -> Result<Option<Entry<Bytes>>, Problem> {
+        let (caller, range) = (self.caller().await?, KeyRange::single(&key));
+        let record = read_view(&caller, &range, is_local, None).await?.pin(&key);
+        read_entry(&caller, key, record).await
+    }
+
+    pub(super) async fn list(&self, page: PageRequest) -> Result<Page, Problem> {
+        let (caller, request) = (self.caller().await?, &to_range_request(&page));
+        let store = caller.store().await?;
+        let scan_permit = caller.admit_scan(request).await?;
+        let view = read_view(&caller, &request.range, page.is_local, request.revision).await?;
+        let read = |view: View| async move {
+            let page = store.range(view, request.clone()).await?;
+            let size = ResultSize::unpaced(page_bytes(request, &page));
+            Ok::<_, Problem>((page, size))
+        };
+        let (page, _reservation) = caller.read_and_reserve(view, read).await?;
+        drop(scan_permit);
+        read_entries(&caller, request, page).await
+    }
+}
+
+/// Returns a view in which the caller may read `range`.
+pub(super) async fn read_view(
+    caller: &Caller,
+    range: &KeyRange,
+    is_local: bool,
+    revision: Option<u64>,
+) -> Result<View, Problem> {
+    // Any view that includes a past revision has the same contents for it.
+    let is_local = is_local || revision.is_some();
+    let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
+    let (view, _) = loop {
+        match caller.read(consistency, revision).await {
+            Err(problem) if should_retry(&caller.node, &problem).await => {}
+            read => break read?,
+        }
+    };
+    caller.authorization.require(&caller.node, Action::Read, "key", range).await?;
+    Ok(view)
+}
+
+pub(super) async fn read_entry(
+    caller: &Caller,
+    key: String,
+    record: Option<PinnedRecord>,
+) -> Result<Option<Entry<Bytes>>, Problem> {
+    let Some(record) = record else { return Ok(None) };
+    let value = caller.value(&record).await?;
+    Ok(Some(new_entry(caller.store().await?, key, &record, value)))
+}
+
+/// Returns the memory that [`read_entries`] needs.
+pub(super) fn page_bytes(request: &RangeRequest, page: &RangePage) -> usize {
+    let value_bytes = |it: &PinnedRecord| if request.count_values { it.value_bytes() } else { 0 };
+    page.records.iter().map(|(key, record)| key.len() + value_bytes(record)).sum()
+}
+
+/// Completes a page with its values, if the request counts them.
+pub(super) async fn read_entries(
+    caller: &Caller,
+    request: &RangeRequest,
+    page: RangePage,
+) -> Result<Page, Problem> {
+    let store = caller.store().await?;
+    let values = if request.count_values {
+        store.read_values(page.records.iter().map(|it| it.1.clone()).collect()).await?
+    } else {
+        vec![Bytes::new(); page.records.len()]
+    };
+    let entries = (page.records.iter().zip(values))
+        .map(|((key, record), value)| Ok(new_entry(store, key_text(key)?, record, value)));
+    Ok(Page {
+        revision: page.revision,
+        entries: entries.collect::<Result<_, Problem>>()?,
+        has_more: page.has_more,
+        count: page.count.unwrap_or_default(),
+    })
+}

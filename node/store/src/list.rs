@@ -1,0 +1,176 @@
+//! Lists of a table, from a store or within a transaction.
+
+use std::marker::PhantomData;
+use std::ops::RangeBounds;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, Stream};
+use futures_util::{StreamExt, TryStreamExt};
+use serde::de::DeserializeOwned;
+
+use crate::backend::{KeyRange, PageRequest, Projection};
+use crate::name::{bounded, decode_name, key_text};
+use crate::read::{continue_list, count_of, first_page, page_limit};
+use crate::{Entry, Name, Result, Store, Table, ToName};
+
+impl Store {
+    /// Reads a table, in the order of its names. The result is `Vec<Entry<T, K>>`, as of one
+    /// revision. For a large table, use [`List::limit`] or [`List::stream`].
+    ///
+    /// Fails with [`Code::UnexpectedValue`](crate::Code::UnexpectedValue) if a value is not a `T`,
+    /// or a name is not a `K`.
+    pub fn list<T, K>(&self, table: impl Into<Table<T, K>>) -> List<T, K> {
+        List::new(self.clone(), table.into())
+    }
+
+    fn entries(
+        self,
+        request: PageRequest,
+        limit: usize,
+    ) -> impl Stream<Item = Result<Entry<Bytes>>> {
+        let entries = async move {
+            let request = PageRequest { limit: page_limit(limit), ..request };
+            let page = self.0.list(request.clone()).await?;
+            Result::<_>::Ok(continue_list(self, request, page))
+        };
+        stream::once(entries).try_flatten().take(limit)
+    }
+}
+
+/// A store or a transaction. Other crates cannot name this trait.
+pub trait Source: Send + Sync {
+    /// Returns up to `limit` entries, beginning with those of `request`.
+    fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>>;
+    /// Returns the number of keys in the range of `request`.
+    fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>>;
+}
+
+impl Source for Store {
+    fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>> {
+        Box::pin(self.clone().entries(request, limit).try_collect())
+    }
+
+    fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move { Ok(self.0.list(request).await?.count) })
+    }
+}
+
+impl PageRequest {
+    /// Returns the part of the range that follows `after`.
+    pub(crate) fn remaining_range(&self) -> KeyRange {
+        match self.after.clone() {
+            Some(key) => self.range.clone().after(key, self.is_reverse),
+            None => self.range.clone(),
+        }
+    }
+}
+
+/// A request from [`Store::list`] or [`Transaction::list`](crate::Transaction::list).
+///
+/// As in SQL, the options apply in a fixed order: `range`, `reverse`, `after`, `offset`, `limit`.
+#[derive(Debug)]
+#[must_use = "a request does nothing until it is awaited"]
+pub struct List<T, K = String, S = Store> {
+    source: S,
+    request: Result<PageRequest>,
+    limit: usize,
+    entry: PhantomData<fn() -> (T, K)>,
+}
+
+impl<T, K, S> List<T, K, S> {
+    pub(crate) fn new(source: S, table: Table<T, K>) -> Self {
+        let request = table.into_prefix().map(KeyRange::prefix).map(first_page);
+        Self { source, request, limit: usize::MAX, entry: PhantomData }
+    }
+
+    fn with(mut self, change: impl FnOnce(&mut PageRequest)) -> Self {
+        if let Ok(request) = &mut self.request {
+            change(request);
+        }
+        self
+    }
+}
+
+impl<T, K: Name, S: Source> List<T, K, S> {
+    /// Selects the entries whose names are in a range, such as `10..20` or `since..`.
+    pub fn range(self, names: impl RangeBounds<K>) -> Self {
+        let narrow = |it: PageRequest| Ok(PageRequest { range: bounded(it.range, names)?, ..it });
+        Self { request: self.request.and_then(narrow), ..self }
+    }
+
+    /// Lists in descending order.
+    pub fn reverse(self) -> Self {
+        self.with(|request| request.is_reverse = true)
+    }
+
+    /// Starts after the entry `name`, which need not exist.
+    pub fn after(self, name: impl ToName<K>) -> Self {
+        self.with(|request| request.after = Some(key_text(&request.range.prefix, &name)))
+    }
+
+    /// Skips `entries`, in logarithmic time. A transaction that has written to the range reads them.
+    pub fn offset(self, entries: usize) -> Self {
+        self.with(|request| request.offset = entries as u64)
+    }
+
+    /// Returns at most `entries`.
+    pub fn limit(self, entries: usize) -> Self {
+        Self { limit: entries, ..self }
+    }
+
+    /// Returns the number of entries that the list would have, in logarithmic time.
+    pub async fn count(self) -> Result<u64> {
+        let list = self.request?;
+        let request = PageRequest { is_local: list.is_local, ..count_of(list.remaining_range()) };
+        Ok(self.source.count(request).await?.saturating_sub(list.offset).min(self.limit as u64))
+    }
+
+    /// Returns only the names, without reading or decoding the values.
+    pub async fn names(self) -> Result<Vec<K>> {
+        let request = PageRequest { projection: Projection::Keys, ..self.request? };
+        let prefix_bytes = request.range.prefix.len();
+        let entries = self.source.scan(request, self.limit).await?;
+        entries.iter().map(|entry| decode_name(&entry.name, prefix_bytes)).collect()
+    }
+
+    pub(crate) async fn entries(self) -> Result<Vec<Entry<T, K>>>
+    where
+        T: DeserializeOwned,
+    {
+        let request = self.request?;
+        let prefix_bytes = request.range.prefix.len();
+        let entries = self.source.scan(request, self.limit).await?;
+        entries.into_iter().map(|entry| entry.decode(prefix_bytes)).collect()
+    }
+}
+
+impl<T: DeserializeOwned + Send + 'static, K: Name> List<T, K> {
+    /// See [`Get::local`](crate::Get::local).
+    pub fn local(self) -> Self {
+        self.with(|request| request.is_local = true)
+    }
+
+    /// Returns the entries as a stream that holds one page at a time.
+    ///
+    /// It continues after an entry that cannot be decoded, whose error has its
+    /// [`key`](crate::Error::key). Any other error is its last item. It fails with
+    /// [`Code::Compacted`](crate::Code::Compacted) if it is not read to the end within
+    /// `history.retention`, which is 15 minutes by default.
+    pub fn stream(self) -> impl Stream<Item = Result<Entry<T, K>>> + Send + Unpin {
+        let entries = self.request.map(|request| {
+            let prefix_bytes = request.range.prefix.len();
+            self.source.entries(request, self.limit).map(move |entry| entry?.decode(prefix_bytes))
+        });
+        stream::iter([entries]).try_flatten().boxed()
+    }
+}
+
+impl<T: DeserializeOwned + 'static, K: Name> IntoFuture for List<T, K> {
+    type Output = Result<Vec<Entry<T, K>>>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.entries())
+    }
+}

@@ -1,0 +1,72 @@
+//! Ranges of keys.
+
+/// The keys that begin with a prefix and lie between two bounds.
+///
+/// The prefix is not turned into a bound, because its successor need not be UTF-8.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeyRange {
+    /// The prefix of all keys.
+    pub prefix: String,
+    /// The inclusive lower bound, which is not below `prefix`. A bound may end with NUL, and have
+    /// one byte more than a key.
+    pub start: String,
+    /// The exclusive upper bound. It may be below `start`.
+    pub end: Option<String>,
+}
+
+impl KeyRange {
+    pub(crate) fn prefix(prefix: String) -> Self {
+        Self { start: prefix.clone(), prefix, end: None }
+    }
+
+    /// Returns whether `key` is in the range.
+    pub fn contains(&self, key: &str) -> bool {
+        key.starts_with(&self.prefix)
+            && *self.start <= *key
+            && self.end.as_deref().is_none_or(|end| key < end)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.contains(&self.start)
+    }
+
+    /// Returns the part that is not below `key`.
+    pub(crate) fn starting_at(self, key: String) -> Self {
+        Self { start: self.start.max(key), ..self }
+    }
+
+    /// Returns the part that is below `key`.
+    pub(crate) fn before(self, key: String) -> Self {
+        Self { end: self.end.into_iter().chain([key]).min(), ..self }
+    }
+
+    /// Returns the part that follows `key` in list order.
+    pub(crate) fn after(self, key: String, is_reverse: bool) -> Self {
+        if is_reverse { self.before(key) } else { self.starting_at(key + "\0") }
+    }
+
+    /// Returns the part that ends with `key` in list order.
+    pub(crate) fn through(self, key: String, is_reverse: bool) -> Self {
+        if is_reverse { self.starting_at(key) } else { self.before(key + "\0") }
+    }
+
+    /// Returns the parts that are not in `other`, in ascending order.
+    pub(crate) fn without(self, other: &Self) -> impl Iterator<Item = Self> + use<> {
+        let first_common = self.start.as_str().max(&other.start);
+        let parts = if self.contains(first_common) && other.contains(first_common) {
+            let end = other.end.clone().into_iter().chain(text_after_prefix(&other.prefix)).min();
+            [Some(self.clone().before(other.start.clone())), end.map(|end| self.starting_at(end))]
+        } else {
+            [Some(self), None]
+        };
+        parts.into_iter().flatten().filter(|part| !part.is_empty())
+    }
+}
+
+/// Returns the first text above all that begin with `prefix`.
+pub(crate) fn text_after_prefix(prefix: &str) -> Option<String> {
+    let mut text = prefix.trim_end_matches(char::MAX).to_owned();
+    let last = text.pop()?;
+    text.extend((last..=char::MAX).nth(1));
+    Some(text)
+}

@@ -1,0 +1,164 @@
+//! Transactions with optimistic concurrency control (Kung and Robinson, 1981).
+//!
+//! An attempt reads a [`snapshot`] and collects a [`write_set`]. Its commit is one command, which
+//! the state machine applies only if every read would still have the same result. The transaction
+//! therefore takes effect at that command or, if it writes nothing, at its snapshot.
+
+pub(crate) mod run;
+mod scan;
+mod snapshot;
+mod write_set;
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::ops::RangeBounds;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::backend::{Expiry, KeyRange};
+use crate::name::bounded;
+use crate::transaction::snapshot::Snapshot;
+use crate::transaction::write_set::{Change, WriteSet};
+use crate::value::{decode, encode, keep_unknown_fields};
+use crate::write::ttl_ms;
+use crate::{Key, List, Name, Result, Table};
+
+/// The store as the closure of [`Store::transact`](crate::Store::transact) sees it: one snapshot,
+/// and the closure's own writes.
+///
+/// Writes are collected until the closure returns, so they need no `await`. An invalid one makes
+/// later reads and the whole transaction fail.
+pub struct Transaction {
+    snapshot: Snapshot,
+    writes: Mutex<WriteSet>,
+}
+
+impl Transaction {
+    /// Returns the value of a key.
+    ///
+    /// Fails with [`Code::UnexpectedValue`](crate::Code::UnexpectedValue) if it is not a `T`.
+    pub async fn get<T: DeserializeOwned, K>(
+        &self,
+        key: impl Into<Key<T, K>>,
+    ) -> Result<Option<T>> {
+        let key = key.into().into_text()?;
+        self.get_json(&key).await?.map(|json| decode(&key, &json)).transpose()
+    }
+
+    /// Like [`Store::list`](crate::Store::list). An entry that this transaction has written has the
+    /// revision 0.
+    ///
+    /// Any change in the range is a conflict, including an insert. A list that reaches its `limit`
+    /// does not depend on the keys after its last entry.
+    pub fn list<T, K>(&self, table: impl Into<Table<T, K>>) -> List<T, K, &Self> {
+        List::new(self, table.into())
+    }
+
+    /// Sets a key, which keeps its TTL.
+    ///
+    /// If this transaction has read this key, the fields that `T` does not know are kept too. An
+    /// old version of an application then does not erase the fields of a new one.
+    pub fn put<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> TransactionPut<'_>
+    where
+        T: Borrow<V> + Serialize + DeserializeOwned,
+        V: Serialize + ?Sized,
+    {
+        let key = key.into();
+        let old = self.writes.lock().read_value(key.as_str());
+        let json = encode::<T, V>(value).and_then(|json| match old {
+            Some(old) => keep_unknown_fields::<T>(&old, json),
+            None => Ok(json),
+        });
+        self.put_json(key.into_text(), json)
+    }
+
+    /// Like [`Transaction::put`], but drops the fields that `T` does not know. Use it to remove a
+    /// field once no running version of the application needs it.
+    pub fn replace<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> TransactionPut<'_>
+    where
+        T: Borrow<V> + DeserializeOwned,
+        V: Serialize + ?Sized,
+    {
+        self.put_json(key.into().into_text(), encode::<T, V>(value))
+    }
+
+    /// Deletes a key, if it exists.
+    pub fn delete<T, K>(&self, key: impl Into<Key<T, K>>) {
+        let key = key.into().into_text();
+        self.write(|writes| writes.push(key?, Change::Delete));
+    }
+
+    /// Like [`Store::add`](crate::Store::add). It does not read the counter, so it causes no
+    /// conflict with other additions.
+    pub fn add<K>(&self, key: impl Into<Key<i64, K>>, by: i64) {
+        let key = key.into().into_text();
+        self.write(|writes| writes.push(key?, Change::Add(by)));
+    }
+
+    /// Deletes the entries whose names are in a range, and returns their number. This counts as one
+    /// list and one write. To delete all, pass `..`: `tx.delete_range(COMMENTS.within(id), ..)`.
+    pub async fn delete_range<T, K: Name>(
+        &self,
+        table: impl Into<Table<T, K>>,
+        names: impl RangeBounds<K>,
+    ) -> Result<u64> {
+        let range = bounded(KeyRange::prefix(table.into().into_prefix()?), names)?;
+        // The commit validates the count, which bounds the time that it takes to apply.
+        let count = self.count_range(range.clone()).await?;
+        if count > 0 {
+            self.write(|writes| writes.delete_range(range, count));
+        }
+        self.writes.lock().check().map(|()| count)
+    }
+
+    async fn get_json(&self, key: &str) -> Result<Option<Bytes>> {
+        self.writes.lock().check()?;
+        let change = self.writes.lock().change(key);
+        let entry = match change {
+            None => self.snapshot.get(key).await?,
+            Some(add @ Change::Add(_)) => add.apply(key, self.snapshot.get(key).await?)?,
+            Some(change) => change.apply(key, None)?,
+        };
+        Ok(entry.inspect(|entry| self.writes.lock().record_read(entry)).map(|entry| entry.value))
+    }
+
+    fn put_json(&self, key: Result<String>, json: Result<Bytes>) -> TransactionPut<'_> {
+        self.write(|writes| writes.push(key.clone()?, Change::Put(json?, Expiry::Keep)));
+        TransactionPut { tx: self, key: key.unwrap_or_default() }
+    }
+
+    fn write(&self, write: impl FnOnce(&mut WriteSet) -> Result<()>) {
+        let mut writes = self.writes.lock();
+        write(&mut writes).unwrap_or_else(|error| writes.fail(error));
+    }
+}
+
+impl fmt::Debug for Transaction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transaction").finish_non_exhaustive()
+    }
+}
+
+/// The options of a [`Transaction::put`]. The put takes effect without them too.
+#[derive(Debug)]
+pub struct TransactionPut<'a> {
+    tx: &'a Transaction,
+    key: String,
+}
+
+impl TransactionPut<'_> {
+    /// Makes the key expire `ttl` after the commit, from 1 ms to 100 years.
+    pub fn ttl(self, ttl: Duration) {
+        self.tx
+            .write(|writes| ttl_ms(ttl).map(|ms| writes.set_expiry(&self.key, Expiry::TtlMs(ms))));
+    }
+
+    /// Removes the key's TTL.
+    pub fn no_ttl(self) {
+        self.tx.writes.lock().set_expiry(&self.key, Expiry::Never);
+    }
+}

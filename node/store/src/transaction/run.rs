@@ -1,0 +1,190 @@
+//! Runs the closure of a transaction until an attempt is valid.
+
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::backend::Progress;
+use crate::transaction::Transaction;
+use crate::transaction::snapshot::Snapshot;
+use crate::{Code, Error, Key, Result, Store};
+
+/// Maximum time for one run of a closure. Its snapshot keeps overwritten values in memory.
+const RUN_TIME_MAX: Duration = Duration::from_secs(5);
+/// Time for which a transaction is retried after conflicts.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
+
+tokio::task_local! {
+    /// Set while a closure is polled.
+    static IN_CLOSURE: ();
+}
+
+/// Fails within a closure, where a write would be repeated by every attempt, and never rolled back.
+pub(crate) fn check_outside_closure() -> Result<()> {
+    let detail = "the closure of a transaction cannot write through a Store, or begin another \
+        transaction. Use its argument instead";
+    IN_CLOSURE.try_with(|()| Err(Error::new(Code::Internal, detail))).unwrap_or(Ok(()))
+}
+
+impl Store {
+    /// Runs `body` as a strictly serializable transaction: as if it ran alone in the cluster, at one
+    /// moment during this call. Its writes are applied atomically if it returns `Ok`, and discarded
+    /// if it returns an error.
+    ///
+    /// ```
+    /// use hearth::{Code, Error, Result, Store, Table};
+    ///
+    /// const BALANCES: Table<i64> = Table::new("balances/");
+    ///
+    /// async fn transfer(store: &Store, from: &str, to: &str, amount: i64) -> Result<i64> {
+    ///     store
+    ///         .transact(async |tx| {
+    ///             let left = tx.get(BALANCES.key(from)).await?.unwrap_or(0) - amount;
+    ///             if left < 0 {
+    ///                 return Err(Error::new(Code::OutOfBounds, "insufficient funds"));
+    ///             }
+    ///             tx.put(BALANCES.key(from), &left);
+    ///             tx.add(BALANCES.key(to), amount);
+    ///             Ok(left)
+    ///         })
+    ///         .await
+    /// }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), hearth::BoxError> {
+    /// # let cluster = hearth::testing::Cluster::start(1, || hearth::App::new("doc", "0")).await?;
+    /// # let store = cluster.store(0);
+    /// store.put(BALANCES.key("ann"), &10).await?;
+    /// assert_eq!(transfer(&store, "ann", "bob", 7).await?, 3);
+    /// assert!(transfer(&store, "ann", "bob", 7).await.is_err());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// After a conflict, `body` runs again, and it may be cancelled at any `await`. It must therefore
+    /// have no effect outside the transaction. A closure that writes nothing has no conflicts and
+    /// adds no log entry.
+    ///
+    /// Each run uses a clone of `body`, so it cannot change outer variables, and what it moves must
+    /// be `Clone`.
+    ///
+    /// The error type is any that implements `From<Error>`. If the compiler cannot infer it, as
+    /// before a `?`, name it: `async |tx| -> Result<_> { … }`.
+    ///
+    /// # Errors
+    /// Besides those of `body` and of [any call](Store#errors):
+    /// - [`Code::BodyTooLarge`] if `body` reads more than 64 MiB, or if it writes and exceeds 1,000
+    ///   keys and lists read, 1,000 writes, 2 MiB, or 100,000 keys in deleted ranges.
+    /// - [`Code::Overloaded`] if one run of `body` takes five seconds, or after ten seconds of
+    ///   conflicts.
+    pub async fn transact<R, E, F>(&self, body: F) -> Result<R, E>
+    where
+        F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
+        E: From<Error>,
+    {
+        self.run(None, body).await
+    }
+
+    /// Replaces a value with the result of `change`, and returns that. This is a
+    /// [transaction](Store::transact) with one get and one [put](Transaction::put).
+    ///
+    /// `change` receives the current value, if there is one, and can refuse by returning an error.
+    pub async fn update<T, K>(
+        &self,
+        key: impl Into<Key<T, K>>,
+        change: impl FnOnce(Option<T>) -> Result<T> + Clone,
+    ) -> Result<T>
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        let key = key.into();
+        self.run(Some(key.as_str().to_owned()), async move |tx| {
+            let value = change(tx.get(key.clone()).await?)?;
+            tx.put(key, &value);
+            Ok(value)
+        })
+        .await
+    }
+
+    async fn run<R, E, F>(&self, key: Option<String>, body: F) -> Result<R, E>
+    where
+        F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
+        E: From<Error>,
+    {
+        check_outside_closure()?;
+        let mut progress = Progress {
+            started: Instant::now(),
+            conflicts: 0,
+            run_time: Duration::ZERO,
+            key,
+            busy_key: None,
+        };
+        loop {
+            let snapshot = Snapshot::new(self.0.clone().begin(progress.clone()).await?);
+            let (tx, started) = (Transaction { snapshot, writes: <_>::default() }, Instant::now());
+            let result = tokio::select! {
+                biased;
+                result = IN_CLOSURE.scope((), body.clone()(&tx)) => Some(result),
+                () = tx.snapshot.abandoned() => None,
+                () = run_time_exceeded(&tx.snapshot) => return Err(too_slow().into()),
+            };
+            progress.run_time = started.elapsed();
+            progress.busy_key = tx.snapshot.newest_read();
+            let last_reads =
+                (progress.started.elapsed() > RETRY_TIME_MAX).then(|| tx.snapshot.describe_reads());
+            if let Some(result) = result
+                && tx.finish(result.is_ok()).await?
+            {
+                return result;
+            }
+            progress.conflicts += 1;
+            if let Some(reads) = last_reads {
+                return Err(contended(&reads, &progress).into());
+            }
+        }
+    }
+}
+
+impl Transaction {
+    /// Ends the attempt, and returns whether its result is valid.
+    async fn finish(self, should_commit: bool) -> Result<bool> {
+        let Self { snapshot, writes } = self;
+        match writes.into_inner().into_operations() {
+            Ok(operations) if should_commit && !operations.is_empty() => {
+                snapshot.commit(operations).await
+            }
+            Ok(_) => snapshot.validate().await,
+            Err(error) => match snapshot.validate().await? {
+                true => Err(error),
+                false => Ok(false),
+            },
+        }
+    }
+}
+
+/// Waits until a closure has used up its time. Reads do not count, because they may wait for a
+/// failover, and have their own limits.
+async fn run_time_exceeded(snapshot: &Snapshot) {
+    const SAMPLES: u32 = 20;
+    let mut samples = 0;
+    while samples < SAMPLES {
+        tokio::time::sleep(RUN_TIME_MAX / SAMPLES).await;
+        samples += u32::from(!snapshot.is_reading());
+    }
+}
+
+fn too_slow() -> Error {
+    let detail = format!(
+        "the transaction's closure exceeded the limit of {RUN_TIME_MAX:?}. Nothing was changed. \
+         Move slow work out of it"
+    );
+    Error::new(Code::Overloaded, detail)
+}
+
+fn contended(reads: &str, Progress { conflicts, run_time, .. }: &Progress) -> Error {
+    let detail = format!(
+        "for {RETRY_TIME_MAX:?}, other writers kept changing one of {reads}. \
+         Nothing was changed in {conflicts} attempts, of which the last ran for {run_time:.0?}. \
+         Retry later, or make the transaction shorter"
+    );
+    Error::new(Code::Overloaded, detail)
+}

@@ -1,0 +1,183 @@
+//! Reads the snapshot of an attempt, and records what its commit must validate.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use hearth_api::limits::{
+    TRANSACTION_BYTES_MAX, TRANSACTION_READ_BYTES_MAX, TRANSACTION_READS_MAX,
+};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::backend::{Attempt, Commit, KeyRange, Operation, PageRequest};
+use crate::read::{count_of, page_limit};
+use crate::transaction::write_set::check_limit;
+use crate::{Entry, Result};
+
+/// The memory that an attempt needs for a read, besides the key and the value.
+const READ_OVERHEAD_BYTES: usize = 128;
+/// Maximum number of keys and ranges that an error names.
+const NAMED_READS_MAX: usize = 3;
+
+/// The store as an attempt sees it, without the attempt's own writes.
+pub(super) struct Snapshot {
+    attempt: Box<dyn Attempt>,
+    reads: Mutex<ReadSet>,
+    abandoned: Notify,
+    /// Shared by the reads in progress.
+    reading: Arc<()>,
+}
+
+#[derive(Default)]
+struct ReadSet {
+    keys: BTreeMap<String, Option<Entry<Bytes>>>,
+    /// The number of keys in each range.
+    ranges: BTreeMap<KeyRange, u64>,
+    bytes: usize,
+    /// The key or prefix whose read has ended the attempt.
+    refused: Option<String>,
+}
+
+impl Snapshot {
+    pub(super) fn new(attempt: Box<dyn Attempt>) -> Self {
+        Self { attempt, reads: Mutex::default(), abandoned: Notify::new(), reading: Arc::default() }
+    }
+
+    /// Waits until the backend cannot serve a read, so that the closure must start again.
+    pub(super) async fn abandoned(&self) {
+        self.abandoned.notified().await;
+    }
+
+    pub(super) fn is_reading(&self) -> bool {
+        Arc::strong_count(&self.reading) > 1
+    }
+
+    /// Returns the result of a read, or never if it has ended the attempt.
+    async fn read<T>(&self, name: &str, read: BoxFuture<'_, Result<T>>) -> Result<T> {
+        let _reading = Arc::clone(&self.reading);
+        let result = read.await;
+        if result.as_ref().is_err_and(|error| error.is_conflict()) {
+            self.reads.lock().refused = Some(format!("{name:?}"));
+            self.abandoned.notify_one();
+            return std::future::pending().await;
+        }
+        result
+    }
+
+    fn charge(&self, bytes: usize) -> Result<()> {
+        let mut reads = self.reads.lock();
+        reads.bytes += READ_OVERHEAD_BYTES + bytes;
+        check_limit("bytes read", reads.bytes, TRANSACTION_READ_BYTES_MAX)
+    }
+
+    pub(super) async fn get(&self, key: &str) -> Result<Option<Entry<Bytes>>> {
+        if let Some(entry) = self.reads.lock().keys.get(key) {
+            return Ok(entry.clone());
+        }
+        let entry = self.read(key, self.attempt.get(key.to_owned())).await?;
+        self.charge(key.len() + entry.as_ref().map_or(0, |entry| entry.value.len()))?;
+        self.reads.lock().keys.insert(key.to_owned(), entry.clone());
+        Ok(entry)
+    }
+
+    pub(super) async fn count(&self, range: KeyRange) -> Result<u64> {
+        let page = self.read(&range.prefix, self.attempt.list(count_of(range.clone()))).await?;
+        self.record_range(range, page.count)?;
+        Ok(page.count)
+    }
+
+    /// Returns up to `limit` entries, beginning with those of `request`.
+    pub(super) async fn scan(
+        &self,
+        mut request: PageRequest,
+        limit: usize,
+    ) -> Result<Vec<Entry<Bytes>>> {
+        let (range, offset) = (request.remaining_range(), request.offset);
+        let (mut entries, mut has_more) = (Vec::new(), true);
+        while has_more && entries.len() < limit {
+            request.limit = page_limit(limit - entries.len());
+            let page = self.read(&range.prefix, self.attempt.list(request.clone())).await?;
+            page.entries.iter().try_for_each(|it| self.charge(it.name.len() + it.value.len()))?;
+            (request.offset, request.after) = (0, page.entries.last().map(|it| it.name.clone()));
+            has_more = page.has_more;
+            entries.extend(page.entries);
+        }
+        let count = offset + entries.len() as u64;
+        match entries.last() {
+            // Later keys cannot change a full list.
+            Some(last) if entries.len() == limit => {
+                self.record_range(range.through(last.name.clone(), request.is_reverse), count)?;
+            }
+            None if limit == 0 => {}
+            // The range may have fewer keys than the offset.
+            None if offset > 0 => self.count(range).await.map(drop)?,
+            _ => self.record_range(range, count)?,
+        }
+        Ok(entries)
+    }
+
+    fn record_range(&self, range: KeyRange, count: u64) -> Result<()> {
+        self.charge(range_bytes(&range))?;
+        self.reads.lock().ranges.insert(range, count);
+        Ok(())
+    }
+
+    /// Names the ranges that were read, and the keys that had changed most recently.
+    pub(super) fn describe_reads(&self) -> String {
+        let reads = self.reads.lock();
+        let mut keys = Vec::from_iter(&reads.keys);
+        keys.sort_by_key(|(_, entry)| entry.as_ref().map(|entry| entry.revision));
+        let keys = keys.iter().rev().map(|(key, _)| format!("{key:?}"));
+        let ranges = reads.ranges.keys().map(|range| format!("a list of {:?}", range.prefix));
+        let names = reads.refused.iter().cloned().chain(ranges.take(NAMED_READS_MAX));
+        Vec::from_iter(names.chain(keys.take(NAMED_READS_MAX))).join(", ")
+    }
+
+    /// Returns the most recently written key that was read, or else the prefix of a range.
+    pub(super) fn newest_read(&self) -> Option<String> {
+        let reads = self.reads.lock();
+        let newest = reads.keys.iter().max_by_key(|it| it.1.as_ref().map(|entry| entry.revision));
+        newest.map(|it| it.0).or(reads.ranges.keys().next().map(|range| &range.prefix)).cloned()
+    }
+
+    /// Applies `operations` if the reads are still valid, and returns whether they were.
+    pub(super) async fn commit(self, operations: Vec<Operation>) -> Result<bool> {
+        match self.reads.into_inner().into_commit(operations) {
+            Ok(commit) => self.attempt.commit(commit).await,
+            // The excess may be due to writes that never commit.
+            Err(_) if self.attempt.is_speculative() => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns whether the reads were valid at some moment of the transaction.
+    pub(super) async fn validate(self) -> Result<bool> {
+        if self.attempt.is_speculative() { self.commit(Vec::new()).await } else { Ok(true) }
+    }
+}
+
+impl ReadSet {
+    fn into_commit(self, operations: Vec<Operation>) -> Result<Commit> {
+        let check_reads = |count| check_limit("keys and lists read", count, TRANSACTION_READS_MAX);
+        check_reads(self.ranges.len())?;
+        let keys: Vec<_> = (self.keys.into_iter())
+            .filter(|(key, _)| !self.ranges.keys().any(|range| range.contains(key)))
+            .map(|(key, entry)| (key, entry.map(|entry| entry.revision)))
+            .collect();
+        check_reads(keys.len() + self.ranges.len())?;
+        let written = operations.iter().map(|operation| match operation {
+            Operation::Put { key, value, .. } => key.len() + value.len(),
+            Operation::Delete { key } | Operation::Add { key, .. } => key.len(),
+            Operation::DeleteRange(range) => range_bytes(range),
+        });
+        let read = keys.iter().map(|(key, _)| key.len()).chain(self.ranges.keys().map(range_bytes));
+        check_limit("bytes to commit", written.chain(read).sum(), TRANSACTION_BYTES_MAX)?;
+        Ok(Commit { keys, ranges: self.ranges.into_iter().collect(), operations })
+    }
+}
+
+fn range_bytes(range: &KeyRange) -> usize {
+    range.prefix.len() + range.start.len() + range.end.as_ref().map_or(0, String::len)
+}

@@ -1,0 +1,181 @@
+//! The writes of an attempt, with one change for each key.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt::Display;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hearth_api::limits::{
+    TRANSACTION_BYTES_MAX, TRANSACTION_DELETED_KEYS_MAX, TRANSACTION_WRITES_MAX,
+};
+
+use crate::backend::{self, Expiry, KeyRange, Operation};
+use crate::{Code, Entry, Error, Result};
+
+/// The combined effect of the writes of one key.
+#[derive(Clone)]
+pub(super) enum Change {
+    Put(Bytes, Expiry),
+    Delete,
+    Add(i64),
+}
+
+impl Change {
+    /// Returns the entry that replaces `old`. It has no revision yet.
+    pub(super) fn apply(
+        self,
+        key: &str,
+        old: Option<Entry<Bytes>>,
+    ) -> Result<Option<Entry<Bytes>>> {
+        let (value, expiry) = match self {
+            Self::Put(value, expiry) => (value, expiry),
+            Self::Delete => return Ok(None),
+            Self::Add(by) => (add(key, old.as_ref().map(|old| &old.value), by)?, Expiry::Keep),
+        };
+        let expires_in = match expiry {
+            Expiry::Never => None,
+            Expiry::TtlMs(ms) => Some(Duration::from_millis(ms)),
+            Expiry::Keep => old.and_then(|old| old.expires_in),
+        };
+        Ok(Some(backend::entry(key.to_owned(), value, 0, expires_in)))
+    }
+
+    fn value_bytes(&self) -> usize {
+        if let Self::Put(value, _) = self { value.len() } else { 0 }
+    }
+}
+
+/// The range deletes of an attempt, and the changes that follow them.
+#[derive(Default)]
+pub(super) struct WriteSet {
+    deleted_ranges: Vec<KeyRange>,
+    deleted_keys: u64,
+    changes: BTreeMap<String, Change>,
+    value_bytes: usize,
+    /// The values that the closure has read, whose unknown fields a put keeps.
+    read_values: HashMap<String, Bytes>,
+    /// The first invalid write, which fails the transaction.
+    error: Option<Error>,
+}
+
+impl WriteSet {
+    /// Makes the transaction fail with `error`, unless it has an earlier one.
+    pub(super) fn fail(&mut self, error: Error) {
+        self.error.get_or_insert(error);
+    }
+
+    /// Fails after an invalid write, whose effect a read could not show.
+    pub(super) fn check(&self) -> Result<()> {
+        self.error.clone().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn change(&self, key: &str) -> Option<Change> {
+        let is_deleted = || self.deleted_ranges.iter().any(|range| range.contains(key));
+        self.changes.get(key).cloned().or_else(|| is_deleted().then_some(Change::Delete))
+    }
+
+    pub(super) fn changes_in(&self, range: &KeyRange) -> Vec<(String, Change)> {
+        let changes = self.changes.range(range.start.clone()..);
+        let changes = changes.take_while(|(key, _)| range.contains(key));
+        changes.map(|(key, change)| (key.clone(), change.clone())).collect()
+    }
+
+    /// Returns the parts of `range` outside the deleted ranges, in ascending order.
+    pub(super) fn undeleted_parts(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let whole = Vec::from_iter((!range.is_empty()).then(|| range.clone()));
+        self.deleted_ranges.iter().fold(whole, |parts, deleted| {
+            parts.into_iter().flat_map(|part| part.without(deleted)).collect()
+        })
+    }
+
+    pub(super) fn record_read(&mut self, entry: &Entry<Bytes>) {
+        self.read_values.insert(entry.name.clone(), entry.value.clone());
+    }
+
+    /// Returns the current value of `key`, if the closure has read the key.
+    pub(super) fn read_value(&self, key: &str) -> Option<Bytes> {
+        let read = self.read_values.get(key)?;
+        match self.change(key) {
+            None => Some(read.clone()),
+            Some(Change::Put(value, _)) => Some(value),
+            Some(Change::Delete | Change::Add(_)) => None,
+        }
+    }
+
+    /// Adds `change` after the earlier ones of its key.
+    pub(super) fn push(&mut self, key: String, change: Change) -> Result<()> {
+        use Change::{Add, Delete, Put};
+
+        self.check()?;
+        let change = match (self.change(&key), change) {
+            (Some(Put(_, expiry)), Put(value, Expiry::Keep)) => Put(value, expiry),
+            (Some(Delete), Put(value, Expiry::Keep)) => Put(value, Expiry::Never),
+            (Some(Put(value, expiry)), Add(by)) => Put(add(&key, Some(&value), by)?, expiry),
+            (Some(Delete), Add(by)) => Put(add(&key, None, by)?, Expiry::Never),
+            (Some(Add(earlier)), Add(by)) => Add(checked_sum(&key, earlier, by)?),
+            (_, change) => change,
+        };
+        self.value_bytes += change.value_bytes();
+        self.value_bytes -= self.changes.insert(key, change).map_or(0, |old| old.value_bytes());
+        self.check_limits()
+    }
+
+    pub(super) fn set_expiry(&mut self, key: &str, new: Expiry) {
+        if let Some(Change::Put(_, expiry)) = self.changes.get_mut(key) {
+            *expiry = new;
+        }
+    }
+
+    /// Deletes a range that has `count` keys.
+    pub(super) fn delete_range(&mut self, range: KeyRange, count: u64) -> Result<()> {
+        self.changes.retain(|key, _| !range.contains(key));
+        self.value_bytes = self.changes.values().map(Change::value_bytes).sum();
+        self.deleted_ranges.push(range);
+        self.deleted_keys += count;
+        self.check_limits()
+    }
+
+    fn check_limits(&self) -> Result<()> {
+        let writes = self.changes.len() + self.deleted_ranges.len();
+        check_limit("writes", writes, TRANSACTION_WRITES_MAX)?;
+        check_limit("bytes to commit", self.value_bytes, TRANSACTION_BYTES_MAX)?;
+        check_limit("keys in deleted ranges", self.deleted_keys, TRANSACTION_DELETED_KEYS_MAX)
+    }
+
+    pub(super) fn into_operations(self) -> Result<Vec<Operation>> {
+        self.check()?;
+        let changes = self.changes.into_iter().map(|(key, change)| match change {
+            Change::Put(value, expiry) => Operation::Put { key, value, expiry },
+            Change::Delete => Operation::Delete { key },
+            Change::Add(by) => Operation::Add { key, by },
+        });
+        Ok(self.deleted_ranges.into_iter().map(Operation::DeleteRange).chain(changes).collect())
+    }
+}
+
+/// Returns the value of a counter after an addition.
+fn add(key: &str, value: Option<&Bytes>, by: i64) -> Result<Bytes> {
+    let number = value.map_or(Some(0), |value| str::from_utf8(value).ok()?.parse().ok());
+    let number = number.ok_or_else(|| {
+        let detail = format!("add: the value of {key:?} is not a decimal 64-bit integer");
+        Error::new(Code::NotAnInteger, detail)
+    })?;
+    Ok(checked_sum(key, number, by)?.to_string().into())
+}
+
+fn checked_sum(key: &str, number: i64, by: i64) -> Result<i64> {
+    number.checked_add(by).ok_or_else(|| {
+        let detail = format!("add: the sum for {key:?} overflows a 64-bit integer");
+        Error::new(Code::IntegerOverflow, detail)
+    })
+}
+
+pub(super) fn check_limit<N: Ord + Display>(unit: &str, count: N, max: N) -> Result<()> {
+    if count <= max {
+        return Ok(());
+    }
+    let detail = format!(
+        "the transaction reached {count} {unit}; the limit is {max}. Divide it into smaller ones"
+    );
+    Err(Error::new(Code::BodyTooLarge, detail))
+}

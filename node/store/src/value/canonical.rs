@@ -1,0 +1,213 @@
+//! An adapter for the serializer of `serde_json` that sorts maps, and detects what JSON would lose.
+//!
+//! Converting to `serde_json::Value` would not do: it turns NaN into null, merges duplicate keys,
+//! widens `f32`, refuses large integers, and sorts only without the feature `preserve_order`.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::mem;
+
+use serde::ser::{self, Error, Serialize, Serializer};
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::DEPTH_MAX;
+
+pub(super) struct Encoded {
+    pub json: String,
+    /// The number of values such as `Some(None)`, which have the same JSON as `None`.
+    pub nulls_in_some: usize,
+}
+
+pub(super) fn encode<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<Encoded> {
+    let nulls_in_some = &Cell::new(0);
+    let context = Context { depth: 0, is_in_some: false, nulls_in_some };
+    let json = serde_json::to_string(&Canonical(value, context))?;
+    Ok(Encoded { json, nulls_in_some: nulls_in_some.get() })
+}
+
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    depth: usize,
+    is_in_some: bool,
+    nulls_in_some: &'a Cell<usize>,
+}
+
+impl Context<'_> {
+    /// Protects the stack. The exact limit is enforced by reading the value back.
+    fn nested<E: Error>(self) -> Result<Self, E> {
+        if self.depth > DEPTH_MAX {
+            return Err(E::custom("recursion limit exceeded"));
+        }
+        Ok(Self { depth: self.depth + 1, is_in_some: false, ..self })
+    }
+}
+
+/// Wraps a value, a serializer, or the serializer of a sequence or struct.
+struct Canonical<'a, T>(T, Context<'a>);
+
+impl<V: Serialize + ?Sized> Serialize for Canonical<'_, &V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(Canonical(serializer, self.1))
+    }
+}
+
+type Label = &'static str;
+
+macro_rules! forward_scalars {
+    ($($method:ident($type:ty) $(if $is_valid:ident)?),* $(,)?) => {$(
+        fn $method(self, value: $type) -> Result<S::Ok, S::Error> {
+            $(if !value.$is_valid() {
+                return Err(Error::custom(format_args!("JSON cannot represent {value}")));
+            })?
+            self.0.$method(value)
+        }
+    )*};
+}
+
+macro_rules! forward_containers {
+    ($($method:ident($($arg:ident: $type:ty),*) -> $container:ident;)*) => {$(
+        type $container = Canonical<'a, S::$container>;
+
+        fn $method(self, $($arg: $type),*) -> Result<Self::$container, S::Error> {
+            Ok(Canonical(self.0.$method($($arg),*)?, self.1.nested::<S::Error>()?))
+        }
+    )*};
+}
+
+impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
+    type Ok = S::Ok;
+    type Error = S::Error;
+    type SerializeMap = SortedMap<'a, S>;
+
+    forward_scalars! {
+        serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64),
+        serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64),
+        serialize_i128(i128), serialize_u128(u128),
+        serialize_f32(f32) if is_finite, serialize_f64(f64) if is_finite,
+        serialize_bool(bool), serialize_char(char), serialize_str(&str), serialize_bytes(&[u8]),
+    }
+
+    forward_containers! {
+        serialize_seq(len: Option<usize>) -> SerializeSeq;
+        serialize_tuple(len: usize) -> SerializeTuple;
+        serialize_tuple_struct(name: Label, len: usize) -> SerializeTupleStruct;
+        serialize_struct(name: Label, len: usize) -> SerializeStruct;
+        serialize_tuple_variant(name: Label, index: u32, variant: Label, len: usize)
+            -> SerializeTupleVariant;
+        serialize_struct_variant(name: Label, index: u32, variant: Label, len: usize)
+            -> SerializeStructVariant;
+    }
+
+    fn serialize_unit(self) -> Result<S::Ok, S::Error> {
+        self.1.nulls_in_some.update(|count| count + usize::from(self.1.is_in_some));
+        self.0.serialize_unit()
+    }
+
+    fn serialize_unit_struct(self, _: Label) -> Result<S::Ok, S::Error> {
+        self.serialize_unit()
+    }
+
+    fn serialize_none(self) -> Result<S::Ok, S::Error> {
+        self.serialize_unit()
+    }
+
+    fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<S::Ok, S::Error> {
+        value.serialize(Canonical(self.0, Context { is_in_some: true, ..self.1 }))
+    }
+
+    fn serialize_newtype_struct<V>(self, _: Label, value: &V) -> Result<S::Ok, S::Error>
+    where
+        V: Serialize + ?Sized,
+    {
+        value.serialize(self)
+    }
+
+    fn serialize_unit_variant(self, _: Label, _: u32, variant: Label) -> Result<S::Ok, S::Error> {
+        self.serialize_str(variant)
+    }
+
+    fn serialize_newtype_variant<V: Serialize + ?Sized>(
+        self,
+        name: Label,
+        index: u32,
+        variant: Label,
+        value: &V,
+    ) -> Result<S::Ok, S::Error> {
+        self.0.serialize_newtype_variant(
+            name,
+            index,
+            variant,
+            &Canonical(value, self.1.nested::<S::Error>()?),
+        )
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
+        let context = self.1.nested::<S::Error>()?;
+        Ok(SortedMap { serializer: self.0, context, key: String::new(), entries: BTreeMap::new() })
+    }
+}
+
+macro_rules! impl_container {
+    ($container:ident, $method:ident $(, $name:ident)?) => {
+        impl<S: ser::$container> ser::$container for Canonical<'_, S> {
+            type Ok = S::Ok;
+            type Error = S::Error;
+
+            fn $method<V>(&mut self, $($name: Label,)? value: &V) -> Result<(), S::Error>
+            where
+                V: Serialize + ?Sized,
+            {
+                self.0.$method($($name,)? &Canonical(value, self.1))
+            }
+
+            fn end(self) -> Result<S::Ok, S::Error> {
+                self.0.end()
+            }
+        }
+    };
+}
+
+impl_container!(SerializeSeq, serialize_element);
+impl_container!(SerializeTuple, serialize_element);
+impl_container!(SerializeTupleStruct, serialize_field);
+impl_container!(SerializeTupleVariant, serialize_field);
+impl_container!(SerializeStruct, serialize_field, name);
+impl_container!(SerializeStructVariant, serialize_field, name);
+
+struct SortedMap<'a, S> {
+    serializer: S,
+    context: Context<'a>,
+    /// The key of the next value.
+    key: String,
+    entries: BTreeMap<String, Box<RawValue>>,
+}
+
+impl<S: Serializer> ser::SerializeMap for SortedMap<'_, S> {
+    type Ok = S::Ok;
+    type Error = S::Error;
+
+    fn serialize_key<K: Serialize + ?Sized>(&mut self, key: &K) -> Result<(), S::Error> {
+        self.key = map_key(key).map_err(S::Error::custom)?;
+        if self.entries.contains_key(&self.key) {
+            return Err(Error::custom(format_args!("duplicate map key {:?}", self.key)));
+        }
+        Ok(())
+    }
+
+    fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), S::Error> {
+        let json = to_raw_value(&Canonical(value, self.context)).map_err(S::Error::custom)?;
+        self.entries.insert(mem::take(&mut self.key), json);
+        Ok(())
+    }
+
+    fn end(self) -> Result<S::Ok, S::Error> {
+        self.serializer.collect_map(self.entries)
+    }
+}
+
+/// Returns the string for `key`. `serde_json` offers that conversion only as part of a map.
+fn map_key<K: Serialize + ?Sized>(key: &K) -> serde_json::Result<String> {
+    let mut json = Vec::with_capacity(64);
+    serde_json::Serializer::new(&mut json).collect_map([(key, 0)])?;
+    serde_json::from_slice(&json["{".len()..json.len() - ":0}".len()])
+}

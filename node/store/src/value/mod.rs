@@ -1,0 +1,72 @@
+//! The encoding of values. [`Table`](crate::Table) documents the rules.
+
+mod canonical;
+mod elements;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod unknown_fields;
+
+use std::any::type_name;
+use std::borrow::Borrow;
+
+use bytes::Bytes;
+use hearth_api::limits::VALUE_BYTES_MAX;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde::ser::Error as _;
+pub(crate) use unknown_fields::keep_unknown_fields;
+
+use crate::{Code, Error, Result};
+
+/// The deepest nesting that `serde_json` reads.
+const DEPTH_MAX: usize = 127;
+
+/// Returns the JSON of `value`, if it reads back as a `T`.
+pub(crate) fn encode<T, V>(value: &V) -> Result<Bytes>
+where
+    T: DeserializeOwned + Borrow<V>,
+    V: Serialize + ?Sized,
+{
+    let refuse = |cause: serde_json::Error| {
+        let detail = format!(
+            "value: this {} would not read back from JSON. Remove any NaN, infinity, Some(None), \
+            duplicate or composite map key, and nesting beyond {DEPTH_MAX} levels, and check the \
+            type's serde attributes",
+            type_name::<T>()
+        );
+        Error::new(Code::InvalidBody, detail).with_cause(cause)
+    };
+    let written = canonical::encode(value).map_err(refuse)?;
+    let json = within_limit("value", written.json)?;
+    let read: T = serde_json::from_slice(&json).map_err(refuse)?;
+    // Some types do tell `Some(None)` from `None`, by omitting the latter.
+    if written.nulls_in_some > 0
+        && canonical::encode::<V>(read.borrow()).map_err(refuse)?.nulls_in_some
+            < written.nulls_in_some
+    {
+        return Err(refuse(serde_json::Error::custom("a null within Some is read as None")));
+    }
+    Ok(json)
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T> {
+    serde_json::from_slice(json).map_err(|cause| {
+        let detail = format!(
+            "the value of {key:?} is not the JSON of a {}. Correct or delete it",
+            type_name::<T>()
+        );
+        Error::new(Code::UnexpectedValue, detail).with_cause(cause).with_key(key)
+    })
+}
+
+fn within_limit(subject: &str, json: String) -> Result<Bytes> {
+    if json.len() > VALUE_BYTES_MAX {
+        let detail = format!(
+            "{subject}: {} bytes; the limit is {VALUE_BYTES_MAX}. Split it over several keys",
+            json.len()
+        );
+        return Err(Error::new(Code::BodyTooLarge, detail));
+    }
+    Ok(json.into())
+}

@@ -1,0 +1,197 @@
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::Ipv6Addr;
+
+use proptest::prelude::*;
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::*;
+
+fn write<T: Serialize + DeserializeOwned>(value: T) -> Result<Bytes> {
+    encode::<T, T>(&value)
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Eq, Hash)]
+struct Item {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<u8>,
+    #[serde(alias = "old")]
+    a: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    b: Option<u8>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Flat<T> {
+    n: u8,
+    #[serde(flatten)]
+    rest: T,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "t")]
+enum Tagged {
+    A(Item),
+    B { c: u8 },
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Untagged {
+    Both { c: u8, x: u8 },
+    A(Item),
+    C { c: u8 },
+}
+
+fn nested(levels: usize) -> Value {
+    (0..levels).fold(json!(0), |value, _| Value::Array(vec![value]))
+}
+
+#[test]
+fn a_value_that_would_not_read_back_is_refused() {
+    for (result, cause) in [
+        (write(f64::NAN), "represent NaN"),
+        (write(vec![Some(f32::INFINITY)]), "represent inf"),
+        (write(HashMap::from([(1, Ok::<_, ()>(Some(f64::NAN)))])), "represent NaN"),
+        (write(Some(None::<u8>)), "read as None"),
+        (write(Some(Value::Null)), "read as None"),
+        (write(HashMap::from([((1, 2), 3)])), "key must be a string"),
+        (write(Flat { n: 1, rest: json!({"n": 2}) }), "duplicate map key"),
+        (write(Flat { n: 1, rest: HashMap::from([(1, 2)]) }), "invalid type"),
+        (write(nested(DEPTH_MAX + 1)), "recursion limit"),
+        (write(nested(1000)), "recursion limit"),
+    ] {
+        let error = result.expect_err(cause);
+        assert!(error.code() == Code::InvalidBody && error.to_string().contains(cause), "{error}");
+    }
+    assert!(write(nested(DEPTH_MAX)).is_ok());
+}
+
+#[test]
+fn maps_are_sorted_and_everything_else_is_exact() {
+    #[derive(Serialize, Deserialize)]
+    struct Patch(#[serde(deserialize_with = "present")] Option<Option<u8>>);
+    fn present<'a, D: Deserializer<'a>>(json: D) -> Result<Option<Option<u8>>, D::Error> {
+        Option::deserialize(json).map(Some)
+    }
+    for (result, expected) in [
+        (write(Item { id: Some(1), a: 2, b: None }), r#"{"id":1,"a":2}"#),
+        (write(Flat { n: 1, rest: json!({"\"": 2}) }), r#"{"\"":2,"n":1}"#),
+        (write(BTreeMap::from([(2, 0.1_f32), (10, -0.0)])), r#"{"10":-0.0,"2":0.1}"#),
+        (write(RawValue::from_string("[1, 2]".into()).unwrap()), "[1, 2]"),
+        (write(Some([None::<u8>])), "[null]"),
+        (write(Patch(Some(None))), "null"),
+    ] {
+        assert_eq!(result.unwrap(), expected);
+    }
+}
+
+/// Puts quotes around words.
+fn quoted(json: &str) -> String {
+    let runs = json.as_bytes().chunk_by(|a, b| a.is_ascii_alphabetic() == b.is_ascii_alphabetic());
+    runs.map(|run| match str::from_utf8(run).unwrap() {
+        word if run[0].is_ascii_alphabetic() && word != "null" => format!("{word:?}"),
+        other => other.to_owned(),
+    })
+    .collect()
+}
+
+/// Each case is the stored, the new and the expected JSON.
+fn assert_merges<T: Serialize + DeserializeOwned>(cases: &[[&str; 3]]) {
+    for case in cases {
+        let [stored, new, expected] = case.map(quoted);
+        let merged = keep_unknown_fields::<T>(stored.as_bytes(), new.into());
+        assert_eq!(merged.unwrap(), expected, "{case:?}");
+    }
+}
+
+#[test]
+fn unknown_fields_are_kept_and_known_ones_do_not_return() {
+    assert_merges::<Item>(&[
+        [" { x: 1.10, a: 1, y: {z:[]} } ", "{a:2}", "{a:2,x:1.10,y:{z:[]}}"],
+        ["{a:1,b:1,x:null}", "{a:1}", "{a:1,x:null}"],
+        ["{old:1,b:null,x:1}", "{a:2}", "{a:2,x:1}"],
+        ["{a:undecodable,x:1}", "{a:2}", "{a:2}"],
+    ]);
+    assert_merges::<HashMap<String, Option<Item>>>(&[
+        ["{p:{a:1,x:1},q:{a:1,x:2}}", "{q:{a:2},r:{a:1}}", "{q:{a:2,x:2},r:{a:1}}"],
+        ["{p:{a:1,x:1}}", "{p:null}", "{p:null}"],
+    ]);
+    assert_merges::<HashMap<Ipv6Addr, u8>>(&[
+        [r#"{"::01":1}"#, "{}", "{}"],
+        [r#"{"::01":1}"#, r#"{"::1":1}"#, r#"{"::1":1}"#],
+    ]);
+    assert_merges::<Value>(&[["{b:1, a:1}", "{a:1}", "{a:1}"]]);
+    assert_merges::<Flat<Item>>(&[["{n:1,old:1,b:null,x:1}", "{a:2,n:2}", "{a:2,n:2,x:1}"]]);
+    assert_merges::<Result<Item, Item>>(&[
+        ["{Ok:{a:1,x:1}}", "{Ok:{a:2}}", "{Ok:{a:2,x:1}}"],
+        ["{Ok:{a:1,x:1}}", "{Err:{a:1}}", "{Err:{a:1}}"],
+    ]);
+    assert_merges::<Tagged>(&[
+        ["{t:A,old:1,x:1}", "{t:A,a:2}", "{t:A,a:2,x:1}"],
+        ["{t:B,c:1,b:1,x:1}", "{t:A,a:2}", "{t:A,a:2,x:1}"],
+    ]);
+    assert_merges::<Untagged>(&[
+        ["{a:1,x:1}", "{a:2}", "{a:2,x:1}"],
+        ["{a:1,x:1}", "{c:1}", "{c:1}"],
+    ]);
+}
+
+#[test]
+fn unknown_fields_stay_with_their_element() {
+    let (plain, with_ids) = ("[{a:1,x:1},{a:2,x:2}]", "[{id:1,a:1,x:1},{id:2,a:2,x:2}]");
+    assert_merges::<Vec<Item>>(&[
+        [plain, "[{a:2}]", "[{a:2,x:2}]"],
+        [plain, "[{a:0},{a:2},{a:1}]", "[{a:0},{a:2,x:2},{a:1,x:1}]"],
+        [plain, "[{a:1},{a:2,b:1},{a:4}]", "[{a:1,x:1},{a:2,b:1,x:2},{a:4}]"],
+        ["[{old:1},{old:2}]", "[{a:3}]", "[{a:3}]"],
+        [with_ids, "[{id:2,a:3}]", "[{id:2,a:3,x:2}]"],
+        [with_ids, "[{id:3,a:1},{id:2,a:2}]", "[{id:3,a:1},{id:2,a:2,x:2}]"],
+        ["[{a:1,x:1},{a:1,x:2}]", "[{a:1,b:3},{a:1}]", "[{a:1,b:3,x:1},{a:1,x:2}]"],
+    ]);
+    // Keeping `x` might give it to another element, and dropping it might lose data.
+    for [stored, new] in
+        [[plain, "[{a:3}]"], [plain, "[{a:2,b:1}]"], ["[{a:1,b:1,x:1}]", "[{a:2,b:1}]"]]
+    {
+        let merged =
+            keep_unknown_fields::<Vec<Item>>(quoted(stored).as_bytes(), quoted(new).into());
+        assert!(merged.unwrap_err().detail().contains("edited or replaced"), "{new}");
+    }
+}
+
+fn array(numbers: impl IntoIterator<Item = u32>, element: &str) -> String {
+    let elements = numbers.into_iter().map(|number| element.replace('#', &number.to_string()));
+    format!("[{}]", Vec::from_iter(elements).join(","))
+}
+
+#[test]
+fn large_and_deep_values_merge_within_the_limits() {
+    let [stored, new, merged] = ["{old:#,x:#}", "{a:#}", "{a:#,x:#}"].map(|it| array(0..2000, it));
+    assert_merges::<Vec<Item>>(&[[&stored, &new, &merged]]);
+    let deep = format!("{{a:1,x:{}{}}}", "[".repeat(5000), "]".repeat(5000));
+    assert_merges::<Item>(&[[&deep, "{a:1}", &deep]]);
+
+    let full = format!(r#"{{"a":1,"x":"{}"}}"#, "x".repeat(VALUE_BYTES_MAX - 14));
+    let error = keep_unknown_fields::<Item>(full.as_bytes(), quoted("{a:10}").into()).unwrap_err();
+    assert_eq!(error.code(), Code::BodyTooLarge);
+}
+
+proptest! {
+    #[test]
+    fn equal_maps_have_equal_bytes_and_read_back(entries: [(i128, (u128, f32, f64, char)); 4]) {
+        let json = write(HashMap::from(entries)).unwrap();
+        assert_eq!(json, write(BTreeMap::from(entries)).unwrap());
+        assert_eq!(decode::<BTreeMap<_, _>>("", &json).unwrap(), BTreeMap::from(entries));
+    }
+
+    #[test]
+    fn removing_and_reordering_elements_keeps_their_fields(
+        kept in prop::sample::subsequence(Vec::from_iter(0..6_u32), 0..=6).prop_shuffle(),
+    ) {
+        let [new, merged] = ["{a:#}", "{a:#,x:#}"].map(|it| array(kept.clone(), it));
+        let stored = array(0..6, "{a:#,x:#}");
+        assert_merges::<Vec<Item>>(&[[&stored, &new, &merged]]);
+        assert_merges::<HashSet<Item>>(&[[&stored, &new, &merged]]);
+    }
+}
