@@ -1,4 +1,7 @@
-//! `hearthd` with a router on `app.listen`, for the acceptance tests of proxies and access control.
+//! `hearthd` with a router on `app.listen`, for the tests of proxies, access and transactions.
+
+#[path = "../tests/common/lists.rs"]
+mod lists;
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -7,13 +10,13 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Path, Request};
 use axum::http::StatusCode;
 use axum::http::header::{CONNECTION, UPGRADE};
 use axum::response::IntoResponse;
 use axum::routing::{any, get, post};
+use axum::{Json, Router};
 use futures_util::{StreamExt, stream};
 use hearth::{BoxError, Error, Principal, Result, Role, Store, Table};
 use hyper_util::rt::TokioIo;
@@ -41,6 +44,7 @@ fn main() -> ExitCode {
         .route("/echo", post(async |body: Body| body))
         .route("/quiet/{seconds}", get(quiet))
         .route("/count/{name}/{status}/{delay_ms}", any(count))
+        .route("/lists", post(transact))
         .route("/log", get(async || tracing::info!("a line of a handler")))
         .route("/download", get(download))
         .route("/tunnel", get(tunnel))
@@ -74,6 +78,10 @@ async fn count(
     store.add(COUNTS.key(name), 1).await?;
     sleep(Duration::from_millis(delay_ms)).await;
     StatusCode::from_u16(status).map_err(Error::internal)
+}
+
+async fn transact(store: Store, Json(steps): Json<Vec<lists::Step>>) -> impl IntoResponse {
+    Json(lists::run(&store, &steps).await)
 }
 
 /// Accepts any upgrade, and echoes the bytes.

@@ -19,6 +19,7 @@ use crate::simulation::history::{
     labelled_value,
 };
 use crate::simulation::rng::{random_below, random_ms, with_probability};
+use crate::simulation::transactions;
 use crate::simulation::world::World;
 use crate::store::RaftStore;
 use crate::store::errors::{ReadError, WriteError};
@@ -101,6 +102,7 @@ async fn check_final_state(
     let world = &cluster.world;
     let (started, known_revision) = (now(), world.acknowledged_revision.get());
     let view = store.linearizable_view().await?;
+    transactions::read_all(name, started, &view, world);
     world.check_invariants(|invariant| invariant.check_final_state(&view));
     for key in 0..KEYS {
         if let Some(op) = read_from(&view, format!("k{key}"), store, cluster).await {
@@ -115,16 +117,20 @@ async fn check_final_state(
 }
 
 async fn client(name: String, pause_ms_max: u64, store: &RaftStore, cluster: &Cluster) {
-    let world = &cluster.world;
+    let (world, id) = (&cluster.world, random_below(u64::MAX));
     while !world.has_workload_ended.get() {
         tokio::time::sleep(random_ms(0, pause_ms_max)).await;
         let (started, known_revision) = (now(), world.acknowledged_revision.get());
-        let op = match random_below(14) {
+        let op = match random_below(17) {
             0..3 => Some(put(&name, started, store).await),
             3 => Some(put_with_ttl(&name, started, store, world).await),
             4..6 => increment(&name, started, store, world).await,
             12 => read_past(store, cluster).await,
             13 => compact(store).await,
+            14.. => {
+                transactions::run_chain(&name, id, store, world).await;
+                None
+            }
             8 => renew(&name, started, store, world).await,
             7 => {
                 world.record_operation(

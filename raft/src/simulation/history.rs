@@ -7,6 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hearth_state::state::contents::View;
 
+use crate::simulation::list_append::Transaction;
+
 /// Counters that are always incremented in one transaction, and so must always be equal.
 pub(super) const LINKED_COUNTERS: [&str; 3] = ["together/a", "together/b", "together/c"];
 
@@ -61,6 +63,8 @@ pub(super) enum ClientOp {
     /// A cancelled lock wait. `granted` is the state of its queue entry afterwards, while the
     /// session was still open.
     AbandonedWait { token: u64, was_granted: bool, cancelled: bool, granted: Option<bool> },
+    /// A list-append transaction. It replaces an earlier record with the same ID.
+    Transacted { id: u64, transaction: Transaction },
     /// Revoked an API token.
     Revoked { id: String, revision: u64 },
     /// Wrote with an API token.
@@ -82,6 +86,7 @@ impl ClientOp {
             | Self::Revoked { revision, .. }
             | Self::UsedToken { revision, .. } => *revision,
             Self::LinkedAddSent
+            | Self::Transacted { .. }
             | Self::Renewed { .. }
             | Self::AbandonedWait { .. }
             | Self::RefusedToken { .. }

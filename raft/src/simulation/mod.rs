@@ -29,6 +29,8 @@ mod damage;
 mod faulty_clients;
 mod history;
 mod invariants;
+#[path = "../../testing/list_append.rs"]
+mod list_append;
 mod log;
 mod nemesis;
 pub(crate) mod net;
@@ -37,6 +39,7 @@ mod operator;
 mod phases;
 pub(crate) mod rng;
 mod scripts;
+mod transactions;
 mod world;
 
 use std::cell::Cell;

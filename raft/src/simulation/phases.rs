@@ -25,6 +25,7 @@ use crate::simulation::world::empty_simulation;
 
 /// The choices for the clients' maximum pause between two operations, in ascending order.
 const PAUSES_MS_MAX: [u64; 4] = [150, 400, 400, 1000];
+pub(super) const TICK_MAX: Duration = Duration::from_millis(10);
 const FAULT_PHASE_DURATION: Duration = Duration::from_secs(16);
 /// Time for the faults to take effect, and for requests that are in flight to end.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
@@ -57,7 +58,7 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn new(seed: u64) -> Self {
         // Faults strike between ticks, so short ones reach more states. Long ones are cheaper.
-        let tick = Duration::from_millis(if seed.is_multiple_of(8) { 2 } else { 10 });
+        let tick = if seed.is_multiple_of(8) { TICK_MAX / 5 } else { TICK_MAX };
         let mut sim = empty_simulation(seed, tick);
         let workload = Workload::Clients { pause_ms_max: choose(&PAUSES_MS_MAX) };
         let cluster = Cluster::start(&mut sim, if with_probability(65) { 3 } else { 5 }, workload);

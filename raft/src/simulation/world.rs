@@ -33,6 +33,8 @@ pub(super) struct World {
     pub(super) leases: RefCell<BTreeMap<String, Lease>>,
     /// Keys that have a TTL.
     pub(super) expiring_keys: RefCell<Vec<String>>,
+    /// Number of list-append transactions that have begun.
+    pub(super) transaction_count: Cell<u64>,
     /// The ID of the newest token.
     pub(super) token_id: RefCell<String>,
     /// Whether the clients have been told to stop.

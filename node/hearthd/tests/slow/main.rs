@@ -30,6 +30,10 @@ mod hash_check;
 mod history;
 mod injection;
 mod leadership;
+#[path = "../../../../raft/testing/list_append.rs"]
+mod list_append;
+#[path = "../common/lists.rs"]
+mod lists;
 mod lock_waits;
 mod lost_disk;
 mod lost_peer;
@@ -49,6 +53,7 @@ mod startup;
 mod stream_liveness;
 mod supervision;
 mod traces;
+mod transactions;
 mod ttl;
 mod value_files;
 mod watch;

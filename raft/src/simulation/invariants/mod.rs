@@ -16,6 +16,7 @@ mod second_cluster_stops;
 mod session_ttl;
 mod single_cluster;
 mod state_machine_safety;
+mod strict_serializability;
 mod watches_are_current;
 
 use hearth_state::state::contents::View;
@@ -89,6 +90,7 @@ pub(super) fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("session TTL", Box::<session_ttl::SessionTtl>::default()),
         ("single cluster", Box::<single_cluster::SingleCluster>::default()),
         ("state machine safety", Box::<state_machine_safety::StateMachineSafety>::default()),
+        ("strict serializability", Box::<strict_serializability::StrictSerializability>::default()),
         ("watches are current", Box::<watches_are_current::WatchesAreCurrent>::default()),
     ]
 }
