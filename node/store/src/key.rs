@@ -50,6 +50,7 @@ use crate::{Code, Error, Result, value};
 /// - Unknown fields stay with the JSON object at their path, even if another struct is assigned to
 ///   it, or another variant of an enum with `#[serde(tag)]` or `#[serde(untagged)]`.
 /// - They are dropped with that object: if it is removed, skipped or written under another name.
+/// - An unknown variant is not kept: with `#[serde(other)]`, it is written as the fallback variant.
 /// - An element of an array is recognized if it is unchanged, or by its field `id`. Without an `id`,
 ///   a changed element is taken for the one that had its index, if none was moved or removed, and its
 ///   first field and half of all its fields are unchanged.

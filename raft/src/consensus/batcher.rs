@@ -109,6 +109,8 @@ struct Queue {
     delay: Option<CommitDelay>,
     /// Number of batches to complete before a commit delay is tried again.
     delay_backoff: u32,
+    /// Whether the task has ended, so that nothing would respond to a queued command.
+    is_closed: bool,
 }
 
 /// The wait for the clients of the batches that have completed since the last one started.
@@ -256,6 +258,10 @@ impl ProposalBatcher {
     /// Queues `proposal` for a batch, or responds with `Overloaded`.
     pub(crate) fn propose(&self, mut proposal: Proposal) {
         let mut queue = self.shared.queue.lock();
+        if queue.is_closed {
+            drop(queue);
+            return self.shared.fail(&mut proposal.caller, ProposeError::NotLeader(None));
+        }
         if queue.proposals.len() + queue.commands_in_flight >= self.proposals_max {
             drop(queue);
             return self.shared.fail(&mut proposal.caller, ProposeError::Overloaded);
@@ -300,6 +306,16 @@ struct BatchTask {
     in_flight: Vec<InFlightBatch>,
     /// Collects the latencies of a batch, so that the shared histogram is updated once.
     durations: LocalHistogram,
+}
+
+/// The task ends with its runtime, which callers on another runtime may outlive.
+impl Drop for BatchTask {
+    fn drop(&mut self) {
+        self.shared.queue.lock().is_closed = true;
+        let withdrawn = self.shared.queue.lock().withdraw(|_| true);
+        // Each caller responds when it is dropped.
+        drop(withdrawn);
+    }
 }
 
 impl BatchTask {

@@ -136,3 +136,20 @@ async fn paused_node_runs_nothing_and_can_be_restarted_and_dropped() {
     cluster.restart(0).await.unwrap();
     cluster.pause(0);
 }
+
+#[tokio::test]
+async fn writes_through_a_killed_leader_end() {
+    let mut cluster = Cluster::start(1, empty_app).await.unwrap();
+    let (store, total) = (cluster.store(0), Cell::new(0));
+    let writer = async |number: usize| {
+        while store.update(COUNTS.key(number.min(8)), |_| Ok(0)).await.is_ok() {
+            total.set(total.get() + 1);
+        }
+    };
+    let kill = async {
+        wait_until("the writers make progress", async || total.get() >= 50).await;
+        cluster.kill(0);
+    };
+    timeout(crate::TIMEOUT, join(join_all((0..16).map(writer)), kill)).await.unwrap();
+    cluster.restart(0).await.unwrap();
+}

@@ -56,6 +56,8 @@ impl Snapshot {
 
     /// Returns the result of a read, or never if it has ended the attempt.
     async fn read<T>(&self, name: &str, read: BoxFuture<'_, Result<T>>) -> Result<T> {
+        // Reads from memory never wait, so a loop of them could not be cancelled.
+        tokio::task::consume_budget().await;
         let _reading = Arc::clone(&self.reading);
         let result = read.await;
         if result.as_ref().is_err_and(|error| error.is_conflict()) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -21,6 +21,8 @@ use crate::request::local_store::read::{page_bytes, read_entries, read_entry};
 use crate::request::local_store::{LocalStore, should_retry};
 use crate::request::problem::{Code, Problem};
 
+/// The time in a round that a closure earns with each conflict.
+const SLOT_TIME_PER_CONFLICT: Duration = Duration::from_millis(5);
 /// Maximum number of pending writes in the ranges that an attempt counts. Each adds two conditions.
 const COUNTED_PENDING_KEYS_MAX: usize = 32;
 
@@ -44,7 +46,8 @@ impl LocalAttempt {
         let (node, mut slot) = (&caller.node, None);
         node.transaction_retries.inc_by(u64::from(progress.conflicts > 0));
         let is_busy = |key: &str| node.contention.is_busy(&KeyRange::single(key));
-        if progress.run_time > SLOT_TIME_MAX {
+        // All members wait for a closure, so a slower one must first have had more conflicts alone.
+        if progress.run_time > SLOT_TIME_MAX.min(SLOT_TIME_PER_CONFLICT * progress.conflicts) {
             progress.back_off().await;
         } else if progress.conflicts > 0 || progress.key.as_deref().is_some_and(is_busy) {
             slot = node.chain.join(node, progress.started).await?;

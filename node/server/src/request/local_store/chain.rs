@@ -9,8 +9,8 @@
 //! writes by their values. If a predecessor fails or is overtaken, its dependants have a conflict.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, join_all};
@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::request::local_store::contention::{announce_busy, end_turn, wait_for_turn};
 use crate::request::local_store::effect::{Effect, PendingWrites};
-use crate::request::local_store::stopped;
+use crate::request::local_store::{is_setting_up, stopped};
 use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
 
@@ -36,6 +36,8 @@ const ROUND_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of members that wait for a slot.
 const WAITING_MAX: usize = 8192;
 
+type Member = oneshot::Sender<Result<Slot, Problem>>;
+
 /// The transactions of one node that wait for a round.
 #[derive(Default)]
 pub(crate) struct Chain(Mutex<Queue>);
@@ -43,9 +45,8 @@ pub(crate) struct Chain(Mutex<Queue>);
 #[derive(Default)]
 struct Queue {
     /// In the order in which their transactions started.
-    members: VecDeque<(Instant, oneshot::Sender<Slot>)>,
-    /// Alive while a task runs the rounds. That task ends with its runtime.
-    driver: Weak<()>,
+    members: VecDeque<(Instant, Member)>,
+    has_driver: bool,
 }
 
 impl Chain {
@@ -57,7 +58,7 @@ impl Chain {
         started: Instant,
     ) -> Result<Option<Slot>, Problem> {
         let (sender, slot) = oneshot::channel();
-        {
+        let had_driver = {
             let mut queue = self.0.lock();
             if queue.members.len() >= WAITING_MAX {
                 let detail = format!("{WAITING_MAX} writes are waiting for busy keys. Retry later");
@@ -65,18 +66,21 @@ impl Chain {
             }
             let index = queue.members.partition_point(|(other, _)| *other <= started);
             queue.members.insert(index, (started, sender));
-            if queue.driver.strong_count() == 0 {
-                let driver = Arc::new(());
-                queue.driver = Arc::downgrade(&driver);
-                // On the handlers' runtime, a slot is passed on without waking another thread.
-                node.application_runtime.spawn(drive(Arc::clone(node), driver));
-            }
+            std::mem::replace(&mut queue.has_driver, true)
+        };
+        if !had_driver {
+            // On the handlers' runtime, a slot is passed on without waking another thread.
+            node.application_runtime.spawn(Driver { node: Arc::clone(node), is_done: false }.run());
         }
-        Ok(timeout(node.timeouts.request_timeout, slot).await.ok().and_then(Result::ok))
+        match timeout(2 * node.timeouts.request_timeout, slot).await {
+            Ok(Ok(Ok(slot))) => Ok(Some(slot)),
+            Ok(Ok(Err(problem))) if !is_setting_up(node) => Err(problem),
+            _ => Ok(None),
+        }
     }
 
     /// Removes the oldest member, if its transaction began by `time`.
-    fn pop(&self, time: Instant) -> Option<oneshot::Sender<Slot>> {
+    fn pop(&self, time: Instant) -> Option<Member> {
         Some(self.0.lock().members.pop_front_if(|(started, _)| *started <= time)?.1)
     }
 }
@@ -121,26 +125,48 @@ impl Slot {
     }
 }
 
-/// Runs rounds until no member waits.
-async fn drive(node: Arc<NodeState>, driver: Arc<()>) {
-    let Some(store) = node.store.get() else { return };
-    loop {
-        while !node.chain.0.lock().members.is_empty() {
-            wait_for_turn(store).await;
-            run_round(&node, store).await;
+/// The task that runs rounds until no member waits.
+struct Driver {
+    node: Arc<NodeState>,
+    is_done: bool,
+}
+
+impl Driver {
+    async fn run(mut self) {
+        let Some(store) = self.node.store.get() else { return };
+        while !self.is_done {
+            while !self.node.chain.0.lock().members.is_empty() {
+                wait_for_turn(store).await;
+                run_round(&self.node, store).await;
+            }
+            end_turn(store).await;
+            let mut queue = self.node.chain.0.lock();
+            self.is_done = queue.members.is_empty();
+            queue.has_driver = !self.is_done;
         }
-        end_turn(store).await;
-        let queue = node.chain.0.lock();
-        if queue.members.is_empty() {
-            return drop(driver);
+    }
+}
+
+/// Releases the members if the runtime has stopped.
+impl Drop for Driver {
+    fn drop(&mut self) {
+        if !self.is_done {
+            *self.node.chain.0.lock() = Queue::default();
         }
     }
 }
 
 async fn run_round(node: &Arc<NodeState>, store: &RaftStore) {
     let requested = Instant::now();
-    let Ok(view) = store.linearizable_view().await else {
-        return node.chain.0.lock().members.clear();
+    let view = match store.linearizable_view().await.map_err(Problem::from) {
+        Ok(view) => view,
+        Err(problem) => {
+            while let Some(member) = node.chain.pop(requested) {
+                // It may have been cancelled.
+                drop(member.send(Err(problem.clone())));
+            }
+            return;
+        }
     };
     let submissions = collect(&node.chain, &view, requested).await;
     drop(view);
@@ -172,12 +198,12 @@ async fn collect(chain: &Chain, view: &View, requested: Instant) -> Vec<Submissi
         let (submission, mut submitted) = oneshot::channel();
         let is_round_over = Arc::clone(&is_round_over);
         // If the member was cancelled, this drops the slot.
-        drop(member.send(Slot {
+        drop(member.send(Ok(Slot {
             view: view.clone(),
             pending: pending.clone(),
             is_round_over,
             submission,
-        }));
+        })));
         let in_time = timeout(SLOT_TIME_MAX, &mut submitted).await;
         // A submission must be either received here or returned to its member.
         submitted.close();
