@@ -60,6 +60,9 @@ pub fn hosted() -> Result<PathBuf> {
 
 fn locate(program: &Path) -> Result<PathBuf> {
     program.canonicalize().with_context(|| {
-        format!("cannot find {}. Run `cargo build` with the same profile", program.display())
+        format!(
+            "cannot find {}. Run `cargo build --bins --examples` with the same profile",
+            program.display()
+        )
     })
 }
