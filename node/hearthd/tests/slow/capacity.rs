@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use futures_util::future::join_all;
 use hearth_testing::http::Client;
 use hearth_testing::{Cluster, Options};
 use serde_json::json;
@@ -121,9 +122,9 @@ async fn slow_follower_does_not_hold_back_the_purge() {
     let delay = (slow.name.clone(), std::time::Duration::from_millis(100));
     cluster.network().unwrap().set_delays([delay]);
     wait_until("entries that the follower lacks are purged", async || {
-        for _ in 0..4 {
-            put_eventually(&leader.client, "k", &"v".repeat(50_000)).await;
-        }
+        // On a busy machine, consecutive puts would be slower than the follower.
+        let value = "v".repeat(50_000);
+        join_all((0..16).map(|_| put_eventually(&leader.client, "k", &value))).await;
         let purged = leader.client.metric("hearth_raft_purged_index").await;
         let last = slow.client.metric("hearth_raft_last_log_index").await;
         purged.unwrap() > last.unwrap()

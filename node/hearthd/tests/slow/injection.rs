@@ -52,10 +52,13 @@ fn samples() -> Vec<(&'static str, Value)> {
         {"op": "put", "key": "k", "value": "dA=="},
         {"op": "add", "key": "n", "by": 1, "ttl": "1h", "min": 0, "max": 1000000},
         {"op": "touch", "key": "k", "ttl": "1h"},
+        {"op": "put", "key": "k", "text": "t", "keep_expiry": true},
+        {"op": "delete_range", "prefix": "r/", "start": "r/a", "end": "r/b"},
     ]);
     let conditions = json!([
         {"key": "k", "text": "t"}, {"key": "k", "value": "dA=="}, {"key": "k", "exists": true},
         {"key": "k", "revision": 1}, {"key": "k", "version": 1}, {"key": "l", "token": 1},
+        {"unchanged": {"prefix": "r/", "start": "r/a", "end": "r/b", "revision": 1, "count": 0}},
     ]);
     vec![
         ("put /age", json!({"name": "Ada", "age": 36})),
