@@ -28,8 +28,8 @@ pub const AGE_YEARS_MAX: u8 = 150;
 /// Maximum TTL, in milliseconds (100 years). Also limits how long a response is cached under an
 /// idempotency key.
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
-/// Maximum number of conditions of a transaction, and of operations in each branch, in the HTTP
-/// API. The leader enforces only [`TXN_TOTAL_OPS_MAX`].
+/// Maximum number of a batch's operations that the HTTP API combines into one transaction.
+/// The leader enforces only [`TXN_TOTAL_OPS_MAX`].
 pub const TXN_OPS_MAX: usize = 128;
 /// Maximum number of conditions and operations of a transaction and all those within it.
 pub const TXN_TOTAL_OPS_MAX: usize = 4096;
@@ -408,11 +408,11 @@ impl Precondition {
 /// A transaction: operations that are applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Txn {
-    /// Conditions that select the branch. At most [`TXN_OPS_MAX`].
+    /// Conditions that select the branch.
     pub conditions: Vec<Condition>,
-    /// Operations applied if all conditions hold. At most [`TXN_OPS_MAX`].
+    /// Operations applied if all conditions hold.
     pub then: Vec<TxnOp>,
-    /// Operations applied otherwise. At most [`TXN_OPS_MAX`].
+    /// Operations applied otherwise.
     pub or_else: Vec<TxnOp>,
 }
 
