@@ -119,8 +119,15 @@ class Client:
                 if self.tls else http.client.HTTPConnection(address, timeout=TIMEOUT_SECONDS))
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(connection.close)
-            connection.request(method, target, None if body is None else encode(body).encode(), headers)
-            response = connection.getresponse()
+            is_reused = connection.sock is not None
+            try:
+                connection.request(method, target, None if body is None else encode(body).encode(), headers)
+                response = connection.getresponse()
+            except (ConnectionError, ssl.SSLEOFError):
+                # The node may close an idle connection.
+                if not is_reused:
+                    raise
+                return self.send(method, target, body)
             line = response.readline().decode(errors="replace")
             if self.idle is not None and response.length is not None:
                 response.read()
