@@ -52,7 +52,7 @@ pub trait Backend: Send + Sync {
     fn begin(self: Arc<Self>, progress: Progress) -> BoxFuture<'static, Result<Box<dyn Attempt>>>;
 }
 
-/// What is known about a transaction before an attempt.
+/// The retry state of a transaction, from which a backend schedules its next attempt.
 #[derive(Debug, Clone)]
 pub struct Progress {
     /// The start of the first attempt.
@@ -119,7 +119,7 @@ pub struct PageRequest {
     pub limit: u16,
     /// Whether the order is descending.
     pub is_reverse: bool,
-    /// What to return.
+    /// Whether the page has entries, keys or a count.
     pub projection: Projection,
     /// Whether the result may be stale.
     pub is_local: bool,

@@ -21,7 +21,7 @@ impl<'a> Tree<'a> {
         Ok(Self::new(serde_json::from_slice(json)?, 0))
     }
 
-    /// What no type can read stays opaque text: deep nesting, and names with unpaired surrogates.
+    /// Undecodable JSON is not parsed further: deep nesting, and names with unpaired surrogates.
     fn new(json: &'a RawValue, depth: usize) -> Self {
         let text = json.get();
         let mut tree = Self { text, fields: BTreeMap::new(), elements: Vec::new() };

@@ -8,7 +8,7 @@ use hearth_store::backend::{Operation, Write};
 
 use crate::request::local_store::convert::to_range;
 
-/// What a write does to a key or a range.
+/// The effect of a write on a key or a range.
 pub(super) struct Effect {
     pub(super) range: KeyRange,
     kind: EffectKind,
