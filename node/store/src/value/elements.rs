@@ -6,17 +6,32 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use super::tree::Tree;
 
 /// Returns the index in `stored` of each element of `known`. They differ if the type is a set.
-pub(super) fn before_decoding(stored: &[Tree<'_>], known: &[Tree<'_>]) -> Vec<Option<usize>> {
+///
+/// Also returns the elements that decoding has dropped, as a set does with a second unknown variant.
+pub(super) fn before_decoding(
+    stored: &[Tree<'_>],
+    known: &[Tree<'_>],
+) -> (Vec<Option<usize>>, Vec<usize>) {
     let common = &field_paths(stored) & &field_paths(known);
     let mut pairs = Pairs::new(stored, known);
     pairs.add_by_key(|element| Some(element.partial_digest(0, &mut |it| common.contains(&it))));
+    pairs.add_by_key(id);
     pairs.add_in_place(|_, _| true);
-    pairs.origins
+    let paired: HashSet<_> = pairs.origins.iter().flatten().copied().collect();
+    if known.len() - paired.len() > 1 {
+        return (pairs.origins, Vec::new());
+    }
+    let mut rest = (0..stored.len()).filter(|index| !paired.contains(index));
+    let origins = pairs.origins.iter().map(|origin| origin.or_else(|| rest.next())).collect();
+    (origins, rest.collect())
+}
+
+fn id(element: &Tree<'_>) -> Option<u64> {
+    element.fields.get("id").map(Tree::digest)
 }
 
 /// Returns the index in `known` of each element of `new`.
 pub(super) fn before_editing(known: &[Tree<'_>], new: &[Tree<'_>]) -> Vec<Option<usize>> {
-    let id = |element: &Tree<'_>| element.fields.get("id").map(Tree::digest);
     let mut pairs = Pairs::new(known, new);
     pairs.add_by_key(|element| Some(element.digest()));
     pairs.add_by_key(id);

@@ -2,6 +2,7 @@
 
 mod canonical;
 mod elements;
+mod probe;
 #[cfg(test)]
 mod tests;
 mod tree;

@@ -33,7 +33,11 @@ struct Flat<T> {
 #[serde(tag = "t")]
 enum Tagged {
     A(Item),
-    B { c: u8 },
+    B {
+        c: u8,
+    },
+    #[serde(other)]
+    Other,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -154,10 +158,71 @@ fn unknown_fields_stay_with_their_element() {
     for [stored, new] in
         [[plain, "[{a:3}]"], [plain, "[{a:2,b:1}]"], ["[{a:1,b:1,x:1}]", "[{a:2,b:1}]"]]
     {
-        let merged =
-            keep_unknown_fields::<Vec<Item>>(quoted(stored).as_bytes(), quoted(new).into());
-        assert!(merged.unwrap_err().detail().contains("edited or replaced"), "{new}");
+        assert_refused::<Vec<Item>>(stored, new, "edited or replaced");
     }
+}
+
+#[derive(Serialize, Deserialize, Default, PartialEq, Eq, Hash)]
+enum Colour {
+    #[default]
+    Red,
+    Blue,
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Renamed<T> {
+    #[serde(default)]
+    c: Colour,
+    #[serde(alias = "was")]
+    v: T,
+}
+
+fn assert_refused<T: Serialize + DeserializeOwned>(stored: &str, new: &str, detail: &str) {
+    let merged = keep_unknown_fields::<T>(quoted(stored).as_bytes(), quoted(new).into());
+    assert!(merged.unwrap_err().detail().contains(detail), "{new}");
+}
+
+#[test]
+fn unknown_variants_are_kept_unless_they_are_changed() {
+    assert_merges::<Colour>(&[["Pink", "Other", "Pink"], ["Pink", "Red", "Red"]]);
+    assert_merges::<Renamed<Tagged>>(&[
+        ["{c:Pink,v:{t:C,x:1}}", "{c:Other,v:{t:Other}}", "{c:Pink,v:{t:C,x:1}}"],
+        ["{v:{t:C,x:1}}", "{c:Red,v:{t:Other}}", "{c:Red,v:{t:C,x:1}}"],
+    ]);
+    for case in [
+        ["[Pink,Red,Grey]", "[Blue,Red]", "[Blue,Red]"],
+        ["[Pink,Red]", "[Blue,Red,Other]", "[Blue,Red,Pink]"],
+    ] {
+        assert_merges::<Vec<Colour>>(&[case]);
+        assert_merges::<HashSet<Colour>>(&[case]);
+    }
+    assert_merges::<HashSet<Colour>>(&[["[Pink,Red,Grey]", "[Other,Blue]", "[Pink,Blue,Grey]"]]);
+    let map = "{Blue:Pink,Grey:Red,Pink:Red}";
+    assert_merges::<HashMap<Colour, Colour>>(&[
+        [map, "{Blue:Other,Other:Red}", map],
+        [map, "{Blue:Other}", "{Blue:Pink}"],
+    ]);
+    assert_refused::<HashMap<Colour, Colour>>(map, "{Other:Blue}", "fallback variant");
+    let edited = "[{c:Blue,v:Other}]";
+    assert_refused::<Vec<Renamed<Colour>>>("[{c:Red,v:Pink}]", edited, "edited or replaced");
+    let edited = "[{c:Blue,v:1.0}]";
+    assert_merges::<Vec<Renamed<f64>>>(&[["[{c:Red,v:1}]", edited, edited]]);
+}
+
+#[test]
+fn unknown_fields_follow_an_alias() {
+    assert_merges::<Renamed<Item>>(&[[
+        "{was:{old:1,x:1},y:{z:1}}",
+        "{c:Red,v:{a:2}}",
+        "{c:Red,v:{a:2,x:1},y:{z:1}}",
+    ]]);
+    assert_merges::<Flat<Renamed<Colour>>>(&[[
+        "{n:1,was:Pink}",
+        "{c:Red,n:2,v:Other}",
+        "{c:Red,n:2,v:Pink}",
+    ]]);
 }
 
 fn array(numbers: impl IntoIterator<Item = u32>, element: &str) -> String {

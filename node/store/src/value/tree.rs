@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::ops::Range;
 
 use serde_json::value::RawValue;
 
@@ -29,7 +30,7 @@ impl<'a> Tree<'a> {
         if depth < DEPTH_MAX && tree.is_object() {
             let fields: BTreeMap<String, _> = serde_json::from_str(text).unwrap_or_default();
             tree.fields = fields.into_iter().map(|(name, json)| (name, child(json))).collect();
-        } else if depth < DEPTH_MAX && text.starts_with('[') {
+        } else if depth < DEPTH_MAX && tree.is_array() {
             let elements: Vec<_> = serde_json::from_str(text).unwrap_or_default();
             tree.elements = elements.into_iter().map(child).collect();
         }
@@ -38,6 +39,10 @@ impl<'a> Tree<'a> {
 
     pub fn is_object(&self) -> bool {
         self.text.starts_with('{')
+    }
+
+    pub fn is_array(&self) -> bool {
+        self.text.starts_with('[')
     }
 
     /// Returns a hash of the contents. It ignores order, because that of a `HashSet` is random.
@@ -66,4 +71,10 @@ impl<'a> Tree<'a> {
 
 pub(super) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
+
+/// Returns the position of `part`, which is a slice of `document`.
+pub(super) fn span(document: &str, part: &str) -> Range<usize> {
+    let start = part.as_ptr().addr() - document.as_ptr().addr();
+    start..start + part.len()
 }
