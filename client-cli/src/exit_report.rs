@@ -91,6 +91,7 @@ impl ExitReport {
     fn outcome(self, failure: &Failure) -> Option<Outcome> {
         match failure {
             Failure::Client(error) if self.is_write => Some(error.outcome()),
+            Failure::Store(error) if self.is_write => Some(error.outcome()),
             Failure::KeyNotFound(_) | Failure::KeyExists { .. } if self.is_write => {
                 Some(Outcome::NotApplied)
             }

@@ -118,6 +118,16 @@ def check_keys(api):
     api.kv_compact(body=api.models.CompactRequest(revision=deleted.revision))
 
 
+def check_indexes(api):
+    name = "users/:unique:email"
+    api.kv_put("users/ann", body=api.file(b'{"email":"a@b"}'))
+    api.index_create(name)
+    wait_until("the index", lambda: api.index_list().items[0].state == "ready")
+    page = api.index_query(name, body=api.models.IndexQuery(), prefix="sa@b\0")
+    ensure_equal("the positions", ["sa@b\0users/ann"], [item.key for item in page.items])
+    api.index_drop(name)
+
+
 def check_ages_and_compute(api):
     append = api.models.AppendRequest(name="a/b", age=36)
     api.age_append(body=append, idempotency_key="age-1")
@@ -203,6 +213,7 @@ def main():
         check_membership(api)
         check_head_and_options(api)
         check_keys(api)
+        check_indexes(api)
         check_ages_and_compute(api)
         check_sessions(api)
         check_administration(api)

@@ -55,6 +55,7 @@ curl --silent --fail "http://$http/openapi.json" >"$directory/openapi.json"
 # any string can be a key.
 # The configuration below handles these cases:
 # - A list or watch correctly returns 503 for a revision that is never reached (`at`, `after`).
+#   So does a query of an index that is not ready.
 # - Streams never end. GET /v1/watch replays one key from revision 0, which yields an event
 #   immediately, and is closed after that event.
 #   Logs and elections are requested without streaming. The
@@ -88,7 +89,7 @@ include-operation-id = ["cluster_member_add", "cluster_member_remove", "cluster_
 parameters = { "query.dry_run" = true }
 
 [[operations]]
-include-operation-id = ["kv_list", "kv_list_head", "watch_head"]
+include-operation-id = ["kv_list", "kv_list_head", "watch_head", "index_query"]
 checks.not_a_server_error.expected-statuses = ["2xx", "3xx", "4xx", 503]
 END
 # schemathesis writes its cache to the working directory. Its default timeout of 10 s is too short

@@ -69,6 +69,7 @@ pub use hearth_state::command::accounts::{
     ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User,
 };
 pub use hearth_state::command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
+pub use hearth_state::command::index::IndexViolation;
 pub use hearth_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 pub use hearth_state::command::level::LEVEL_10;
 pub use hearth_state::command::nesting::TXN_DEPTH_MAX;
@@ -80,7 +81,7 @@ pub use hearth_state::command::op::{
     SESSION_TTL_MS, SESSION_TTL_MS_MAX, SESSIONS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX,
     TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX, is_valid_session_id,
 };
-pub use hearth_state::command::principal::{Grant, Principal, Submitter};
+pub use hearth_state::command::principal::{APPLICATION_PRINCIPAL, Grant, Principal, Submitter};
 pub use hearth_state::command::query::{
     Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, RangeResult, SortKey,
 };
@@ -92,10 +93,13 @@ pub use hearth_state::state::ages::AgeList;
 pub use hearth_state::state::auth::StoredToken;
 pub use hearth_state::state::contents::{State, View};
 pub use hearth_state::state::event::{Change, Event, EventId};
+pub use hearth_state::state::indexes::query::{IndexState, IndexStatus};
+pub use hearth_state::state::jobs::QUEUE_PREFIX;
 pub use hearth_state::state::key_index::{KeyIndex, KeyIter};
 pub use hearth_state::state::locks::{
     LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix,
 };
+pub use hearth_state::state::once::once_key;
 pub use hearth_state::state::policy::{Action, Binding, Policy};
 pub use hearth_state::state::record::{
     ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record,

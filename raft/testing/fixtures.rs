@@ -100,6 +100,12 @@ pub(crate) fn events_of(state: &mut State, op: &Op) -> Vec<Event> {
     try_apply(state, &plain(op)).unwrap()
 }
 
+/// Sets or removes one term of `key`, as if an index with `id` were being built or dropped.
+pub(crate) fn set_term(state: &mut State, key: &str, id: u16, term: Option<&str>) {
+    let terms = state.get(key).unwrap().terms_with(id, term.map(str::as_bytes));
+    state.set_terms(key.as_bytes(), &terms);
+}
+
 /// Returns the current value of `key`, without using the cache.
 pub(crate) fn value_of(state: &State, key: impl AsRef<[u8]>) -> Bytes {
     state.pin(key).unwrap().read_uncached().unwrap()
@@ -258,6 +264,7 @@ pub(crate) fn dump_state(state: &State) -> Vec<String> {
         "{:?} {:?} {:?}",
         state.sessions, state.cached_responses.key_usage, state.cached_responses.byte_usage
     ));
+    lines.extend(state.index_trees.entry_hashes().map(|hash| format!("index entry {hash:x}")));
     lines.extend(state.expiries.iter().map(|expiry| format!("{expiry:?}")));
     lines.extend(state.cached_responses.iter().map(|entry| format!("{entry:?}")));
     lines

@@ -8,5 +8,6 @@
 pub(crate) mod disk;
 pub(crate) mod fixtures;
 pub(crate) mod golden;
+pub(crate) mod indexes;
 pub(crate) mod model;
 pub(crate) mod seed;

@@ -216,6 +216,9 @@ impl Model {
             | Op::RevokeToken { .. }
             | Op::SetAccounts(_)
             | Op::CreateLogin { .. }
+            | Op::CreateIndex { .. }
+            | Op::DropIndex { .. }
+            | Op::AdvanceIndex { .. }
             | Op::SetApplication { .. }
             | Op::Import { .. } => {
                 unreachable!("not generated")
@@ -346,7 +349,9 @@ impl Model {
                 }
                 Predicate::Value(expected) => value.is_some_and(|v| v.bytes == *expected),
                 Predicate::Version(expected) => value.map_or(0, |v| v.version) == *expected,
-                Predicate::Compare(_) | Predicate::Unchanged { .. } => {
+                Predicate::Compare(_)
+                | Predicate::Unchanged { .. }
+                | Predicate::IndexUnchanged { .. } => {
                     unreachable!("not generated")
                 }
             }

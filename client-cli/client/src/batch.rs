@@ -282,6 +282,7 @@ mod tests {
     #[test]
     fn retry_preserves_conclusive_results() {
         let failed = |retryable, outcome| BatchOpResult::Failed {
+            index: None,
             status: 503,
             code: "".into(),
             detail: String::new(),

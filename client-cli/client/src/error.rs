@@ -115,6 +115,8 @@ pub struct Problem {
     pub store_revision: Option<u64>,
     /// For `risky_change`, the name with which to accept the risk.
     pub risk: Option<String>,
+    /// The name of the index that refused the write, or that is unavailable.
+    pub index: Option<String>,
 }
 
 impl Error {
@@ -170,6 +172,7 @@ impl Problem {
             newest_revision: None,
             store_revision: None,
             risk: None,
+            index: None,
         }
     }
 
@@ -215,6 +218,7 @@ impl Problem {
             newest_revision: details.newest_revision,
             store_revision: crate::kv::store_revision(headers),
             risk: Some(header(HEARTH_RISK).to_owned()).filter(|risk| !risk.is_empty()),
+            index: details.index.map(Into::into),
         })
     }
 
@@ -239,6 +243,7 @@ impl Problem {
                 Code::NotAnInteger,
                 Code::IntegerOverflow,
                 Code::OutOfBounds,
+                Code::Duplicate,
                 Code::SessionFull,
                 Code::LockTaken,
             ]
@@ -330,6 +335,7 @@ mod tests {
                 newest_revision: Some(9),
                 store_revision: None,
                 risk: Some("quorum".into()),
+                index: None,
             }
         );
         assert_eq!(

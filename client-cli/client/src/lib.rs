@@ -61,6 +61,7 @@ pub mod error;
 pub mod fence;
 pub mod health;
 pub mod idempotency;
+pub mod indexes;
 pub mod kv;
 pub mod list;
 pub mod locks;

@@ -122,15 +122,7 @@ impl Client {
     /// Returns the first page of a listing. Fails with 410 `compacted` or 400 `future_revision` if
     /// the requested revision is not available.
     pub async fn kv_list(&self, list: &ListOptions) -> Result<Page, Error> {
-        let page: KeyPage<'_> = self.read(list.path()).await?;
-        let prefixes = page.prefixes.into_iter().flatten();
-        Ok(Page {
-            revision: page.revision,
-            items: page.items.into_iter().map(Item::from).collect(),
-            prefixes: prefixes.map(CommonPrefix::from).collect(),
-            next: page.next.map(Into::into),
-            count: page.count,
-        })
+        self.read::<KeyPage<'_>>(list.path("/v1/kv")).await.map(Page::from)
     }
 
     /// Returns a paginator that fetches pages on demand.
@@ -145,9 +137,9 @@ impl Client {
 }
 
 impl ListOptions {
-    fn path(&self) -> String {
+    pub(crate) fn path(&self, resource: &str) -> String {
         let bounds = [("start", &self.start), ("end", &self.end)];
-        let query = Query::new("/v1/kv").with_keys(&self.prefix, &bounds);
+        let query = Query::new(resource).with_keys(&self.prefix, &bounds);
         self.consistency
             .add_to_query(query)
             .with_optional("delimiter", self.delimiter.as_ref())
@@ -193,6 +185,18 @@ impl Paginator {
             None => self.is_done = true,
         }
         Ok(Some(page))
+    }
+}
+
+impl From<KeyPage<'_>> for Page {
+    fn from(body: KeyPage<'_>) -> Self {
+        Self {
+            revision: body.revision,
+            items: body.items.into_iter().map(Item::from).collect(),
+            prefixes: body.prefixes.into_iter().flatten().map(CommonPrefix::from).collect(),
+            next: body.next.map(Into::into),
+            count: body.count,
+        }
     }
 }
 

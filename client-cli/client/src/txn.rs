@@ -79,6 +79,8 @@ pub struct Range {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Unchanged {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub index: Option<String>,
     pub prefix: Option<String>,
     pub start: Option<String>,
     pub end: Option<String>,

@@ -19,12 +19,14 @@ pub mod cpu;
 pub mod diagnose;
 pub mod elect;
 pub mod health;
+pub mod index;
 pub mod kv;
 pub mod local_program;
 pub mod lock;
 pub mod logs;
 pub mod man;
 pub mod migrate;
+pub mod queue;
 pub mod security;
 pub mod session;
 pub mod status;
@@ -87,6 +89,9 @@ pub enum Command {
     Kv(kv::Kv),
     /// Stream changes to keys as they happen (same as `kv watch`)
     Watch(kv::watch::Watch),
+    /// List and drop indexes
+    #[command(subcommand)]
+    Index(index::Index),
     /// Read and write lists of ages, stored by name
     #[command(subcommand)]
     Age(age::Age),
@@ -97,6 +102,9 @@ pub enum Command {
     /// List and close sessions, which own keys and locks
     #[command(subcommand)]
     Session(session::Session),
+    /// List job queues, and retry or delete failed jobs
+    #[command(subcommand)]
+    Queue(queue::Queue),
     /// Compute the sum of 100,000 random numbers on a node
     Cpu(cpu::Cpu),
     /// Run a node's local program and print its exit code
@@ -144,10 +152,12 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
         Command::Cluster(command) => command.run(connection, output).await,
         Command::Kv(command) => command.run(&connection.client(output)?, output).await,
         Command::Watch(command) => command.run(&connection.client(output)?, output).await,
+        Command::Index(command) => command.run(&connection.client(output)?, output).await,
         Command::Age(command) => command.run(&connection.client(output)?, output).await,
         Command::Lock(command) => command.run(&connection.client(output)?, output).await,
         Command::Elect(command) => command.run(&connection.client(output)?, output).await,
         Command::Session(command) => command.run(&connection.client(output)?, output).await,
+        Command::Queue(command) => command.run(&connection.client(output)?, output).await,
         Command::Cpu(command) => command.run(&connection.client(output)?, output).await,
         Command::LocalProgram(command) => command.run(&connection.client(output)?, output).await,
         Command::Backup(command) => command.run(connection, output).await,
@@ -173,6 +183,7 @@ impl Command {
                 | Self::Age(_)
                 | Self::Lock(_)
                 | Self::Elect(_)
+                | Self::Queue(_)
                 | Self::Logs(_)
                 // Saves the option instead of connecting.
                 | Self::Context(_)
@@ -194,8 +205,10 @@ impl Command {
                         | kv::Kv::Compact(_)
                 )
             }
+            Self::Index(index) => matches!(index, index::Index::Drop(_)),
             Self::Age(age) => !matches!(age, age::Age::Get(_)),
             Self::Session(session) => matches!(session, session::Session::Close(_)),
+            Self::Queue(queue) => matches!(queue, queue::Queue::Retry(_) | queue::Queue::Delete(_)),
             Self::Token(token) => !matches!(token, token::Token::List(_)),
             _ => false,
         }

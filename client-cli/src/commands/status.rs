@@ -125,11 +125,29 @@ impl Status {
             let memory = format_usage(quota.memory_bytes, quota.memory_bytes_max);
             output.line(&format!("quota: data {data}; memory {memory}"))?;
         }
+        for index in &cluster.unready_indexes {
+            output.line(&super::index::list::describe(index))?;
+        }
         if cluster.changing {
             output.line("a change to the voter set is in progress")?;
         }
-        Ok(())
+        print_jobs(cluster, output)
     }
+}
+
+fn print_jobs(cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Failure> {
+    if !cluster.singletons.is_empty() {
+        let rows = cluster.singletons.iter().map(|singleton| {
+            [&singleton.name, singleton.node.as_deref().unwrap_or("NOT RUNNING")].map(str::to_owned)
+        });
+        output.line("")?;
+        output.table(["SINGLETON", "NODE"], rows.collect())?;
+    }
+    if !cluster.queues.is_empty() {
+        output.line("")?;
+        super::queue::list::print_table(&cluster.queues, output)?;
+    }
+    Ok(())
 }
 
 /// Formats a line such as `application notes: 1.0.0 on n1, n2; 1.1.0 on n3`. Returns `None` for

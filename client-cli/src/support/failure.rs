@@ -17,6 +17,9 @@ pub enum Failure {
     /// The cluster rejected the request or did not respond.
     #[error(transparent)]
     Client(#[from] Error),
+    /// The same, for a call of the typed store.
+    #[error(transparent)]
+    Store(#[from] hearth_store::Error),
     /// The output could not be written.
     #[error("cannot write the output: {0}")]
     Output(#[from] io::Error),
@@ -101,7 +104,10 @@ impl Failure {
             Self::BinaryValue { .. } => {
                 "write it to a file with --out-file FILE, or to the terminal with --out-file -"
             }
+            Self::Store(error) if error.outcome() == Outcome::Unknown => UNKNOWN_OUTCOME_HINT,
+            Self::Store(error) if error.code() == Code::Unauthenticated => CREDENTIALS_HINT,
             Self::Client(_)
+            | Self::Store(_)
             | Self::Output(_)
             | Self::KeyNotFound(_)
             | Self::KeyExists { .. }
@@ -124,6 +130,7 @@ impl Failure {
             Self::Client(Error::OutcomeUnknown { .. }) => Code::OutcomeUnknown.as_str(),
             Self::Client(Error::Compacted { .. }) | Self::Compacted(_) => Code::Compacted.as_str(),
             Self::Client(Error::Usage(_) | Error::Tls { .. }) | Self::Usage(_) => "usage",
+            Self::Store(error) => error.code().as_str(),
             Self::KeyNotFound(_) => Code::KeyNotFound.as_str(),
             Self::KeyExists { .. } => Code::PreconditionFailed.as_str(),
             Self::BinaryValue { .. } => "not_text",
@@ -142,6 +149,9 @@ impl Failure {
 
 const UNKNOWN_OUTCOME_HINT: &str = "the write may have been applied: check before retrying";
 
+const CREDENTIALS_HINT: &str =
+    "pass --user NAME or --token-file FILE, or set HEARTH_USER or HEARTH_TOKEN";
+
 const COMPACTED_HINT: &str =
     "to list the current keys and then watch them without a gap, use --initial without --after";
 
@@ -150,7 +160,7 @@ fn problem_hint(problem: &Problem) -> Option<String> {
         return Some(format!("to accept this risk, retry with --force {risk}"));
     }
     let hint = match problem.status {
-        401 => Some("pass --user NAME or --token-file FILE, or set HEARTH_USER or HEARTH_TOKEN"),
+        401 => Some(CREDENTIALS_HINT),
         403 => Some("use a user or token with the required permission; see `hearth token create`"),
         412 if problem.has_code(Code::LockLost) => {
             Some("the lock in --fence or HEARTH_FENCE is no longer held: acquire it again")

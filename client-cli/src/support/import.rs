@@ -166,8 +166,8 @@ pub(crate) fn write_failure(target: &str, mut problem: Box<Problem>) -> Failure 
 }
 
 fn to_result(result: BatchOpResult) -> Result<(), Box<Problem>> {
-    let BatchOpResult::Failed { status, code, detail, retryable, outcome } = result else {
+    let BatchOpResult::Failed { status, code, detail, retryable, outcome, index } = result else {
         return Ok(());
     };
-    Err(Box::new(Problem { detail, retryable, outcome, ..Problem::new(status, &code) }))
+    Err(Box::new(Problem { detail, retryable, outcome, index, ..Problem::new(status, &code) }))
 }

@@ -26,6 +26,7 @@ BODIES = {
     "/v1/tokens": {"name": "mine", "role": "admin"},
 }
 PARAMETERS = {
+    "{index}": "a:by:b",
     "{key}": "secret", "{name}": "Ada", "{member}": "n1", "{token}": "mine", "{id}": "1",
     "{file}": "main.js",
 }

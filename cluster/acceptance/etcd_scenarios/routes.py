@@ -55,6 +55,7 @@ REQUESTS = {
     "PUT /age": ("/age", {"name": "app/k", "age": 1}),
     "POST /v1/txn": ("/v1/txn", {"then": [{"op": "get", "key": "app/k"}]}),
     "POST /v1/batch": ("/v1/batch", {"operations": [{"op": "delete", "key": "app/k"}]}),
+    "POST /v1/indexes/{index}": ("/v1/indexes/app/:by:a?limit=0", {}),
     "PUT /v1/kv/{key}": (f"/v1/kv/app/leased?session={LEASE}", None),
     "DELETE /v1/sessions/{id}": (f"/v1/sessions/{UNKNOWN}", None),
     "POST /v1/cluster/upgrade": ("/v1/cluster/upgrade?dry_run=true", None),
@@ -64,7 +65,7 @@ REQUESTS = {
        for method in ("PUT", "DELETE") for kind in ("locks", "elections")},
 }
 PARAMETERS = {"key": "app/k", "name": "app/k", "id": LEASE, "member": "nobody", "token": "nobody",
-              "file": "main.js"}
+              "file": "main.js", "index": "invalid"}
 
 
 class Route(typing.NamedTuple):

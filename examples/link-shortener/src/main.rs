@@ -11,7 +11,7 @@ use axum::response::{Html, Redirect, Response};
 use axum::routing::{delete, get, post};
 use axum::{Form, Json, Router};
 use futures_util::StreamExt;
-use hearth::{App, Code, Error, Event, Events, Key, Result, Role, Store, Table};
+use hearth::{App, Code, Error, Event, Events, Key, Once, Result, Role, Store, Table};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -51,10 +51,10 @@ struct NewLink {
     seconds: Option<u64>,
 }
 
+/// A client that repeats its request with an `Idempotency-Key` gets the first response, not a 409.
 async fn create(
-    store: Store,
     ConnectInfo(client): ConnectInfo<SocketAddr>,
-    Form(link): Form<NewLink>,
+    Once(once, Form(link)): Once<Form<NewLink>>,
 ) -> Result<(StatusCode, String)> {
     let is_name = (1..=32).contains(&link.name.len())
         && link.name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
@@ -63,21 +63,27 @@ async fn create(
         let detail = "send a name of 1 to 32 letters, digits or hyphens, and an http(s) URL";
         return Err(Error::new(Code::InvalidBody, detail));
     }
-    // The limit holds for the whole cluster, whichever nodes the client uses.
-    if store.add(ATTEMPTS.key(client.ip()), 1).ttl(MINUTE).await? > ATTEMPTS_MAX {
-        return Ok((StatusCode::TOO_MANY_REQUESTS, "try again in a minute\n".to_owned()));
-    }
     let ttl = Duration::from_secs(link.seconds.unwrap_or(30 * 24 * 3600));
-    store
-        .transact(async |tx| {
-            if tx.get(LINKS.key(&link.name)).await?.is_some() {
-                return Ok((StatusCode::CONFLICT, "name taken\n".to_owned()));
-            }
+    // The clients are anonymous, and the result is no secret.
+    let is_created = once.transact("", async |tx| {
+        // The limit holds for the whole cluster, whichever nodes the client uses.
+        let attempts = &ATTEMPTS.key(client.ip());
+        match tx.get(attempts).await? {
+            None => tx.put(attempts, &1).ttl(MINUTE),
+            Some(..ATTEMPTS_MAX) => tx.add(attempts, 1),
+            Some(_) => return Err(Error::new(Code::Overloaded, "try again in a minute")),
+        }
+        let is_free = tx.get(LINKS.key(&link.name)).await?.is_none();
+        if is_free {
             tx.put(LINKS.key(&link.name), &link.url).ttl(ttl);
             tx.put(CLICKS.key(&link.name), &0).ttl(ttl);
-            Ok((StatusCode::CREATED, format!("/go/{}\n", link.name)))
-        })
-        .await
+        }
+        Ok(is_free)
+    });
+    Ok(match is_created.await? {
+        true => (StatusCode::CREATED, format!("/go/{}\n", link.name)),
+        false => (StatusCode::CONFLICT, "name taken\n".to_owned()),
+    })
 }
 
 /// A load balancer may repeat a GET after a crash, so a click can count twice.

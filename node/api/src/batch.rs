@@ -43,6 +43,9 @@ pub enum BatchOpResult {
         retryable: bool,
         /// Whether the operation may have been applied.
         outcome: Outcome,
+        /// The name of the index that refused the write.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        index: Option<String>,
     },
     /// A key was read.
     Read {

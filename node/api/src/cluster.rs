@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::indexes::IndexInfo;
 use crate::membership::MemberRole;
 use crate::open_enum::open_enum;
 
@@ -42,8 +43,46 @@ pub struct ClusterStatus {
     /// The responding node's quotas and their usage. Absent in version 0.2.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<QuotaUsage>,
+    /// The indexes that are not ready, of the tables that the principal may read. Absent if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unready_indexes: Vec<IndexInfo>,
     /// All voters and learners.
     pub members: Vec<Member>,
+    /// The application's singletons. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub singletons: Vec<SingletonStatus>,
+    /// The queues for which the responding node has a worker, the first 64 that run on any node, and
+    /// the first 64 that have jobs. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub queues: Vec<QueueStatus>,
+}
+
+/// A job that runs on one node at a time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SingletonStatus {
+    /// The name of its lock: `APPLICATION/NAME`.
+    pub name: String,
+    /// The node that runs it. Null if none does.
+    pub node: Option<String>,
+}
+
+/// A queue of jobs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct QueueStatus {
+    /// The name of the queue.
+    pub name: String,
+    /// The node that runs its worker. Null if none does.
+    pub node: Option<String>,
+    /// Number of jobs that are due or delayed.
+    pub waiting: u64,
+    /// Number of jobs that a worker has claimed.
+    pub running: u64,
+    /// Number of jobs without attempts left.
+    pub failed: u64,
+    /// Milliseconds since the oldest waiting job became due, or 0.
+    pub overdue_ms: u64,
 }
 
 /// The quotas of a node and their usage, in bytes. A write that would exceed either gets 507.

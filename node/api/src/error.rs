@@ -35,8 +35,8 @@ macro_rules! codes {
                 match self { $(Self::$variant => $title),* }
             }
 
-            /// Returns the default of [`ProblemDetails::retryable`]. For `outcome_unknown` and
-            /// `lock_taken`, the value depends on the request.
+            /// Returns the default of [`ProblemDetails::retryable`]. For `outcome_unknown`,
+            /// `lock_taken` and `index_unavailable`, the value depends on the request.
             pub fn retryable(self) -> bool {
                 match self { $(Self::$variant => codes!(@ $retry)),* }
             }
@@ -91,6 +91,10 @@ codes! {
         "Integer overflow"
     OutOfBounds           "out_of_bounds"           409 stop
         "Sum out of bounds"
+    Duplicate             "duplicate"               409 stop
+        "Duplicate value in a unique index"
+    IndexesFull           "indexes_full"            409 stop
+        "Index limit reached"
     NameTaken             "name_taken"              409 stop
         "Name already in use"
     TokenConfigured       "token_configured"        409 stop
@@ -171,6 +175,8 @@ codes! {
         "Node out of service due to data corruption"
     ReadFailed            "read_failed"             503 retry
         "Stored data could not be read"
+    IndexUnavailable      "index_unavailable"       503 retry
+        "Index not ready"
     WaitInterrupted       "wait_interrupted"        503 retry
         "Lock wait interrupted"
     OutcomeUnknown        "outcome_unknown"         504 stop
@@ -208,6 +214,7 @@ impl Code {
                 | Self::WaitInterrupted
                 | Self::RevisionNotReached
                 | Self::ReadFailed
+                | Self::IndexUnavailable
                 | Self::Overloaded
                 | Self::IdempotencyFull
                 | Self::TooManyAttempts
@@ -240,8 +247,8 @@ impl utoipa::PartialSchema for Code {
             .description(Some(
                 "`x-codes` lists for each code its HTTP status, the usual value of `retryable`, \
                  whether the request was applied, and whether the response includes \
-                 `Retry-After`. For `outcome_unknown` and `lock_taken`, `retryable` depends on \
-                 the request.",
+                 `Retry-After`. For `outcome_unknown`, `lock_taken` and `index_unavailable`, \
+                 `retryable` depends on the request.",
             ))
             .enum_values(Some(Self::ALL.iter().map(|code| code.as_str())))
             .extensions(Some(utoipa::openapi::extensions::Extensions::from_iter([(
@@ -294,6 +301,9 @@ pub struct ProblemDetails<'a> {
     /// On `compacted` and `future_revision`: the newest revision that can be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub newest_revision: Option<u64>,
+    /// The name of the index that refused the write, or that is unavailable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub index: Option<Cow<'a, str>>,
 }
 
 impl<'a> ProblemDetails<'a> {
@@ -310,6 +320,7 @@ impl<'a> ProblemDetails<'a> {
             request_id: "".into(),
             oldest_revision: None,
             newest_revision: None,
+            index: None,
         }
     }
 

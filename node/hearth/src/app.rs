@@ -11,6 +11,7 @@ use axum::{BoxError, Router};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearth_http::endpoint::Endpoint;
+use hearth_store::backend::Declaration;
 use hearth_store::{Error, Store};
 use tower::Service;
 
@@ -19,6 +20,7 @@ use crate::context::Context;
 use crate::dev::DevCluster;
 use crate::settings::Settings;
 use crate::singleton::Singleton;
+use crate::worker::WorkerDeclaration;
 
 type Task<T> = BoxFuture<'static, Result<T, BoxError>>;
 type Setup = Box<dyn FnOnce(App, ApplicationSettings, Context) -> Task<App> + Send>;
@@ -50,6 +52,9 @@ pub struct App {
     pub(crate) program: Program,
     pub(crate) router: Option<Router>,
     pub(crate) singletons: Vec<Singleton>,
+    pub(crate) workers: Vec<WorkerDeclaration>,
+    /// Each index, or the reason why it is invalid.
+    pub(crate) indexes: Vec<Result<Declaration, String>>,
     pub(crate) setup: Option<Setup>,
     pub(crate) shutdown_hooks: Vec<ShutdownHook>,
     pub(crate) endpoints: Option<Endpoints>,
@@ -70,6 +75,8 @@ impl App {
             program: Program::new(name, version),
             router: None,
             singletons: Vec::new(),
+            workers: Vec::new(),
+            indexes: Vec::new(),
             setup: None,
             shutdown_hooks: Vec::new(),
             endpoints: None,
@@ -142,6 +149,9 @@ impl App {
     /// [`Code::LockLost`](crate::Code::LockLost). Its other effects, such as sending mail, are not
     /// prevented. A new instance sees every write of the earlier ones, so keep the job's progress in
     /// the store.
+    ///
+    /// No client can take or release the lock. The job also starts on a full store, where it can delete
+    /// data. `hearth status` shows the node that runs it.
     ///
     /// After an error or a panic, the job starts again on some node, with a delay of up to 30
     /// seconds. After it returns `Ok`, it starts again only when another node takes over.

@@ -114,7 +114,7 @@ impl Node {
         self.context.store()
     }
 
-    /// Waits until the setup has finished, and then for [`Context::ready`].
+    /// Waits until the indexes are built and the setup has finished, and then for [`Context::ready`].
     ///
     /// # Errors
     /// Fails if the node does, for example because another one uses its data directory.
@@ -151,6 +151,22 @@ impl Node {
         self.command.send_replace(Command::Kill);
         // This fails only after a panic, which the panic hook has already reported.
         drop(self.thread.join());
+    }
+
+    /// Like [`Node::ready`], but does not wait for the repair of an index that cannot be built.
+    pub(crate) async fn ready_unless_index_fails(&self) -> Result<(), NodeError> {
+        let failure = async {
+            loop {
+                match self.context.state().and_then(|it| it.indexes.failure.lock().clone()) {
+                    Some(failure) => return anyhow!(failure),
+                    None => tokio::time::sleep(Duration::from_millis(10)).await,
+                }
+            }
+        };
+        tokio::select! {
+            result = self.ready() => result,
+            failure = failure => Err(NodeError::new(NodeErrorKind::Application, failure)),
+        }
     }
 
     pub(crate) fn is_leader(&self) -> bool {

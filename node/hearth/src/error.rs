@@ -44,7 +44,7 @@ pub enum NodeErrorKind {
     /// The node was refused at its start: its peers or its data directory belong to another cluster,
     /// application or node.
     Membership,
-    /// The application's setup failed, or its routes or jobs conflict.
+    /// The application's setup failed, an index is invalid, or its routes or jobs conflict.
     Application,
     /// Anything else, such as a lack of threads. A later version may give it another kind.
     Other,

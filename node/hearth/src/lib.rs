@@ -27,6 +27,9 @@
 //! | require the cluster's credentials | [`Role`], [`Principal`] |
 //! | read, write and watch | [`Store`], [`Table`], [`Id`] |
 //! | read and write several keys together | [`Store::transact`], [`Transaction`] |
+//! | apply a repeated request only once | [`Once`] |
+//! | run work after a commit, with retries | [`Queue`], [`App::worker`], [`Job`] |
+//! | find rows by their fields, and keep those unique | [`Index`], [`App::index`] |
 //! | add settings, metrics or background tasks | [`App::setup`], [`App::on_shutdown`], [`settings`] |
 //! | keep your own `main` | [`App::start`], [`Config`], [`Node`], [`NodeError`] |
 //! | test on three nodes | [`testing::Cluster`] |
@@ -58,6 +61,7 @@ mod context;
 mod dev;
 mod embedded;
 mod error;
+mod indexes;
 mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
@@ -69,6 +73,7 @@ mod singleton;
 pub mod testing;
 #[doc(hidden)]
 pub mod unstable;
+mod worker;
 
 pub use app::App;
 pub use axum::BoxError;
@@ -77,20 +82,29 @@ pub use context::Context;
 pub use dev::DevCluster;
 pub use embedded::Node;
 pub use error::{NodeError, NodeErrorKind};
-pub use hearth_http::application::{Principal, RequestId, RequireRole, Role, label_route};
-pub use hearth_store::{
-    Code, Entry, Error, Event, Events, Id, Key, Name, NamePart, NamePrefix, Outcome, Result, Store,
-    Table, ToName, Transaction,
+pub use hearth_http::application::{
+    Once, OnceHandle, Principal, RequestId, RequireRole, Role, label_route,
 };
+pub use hearth_store::{
+    Argument, Bounds, Code, Composite, Entry, Error, Event, Events, Id, Index, Key, Name, NamePart,
+    NamePrefix, Outcome, Queue, Result, Store, Table, ToName, Transaction,
+};
+pub use worker::job::Job;
 pub use {axum, clap, prometheus};
 
 /// The requests that a [`Store`] returns, with their options.
 pub mod request {
-    pub use hearth_store::{Add, Delete, Get, List, Put, TransactionPut, Watch};
+    pub use hearth_store::{
+        Add, ByName, ByValue, Delete, Enqueue, Get, List, Put, Selection, TransactionPut, Watch,
+    };
 }
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 #[doc = include_str!("../../../docs/build-an-application.md")]
 #[doc = include_str!("../../../docs/concepts/transactions.md")]
+#[doc = include_str!("../../../docs/coming-from-sql.md")]
+#[doc = include_str!("../../../docs/concepts/exactly-once.md")]
+#[doc = include_str!("../../../docs/concepts/queues.md")]
+#[doc = include_str!("../../../docs/concepts/indexes.md")]
 struct Guides;

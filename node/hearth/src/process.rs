@@ -56,6 +56,11 @@ fn main(app: App) -> ExitCode {
             return ExitCode::from(2);
         }
     };
+    // Otherwise, each node of `dev` would report this, and `--check-config` would not.
+    if let Err(error) = app.check_indexes() {
+        print_error(&error.to_string());
+        return ExitCode::FAILURE;
+    }
     let result = match action {
         Action::Print(text) => print(&text),
         #[cfg(feature = "completions")]

@@ -3,7 +3,7 @@
 //! Every node opens a session and queues for the job's lock. The holder runs the job with a store
 //! whose writes carry the lock's fencing token, so the state machine rejects those of a former
 //! holder. Dropping the job before the session can expire is only a courtesy, because a paused
-//! process cannot do it.
+//! process cannot do it. The state machine keeps clients away from the session and the lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use hearth_node::request::caller::Caller;
 use hearth_node::request::local_store::LocalStore;
 use hearth_node::request::node_state::NodeState;
 use hearth_raft::{
-    CommittedWrite, Fence, KeyRange, Op, RaftStore, Reply, WriteContext, lock_entry_key,
+    CommittedWrite, Fence, KeyRange, LEVEL_10, Op, RaftStore, Reply, WriteContext, lock_entry_key,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -63,6 +63,7 @@ impl Singleton {
                     if started.elapsed() > 4 * RETRY_DELAY_MAX {
                         delay = RETRY_DELAY_MIN;
                     }
+                    node.jobs.count_failure(job);
                     tracing::error!(job, error, "the job failed; it will start again");
                     let next = (2 * delay).min(RETRY_DELAY_MAX);
                     std::mem::replace(&mut delay, next)
@@ -71,7 +72,7 @@ impl Singleton {
                     tracing::warn!(job, "this node stopped running or awaiting the job: {error:#}");
                     RETRY_DELAY_MIN
                 }
-                // There is no leader, or a rename is in progress. Both are logged elsewhere.
+                // The lack of a leader, a rename and a refused session are logged elsewhere.
                 Some(Err(_)) => RENEWAL_INTERVAL,
             };
             drop(timeout(pause, stopped.wait_for(|stopped| *stopped)).await);
@@ -90,21 +91,34 @@ impl Singleton {
         ensure!(!store.has_other_application(), OTHER_APPLICATION);
         let (metadata, opened_at) = (caller.node.name.clone().into(), Instant::now());
         let open = Op::OpenSession { id: None, ttl_ms: SESSION_TTL_MS, metadata };
-        let session = *session.insert(write(caller, open).await?.revision);
+        let opened = write(caller, open).await.inspect_err(|error| {
+            if caller.node.jobs.log_throttle.should_log(&self.lock) {
+                tracing::warn!(job = self.lock, "cannot open a session for the job: {error:#}");
+            }
+        });
+        let session = *session.insert(opened?.revision);
         let job = async {
             let fence = self.acquire(caller, store, session).await?;
             // Only now is this node certain to have applied the name.
             ensure!(!store.has_other_application(), OTHER_APPLICATION);
             tracing::info!(job = self.lock, token = fence.token, "the job runs on this node");
             let (node, start) = (&caller.node, Arc::clone(&self.start));
-            let fenced = LocalStore::new(node, node.application.clone(), Some(fence)).store();
+            let fenced =
+                LocalStore::new(node, node.application.clone(), Some(fence.clone())).store();
             // Dropping the set aborts the job.
             let mut task = JoinSet::new();
             task.spawn_on(async move { start(fenced).await }, &node.application_runtime);
-            match task.join_next().await {
-                Some(Ok(Err(error))) => Ok(JobFailure(error.to_string())),
-                Some(Err(panic)) => Ok(JobFailure(panic.to_string())),
-                Some(Ok(Ok(()))) | None => std::future::pending().await,
+            loop {
+                match timeout(RENEWAL_INTERVAL, task.join_next()).await {
+                    Ok(Some(Ok(Err(error)))) => return Ok(JobFailure(error.to_string())),
+                    Ok(Some(Err(panic))) => return Ok(JobFailure(panic.to_string())),
+                    Ok(Some(Ok(Ok(()))) | None) => std::future::pending().await,
+                    // Below level 10, a client can release the lock.
+                    Err(_) => ensure!(
+                        store.unchecked_view().holds_lock(&fence.lock, fence.token).is_some(),
+                        "its lock was released"
+                    ),
+                }
             }
         };
         tokio::select! {
@@ -123,18 +137,30 @@ impl Singleton {
     ) -> anyhow::Result<Fence> {
         let (lock, value) = (self.lock.clone(), caller.node.name.clone().into());
         let op = Op::AcquireLock { lock: lock.clone(), session, permits: 1, value, wait: true };
-        let written = write(caller, op).await?;
-        let Reply::Lock { token, .. } = written.reply else {
-            bail!("cannot queue for the lock: {:?}", written.reply);
-        };
-        store.wait_for_revision(written.revision).await?;
+        // A request from before level 10 is repeated, because it has not evicted the lock's clients.
+        let evicts = || store.unchecked_view().feature_level() >= LEVEL_10;
         loop {
-            let mut entry =
-                store.watch(KeyRange::single(lock_entry_key(&lock, token)), None).await?;
-            if store.unchecked_view().holds_lock(&lock, token).context("the wait was cancelled")? {
-                return Ok(Fence { lock, token });
+            let has_evicted = evicts();
+            let written = write(caller, op.clone()).await?;
+            let Reply::Lock { token, .. } = written.reply else {
+                bail!("cannot queue for the lock: {:?}", written.reply);
+            };
+            store.wait_for_revision(written.revision).await?;
+            while has_evicted || !evicts() {
+                let mut entry =
+                    store.watch(KeyRange::single(lock_entry_key(&lock, token)), None).await?;
+                if store
+                    .unchecked_view()
+                    .holds_lock(&lock, token)
+                    .context("the wait was cancelled")?
+                {
+                    return Ok(Fence { lock, token });
+                }
+                tokio::select! {
+                    _ = entry.changed() => {}
+                    () = sleep(RENEWAL_INTERVAL), if !has_evicted => {}
+                }
             }
-            entry.changed().await;
         }
     }
 }

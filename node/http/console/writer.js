@@ -50,10 +50,10 @@ export function createWriter(signal, controls) {
       } catch (caught) {
         error = caught;
       }
-      const { code, outcome, retryable = true } = error.problem ?? {};
+      const { code, index, outcome, retryable = true } = error.problem ?? {};
       const dependsOnNode = retryable || error.status >= 500;
       if (outcome !== 'not_applied' || dependsOnNode) mayBeApplied = true;
-      else if (CACHED_STATUSES.includes(error.status)) mayBeApplied = false;
+      else if (index || CACHED_STATUSES.includes(error.status)) mayBeApplied = false;
       const reason = explanations[code] ?? error.message;
       if (retryable && attempt < RETRY_DELAYS_MS.length) {
         say(`${UNKNOWN}\nRetrying…`, 'warn');

@@ -33,6 +33,8 @@ pub enum KeySource {
     Name,
     /// The rest of the path is a lock name.
     Lock,
+    /// The rest of the path is the name of an index, which reveals its whole table.
+    Index,
     /// The `prefix` parameter selects all keys or names that start with it.
     Prefix,
     /// The query selects a prefix, a key or a range of keys.
@@ -68,6 +70,7 @@ impl Permission {
             KeySource::Key => ("key", KeyRange::single(&*path::key(uri)?)),
             KeySource::Name => ("name", KeyRange::single(&*path::name(uri)?)),
             KeySource::Lock => ("name", KeyRange::single(&*path::lock(uri)?)),
+            KeySource::Index => ("index", KeyRange::prefix(path::index(uri)?.prefix())),
             KeySource::Prefix => {
                 ("prefix", KeyRange::prefix(&*first_value(uri, "prefix")?.unwrap_or_default()))
             }

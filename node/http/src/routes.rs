@@ -9,12 +9,12 @@ use hearth_raft::Action::{Administer, IssueToken, Lease, Monitor, Public, Read, 
 
 use crate::api::logs::rpc;
 use crate::api::{
-    backup, batch, cluster, compact, diagnose, docs, health, kv, list, locks, logs, metrics,
-    sessions, tokens, txn, watch,
+    backup, batch, cluster, compact, diagnose, docs, health, indexes, kv, list, locks, logs,
+    metrics, sessions, tokens, txn, watch,
 };
 use crate::endpoint::{Endpoint, erase};
 use crate::extract::Input;
-use crate::permissions::KeySource::{Key, Lock, Prefix, Range};
+use crate::permissions::KeySource::{Index, Key, Lock, Prefix, Range};
 use crate::permissions::Permission::{Keys, Only, Operator};
 
 macro_rules! endpoints {
@@ -44,6 +44,10 @@ pub fn all() -> Vec<Endpoint> {
         DELETE "/v1/kv/{*key}" => kv::delete, Keys(Write, Key), EntityTags, WriteHeaders;
         GET "/v1/watch" => watch::watch, Keys(Read, Range);
         POST "/v1/compact" => compact::compact, Operator(Administer), JsonBody, WriteHeaders;
+        GET "/v1/indexes" => indexes::list, Only(Read);
+        POST "/v1/indexes/{*index}" => indexes::query::query, Keys(Read, Index), JsonBody;
+        PUT "/v1/indexes/{*index}" => indexes::create, Operator(Administer);
+        DELETE "/v1/indexes/{*index}" => indexes::delete, Operator(Administer);
         POST "/v1/sessions" => sessions::open, Only(Lease), WriteHeaders;
         GET "/v1/sessions" => sessions::list, Only(Read);
         GET "/v1/sessions/{id}" => sessions::get, Only(Read);

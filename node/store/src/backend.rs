@@ -1,6 +1,7 @@
 //! The untyped operations that a [`Store`](crate::Store) needs. Their arguments are within the
 //! limits of [`hearth_api::limits`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,9 +9,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
+pub use crate::index::declaration::Declaration;
 pub use crate::range::KeyRange;
 pub use crate::sequenced_key::SequencedKey;
-use crate::{Entry, Event, Result};
+use crate::{Code, Entry, Error, Event, Result};
 
 /// The media type of every value that is put.
 pub const CONTENT_TYPE: &str = "application/json";
@@ -37,14 +39,10 @@ pub fn deletion(name: String, revision: u64, is_expired: bool) -> Event<Bytes> {
 pub trait Backend: Send + Sync {
     /// Reads a key.
     fn get(&self, key: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>>;
-    /// Reads one page of a range.
+    /// Reads one page of a range of keys. Only an [`Attempt`] reads indexes.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
-    /// Applies a write, at most once for an `idempotency_key`, by default a [`SequencedKey`].
-    fn write(
-        &self,
-        write: Write,
-        idempotency_key: Option<String>,
-    ) -> BoxFuture<'_, Result<Written>>;
+    /// Applies a write at most once, by resending it with a [`SequencedKey`].
+    fn write(&self, write: Write) -> BoxFuture<'_, Result<Written>>;
     /// Returns the changes of a prefix after a revision, or after the call. The stream ends after
     /// an error.
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>>;
@@ -78,16 +76,26 @@ impl Progress {
 /// One run of a transaction's closure. All of its reads see one snapshot, which includes every write
 /// that was acknowledged before the transaction began.
 ///
-/// A read that fails with [`Code::PreconditionFailed`](crate::Code::PreconditionFailed) ends the
+/// A read that fails with [`Code::PreconditionFailed`] ends the
 /// attempt like a conflict, and the closure does not see the error.
 pub trait Attempt: Send + Sync {
     /// Reads a key.
     fn get(&self, key: String) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>>;
     /// Reads one page of a range. The request has no revision, and is not local.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
+    /// Reads the record of an exactly-once request. The commit then requires that there is none.
+    fn once_record(&self, _: &OnceRequest) -> Result<Option<Bytes>> {
+        let detail = "Once needs the store of a node, but this route has a remote one. Remove the \
+            layer Extension(client.store())";
+        Err(Error::new(Code::Internal, detail))
+    }
     /// Returns whether the snapshot may include writes that have not committed. The reads must then
     /// be validated by a commit, even one without operations.
     fn is_speculative(&self) -> bool;
+    /// Returns the cluster clock, if the backend knows it.
+    fn cluster_clock_ms(&self) -> Option<u64> {
+        None
+    }
     /// Applies the operations if the reads are still valid. Returns false only if it is certain that
     /// they were not applied, and never will be.
     fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<bool>>;
@@ -102,6 +110,19 @@ pub struct Commit {
     pub ranges: Vec<(KeyRange, u64)>,
     /// The range deletes, followed by at most one operation for each key.
     pub operations: Vec<Operation>,
+    /// The keys in `operations` that are new jobs. A node authorizes them as the application.
+    pub enqueued: BTreeSet<String>,
+    /// The record to store for the request of [`Attempt::once_record`].
+    pub once_record: Option<Bytes>,
+}
+
+/// A request to an exactly-once route.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct OnceRequest {
+    /// Four bytes of a hash of the user, and nine of a hash of the user and the idempotency key.
+    pub id: [u8; 13],
+    /// A hash of those two and of the request.
+    pub fingerprint: [u8; 16],
 }
 
 /// The selection of a page.

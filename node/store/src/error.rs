@@ -43,6 +43,7 @@ struct Parts {
     retry_after: Option<Duration>,
     limit: Option<&'static str>,
     key: Option<String>,
+    index: Option<String>,
 }
 
 impl Error {
@@ -57,6 +58,7 @@ impl Error {
             retry_after: code.retry_after(),
             limit: None,
             key: None,
+            index: None,
         }))
     }
 
@@ -87,6 +89,19 @@ impl Error {
     /// [`Code::UnexpectedValue`].
     pub fn key(&self) -> Option<&str> {
         self.0.key.as_deref()
+    }
+
+    /// Names the index that has refused a write.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_index(mut self, name: impl Into<String>) -> Self {
+        self.0.index = Some(name.into());
+        self
+    }
+
+    #[doc(hidden)]
+    pub fn index(&self) -> Option<&str> {
+        self.0.index.as_deref()
     }
 
     /// Sets the delay that the response suggests in `Retry-After`.
@@ -131,7 +146,7 @@ impl Error {
 
     /// Returns whether a write that failed may have been applied. That is [`Outcome::Unknown`] if
     /// an outage began during the write and outlasted the request timeout. Repeat such a write only
-    /// if it checks for its own effect, or has an idempotency key from `once`.
+    /// if it checks for its own effect, or is a part of an exactly-once request.
     pub fn outcome(&self) -> Outcome {
         self.0.outcome
     }
@@ -178,6 +193,7 @@ impl IntoResponse for Error {
         let details = ProblemDetails {
             retryable: self.is_retryable(),
             outcome: self.outcome(),
+            index: self.index().map(Into::into),
             ..ProblemDetails::new(self.code(), self.detail())
         };
         let mut response =

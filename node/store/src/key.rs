@@ -49,8 +49,10 @@ use crate::{Code, Error, Result, value};
 ///
 /// - Unknown fields stay with the JSON object at their path, even if another struct is assigned to
 ///   it, or another variant of an enum with `#[serde(tag)]` or `#[serde(untagged)]`.
-/// - They are dropped with that object: if it is removed, skipped or written under another name.
-/// - An unknown variant is not kept: with `#[serde(other)]`, it is written as the fallback variant.
+/// - They follow a `#[serde(alias)]`, and are dropped with their object if it is removed or skipped.
+/// - A string or number that the transaction has not changed keeps its stored form, and so does an
+///   unknown variant that `#[serde(other)]` reads as the fallback. Structs in a set need an `id` for
+///   that. If such a variant is the key of a map, a put that changes the map fails.
 /// - An element of an array is recognized if it is unchanged, or by its field `id`. Without an `id`,
 ///   a changed element is taken for the one that had its index, if none was moved or removed, and its
 ///   first field and half of all its fields are unchanged.
@@ -84,6 +86,10 @@ impl<T, K> Table<T, K> {
         let mut text = self.prefix.to_string();
         prefix.append_prefix(&mut text);
         Table { prefix: text.into(), types: PhantomData }
+    }
+
+    pub(crate) fn prefix(&self) -> &str {
+        &self.prefix
     }
 
     pub(crate) fn into_prefix(self) -> Result<String> {

@@ -6,15 +6,20 @@
 
 #![warn(missing_debug_implementations)]
 
+mod argument;
 #[doc(hidden)]
 pub mod backend;
 mod error;
 mod id;
+mod index;
 mod key;
 mod list;
 mod name;
+#[doc(hidden)]
+pub mod queue;
 mod range;
 mod read;
+mod selection;
 mod sequenced_key;
 mod transaction;
 mod value;
@@ -24,15 +29,20 @@ mod write;
 use std::fmt;
 use std::sync::Arc;
 
+pub use argument::{Argument, Bounds};
 use axum_core::extract::FromRequestParts;
 pub use error::{Error, Result};
 pub use hearth_api::error::{Code, Outcome};
 use http::request::Parts;
 pub use id::Id;
+pub use index::{Composite, Index};
 pub use key::{Entry, Key, Table};
 pub use list::List;
 pub use name::{Name, NamePart, NamePrefix, ToName};
+pub use queue::Queue;
 pub use read::Get;
+pub use selection::{ByName, ByValue, Selection};
+pub use transaction::enqueue::Enqueue;
 pub use transaction::{Transaction, TransactionPut};
 pub use watch::{Event, Events, Watch};
 pub use write::{Add, Delete, Put};

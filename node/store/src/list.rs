@@ -1,27 +1,31 @@
-//! Lists of a table, from a store or within a transaction.
+//! Lists of a table or an index, from a store or within a transaction.
 
 use std::marker::PhantomData;
-use std::ops::RangeBounds;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream};
 use futures_util::{StreamExt, TryStreamExt};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::backend::{KeyRange, PageRequest, Projection};
+use crate::index::term::Term;
 use crate::name::{bounded, decode_name, key_text};
 use crate::read::{continue_list, count_of, first_page, page_limit};
-use crate::{Entry, Name, Result, Store, Table, ToName};
+use crate::{Argument, Bounds, ByName, ByValue, Entry, Name, Result, Selection, Store, ToName};
 
 impl Store {
     /// Reads a table, in the order of its names. The result is `Vec<Entry<T, K>>`, as of one
     /// revision. For a large table, use [`List::limit`] or [`List::stream`].
     ///
+    /// It also reads an [`Index`](crate::Index), or a part of one. That is a
+    /// [transaction](Store::transact), so it can read 64 MiB. For more, use `limit` and `after`.
+    ///
     /// Fails with [`Code::UnexpectedValue`](crate::Code::UnexpectedValue) if a value is not a `T`,
     /// or a name is not a `K`.
-    pub fn list<T, K>(&self, table: impl Into<Table<T, K>>) -> List<T, K> {
-        List::new(self.clone(), table.into())
+    pub fn list<T, K, O>(&self, rows: impl Into<Selection<T, K, O>>) -> List<T, K, Self, O> {
+        List::new(self.clone(), rows.into())
     }
 
     fn entries(
@@ -40,7 +44,7 @@ impl Store {
 
 /// A store or a transaction. Other crates cannot name this trait.
 pub trait Source: Send + Sync {
-    /// Returns up to `limit` entries, beginning with those of `request`.
+    /// Returns up to `limit` entries, beginning with those of `request`. Their names are whole keys.
     fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>>;
     /// Returns the number of keys in the range of `request`.
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>>;
@@ -48,17 +52,24 @@ pub trait Source: Send + Sync {
 
 impl Source for Store {
     fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>> {
+        // An index has no history, so only a transaction can read several pages of one state.
+        if request.range.index.is_some() {
+            return Box::pin(self.transact(async move |tx| tx.scan_range(request, limit).await));
+        }
         Box::pin(self.clone().entries(request, limit).try_collect())
     }
 
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {
+        if request.range.index.is_some() {
+            return Box::pin(self.transact(async move |tx| tx.count_range(request.range).await));
+        }
         Box::pin(async move { Ok(self.0.list(request).await?.count) })
     }
 }
 
 impl PageRequest {
     /// Returns the part of the range that follows `after`.
-    pub(crate) fn remaining_range(&self) -> KeyRange {
+    pub fn remaining_range(&self) -> KeyRange {
         match self.after.clone() {
             Some(key) => self.range.clone().after(key, self.is_reverse),
             None => self.range.clone(),
@@ -71,17 +82,22 @@ impl PageRequest {
 /// As in SQL, the options apply in a fixed order: `range`, `reverse`, `after`, `offset`, `limit`.
 #[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
-pub struct List<T, K = String, S = Store> {
+pub struct List<T, K = String, S = Store, O = ByName> {
     source: S,
     request: Result<PageRequest>,
     limit: usize,
-    entry: PhantomData<fn() -> (T, K)>,
+    table_prefix: String,
+    term: Term,
+    types: PhantomData<Selection<T, K, O>>,
 }
 
-impl<T, K, S> List<T, K, S> {
-    pub(crate) fn new(source: S, table: Table<T, K>) -> Self {
-        let request = table.into_prefix().map(KeyRange::prefix).map(first_page);
-        Self { source, request, limit: usize::MAX, entry: PhantomData }
+impl<T, K, S, O> List<T, K, S, O> {
+    pub(crate) fn new(source: S, selection: Selection<T, K, O>) -> Self {
+        let (request, table_prefix, term) = match selection.rows {
+            Ok(rows) => (Ok(first_page(rows.range)), rows.table_prefix, rows.term),
+            Err(error) => (Err(error), String::new(), Term::default()),
+        };
+        Self { source, request, limit: usize::MAX, table_prefix, term, types: PhantomData }
     }
 
     fn with(mut self, change: impl FnOnce(&mut PageRequest)) -> Self {
@@ -92,21 +108,41 @@ impl<T, K, S> List<T, K, S> {
     }
 }
 
-impl<T, K: Name, S: Source> List<T, K, S> {
-    /// Selects the entries whose names are in a range, such as `10..20` or `since..`.
-    pub fn range(self, names: impl RangeBounds<K>) -> Self {
+impl<T, K: Name, S, const IS_INDEX: bool> List<T, K, S, ByName<IS_INDEX>> {
+    /// Selects the entries whose names are in a range, such as `10..20`, `"a".."c"` or `since..`.
+    pub fn range(self, names: impl Bounds<K, Value: ToName<K>>) -> Self {
         let narrow = |it: PageRequest| Ok(PageRequest { range: bounded(it.range, names)?, ..it });
         Self { request: self.request.and_then(narrow), ..self }
-    }
-
-    /// Lists in descending order.
-    pub fn reverse(self) -> Self {
-        self.with(|request| request.is_reverse = true)
     }
 
     /// Starts after the entry `name`, which need not exist.
     pub fn after(self, name: impl ToName<K>) -> Self {
         self.with(|request| request.after = Some(key_text(&request.range.prefix, &name)))
+    }
+}
+
+impl<T, K: Name, S, V> List<T, K, S, ByValue<V>> {
+    /// Selects the entries whose indexed values are in a range, such as `10..20` or `since..`.
+    pub fn range(self, values: impl Bounds<V, Value: Serialize>) -> Self {
+        let narrow =
+            |it: PageRequest| Ok(PageRequest { range: self.term.bounded(it.range, values)?, ..it });
+        Self { request: self.request.and_then(narrow), ..self }
+    }
+
+    /// Starts after the entry with this indexed value and this name, which need not exist.
+    pub fn after(self, (value, name): (impl Argument<V> + Serialize, impl ToName<K>)) -> Self {
+        let request = self.request.and_then(|request| {
+            let position = self.term.complete(&value)? + &key_text(&self.table_prefix, &name);
+            Ok(PageRequest { after: Some(position), ..request })
+        });
+        Self { request, ..self }
+    }
+}
+
+impl<T, K: Name, S: Source, O> List<T, K, S, O> {
+    /// Lists in descending order.
+    pub fn reverse(self) -> Self {
+        self.with(|request| request.is_reverse = true)
     }
 
     /// Skips `entries`, in logarithmic time. A transaction that has written to the range reads them.
@@ -119,7 +155,8 @@ impl<T, K: Name, S: Source> List<T, K, S> {
         Self { limit: entries, ..self }
     }
 
-    /// Returns the number of entries that the list would have, in logarithmic time.
+    /// Returns the number of entries that the list would have, in logarithmic time. For the total of
+    /// all pages, omit `after`, `offset` and `limit`.
     pub async fn count(self) -> Result<u64> {
         let list = self.request?;
         let request = PageRequest { is_local: list.is_local, ..count_of(list.remaining_range()) };
@@ -129,9 +166,17 @@ impl<T, K: Name, S: Source> List<T, K, S> {
     /// Returns only the names, without reading or decoding the values.
     pub async fn names(self) -> Result<Vec<K>> {
         let request = PageRequest { projection: Projection::Keys, ..self.request? };
-        let prefix_bytes = request.range.prefix.len();
+        let prefix_bytes = self.table_prefix.len();
         let entries = self.source.scan(request, self.limit).await?;
         entries.iter().map(|entry| decode_name(&entry.name, prefix_bytes)).collect()
+    }
+
+    /// Returns the first entry, if there is one, and reads no other.
+    pub async fn first(self) -> Result<Option<Entry<T, K>>>
+    where
+        T: DeserializeOwned,
+    {
+        Ok(Self { limit: self.limit.min(1), ..self }.entries().await?.pop())
     }
 
     pub(crate) async fn entries(self) -> Result<Vec<Entry<T, K>>>
@@ -139,12 +184,13 @@ impl<T, K: Name, S: Source> List<T, K, S> {
         T: DeserializeOwned,
     {
         let request = self.request?;
-        let prefix_bytes = request.range.prefix.len();
+        let prefix_bytes = self.table_prefix.len();
         let entries = self.source.scan(request, self.limit).await?;
         entries.into_iter().map(|entry| entry.decode(prefix_bytes)).collect()
     }
 }
 
+/// These are not available for an index.
 impl<T: DeserializeOwned + Send + 'static, K: Name> List<T, K> {
     /// See [`Get::local`](crate::Get::local).
     pub fn local(self) -> Self {
@@ -166,7 +212,7 @@ impl<T: DeserializeOwned + Send + 'static, K: Name> List<T, K> {
     }
 }
 
-impl<T: DeserializeOwned + 'static, K: Name> IntoFuture for List<T, K> {
+impl<T: DeserializeOwned + 'static, K: Name, O: 'static> IntoFuture for List<T, K, Store, O> {
     type Output = Result<Vec<Entry<T, K>>>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 

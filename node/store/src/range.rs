@@ -1,10 +1,17 @@
 //! Ranges of keys.
 
+use hearth_index::IndexDefinition;
+
+use crate::{Code, Error, Result};
+
 /// The keys that begin with a prefix and lie between two bounds.
 ///
 /// The prefix is not turned into a bound, because its successor need not be UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRange {
+    /// The name of an index, if this is a range of its positions instead. A position is a term
+    /// followed by the whole key of its row.
+    pub index: Option<String>,
     /// The prefix of all keys.
     pub prefix: String,
     /// The inclusive lower bound, which is not below `prefix`. A bound may end with NUL, and have
@@ -16,7 +23,18 @@ pub struct KeyRange {
 
 impl KeyRange {
     pub(crate) fn prefix(prefix: String) -> Self {
-        Self { start: prefix.clone(), prefix, end: None }
+        Self { index: None, start: prefix.clone(), prefix, end: None }
+    }
+
+    /// Returns the definition of the index, if this is a range of positions.
+    pub fn definition(&self) -> Result<Option<IndexDefinition>> {
+        let definition = self.index.as_deref().map(str::parse).transpose();
+        definition.map_err(|reason: String| Error::new(Code::Internal, reason))
+    }
+
+    /// Returns the index or the prefix, for an error message.
+    pub(crate) fn subject(&self) -> &str {
+        self.index.as_ref().unwrap_or(&self.prefix)
     }
 
     /// Returns whether `key` is in the range.
@@ -46,7 +64,7 @@ impl KeyRange {
     }
 
     /// Returns the part that ends with `key` in list order.
-    pub(crate) fn through(self, key: String, is_reverse: bool) -> Self {
+    pub fn through(self, key: String, is_reverse: bool) -> Self {
         if is_reverse { self.starting_at(key) } else { self.before(key + "\0") }
     }
 

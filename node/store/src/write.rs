@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearth_api::limits::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
+use hearth_api::limits::TTL_MS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -27,41 +27,24 @@ impl Store {
         V: Serialize + ?Sized,
     {
         let entry = key.into().into_text().and_then(|key| Ok((key, encode::<T, V>(value)?)));
-        Put { store: self.clone(), entry, expiry: Ok(Expiry::Never), only_if: Ok(None), once: None }
+        Put { store: self.clone(), entry, expiry: Ok(Expiry::Never), only_if: Ok(None) }
     }
 
     /// Deletes a key. The result is whether it existed, a `bool`.
     pub fn delete<T, K>(&self, key: impl Into<Key<T, K>>) -> Delete {
-        Delete { store: self.clone(), key: key.into().into_text(), only_if: Ok(None), once: None }
+        Delete { store: self.clone(), key: key.into().into_text(), only_if: Ok(None) }
     }
 
     /// Adds to a counter atomically. A missing key counts as 0. The result is the sum, an `i64`.
     ///
     /// Fails with [`Code::NotAnInteger`] or [`Code::IntegerOverflow`].
     pub fn add<K>(&self, key: impl Into<Key<i64, K>>, by: i64) -> Add {
-        Add {
-            store: self.clone(),
-            key: key.into().into_text(),
-            by,
-            ttl: None,
-            max: None,
-            once: None,
-        }
+        Add { store: self.clone(), key: key.into().into_text(), by, ttl: None, max: None }
     }
 
-    async fn write(&self, write: Write, idempotency_key: Option<String>) -> Result<Written> {
+    async fn write(&self, write: Write) -> Result<Written> {
         check_outside_closure()?;
-        if let Some(key) = &idempotency_key
-            && !((1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len())
-                && key.bytes().all(|byte| byte.is_ascii_graphic()))
-        {
-            let detail = format!(
-                "the idempotency key must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII \
-                 characters, without spaces"
-            );
-            return Err(Error::new(Code::InvalidRequest, detail));
-        }
-        self.0.write(write, idempotency_key).await
+        self.0.write(write).await
     }
 
     /// Applies a write of `key`, whose condition must hold.
@@ -69,10 +52,9 @@ impl Store {
         &self,
         (key, only_if): (String, Option<Condition>),
         write: impl FnOnce(String) -> Write,
-        idempotency_key: Option<String>,
     ) -> Result<Written> {
         let condition = only_if.map(|condition| (key.clone(), condition));
-        let written = self.write(write(key), idempotency_key).await?;
+        let written = self.write(write(key)).await?;
         let detail = match condition.filter(|_| written.is_conflict) {
             None => return Ok(written),
             Some((key, Condition::Absent)) => format!("{key:?} already exists"),
@@ -112,7 +94,6 @@ pub struct Put {
     entry: Result<(String, Bytes)>,
     expiry: Result<Expiry>,
     only_if: Result<Option<Condition>>,
-    once: Option<String>,
 }
 
 impl Put {
@@ -143,18 +124,6 @@ impl Put {
     pub fn if_revision(self, revision: u64) -> Self {
         Self { only_if: sole_condition(self.only_if, Condition::Revision(revision)), ..self }
     }
-
-    /// Applies the write at most once, however often and on whichever nodes it is repeated with the
-    /// same `idempotency_key`. A repetition returns the first result, even if that was a conflict.
-    ///
-    /// The key has 1 to 128 visible ASCII characters, and is remembered for `idempotency.window`,
-    /// ten minutes by default. It identifies one write with exactly the same arguments, so these
-    /// must not contain the time or a random number. Any other write with the same key fails with
-    /// [`Code::IdempotencyKeyReused`]. Each principal has its own keys: each authenticated client,
-    /// the public routes, and the jobs together with `Context::store`.
-    pub fn once(self, idempotency_key: impl Into<String>) -> Self {
-        Self { once: Some(idempotency_key.into()), ..self }
-    }
 }
 
 impl IntoFuture for Put {
@@ -165,7 +134,7 @@ impl IntoFuture for Put {
         Box::pin(async move {
             let ((key, value), expiry, only_if) = (self.entry?, self.expiry?, self.only_if?);
             let write = |key| Write::Put { key, value, expiry, only_if };
-            Ok(self.store.write_key((key, only_if), write, self.once).await?.revision)
+            Ok(self.store.write_key((key, only_if), write).await?.revision)
         })
     }
 }
@@ -177,18 +146,12 @@ pub struct Delete {
     store: Store,
     key: Result<String>,
     only_if: Result<Option<Condition>>,
-    once: Option<String>,
 }
 
 impl Delete {
     /// See [`Put::if_revision`].
     pub fn if_revision(self, revision: u64) -> Self {
         Self { only_if: sole_condition(self.only_if, Condition::Revision(revision)), ..self }
-    }
-
-    /// See [`Put::once`].
-    pub fn once(self, idempotency_key: impl Into<String>) -> Self {
-        Self { once: Some(idempotency_key.into()), ..self }
     }
 }
 
@@ -200,7 +163,7 @@ impl IntoFuture for Delete {
         Box::pin(async move {
             let only_if = self.only_if?;
             let write = |key| Write::Delete { key, only_if };
-            Ok(self.store.write_key((self.key?, only_if), write, self.once).await?.is_deleted)
+            Ok(self.store.write_key((self.key?, only_if), write).await?.is_deleted)
         })
     }
 }
@@ -214,7 +177,6 @@ pub struct Add {
     by: i64,
     ttl: Option<Duration>,
     max: Option<i64>,
-    once: Option<String>,
 }
 
 impl Add {
@@ -228,11 +190,6 @@ impl Add {
     pub fn max(self, max: i64) -> Self {
         Self { max: Some(max), ..self }
     }
-
-    /// See [`Put::once`].
-    pub fn once(self, idempotency_key: impl Into<String>) -> Self {
-        Self { once: Some(idempotency_key.into()), ..self }
-    }
 }
 
 impl IntoFuture for Add {
@@ -243,7 +200,7 @@ impl IntoFuture for Add {
         Box::pin(async move {
             let ttl_ms = self.ttl.map(ttl_ms).transpose()?;
             let write = Write::Add { key: self.key?, by: self.by, ttl_ms, max: self.max };
-            self.store.write(write, self.once).await?.sum.ok_or_else(|| {
+            self.store.write(write).await?.sum.ok_or_else(|| {
                 Error::new(Code::Internal, "the store returned no sum")
                     .with_outcome(Outcome::Unknown, false)
             })

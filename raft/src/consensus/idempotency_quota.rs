@@ -3,8 +3,10 @@
 //! Deduplicating a write requires its response to stay cached for the whole idempotency window. To
 //! guarantee that, a leader whose table is full rejects the write before proposing it. A write that
 //! has been proposed is always applied and cached, so in-flight writes (at most
-//! `raft.proposals_max`) may exceed the limit. A sequenced key that replaces a response is accepted
-//! until the memory limit is exceeded by a quarter.
+//! `raft.proposals_max`) may exceed the limit.
+//!
+//! Sequenced keys may exceed the limits, so that ordinary ones cannot crowd them out. A new sequence
+//! may use an eighth more memory, and an existing one, whose reply may grow, a quarter more.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -78,11 +80,12 @@ impl IdempotencyQuota {
         let (principal, _) = IdempotencyKey::split_scope(&idempotency.key);
         let is_full = |state: &State| {
             let table = &state.cached_responses;
-            // A replacement adds no key. Its reply may be larger, so it needs some limit.
-            if state.superseded_responses(&idempotency.key).next().is_some() {
-                let bytes_max = bytes_max.saturating_add(bytes_max / 4);
+            if state.sequence_of(&idempotency.key).is_some() {
+                let is_new = state.superseded_responses(&idempotency.key).next().is_none();
+                let bytes_max = bytes_max.saturating_add(bytes_max / if is_new { 8 } else { 4 });
                 return table.byte_usage.limit_reached(principal, bytes_max).is_some();
             }
+            let bytes_max = bytes_max.saturating_sub(state.once.memory_bytes());
             table.key_usage.limit_reached(principal, keys_max).is_some()
                 || table.byte_usage.limit_reached(principal, bytes_max).is_some()
         };
@@ -186,16 +189,17 @@ mod tests {
     }
 
     #[test]
-    fn full_table_accepts_the_next_key_of_a_sequence() {
+    fn full_table_has_a_reserve_for_sequenced_keys() {
         // The level, the sequence, and the limit as a percentage of the usage.
-        for case in [(10, 1, 100), (10, 1, 75), (10, 2, 100), (9, 1, 100)] {
+        let accepted = [(10, 1, 85), (10, 2, 100)];
+        for case in accepted.into_iter().chain([(10, 1, 75), (10, 2, 85), (9, 1, 100)]) {
             let (mut state, (level, sequence, percent)) = (State::default(), case);
             set_level(&mut state, level);
             apply_at(&mut state, 2, 1000, write(&sequenced_key(1, 1)));
             let quota = new_quota(state.cached_responses.memory_bytes() * percent / 100, 1);
             let next = write(&sequenced_key(sequence, 2));
             let result = quota.check(&StateHandle::new(Arc::new(state)), &Clock::new(None), &next);
-            assert_eq!(result.is_ok(), case == (10, 1, 100), "{case:?}");
+            assert_eq!(result.is_ok(), accepted.contains(&case), "{case:?}");
         }
     }
 

@@ -11,6 +11,7 @@ use hearth_state::command::level::LEVEL_OLDEST;
 use hearth_state::command::op::Op;
 use hearth_state::mvcc::values::read_values;
 use hearth_state::state::contents::State;
+use hearth_state::state::jobs::Bookkeeping;
 use hearth_state::state::{memory, memory_growth};
 use hearth_state::types::member_change::cluster_feature_level;
 use hearth_state::types::write_outcome::{ProposeError, ProposeResult};
@@ -211,7 +212,7 @@ impl Proposer {
     ///
     /// Only the leader enforces this quota, because it differs between machines and versions.
     fn check_memory(&self, command: &Command, op: &Op) -> Result<u64, ProposeError> {
-        let growth_max = memory_growth::growth_bytes(op, None);
+        let growth_max = memory_growth::growth_bytes(op, &self.state.indexes(), None);
         if growth_max == 0 {
             return Ok(0);
         }
@@ -229,8 +230,10 @@ impl Proposer {
         if is_retry(command, &view) {
             return Ok(0);
         }
-        match memory_growth::growth_bytes(op, Some(&view)) {
-            growth if growth <= free => Ok(growth),
+        let quota = bookkeeping(command, op, &view)
+            .map_or(memory_bytes_max, |kind| kind.quota(memory_bytes_max));
+        match memory_growth::growth_bytes(op, &view.indexes, Some(&view)) {
+            growth if growth <= quota.saturating_sub(used + excess + reserved) => Ok(growth),
             _ => Err(ProposeError::MemoryFull { memory_bytes_max }),
         }
     }
@@ -241,7 +244,7 @@ impl Proposer {
     /// - a command whose response must be cached while the idempotency table is full;
     /// - a command that would exceed the quota, or that increases the data size while no quorum has
     ///   enough disk space. Deletes are allowed, and so are overwrites that do not grow the data,
-    ///   until half of the disk reserve is used.
+    ///   until half of the disk reserve is used. The [`Bookkeeping`] of jobs has higher limits.
     ///
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
     fn check_capacity(&self, command: &Command, op: &Op) -> Result<(), ProposeError> {
@@ -266,15 +269,20 @@ impl Proposer {
             Op::Compact { .. } => return Ok(()),
             _ => (view.growth_bytes(op), view.writes_value(op)),
         };
+        let bookkeeping = bookkeeping(command, op, &view);
         if let Some(disk) = shortage
-            && (growth > 0 || writes_value && disk.is_critical())
+            && match bookkeeping {
+                Some(kind) => kind == Bookkeeping::Failure && disk.is_critical(),
+                None => growth > 0 || writes_value && disk.is_critical(),
+            }
         {
             return Err(ProposeError::LowDiskSpace {
                 free_bytes: disk.free_bytes,
                 free_min: disk.free_min,
             });
         }
-        if growth > 0 && view.data_bytes.saturating_add_signed(growth) > data_bytes_max {
+        let quota = bookkeeping.map_or(data_bytes_max, |kind| kind.quota(data_bytes_max));
+        if growth > 0 && view.data_bytes.saturating_add_signed(growth) > quota {
             return Err(ProposeError::StorageFull { data_bytes_max });
         }
         // Deletes add to the history, and must not fill the disk faster than it is compacted. The
@@ -295,4 +303,9 @@ fn is_retry(command: &Command, state: &State) -> bool {
         return false;
     };
     state.cached_responses.contains_unexpired(&idempotency.key, state.clock_ms)
+}
+
+/// Classifies a command that has been validated.
+fn bookkeeping(command: &Command, op: &Op, state: &State) -> Option<Bookkeeping> {
+    state.bookkeeping(&command.context().ok()?.submitter, op)
 }

@@ -12,7 +12,9 @@ use hearth_state::fs;
 use hearth_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
 use hearth_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State};
 use hearth_state::state::history::History;
+use hearth_state::state::indexes::INDEX_PREFIX;
 use hearth_state::state::locks::lock_name_of_key;
+use hearth_state::state::once::is_once_key;
 use hearth_state::sys::free_disk_bytes;
 use hearth_state::types::id_codec::{LogIdV1, VoteV1};
 use hearth_state::types::member::Member;
@@ -256,6 +258,12 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
             continue;
         } else if *key == APPLICATION_KEY {
             // The data still belongs to its application, whichever program restores it.
+            continue;
+        } else if key.starts_with(INDEX_PREFIX.as_bytes()) {
+            // The rows keep their terms, so even a build or a drop continues where it was.
+            continue;
+        } else if is_once_key(key) {
+            // The writes of its request are kept, so a repetition must not apply them again.
             continue;
         } else if key.is_internal() {
             locks.extend(lock_name_of_key(key));

@@ -15,6 +15,7 @@ use hearth_state::command::key::{INTERNAL_KEY_PREFIX, Key};
 use hearth_state::command::op::{Op, Txn, TxnOp};
 use hearth_state::state::contents::State;
 use hearth_state::state::history::Changes;
+use hearth_state::state::index_trees::IndexTrees;
 use hearth_state::state::record::{Metadata, Record};
 use hearth_state::state::value_reads::ReadMode;
 use hearth_state::types::id_codec::LogIdV1;
@@ -222,10 +223,10 @@ impl Replay {
                 let digest = ValueRef::new(0, &zeros).digest;
                 self.substitutes.insert((key.clone(), digest));
                 changes.reads.prefetched.insert(value.address, zeros.into());
-                changes.reads.trusts_digests = true;
                 has_substitute = true;
             }
         }
+        changes.reads.trusts_digests |= has_substitute;
         has_substitute
     }
 
@@ -268,6 +269,8 @@ impl Replay {
 /// Copies the live values of `state` to `importer`, and points its records at the copies. The
 /// history is left behind.
 fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<()> {
+    // The trees would keep the old records in memory. The new cluster builds them when it starts.
+    state.index_trees = IndexTrees::default();
     let keys: Vec<_> = state.keys.iter().map(|(key, _)| key.clone()).collect();
     for key in keys {
         let Some(old) = state.pin(&key) else {
@@ -277,16 +280,44 @@ fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<
         // The state hash depends on whether the value is inline.
         let bytes_max = old.inline_value().map_or(0, <[u8]>::len);
         let record = Record::import(&key, Metadata::clone(&old), &value, bytes_max, importer)?;
-        state.keys.insert(key, record);
+        state.keys.insert(key, record.with_terms(old.encoded_terms()));
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use hearth_state::command::level::LEVEL_LATEST;
+    use hearth_state::command::op::Attachment;
+    use hearth_state::state::record::ValueV1;
     use tempfile::TempDir;
 
     use super::*;
+    use crate::testing::fixtures::{apply_next, plain, put, set_level, txn_of};
+
+    #[test]
+    fn replay_refuses_the_duplicate_of_a_lost_value() {
+        let (mut state, mut replay) = (State::default(), Replay::default());
+        let row = format!(r#"{{"a":1}}{:600}"#, "").into_bytes();
+        set_level(&mut state, LEVEL_LATEST);
+        apply_next(&mut state, Op::CreateIndex { name: "t/:unique:a".into() });
+        apply_next(&mut state, put("t/lost", &row));
+        let old = state.get("t/lost").unwrap().clone();
+        let lost =
+            Record::new(Metadata::clone(&old), ValueV1::Stored(ValueRef::new(1 << 40, &row)));
+        state.keys.insert("t/lost".into(), lost.with_terms(old.encoded_terms()));
+
+        let (key, session) = ("t/lost".into(), Attachment::Detached);
+        let touch = txn_of([TxnOp::Set { key, value: None, session, return_previous: false }]);
+        for op in [&touch, &touch, &put("t/duplicate", &row)] {
+            let log_id = LogId::new_term_index(1, state.applied_index() + 1);
+            let payload = EntryPayload::Normal(plain(op).into());
+            replay.apply(&mut state, Entry { log_id, payload }).unwrap();
+        }
+        assert_eq!(state.get("t/lost").unwrap().version, 3);
+        assert_eq!(replay.omit_damaged_keys(&mut state), BTreeSet::from(["t/lost".into()]));
+        assert_eq!((state.count_prefix("t/"), state.index_trees), (0, IndexTrees::default()));
+    }
 
     async fn create_node(dir: &Path) -> NewCluster {
         let data_dir = Arc::new(DataDir::open(dir, "n1").unwrap().0);

@@ -12,6 +12,7 @@ use hearth_state::state::contents::View;
 use hearth_state::types::write_outcome::CommittedWrite;
 
 use crate::RangeRequest;
+use crate::simulation::application;
 use crate::simulation::cluster::{Cluster, Name, value_of};
 use crate::simulation::faulty_clients;
 use crate::simulation::history::{
@@ -42,6 +43,7 @@ pub(super) async fn run(
     tokio::join!(
         probe_service(node, store, cluster),
         join_all(clients),
+        application::run(node, 5 * pause_ms_max, store, &cluster.world),
         faulty_clients::run(node, 4 * pause_ms_max, store, &cluster.world)
     )
     .0

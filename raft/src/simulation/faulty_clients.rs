@@ -45,7 +45,7 @@ pub(super) async fn run(node: &str, pause_ms_max: u64, store: &RaftStore, world:
 }
 
 /// Repeats `step` until the workload ends. Each run of `step` stops at its first error.
-async fn repeat(world: &World, pause_ms_max: u64, step: impl AsyncFn() -> Option<()>) {
+pub(super) async fn repeat(world: &World, pause_ms_max: u64, step: impl AsyncFn() -> Option<()>) {
     while !world.has_workload_ended.get() {
         sleep(Duration::from_millis(random_below(pause_ms_max))).await;
         step().await;

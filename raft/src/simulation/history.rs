@@ -11,6 +11,12 @@ use crate::simulation::list_append::Transaction;
 
 /// Counters that are always incremented in one transaction, and so must always be equal.
 pub(super) const LINKED_COUNTERS: [&str; 3] = ["together/a", "together/b", "together/c"];
+/// The prefix of the counters that exactly-once requests increment, by request.
+pub(super) const REQUEST_EFFECTS: &str = "requested/";
+/// The same for the jobs that those requests enqueue.
+pub(super) const JOB_EFFECTS: &str = "completed/";
+/// The lock of the queue, and the prefix of its rows.
+pub(super) const QUEUE: &str = "hearth/queues/mail";
 
 /// Returns a value that consists of `copies` copies of `label`, each on its own line.
 pub(super) fn labelled_value(label: &str, copies: usize) -> Bytes {
@@ -65,6 +71,8 @@ pub(super) enum ClientOp {
     AbandonedWait { token: u64, was_granted: bool, cancelled: bool, granted: Option<bool> },
     /// A list-append transaction. It replaces an earlier record with the same ID.
     Transacted { id: u64, transaction: Transaction },
+    /// An exactly-once request was performed or replayed.
+    Responded { request: u64, response: String },
     /// Revoked an API token.
     Revoked { id: String, revision: u64 },
     /// Wrote with an API token.
@@ -87,6 +95,7 @@ impl ClientOp {
             | Self::UsedToken { revision, .. } => *revision,
             Self::LinkedAddSent
             | Self::Transacted { .. }
+            | Self::Responded { .. }
             | Self::Renewed { .. }
             | Self::AbandonedWait { .. }
             | Self::RefusedToken { .. }

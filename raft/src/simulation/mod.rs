@@ -23,6 +23,7 @@
 //!     cargo test --workspace --lib no_seed_breaks -- --nocapture
 //! ```
 
+mod application;
 mod clients;
 mod cluster;
 mod damage;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hearth_state::command::index::IndexViolation;
 use hearth_state::command::reply::Rejection;
 use hearth_state::state::event::EventId;
 use hearth_state::storage_error::is_corruption;
@@ -125,6 +126,10 @@ pub enum WriteError {
     /// The replicated state does not permit the write. The write was not applied.
     #[error(transparent)]
     Rejected(Rejection),
+    /// An index refused the write. Neither it nor another attempt with the same idempotency key was
+    /// applied.
+    #[error(transparent)]
+    Index(IndexViolation),
     /// The write would exceed the memory quota. The write was not applied.
     #[error(
         "the write would exceed storage.memory_bytes_max ({memory_bytes_max} bytes). Delete keys, \

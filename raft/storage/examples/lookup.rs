@@ -52,6 +52,20 @@ enum Item<'a> {
         _revisions: [u64; 2],
         ages: &'a [u8],
     },
+    // These do not occur in the two trees, but bincode identifies a variant by its number.
+    CachedResponse,
+    KeyRemoved,
+    AgesRemoved,
+    CachedResponseRemoved,
+    Meta,
+    End,
+    StoredValue,
+    /// A key with its sort keys in secondary indexes.
+    IndexedKey {
+        key: &'a [u8],
+        record: Record<'a>,
+        _terms: &'a [u8],
+    },
 }
 
 #[derive(Deserialize)]
@@ -168,7 +182,9 @@ pub fn find(db: &sled::Db, tree: &str, name: &[u8]) -> Result<Option<String>> {
     let mut all_ages = Vec::new();
     for item in items {
         match item {
-            Item::Key { key, record } if key == name => return Ok(Some(describe(&record))),
+            Item::Key { key, record } | Item::IndexedKey { key, record, .. } if key == name => {
+                return Ok(Some(describe(&record)));
+            }
             Item::Ages { name: found, ages, .. } if found == name => {
                 all_ages.extend_from_slice(ages);
             }

@@ -5,6 +5,9 @@
 //! nothing. Each replica takes a view right after applying it and hashes the view's contents. Two
 //! replicas are equal if both hashes match at the same entry.
 //!
+//! **Secondary indexes.** A record's hash is added once more for each of its terms, and subtracted
+//! for each of its entries in an index. These cancel out only if the indexes match the records.
+//!
 //! **Resource use.** Only the latest hash check matters, so a new one cancels the previous one. The
 //! view is released as soon as hashing ends, so it retains only the data overwritten in the
 //! meantime. Hashing runs on a low-priority thread that is throttled to a 50% duty cycle.
@@ -114,12 +117,14 @@ fn digest(
 ) -> Option<StateDigest> {
     let mut throttle = Throttle::new(throttle_control);
     let mut recomputed = 0_u64;
-    for (number, entry) in items::entries(view, items::START).enumerate() {
-        recomputed = recomputed.wrapping_add(match entry {
-            StateEntry::Key(key, record) => record.hash(key),
-            StateEntry::Ages(name, list) => hash::of_age_list(name, list),
-            StateEntry::CachedResponse(response) => hash::of_cached_response(response),
-        });
+    let contents = items::entries(view, items::START).map(|entry| match entry {
+        StateEntry::Key(key, it) => it.hash(key).wrapping_mul(1 + it.terms().count() as u64),
+        StateEntry::Ages(name, list) => hash::of_age_list(name, list),
+        StateEntry::CachedResponse(response) => hash::of_cached_response(response),
+    });
+    let index_entries = view.index_trees.entry_hashes().map(u64::wrapping_neg);
+    for (number, hash) in contents.chain(index_entries).enumerate() {
+        recomputed = recomputed.wrapping_add(hash);
         if number % ENTRIES_PER_CHECK == 0 {
             throttle.pause();
             if !should_continue() {
@@ -137,7 +142,7 @@ mod tests {
     use hearth_state::state::record::{Metadata, Record, ValueV1};
 
     use super::*;
-    use crate::testing::fixtures::{apply_next, put, sample_state};
+    use crate::testing::fixtures::{apply_next, put, sample_state, set_term};
 
     /// Returns a copy of `state` with one bit flipped in the value of `key`.
     fn with_bit_flip(state: &State, key: &str) -> State {
@@ -185,6 +190,23 @@ mod tests {
         checks.start(Arc::new(state));
         assert_eq!(checks.status_at(first), None);
         assert!(wait_for_digest(&checks, first + 1).await.is_consistent());
+    }
+
+    #[test]
+    fn detects_wrong_terms_and_index_entries() {
+        let mut state = sample_state();
+        set_term(&mut state, "a", 0, Some("1"));
+        set_term(&mut state, "large", 0, Some("2"));
+        for (key, id, term) in
+            [("a", 0, None), ("a", 0, Some("3")), ("a", 1, Some("1")), ("a/b", 0, Some("1"))]
+        {
+            let mut other = state.clone();
+            set_term(&mut other, key, id, term);
+            assert!(is_memory_intact(&other), "{key} {id} {term:?}");
+            let wrong_term = State { hash: state.hash, ..other.clone() };
+            let wrong_tree = State { index_trees: other.index_trees, ..state.clone() };
+            assert!(![wrong_term, wrong_tree].iter().any(is_memory_intact), "{key} {id} {term:?}");
+        }
     }
 
     #[test]

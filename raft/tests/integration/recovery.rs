@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hearth_raft::{
     BackupReader, ClusterOrigin, Member, NewCluster, Op, OpenError, RaftStore, StoreOptions,
-    SurvivingNode, TokenPolicy, Txn, TxnOp, rejoin, restore,
+    SurvivingNode, TokenPolicy, Txn, TxnOp, WriteError, once_key, rejoin, restore,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -225,6 +225,7 @@ async fn check_new_cluster(dir: &Path, cluster: &NewCluster, value: &[u8]) {
     assert!(view.revision() >= cluster.revision && view.applied_index() >= cluster.revision);
     let record = view.pin("large").unwrap();
     assert_eq!(record.version, 2);
+    assert!(view.once_count() == 1 && view.once.memory_bytes() > 0);
     assert_eq!(store.read_value(&record).await.unwrap(), value);
     close(store).await;
 }
@@ -274,7 +275,7 @@ async fn small_values_of_a_large_store_stay_on_disk() {
 }
 
 #[tokio::test]
-async fn restore_and_recovery_keep_large_values() {
+async fn restore_and_recovery_keep_large_values_and_once_records() {
     let dir = TempDir::new().unwrap();
     let [source, backup, restored] = ["source", "backup", "new"].map(|name| dir.path().join(name));
     let store = open(&source).await.unwrap();
@@ -282,6 +283,7 @@ async fn restore_and_recovery_keep_large_values() {
         let op = Op::put("large", vec![byte; 5000]);
         store.write(&op).await.unwrap();
     }
+    store.write(&Op::put(once_key([0; 13]), "result")).await.unwrap();
     let view = store.linearizable_view().await.unwrap();
     store.backup(view).save(backup.clone()).await.unwrap();
     close(store).await;
@@ -297,6 +299,42 @@ async fn restore_and_recovery_keep_large_values() {
     // The new cluster must not depend on the old files.
     remove(cluster.previous_data.as_ref().unwrap());
     check_new_cluster(&source, &cluster, &[2; 5000]).await;
+}
+
+#[tokio::test]
+async fn restore_and_recovery_keep_indexes() {
+    let dir = TempDir::new().unwrap();
+    let [source, backup, restored] = ["source", "backup", "new"].map(|name| dir.path().join(name));
+    let row = |a: usize| format!(r#"{{"a":{a}}}{:a$}"#, "");
+    let store = open(&source).await.unwrap();
+    store.write(&Op::CreateIndex { name: "t/:unique:a".into() }).await.unwrap();
+    let session = store.write(&Op::open_session(None, 600_000)).await.unwrap().revision;
+    for (a, session) in [(1, None), (2, Some(session)), (5000, None)] {
+        let (key, value) = (format!("t/{a}").into(), row(a).into());
+        let then =
+            vec![TxnOp::Put { key, value, content_type: String::new(), ttl_ms: None, session }];
+        store
+            .write(&Op::Txn(Txn { conditions: Vec::new(), then, or_else: Vec::new() }))
+            .await
+            .unwrap();
+    }
+    assert_eq!(store.linearizable_view().await.unwrap().index_statuses()[0].entries, 3);
+    store.backup(store.linearizable_view().await.unwrap()).save(backup.clone()).await.unwrap();
+    close(store).await;
+
+    let (backup, member) = (BackupReader::open(&backup).unwrap(), Member::new("n1", "h:1"));
+    restore(backup, &restored, member, ClusterOrigin::Operator, TokenPolicy::Drop).await.unwrap();
+    SurvivingNode::inspect(&source).await.unwrap().recover(TokenPolicy::Drop).await.unwrap();
+    for dir in [restored, source] {
+        let store = open(&dir).await.unwrap();
+        for a in [1, 5000] {
+            let result = store.write(&Op::put("t/new", row(a))).await;
+            assert!(matches!(result, Err(WriteError::Index(_))), "{result:?}");
+        }
+        // This value left the index with its session.
+        store.write(&Op::put("t/new", row(2))).await.unwrap();
+        close(store).await;
+    }
 }
 
 #[tokio::test]

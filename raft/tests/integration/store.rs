@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hearth_raft::{
-    EventId, KeyRange, MemberRole, Op, OpenError, RaftStore, RangeRequest, Reply, StoreOptions,
-    WatchError, WatchOutcome, Watcher, WriteError,
+    EventId, IndexState, KeyRange, MemberRole, Op, OpenError, RaftStore, RangeRequest, Reply,
+    StoreOptions, Txn, TxnOp, WatchError, WatchOutcome, Watcher, WriteError,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -344,4 +344,45 @@ async fn history_and_open_watcher_survive_snapshot_install() {
     drop((watcher, new_watcher));
     close(learner).await;
     close(leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn index_is_built_only_if_it_fits_in_memory() {
+    const NAME: &str = "t/:unique:a";
+    let dir = TempDir::new().unwrap();
+    let (store, _) = open_with(dir.path(), |it| it.memory_bytes_max = 600_000).await.unwrap();
+    let json = |n| format!(r#"{{"a":"{n:500}"}}{:20}"#, "");
+    for batch in 0..10 {
+        let then = (0..120).map(|n| TxnOp::PutKeepingExpiry {
+            key: format!("t/{batch}/{n}").into(),
+            value: json(120 * batch + n).into(),
+            content_type: String::new(),
+        });
+        store.write(&Op::Txn(Txn { then: then.collect(), ..Txn::default() })).await.unwrap();
+    }
+    let status =
+        async |store: &RaftStore| store.linearizable_view().await.unwrap().index_status(NAME);
+    let build = async |store: &RaftStore| {
+        store.write(&Op::CreateIndex { name: NAME.into() }).await.unwrap();
+        wait_until("the build", async || {
+            status(store).await.unwrap().state != IndexState::Building
+        })
+        .await;
+        status(store).await.map(|status| (status.state, status.entries)).unwrap()
+    };
+    let failed = build(&store).await;
+    assert!(matches!(&failed, (IndexState::Failed(it), 0) if it.contains("memory")), "{failed:?}");
+    close(store).await;
+
+    let (store, _) = open_with(dir.path(), |_| ()).await.unwrap();
+    assert_eq!(build(&store).await, (IndexState::Ready, 1200));
+    assert!(matches!(store.write(&Op::put("t/", json(7))).await, Err(WriteError::Index(_))));
+    close(store).await;
+
+    let full = |it: &mut StoreOptions| (it.data_bytes_max, it.memory_bytes_max) = (1000, 1000);
+    let (store, _) = open_with(dir.path(), full).await.unwrap();
+    store.write(&Op::CreateIndex { name: "empty/:by:a".into() }).await.unwrap();
+    store.write(&Op::DropIndex { name: NAME.into() }).await.unwrap();
+    wait_until("the drop", async || status(&store).await.is_none()).await;
+    close(store).await;
 }

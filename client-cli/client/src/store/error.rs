@@ -16,7 +16,9 @@ pub(super) fn needs_upgrade(problem: &Problem) -> bool {
         "Upgrade every member",
         OLD_TXN_LIMIT,
     ];
-    matches!(problem.status, 400 | 413) && TEXTS.iter().any(|text| problem.detail.contains(text))
+    matches!(problem.status, 400 | 413)
+        && problem.index.is_none()
+        && TEXTS.iter().any(|text| problem.detail.contains(text))
 }
 
 impl From<ClientError> for Error {
@@ -35,6 +37,7 @@ impl From<ClientError> for Error {
                     problem.outcome,
                     problem.retryable && problem.outcome == Outcome::NotApplied,
                 );
+                let error = problem.index.iter().fold(error, Self::with_index);
                 return problem.retry_after.into_iter().fold(error, Self::with_retry_after);
             }
             ClientError::Unreachable { .. } => Code::NoLeader,

@@ -15,8 +15,11 @@
 //! ```
 
 mod attempt;
+mod commit;
 mod error;
 pub(crate) mod queue;
+mod read_set;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -31,8 +34,9 @@ use hearth_store::backend::{
     Projection, SequencedKey, Write, Written,
 };
 pub use hearth_store::{
-    Add, Code, Delete, Entry, Error, Event, Events, Get, Id, Key, List, Name, NamePart, NamePrefix,
-    Outcome, Put, Result, Store, Table, ToName, Transaction, TransactionPut, Watch,
+    Add, Argument, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry, Error, Event,
+    Events, Get, Id, Index, Key, List, Name, NamePart, NamePrefix, Outcome, Put, Queue, Result,
+    Selection, Store, Table, ToName, Transaction, TransactionPut, Watch,
 };
 
 use crate::client::Client;
@@ -54,8 +58,12 @@ impl Client {
     /// [`Code::LockLost`]. Transactions that conflict on a key take turns, so a busy key commits
     /// once per two round trips.
     ///
-    /// Until an upgrade from 0.4.0 is committed, a transaction keeps a TTL by setting the remaining
-    /// time again, which delays the expiry by the duration of the commit.
+    /// An index can be read only at the current revision. Its query therefore restarts the closure
+    /// if an earlier read has changed, even if the closure writes nothing. After 1,000 reads of
+    /// pages and missing keys, any write to the index's table restarts it instead.
+    ///
+    /// Until an upgrade from 0.4.0 is committed, a transaction of several keys keeps a TTL by setting
+    /// the remaining time again, which delays the expiry by the duration of the commit.
     pub fn store(&self) -> Store {
         Store::new(Arc::new(RemoteStore(self.clone())))
     }
@@ -72,42 +80,13 @@ impl Backend for RemoteStore {
     }
 
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {
-        Box::pin(async move {
-            let txn::Range { prefix, start, end } = to_range(request.range);
-            let is_count = request.projection == Projection::Count;
-            let options = ListOptions {
-                prefix: prefix.unwrap_or_default(),
-                start,
-                end,
-                offset: request.offset,
-                after: request.after,
-                revision: request.revision,
-                page_keys_max: Some(if is_count { 1 } else { request.limit }),
-                reverse: request.is_reverse,
-                count: is_count,
-                values: request.projection == Projection::Entries,
-                consistency: consistency(request.is_local),
-                ..ListOptions::default()
-            };
-            let page = self.0.kv_list(&options).await?;
-            let entries = page.items.into_iter().filter(|_| !is_count).map(|item| {
-                let (name, value) =
-                    (key_text(item.key, item.binary_key)?, item.value.unwrap_or_default());
-                Ok(backend::entry(name, value, item.revision, item.expires_in))
-            });
-            Ok(Page {
-                revision: page.revision,
-                entries: entries.collect::<Result<_>>()?,
-                has_more: page.next.is_some(),
-                count: page.count.unwrap_or_default(),
-            })
-        })
+        Box::pin(self.page(request, &[]))
     }
 
-    fn write(&self, write: Write, once: Option<String>) -> BoxFuture<'_, Result<Written>> {
+    fn write(&self, write: Write) -> BoxFuture<'_, Result<Written>> {
         Box::pin(async move {
             let sequenced = SequencedKey::acquire();
-            let key = parse_key(&once.unwrap_or_else(|| sequenced.to_string()))?;
+            let key = parse_key(sequenced.as_str())?;
             match self.send(write, key).await {
                 Err(error) if error.has_code(Code::PreconditionFailed) => {
                     Ok(Written { is_conflict: true, ..Written::default() })
@@ -136,6 +115,42 @@ impl Backend for RemoteStore {
 }
 
 impl RemoteStore {
+    /// Reads a page, which also has a count if it has an offset. Only an index takes `conditions`.
+    async fn page(&self, request: PageRequest, conditions: &[txn::Condition]) -> Result<Page> {
+        let index = request.range.index.clone();
+        let txn::Range { prefix, start, end } = to_range(request.range);
+        let is_count = request.projection == Projection::Count;
+        let options = ListOptions {
+            prefix: prefix.unwrap_or_default(),
+            start,
+            end,
+            offset: request.offset,
+            after: request.after,
+            revision: request.revision,
+            page_keys_max: Some(if is_count { 1 } else { request.limit }),
+            reverse: request.is_reverse,
+            count: is_count || request.offset > 0,
+            values: request.projection == Projection::Entries,
+            consistency: consistency(request.is_local),
+            ..ListOptions::default()
+        };
+        let page = match index {
+            Some(index) => self.0.query_index(&index, &options, conditions).await?,
+            None => self.0.kv_list(&options).await?,
+        };
+        let entries = page.items.into_iter().filter(|_| !is_count).map(|item| {
+            let (name, value) =
+                (key_text(item.key, item.binary_key)?, item.value.unwrap_or_default());
+            Ok(backend::entry(name, value, item.revision, item.expires_in))
+        });
+        Ok(Page {
+            revision: page.revision,
+            entries: entries.collect::<Result<_>>()?,
+            has_more: page.next.is_some(),
+            count: page.count.unwrap_or_default(),
+        })
+    }
+
     async fn send(
         &self,
         write: Write,
@@ -199,7 +214,7 @@ fn parse_key(key: &str) -> Result<IdempotencyKey> {
 }
 
 /// Uses either a prefix or bounds where possible, because release 0.4.0 rejects the combination.
-fn to_range(KeyRange { prefix, start, end }: KeyRange) -> txn::Range {
+fn to_range(KeyRange { prefix, start, end, .. }: KeyRange) -> txn::Range {
     if start == prefix && end.is_none() && !prefix.is_empty() {
         return txn::Range { prefix: Some(prefix), ..txn::Range::default() };
     }

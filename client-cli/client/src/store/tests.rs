@@ -42,7 +42,7 @@ fn combines_a_prefix_with_bounds_only_if_its_successor_is_not_text() {
         ("", "", None, [Some(""), Some(""), None]),
     ] {
         let (prefix, start, end) = (prefix.into(), start.into(), end.map(Into::into));
-        let range = to_range(KeyRange { prefix, start, end });
+        let range = to_range(KeyRange { index: None, prefix, start, end });
         assert_eq!([&range.prefix, &range.start, &range.end].map(Option::as_deref), expected);
     }
 }
@@ -80,7 +80,7 @@ async fn keeps_a_ttl_on_the_previous_release() {
     let put =
         |key: &str| Operation::Put { key: key.into(), value: "1".into(), expiry: Expiry::Keep };
     let (keys, operations) = (vec![("a".into(), None)], vec![put("a"), put("b")]);
-    assert!(attempt.commit(Commit { keys, ranges: Vec::new(), operations }).await.unwrap());
+    assert!(attempt.commit(Commit { keys, operations, ..Commit::default() }).await.unwrap());
 
     let sent: Value = serde_json::from_slice(&server.requests()[3].body).unwrap();
     assert_eq!(sent["if"], json!([{"key": "a", "revision": 0}, {"key": "b", "revision": 3}]));
@@ -92,9 +92,22 @@ async fn keeps_a_ttl_on_the_previous_release() {
 }
 
 #[tokio::test]
+async fn keeps_the_exact_expiry_of_a_single_key_on_the_previous_release() {
+    let server =
+        MockServer::start(vec![unknown_field(), rejection(412, "precondition_failed")]).await;
+    let put = Operation::Put { key: "a".into(), value: "1".into(), expiry: Expiry::Keep };
+    let commit =
+        Commit { keys: vec![("a".into(), Some(3))], operations: vec![put], ..Commit::default() };
+    assert!(!begin(server.client()).await.commit(commit).await.unwrap());
+    assert_eq!(server.request_lines()[1], "PUT /v1/kv/a?keep_expiry=true");
+    assert_eq!(server.header_values("if-match").last().unwrap(), "\"3\"");
+}
+
+#[tokio::test]
 async fn a_range_on_the_previous_release_names_the_upgrade() {
     let server = MockServer::start(vec![unknown_field()]).await;
-    let ranges = vec![(KeyRange { prefix: "a".into(), start: "a".into(), end: None }, 0)];
+    let ranges =
+        vec![(KeyRange { index: None, prefix: "a".into(), start: "a".into(), end: None }, 0)];
     let result = begin(server.client()).await.commit(Commit { ranges, ..Commit::default() }).await;
     assert!(result.unwrap_err().detail().ends_with("hearth cluster upgrade --commit"));
 }
@@ -109,4 +122,82 @@ async fn a_queue_outlasts_stuck_and_cancelled_transactions() {
     while queues.is_busy("k") {
         tokio::task::yield_now().await;
     }
+}
+
+fn index_query() -> PageRequest {
+    let index = Some("t/:by:a".into());
+    PageRequest {
+        range: KeyRange { index, prefix: "s".into(), start: "s".into(), end: None },
+        after: None,
+        offset: 0,
+        revision: None,
+        limit: 1,
+        is_reverse: false,
+        projection: Projection::Keys,
+        is_local: false,
+    }
+}
+
+fn page(revision: u64, count: u64) -> Reply {
+    json(&json!({"revision": revision, "items": [], "count": count}).to_string())
+}
+
+fn conditions(server: &MockServer, request: usize) -> Value {
+    serde_json::from_slice::<Value>(&server.requests()[request].body).unwrap()["if"].take()
+}
+
+#[tokio::test]
+async fn a_query_carries_every_earlier_read_and_advances_the_revision() {
+    let changed = rejection(412, "precondition_failed");
+    let server =
+        MockServer::start(vec![missing(), missing(), page(9, 3), missing(), changed]).await;
+    let attempt = begin(server.client()).await;
+    attempt.get("a".into()).await.unwrap();
+    let mut suspended = attempt.get("b".into());
+    assert!((&mut suspended).now_or_never().is_none());
+    let beyond_the_end = PageRequest { offset: 5, ..index_query() };
+    tokio::try_join!(attempt.list(beyond_the_end), attempt.get("c".into())).unwrap();
+    assert!(attempt.list(index_query()).await.unwrap_err().is_conflict());
+
+    assert_eq!(
+        conditions(&server, 2),
+        json!([{"key": "a", "revision": 0}, {"key": "b", "revision": 0}])
+    );
+    assert_eq!(server.request_lines()[3], "GET /v1/kv/c?revision=9&consistency=local");
+    let range = json!({"index": "t/:by:a", "prefix": "s", "start": null, "end": null,
+        "revision": 9, "count": 3});
+    assert_eq!(conditions(&server, 4)[0]["unchanged"], range);
+}
+
+#[test]
+fn only_existing_keys_are_validated_after_the_page() {
+    for (existing, missing, key_bytes, expected) in [
+        (1500, 1000, 4, Some(vec![1000, 1000, 500])),
+        (0, 1001, 4, None),
+        (30, 0, 16_384, Some(vec![21, 9])),
+    ] {
+        let mut reads = read_set::ReadSet::default();
+        for number in 0..existing + missing {
+            reads.record_key(format!("{number:key_bytes$}"), (number < existing).then_some(1));
+        }
+        let requests = reads.to_requests(7);
+        assert!(
+            requests
+                .iter()
+                .flatten()
+                .skip(1)
+                .flat_map(|it| &it[1..])
+                .all(|it| it.revision == Some(1))
+        );
+        assert_eq!(requests.map(|it| it.iter().map(Vec::len).collect()), expected);
+    }
+}
+
+#[tokio::test]
+async fn an_index_on_the_previous_release_names_the_upgrade() {
+    let body = r#"{"code":"not_found","detail":"no endpoint at /v1/indexes/t%2F%3Aby%3Aa"}"#;
+    let server = MockServer::start(vec![text_reply(404, "application/problem+json", body)]).await;
+    let error = begin(server.client()).await.list(index_query()).await.unwrap_err();
+    assert_eq!(error.code(), Code::IndexUnavailable);
+    assert!(error.detail().ends_with("hearth cluster upgrade --commit"));
 }

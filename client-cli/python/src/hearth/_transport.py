@@ -123,6 +123,8 @@ class Transport:
                     code, unknown = problem["code"], problem["outcome"] == "unknown"
                     failures[url] = f"{code}: {problem['detail']}"
                     retry = problem["retryable"] or unknown and not is_write
+                    # The refusal of an index is cached under the key, so it covers every attempt.
+                    uncertain &= "index" not in problem
                 else:
                     # The response is from a proxy, whose server errors may hide a node's response.
                     failures[url] = f"status {response.status_code}: {response.text[:200]}"

@@ -150,7 +150,7 @@ async fn txn_cost(call: &Call, summary: &TxnSummary) -> Result<Cost, Error> {
     let mut cost = summary.accesses / 2;
     if !summary.scans.is_empty() {
         let view = call.store().await?.unchecked_view();
-        let keys = summary.scans.iter().flat_map(|range| view.range(range));
+        let keys = summary.scans.iter().flat_map(|range| view.client_keys(range));
         cost += keys.take(COST_PROBE_KEYS_MAX).count();
     }
     Ok(Cost(cost))
@@ -159,7 +159,8 @@ async fn txn_cost(call: &Call, summary: &TxnSummary) -> Result<Cost, Error> {
 /// Estimates the size of a transaction's reply from the local state, up to `bytes_max`.
 fn reply_bytes(store: &RaftStore, summary: &TxnSummary, bytes_max: usize) -> usize {
     let view = store.unchecked_view();
-    let pairs = summary.returned.iter().flat_map(|(range, limit)| view.range(range).take(*limit));
+    let pairs =
+        summary.returned.iter().flat_map(|(range, limit)| view.client_keys(range).take(*limit));
     let mut sizes = pairs.map(|(key, it)| ENTRY_OVERHEAD_BYTES + key.len() + it.value_bytes());
     let bytes: usize = sizes.by_ref().take(COST_PROBE_KEYS_MAX).sum();
     if summary.has_past_read || sizes.next().is_some() { bytes_max } else { bytes.min(bytes_max) }

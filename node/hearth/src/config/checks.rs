@@ -133,6 +133,7 @@ fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
         ("http.queue_timeout", s.http_queue_timeout),
         ("storage.checkpoint_interval", s.storage_checkpoint_interval),
         ("history.retention", s.history_retention),
+        ("idempotency.once_window", s.idempotency_once_window),
         ("watch.heartbeat_interval", s.watch_heartbeat_interval),
         ("etcd.progress_notify_interval", s.etcd_progress_notify_interval),
     ];

@@ -46,6 +46,7 @@ pub struct NodeOptions {
     pub(crate) shutdown_timeout: Duration,
     pub(crate) log: LogConfig,
     pub(crate) slow_request_threshold: Duration,
+    pub(crate) once_window: Duration,
     /// `None` if tracing is disabled.
     pub(crate) traces: Option<TraceOptions>,
     /// Maximum number of concurrent log and diagnostics requests.
@@ -157,6 +158,7 @@ impl NodeOptions {
             shutdown_timeout: s.shutdown_timeout,
             log: log_config(s, program)?,
             slow_request_threshold: s.log_slow_request,
+            once_window: s.idempotency_once_window,
             traces: trace_options(s),
             log_readers_max: s.log_readers_max,
             redacted_toml: String::new(),

@@ -462,6 +462,10 @@ keys! {
         /// Time to cache the response to a write with an Idempotency-Key
         #[arg(default_value = "10m", value_name = "TIME", value_parser = parse_duration)]
         pub idempotency_window: Duration,
+        /// Time to keep the results of an application's exactly-once routes. They count towards
+        /// idempotency.bytes_max
+        #[arg(default_value = "1h", value_name = "TIME", value_parser = parse_duration)]
+        pub idempotency_once_window: Duration,
         /// Maximum memory per node for cached responses, about 140 bytes each. When it is full,
         /// writes with an Idempotency-Key get 429. Required size: writes with an Idempotency-Key
         /// per second x idempotency.window in seconds x 140 bytes. The default is lowered to 1/16
@@ -469,7 +473,7 @@ keys! {
         #[arg(default_value = "1GiB", value_name = "SIZE", value_parser = parse_size)]
         pub idempotency_bytes_max: ByteSize,
         /// Maximum number of cached responses. When it is reached, writes with an Idempotency-Key
-        /// get 429 [default: limited only by idempotency.bytes_max]
+        /// get 429, unless it is sequenced [default: limited only by idempotency.bytes_max]
         #[arg(hide = true, value_name = "N")]
         pub idempotency_keys_max: Option<u64>,
 

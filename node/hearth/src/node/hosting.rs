@@ -13,7 +13,7 @@ use hearth_node::request::node_state::NodeState;
 use hearth_node::security::Security;
 use hearth_node::server::listener::{self, ConnectionLimit};
 use hearth_node::server::{Server, Service, bind};
-use hearth_raft::NAME_BYTES_MAX;
+use hearth_raft::{NAME_BYTES_MAX, QUEUE_PREFIX};
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -24,6 +24,7 @@ use crate::config::program::ApplicationSettings;
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 use crate::singleton::Singleton;
+use crate::worker::Worker;
 
 /// The parts of an application that a node runs.
 #[derive(Default)]
@@ -36,6 +37,7 @@ pub(crate) struct Application {
     pub(crate) setup: JoinSet<Result<App, BoxError>>,
     /// The jobs that have not been started.
     pub(crate) singletons: Vec<Singleton>,
+    pub(crate) workers: Vec<Worker>,
     pub(crate) shutdown_hooks: Vec<ShutdownHook>,
 }
 
@@ -49,7 +51,7 @@ impl Application {
         Ok(Self { socket, shared_router, ..Self::default() })
     }
 
-    /// Starts the setup of `app`. If it has none, it is complete, and is returned.
+    /// Starts the indexes and the setup of `app`. If it has neither, it is complete, and is returned.
     pub(crate) fn start_setup(
         &mut self,
         mut app: App,
@@ -57,11 +59,23 @@ impl Application {
         state: &Arc<NodeState>,
     ) -> Option<App> {
         app.dev = None;
-        let Some(setup) = app.setup.take() else { return Some(app) };
+        if app.setup.is_none() && app.indexes.is_empty() {
+            return Some(app);
+        }
         state.is_setting_up.store(true, Ordering::Relaxed);
         // These run even if the setup does not finish.
         self.shutdown_hooks.append(&mut app.shutdown_hooks);
-        self.setup.spawn_on(setup(app, settings, Context::new(state)), &state.application_runtime);
+        let (indexes, node) = (app.declare_indexes(state), Arc::clone(state));
+        let complete = async move {
+            indexes.await;
+            if let Some(setup) = app.setup.take() {
+                app = setup(app, settings, Context::new(&node)).await?;
+                app.check_indexes()?;
+                app.declare_indexes(&node).await;
+            }
+            Ok(app)
+        };
+        self.setup.spawn_on(complete, &state.application_runtime);
         None
     }
 
@@ -84,6 +98,9 @@ impl Application {
         );
         check_singletons(&app.singletons)?;
         self.singletons = app.singletons;
+        self.workers = Worker::prepare(app.workers, &state.registry, options.shutdown_timeout)?;
+        let locks = self.singletons.iter().map(|singleton| singleton.lock.clone());
+        state.jobs.declare(locks.chain(self.workers.iter().map(Worker::lock)).collect());
         if let Some(json) = app.openapi {
             serde_json::from_str::<serde::de::IgnoredAny>(json).context("App::openapi")?;
             state.application_openapi.get_or_init(|| json);
@@ -144,6 +161,10 @@ fn check_singletons(singletons: &[Singleton]) -> anyhow::Result<()> {
     for (index, Singleton { lock, .. }) in singletons.iter().enumerate() {
         let is_unique = singletons[..index].iter().all(|other| other.lock != *lock);
         ensure!(is_unique, "there are two singletons named {lock:?}. Rename one");
+        ensure!(
+            !lock.starts_with(QUEUE_PREFIX),
+            "the name {lock:?} is reserved for a queue. Rename the singleton"
+        );
         ensure!(
             lock.len() <= NAME_BYTES_MAX && !lock.contains('\0'),
             "the name of the singleton {lock:?} has NUL or over {NAME_BYTES_MAX} bytes. Rename it"

@@ -104,6 +104,7 @@ pub(crate) async fn serve(
     mut options: NodeOptions,
     mut host: Host,
 ) -> anyhow::Result<Serving> {
+    app.check_indexes()?;
     for warning in options.warnings() {
         tracing::warn!("{warning}");
     }
@@ -225,7 +226,11 @@ impl Serving {
                     break Some(NodeError::new(Kind::Store, anyhow!("the store failed: {reason}")));
                 }
             }
-            if store.is_some() {
+            if let Some(store) = &store {
+                for worker in application.workers.drain(..) {
+                    let run = worker.run(Arc::clone(state), Arc::clone(store), stop.subscribe());
+                    self.tasks.push(tokio::spawn(run));
+                }
                 for job in application.singletons.drain(..) {
                     self.tasks.push(tokio::spawn(job.run(Arc::clone(state), stop.subscribe())));
                 }
@@ -313,6 +318,7 @@ fn new_state(
     let timeouts = Timeouts {
         request_timeout: options.store.request_timeout,
         slow_request_threshold: options.slow_request_threshold,
+        once_window: options.once_window,
     };
     let tracer = match &options.traces {
         #[cfg(feature = "otlp")]

@@ -185,7 +185,7 @@ impl Cluster {
     /// nodes then run and are connected, waits until they are ready.
     ///
     /// # Errors
-    /// See [`App::start`].
+    /// See [`App::start`]. Also fails if an index cannot be built. The node then keeps running.
     pub async fn restart(&mut self, node: usize) -> Result<(), NodeError> {
         self.stop(node).await?;
         self.spawn(node).await?;
@@ -209,7 +209,9 @@ impl Cluster {
     }
 
     async fn wait_until_ready(&self) -> Result<(), NodeError> {
-        let ready = try_join_all(Vec::from_iter(self.reachable().map(|(_, node)| node.ready())));
+        let ready = try_join_all(Vec::from_iter(
+            self.reachable().map(|(_, node)| node.ready_unless_index_fails()),
+        ));
         timeout(TIMEOUT, ready)
             .await
             .map_err(|_| NodeError::other(anyhow!("the nodes were not ready within a minute")))?

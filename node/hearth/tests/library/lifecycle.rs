@@ -33,12 +33,15 @@ async fn conflicts_fail_at_startup() {
     let with = |app: App, path| app.serve(Router::new().route(path, get(""))).single_address();
     let nested = Router::new().nest_service("/v1", Router::new());
     let job = async |_| hearth::Result::<()>::Ok(());
+    let (queue, work) = (hearth::Queue::new("q"), async |_, ()| hearth::Result::<()>::Ok(()));
     for (app, names) in [
         (with(empty_app(), "/v1/kv/{id}"), ["single_address", "Hearth's /v1/kv/{*key}"]),
         (with(empty_app(), "/metrics"), ["single_address", "Hearth's /metrics"]),
         (with(empty_app(), "/{slug}"), ["single_address", "Hearth's /livez"]),
         (empty_app().serve(nested).single_address(), ["single_address", "Hearth's /v1/kv"]),
         (empty_app().singleton("a", job).singleton("a", job), ["two singletons", "test/a"]),
+        (empty_app().worker(queue, 1, work).worker(queue, 2, work), ["two workers", "\"q\""]),
+        (empty_app().worker(queue, 0, work), ["concurrency of 0", "1 to 1024"]),
     ] {
         let error = start_error(app, &[]).await;
         assert!(names.iter().all(|name| error.contains(name)), "{error}");
@@ -115,7 +118,7 @@ async fn setup_holds_back_readiness_but_not_consensus() {
         })
     };
     let mut cluster = Cluster::start(2, app).await.unwrap();
-    cluster.store(0).put(GREETING, "hello").once("hello").await.unwrap();
+    cluster.store(0).put(GREETING, "hello").await.unwrap();
     cluster.kill(0);
     cluster.kill(1);
     cluster.restart(0).await.unwrap();
@@ -211,7 +214,7 @@ async fn data_survives_restarts_while_old_stores_and_watches_are_kept() {
     let table = Table::<String>::new("");
     let old = cluster.store(0);
     let mut watch = old.watch(&table).await.unwrap();
-    old.put(GREETING, "one").once("one").await.unwrap();
+    old.put(GREETING, "one").await.unwrap();
     cluster.stop(0).await.unwrap();
     cluster.kill(1);
     cluster.kill(2);
@@ -228,7 +231,7 @@ async fn data_survives_restarts_while_old_stores_and_watches_are_kept() {
     let mut watch = survivor.watch(&table).await.unwrap();
     cluster.kill(leader);
     assert_eq!(survivor.get(GREETING).await.unwrap().unwrap().value, "one");
-    survivor.put(GREETING, "two").once("two").await.unwrap();
+    survivor.put(GREETING, "two").await.unwrap();
     assert!(
         matches!(within_timeout(watch.next()).await, Some(Ok(Event::Put(it))) if it.value == "two")
     );

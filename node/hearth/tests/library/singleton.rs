@@ -1,5 +1,6 @@
 //! Jobs that run on one node at a time.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -26,12 +27,14 @@ fn reporting_app() -> (impl Fn() -> App + Send + Sync, mpsc::UnboundedReceiver<I
     (move || empty_app().singleton("job", job.clone()), instances)
 }
 
-/// Returns the node and the session that hold the lock.
-async fn holder(cluster: &Cluster, node: usize) -> (usize, u64) {
-    let lock = client(cluster, node).get_json("v1/locks/test/job").await.unwrap();
-    let session = lock["holders"][0]["session"].as_u64().unwrap();
-    let info = client(cluster, node).get_json(&format!("v1/sessions/{session}")).await.unwrap();
-    (info["name"].as_str().unwrap()[1..].parse::<usize>().unwrap() - 1, session)
+/// Returns the node that holds the lock.
+async fn holder(cluster: &Cluster) -> usize {
+    let lock = client(cluster, 0).get_json("v1/locks/test/job").await.unwrap();
+    lock["holders"][0]["value"].as_str().unwrap()[1..].parse::<usize>().unwrap() - 1
+}
+
+async fn holder_token(cluster: &Cluster) -> Option<u64> {
+    client(cluster, 0).get_json("v1/locks/test/job").await.unwrap()["holders"][0]["token"].as_u64()
 }
 
 /// A paused instance is one that uses its store after another has started.
@@ -39,12 +42,13 @@ async fn holder(cluster: &Cluster, node: usize) -> (usize, u64) {
 async fn former_instance_cannot_commit() {
     let (app, mut instances) = reporting_app();
     let cluster = start(3, app, &[]).await;
-    let (old, mut alive) = within_timeout(instances.recv()).await.unwrap();
-    old.add(COUNT, 1).once("applied").await.unwrap();
-    let line = format!("DELETE /v1/sessions/{}", holder(&cluster, 0).await.1);
+    let (old, alive) = within_timeout(instances.recv()).await.unwrap();
+    old.add(COUNT, 1).await.unwrap();
+    let (alive, first) = (Cell::new(Some(alive)), holder_token(&cluster).await);
     let overtaken = old.transact(async |tx| {
         tx.delete_range(Table::<i64>::new("c"), ..).await?;
-        client(&cluster, 0).request_ok(&line, "").await.unwrap();
+        drop(alive.take());
+        wait_until("the job has moved", async || holder_token(&cluster).await != first).await;
         Ok(())
     });
     let overtaken = overtaken.await;
@@ -58,15 +62,10 @@ async fn former_instance_cannot_commit() {
         write(&old, |tx| tx.delete(COUNT)).await,
         old.transact(async |tx| tx.get(COUNT).await.map(drop)).await,
         overtaken,
-        old.add(COUNT, 1).once("refused").await.map(drop),
-        old.add(COUNT, 1).once("refused").await.map(drop),
     ] {
         assert_eq!(result.unwrap_err().code(), Code::LockLost);
     }
-    for (key, sum) in [("applied", 1), ("refused", 2), ("refused", 2)] {
-        assert_eq!(new.add(COUNT, 1).once(key).await.unwrap(), sum, "{key}");
-    }
-    within_timeout(alive.closed()).await;
+    assert_eq!(new.add(COUNT, 1).await.unwrap(), 2);
 }
 
 #[tokio::test]
@@ -75,7 +74,7 @@ async fn moves_after_a_stop_and_a_crash_and_ends_without_a_quorum() {
     let mut cluster = Cluster::start_with(3, app, config(["--request-timeout=50s"])).await.unwrap();
     let mut instance = within_timeout(instances.recv()).await.unwrap();
     for is_crash in [false, true] {
-        let (node, _) = holder(&cluster, 0).await;
+        let node = holder(&cluster).await;
         if is_crash {
             cluster.kill(node)
         } else {
@@ -85,13 +84,13 @@ async fn moves_after_a_stop_and_a_crash_and_ends_without_a_quorum() {
         instance = within_timeout(instances.recv()).await.unwrap();
         cluster.restart(node).await.unwrap();
     }
-    let (node, _) = holder(&cluster, 0).await;
+    let node = holder(&cluster).await;
     let others = [(node + 1) % 3, (node + 2) % 3];
     others.into_iter().for_each(|other| cluster.kill(other));
     within_timeout(instance.1.closed()).await;
     cluster.restart(others[0]).await.unwrap();
     let (store, _alive) = within_timeout(instances.recv()).await.unwrap();
-    assert_eq!(store.add(COUNT, 1).once("a").await.unwrap(), 1);
+    assert_eq!(store.add(COUNT, 1).await.unwrap(), 1);
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ const TEXTS: Table<String> = Table::new("table/");
 const NUMBERS: Table<i64> = Table::new("table/");
 const HOUR: Duration = Duration::from_secs(3600);
 
-on_both!(single_keys, counters, updates, lists, watches, idempotency, invalid_input);
+on_both!(single_keys, counters, updates, lists, watches, invalid_input);
 
 async fn number(store: &Store, name: &str) -> Result<Option<i64>> {
     Ok(store.get(NUMBERS.key(name)).await?.map(|entry| entry.value))
@@ -117,7 +117,7 @@ async fn lists(store: Store) -> Result<()> {
     assert_eq!(values(store.list(NUMBERS).after("0007").limit(2).await?), [8, 9]);
     assert_eq!(values(store.list(NUMBERS).reverse().limit(1050).await?)[1049], 50);
     assert!(store.list(NUMBERS).limit(0).await?.is_empty());
-    let teens = || store.list(NUMBERS).range("0013".to_owned().."0020".to_owned());
+    let teens = || store.list(NUMBERS).range("0013".."0020");
     assert_eq!(teens().reverse().offset(1).limit(2).names().await?, ["0018", "0017"]);
     assert_eq!(teens().after("0014").offset(2).count().await?, 3);
     let part = store.list(NUMBERS.within("109")).local().await?;
@@ -168,18 +168,6 @@ async fn watches(store: Store) -> Result<()> {
     Ok(())
 }
 
-async fn idempotency(store: Store) -> Result<()> {
-    let key = &NUMBERS.key("a");
-    for _ in 0..2 {
-        assert_eq!(store.add(key, 1).once("add").await?, 1);
-        store.put(NUMBERS.key("b"), &1).if_absent().once("put").await?;
-        assert!(store.delete(NUMBERS.key("b")).once("delete").await?);
-    }
-    assert_eq!(number(&store, "a").await?, Some(1));
-    assert_fails(store.add(key, 2).once("add").await, Code::IdempotencyKeyReused, "different");
-    Ok(())
-}
-
 async fn invalid_input(store: Store) -> Result<()> {
     store.put(TEXTS.key("a"), "secret").await?;
     assert_fails(
@@ -198,7 +186,6 @@ async fn invalid_input(store: Store) -> Result<()> {
     assert_fails(store.delete(any.key("k".repeat(16_385))).await, Code::KeyTooLong, "16385");
     assert_fails(store.put(key, &"x".repeat(1536 << 10)).await, Code::BodyTooLarge, "limit");
     assert_fails(store.put(key, "").ttl(Duration::ZERO).await, Code::InvalidParameter, "ttl");
-    assert_fails(store.put(key, "").once("a b").await, Code::InvalidRequest, "ASCII");
     for contradictory in [
         store.put(key, "").if_revision(1).if_absent().await.map(drop),
         store.put(key, "").ttl(HOUR).keep_ttl().await.map(drop),

@@ -7,7 +7,10 @@ use hearth_testing::address::free_address;
 use hearth_testing::http::raw;
 use regex::Regex;
 
-use crate::test_node::{TestNode, assert_response, assert_status, bearer, token, token_entry};
+use crate::fixture::wait_until;
+use crate::test_node::{
+    TestNode, assert_response, assert_status, bearer, block_on, token, token_entry,
+};
 
 /// Roles in order of increasing privilege. A route without a role is public.
 const ROLES: [&str; 3] = ["read", "write", "admin"];
@@ -43,6 +46,10 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("POST /v1/batch", r#"{"operations":[{"op":"delete","key":"app/none"}]}"#, WRITE, 200),
     ("GET /v1/watch?prefix=app/", "", READ, 200),
     ("POST /v1/compact", "{}", ADMIN, 400),
+    ("GET /v1/indexes", "", READ, 200),
+    ("POST /v1/indexes/{app/:by:a}", "{}", READ, 503),
+    ("PUT /v1/indexes/{invalid}", "", ADMIN, 400),
+    ("DELETE /v1/indexes/{none:by:a}", "", ADMIN, 404),
     // A session that expired during the test would change the state hash.
     ("POST /v1/sessions?ttl=1h", "", WRITE, 201),
     ("GET /v1/sessions", "", READ, 200),
@@ -359,4 +366,35 @@ fn reloads_token_file() {
     node.wait_until("the removed token is rejected", || {
         status_as(&node, &reader, "GET /cpu", "") == 401
     });
+}
+
+#[test]
+fn an_index_is_audited_and_reveals_only_readable_keys() {
+    let (node, _file) = start_node(&[]);
+    let (admin, reader) = (token_of("admin"), token_of("inside-reader"));
+    assert_eq!(status_as(&node, &admin, "PUT /v1/kv/apple", r#"{"a":1.5}"#), 201);
+    for name in ["app:by:a", "app/:by:a"] {
+        assert_eq!(status_as(&node, &admin, &format!("PUT /v1/indexes/{name}"), ""), 204);
+    }
+    let query = |body| status_as(&node, &reader, "POST /v1/indexes/app/:by:a", body);
+    let get = |line, token| node.request(line, &[&bearer(token)], "");
+    block_on(wait_until("the index is ready and audited", async || {
+        query("{}") == 200
+            && get("GET /v1/logs", &admin)
+                .lines()
+                .any(|it| it.contains("audit") && it.contains("index app/:by:a"))
+    }));
+    for line in ["GET /v1/indexes", "GET /v1/cluster"] {
+        assert!(get(line, &admin).contains("app:by:a") && !get(line, &reader).contains("app:by:a"));
+    }
+    for (body, expected) in [
+        (r#"{"if":[{"key":"app/k","exists":true}]}"#, 412),
+        (r#"{"if":[{"key":"apple","exists":true}]}"#, 403),
+        (
+            r#"{"if":[{"unchanged":{"index":"app:by:a","prefix":"app/","revision":1,"count":0}}]}"#,
+            403,
+        ),
+    ] {
+        assert_eq!(query(body), expected, "{body}");
+    }
 }

@@ -27,7 +27,7 @@ fn every_route_rejects_input_that_it_does_not_declare() {
     let parameter = regex::Regex::new(r"\{\w+}").unwrap();
     let (admin, mut routes) = (bearer(&token('3')), 0);
     for (template, item) in document["paths"].as_object().unwrap() {
-        let path = parameter.replace(template, "1");
+        let path = parameter.replace(&template.replace("{index}", "a:by:b"), "1").into_owned();
         for method in ["get", "put", "post", "delete"] {
             let Some(operation) = item.get(method) else {
                 continue;

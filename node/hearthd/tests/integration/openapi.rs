@@ -221,6 +221,7 @@ fn parameter_validation_matches_schema() {
             let path = path
                 .replace("{key}", "probe")
                 .replace("{name}", "probe")
+                .replace("{index}", "probe:by:a")
                 .replace("{member}", "nobody")
                 .replace("{id}", "9999999");
             let parameters = operation["parameters"].as_array().unwrap();
@@ -271,7 +272,7 @@ fn parameter_validation_matches_schema() {
                     });
                     let body = match operation["operationId"].as_str().unwrap() {
                         "age_append" => r#"{"name":"probe","age":1}"#,
-                        "txn_apply" => "{}",
+                        "txn_apply" | "index_query" => "{}",
                         "kv_compact" => r#"{"revision":1}"#,
                         "batch_apply" => r#"{"operations":[{"op":"get","key":"k"}]}"#,
                         // These changes fail regardless of the parameters.

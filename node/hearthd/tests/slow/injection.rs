@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 /// Placeholder value for required parameters that are not under test.
 const PLACEHOLDER: &str = "n1";
+const INDEX: &str = "i/:by:a";
 
 /// Returns harmless payloads that only reveal whether they were interpreted. A shell would create
 /// the file `marker`.
@@ -59,6 +60,7 @@ fn samples() -> Vec<(&'static str, Value)> {
         {"key": "k", "text": "t"}, {"key": "k", "value": "dA=="}, {"key": "k", "exists": true},
         {"key": "k", "revision": 1}, {"key": "k", "version": 1}, {"key": "l", "token": 1},
         {"unchanged": {"prefix": "r/", "start": "r/a", "end": "r/b", "revision": 1, "count": 0}},
+        {"unchanged": {"index": INDEX, "prefix": "s", "revision": 1, "count": 0}},
     ]);
     vec![
         ("put /age", json!({"name": "Ada", "age": 36})),
@@ -76,6 +78,7 @@ fn samples() -> Vec<(&'static str, Value)> {
             ]}),
         ),
         ("post /v1/txn", json!({"if": conditions, "then": operations, "else": operations})),
+        ("post /v1/indexes/{index}", json!({"if": conditions})),
         ("post /v1/compact", json!({"revision": 1})),
         ("post /v1/cluster/leader", json!({"to": "n1"})),
         (
@@ -170,6 +173,7 @@ impl Operation<'_> {
             let value = match name {
                 _ if is_under_test => text,
                 "session" | "id" => "1",
+                "index" => INDEX,
                 _ => PLACEHOLDER,
             };
             let encoded = encode(value);
@@ -377,6 +381,9 @@ async fn check_all_fields(log_format: &str) -> Result<()> {
         check_round_trip(client, text).await.with_context(|| format!("{text:?}"))?;
     }
     check_watch_events(client, &payloads).await?;
+    client.request_ok(&format!("PUT /v1/indexes/{INDEX}"), "").await?;
+    let query = format!("POST /v1/indexes/{INDEX}");
+    crate::fixture::wait_for("the index", async || client.request_ok(&query, "{}").await).await;
     let document = client.get_json("openapi.json").await?;
     for operation in operations(&document)? {
         for field in operation.fields() {

@@ -51,7 +51,8 @@ errors!(GetErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, Pre
     FutureRevision, Compacted, KeyTooLong, Overloaded, NoLeader, ReadFailed);
 errors!(PutErrors: InvalidKey, InvalidParameter, InvalidHeader, InvalidBody, PreconditionFailed,
     LockLost, BodyTooLarge, SessionNotFound, SessionFull, KeyTooLong, IdempotencyKeyReused,
-    IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull);
+    IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown, StorageFull,
+    Duplicate);
 errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, PreconditionFailed,
     LockLost, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader,
     OutcomeUnknown);

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use axum::Json;
-use axum::http::Uri;
+use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -11,13 +11,14 @@ use bytes::Bytes;
 use hearth_api::encoding::Base64;
 use hearth_api::headers::HEARTH_REVISION;
 use hearth_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX, PrefixItem};
+use hearth_node::request::budget::Permit;
 use hearth_node::request::caller::{Caller, Consistency, ResultSize};
 use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::{Parameters, invalid_parameter};
 use hearth_raft::{
-    CommonPrefix, KEY_BYTES_MAX, Key, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage, RangeRequest,
-    Reply, Rollup, View,
+    CommonPrefix, KEY_BYTES_MAX, Key, KeyRange, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage,
+    RangeRequest, Reply, Rollup, View,
 };
 
 use crate::extract::consistency::read_view;
@@ -35,6 +36,9 @@ use {
     crate::extract::write::WriteHeaders,
 };
 
+/// The parameters that a list of keys shares with a query of an index.
+pub(super) const PAGE_PARAMETERS: [&str; 10] =
+    ["prefix", "start", "end", "after", "offset", "limit", "values", "text", "reverse", "count"];
 const LIMIT_DEFAULT: u64 = 100;
 /// In `next` and `after`, precedes the Base64 of a key that is not UTF-8. It is within the prefix
 /// of internal keys, so no client's key starts with it.
@@ -107,49 +111,60 @@ pub(crate) struct DeleteQuery {
     responses((status = 200, description = "A page of keys", body = KeyPage<'static>), ListErrors),
 ))]
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
-    const LIST_PARAMETERS: [&str; 13] = [
-        "prefix",
-        "delimiter",
-        "start",
-        "end",
-        "after",
-        "offset",
-        "limit",
-        "values",
-        "text",
-        "reverse",
-        "count",
-        "revision",
-        "at",
-    ];
-    let known = [&LIST_PARAMETERS[..], &Consistency::PARAMETERS].concat();
+    let own = ["delimiter", "revision", "at"];
+    let known = [&PAGE_PARAMETERS[..], &own, &Consistency::PARAMETERS].concat();
     let params = Parameters::parse(&uri, &known)?;
-    let limit = params.limit(LIMIT_DEFAULT, PAGE_KEYS_MAX.into())?;
-    let encoding = ValueEncoding::from_parameters(&params)?;
-    let values = params.flag("values")? || encoding.text && params.get("values").is_none();
+    let (request, encoding) = parse_page(&params, Selection::from_query(&uri)?.range)?;
     let request = &RangeRequest {
-        range: Selection::from_query(&uri)?.range,
         rollup: parse_rollup(&params)?,
-        after: params.get("after").map(parse_cursor).transpose()?,
-        offset: params.number("offset", 0, u64::MAX)?.unwrap_or(0),
         revision: params.number("revision", 1, u64::MAX)?,
-        limit,
-        bytes_max: PAGE_BYTES_MAX,
-        count_values: values,
-        reverse: params.flag("reverse")?,
-        count: params.flag("count")?,
+        ..request
     };
     let min_revision = params.number("at", 0, u64::MAX)?.unwrap_or(0);
     let consistency = Consistency::from_parameters(&params)?;
     let store = caller.store().await?;
     let scan_permit = caller.admit_scan(request).await?;
-    let (mut view, mut headers) = read_view(&caller, consistency, request.revision).await?;
+    let (mut view, headers) = read_view(&caller, consistency, request.revision).await?;
     if view.revision() < min_revision {
         drop(view);
         view = caller.view_at_least(min_revision).await?;
     }
+    let read = |view| async move { Ok(store.range(view, request.clone()).await?) };
+    respond_with_page(&caller, request, encoding, (view, headers), scan_permit, read).await
+}
+
+/// Parses the [`PAGE_PARAMETERS`], except those that have selected `range`.
+pub(super) fn parse_page(
+    params: &Parameters,
+    range: KeyRange,
+) -> Result<(RangeRequest, ValueEncoding), Problem> {
+    let encoding = ValueEncoding::from_parameters(params)?;
+    let request = RangeRequest {
+        after: params.get("after").map(parse_cursor).transpose()?,
+        offset: params.number("offset", 0, u64::MAX)?.unwrap_or(0),
+        limit: params.limit(LIMIT_DEFAULT, PAGE_KEYS_MAX.into())?,
+        bytes_max: PAGE_BYTES_MAX,
+        count_values: params.flag("values")? || encoding.text && params.get("values").is_none(),
+        reverse: params.flag("reverse")?,
+        count: params.flag("count")?,
+        ..RangeRequest::new(range)
+    };
+    Ok((request, encoding))
+}
+
+/// Responds with the page that `read` takes from `view`, or from a later view if the request has to
+/// wait for memory.
+pub(super) async fn respond_with_page<F: Future<Output = Result<RangePage, Problem>>>(
+    caller: &Caller,
+    request: &RangeRequest,
+    encoding: ValueEncoding,
+    (view, mut headers): (View, HeaderMap),
+    scan_permit: Option<Permit>,
+    read: impl Fn(View) -> F,
+) -> Result<Response, Problem> {
+    let (store, read) = (caller.store().await?, &read);
     let read = |view: View| async move {
-        let page = store.range(view, request.clone()).await?;
+        let page = read(view).await?;
         let bytes = page_memory_bytes(request, &page, encoding);
         Ok::<_, Problem>(((page, bytes), ResultSize::unpaced(bytes)))
     };
@@ -157,7 +172,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let seeks = page.prefixes.len() / SKIPPED_PREFIXES_PER_COST;
     caller.pace(Cost(Cost::of_bytes(bytes).0 + seeks)).await?;
     drop(scan_permit);
-    let values = match values {
+    let values = match request.count_values {
         true => {
             let records = page.records.iter().map(|(_, record)| record.clone());
             store.read_values(records.collect()).await?

@@ -1,9 +1,10 @@
 //! The layers and extractors of an application's router.
 //!
 //! [`layer`] is the only one that every route has. It adds extensions to a request, and changes a
-//! response only if it is a [`hearth_store::Error`] or a panic. The application adds a [`Role`]
-//! wherever it wants one.
+//! response only if it is a [`hearth_store::Error`], a panic or a replay. The application adds a
+//! [`Role`] wherever it wants one.
 
+mod once;
 mod role;
 mod tunnel;
 
@@ -11,6 +12,7 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use axum::Router;
@@ -18,12 +20,12 @@ use axum::body::Body;
 use axum::extract::{ConnectInfo, FromRequestParts, MatchedPath, Request};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderValue, Method, StatusCode};
+use axum::http::{Extensions, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use axum::routing::future::RouteFuture;
 use futures_util::FutureExt;
-use hearth_api::headers::PROBLEM_JSON;
+use hearth_api::headers::{HEARTH_IDEMPOTENT_REPLAY, PROBLEM_JSON};
 use hearth_monitoring::logs::with_request_id;
 use hearth_monitoring::traces::{self, Span};
 use hearth_node::request::local_store::LocalStore;
@@ -32,6 +34,7 @@ use hearth_node::request::record::ACCESS_LOG_TARGET;
 use hearth_node::server::connection::Connection;
 use hearth_node::server::request_id::request_id;
 use hearth_store::{Code, Error};
+pub use once::{Once, OnceHandle};
 use parking_lot::Mutex;
 pub use role::{Principal, RequireRole, Role};
 use tower::Service;
@@ -65,9 +68,13 @@ struct Exchange {
     id: HeaderValue,
     client: IpAddr,
     method: Method,
+    /// As the client sent it. A nested router sees only a part of the path.
+    uri: Uri,
     /// `None` in a fallback or a nested service, unless it has [`label_route`].
     route: Mutex<Option<MatchedPath>>,
     store: Arc<LocalStore>,
+    /// Whether [`Once`] has returned a stored result.
+    is_replay: AtomicBool,
 }
 
 impl Exchange {
@@ -82,12 +89,20 @@ impl Exchange {
         });
         let (client, method) =
             (connection.client_address(request.headers()), request.method().clone());
-        let store = connection.public_store();
+        let (store, uri) = (connection.public_store(), request.uri().clone());
         let extensions = request.extensions_mut();
         extensions.insert(ConnectInfo(connection.socket_address(client)));
         extensions.insert(Arc::clone(&store).store());
-        let exchange =
-            Arc::new(Self { connection, id, client, method, route: route.into(), store });
+        let exchange = Arc::new(Self {
+            connection,
+            id,
+            client,
+            method,
+            uri,
+            route: route.into(),
+            store,
+            is_replay: false.into(),
+        });
         extensions.insert(Arc::clone(&exchange));
         Some((exchange, span))
     }
@@ -132,6 +147,11 @@ impl Exchange {
         if let Some(problem) = problem {
             self.render(problem, &mut response);
         }
+        if self.is_replay.load(Ordering::Relaxed) {
+            response
+                .headers_mut()
+                .insert(HEARTH_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
+        }
         let (status, elapsed) = (response.status(), started.elapsed());
         node.http_metrics.record_application(route, &self.method, status, limit, elapsed);
         tracing::debug!(
@@ -154,8 +174,9 @@ impl Exchange {
         {
             return;
         }
-        if self.store.has_written() {
-            problem = problem.with_unknown_outcome();
+        if self.store.has_written() || self.is_replay.load(Ordering::Relaxed) {
+            let is_retryable = problem.is_retryable() && self.store.is_repeatable();
+            problem = problem.with_unknown_outcome().with_retryable(is_retryable);
         }
         *response.status_mut() = problem.code().status();
         response.extensions_mut().insert(problem);

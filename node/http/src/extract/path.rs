@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 
 use axum::http::Uri;
+use hearth_index::IndexDefinition;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::percent_decode;
 use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, NAME_BYTES_MAX};
@@ -27,6 +28,12 @@ pub fn name(uri: &Uri) -> Result<String, Problem> {
 pub fn lock(uri: &Uri) -> Result<String, Problem> {
     let name = decode("name", Code::InvalidName, skip_segments(uri, 2))?;
     validate_lock_name("name", name.into_owned())
+}
+
+/// Returns the index in `/v1/indexes/{*index}`.
+pub(crate) fn index(uri: &Uri) -> Result<IndexDefinition, Problem> {
+    let name = decode("index", Code::InvalidName, skip_segments(uri, 2))?;
+    name.parse().map_err(|reason: String| Problem::new(Code::InvalidName, reason))
 }
 
 /// Validates a key in a query or a body.
@@ -107,6 +114,7 @@ mod tests {
             key_in in "\\PC{1,256}|[\u{0}-\u{7f}]{1,64}|[/.%]{1,16}",
             slashes: bool
         ) {
+            prop_assume!(!INTERNAL_KEY_PREFIX.starts_with(&key_in));
             let uri = format!("/v1/kv/{}", encoded(&key_in, slashes)).parse().unwrap();
             prop_assert_eq!(key(&uri).unwrap(), key_in);
         }

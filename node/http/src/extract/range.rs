@@ -76,3 +76,13 @@ pub(crate) fn parse_range(
         end => Ok(prefix.intersect(&KeyRange { start: start.into(), end: end.map(Key::from) })),
     }
 }
+
+/// Like [`parse_range`], for the positions of an index. Any text is a valid bound.
+pub(crate) fn position_range(
+    prefix: Option<&str>,
+    start: Option<&str>,
+    end: Option<&str>,
+) -> KeyRange {
+    let bounds = KeyRange { start: start.unwrap_or_default().into(), end: end.map(Key::from) };
+    KeyRange::prefix(prefix.unwrap_or_default()).intersect(&bounds)
+}

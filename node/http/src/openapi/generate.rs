@@ -56,6 +56,7 @@ const COMMON_HEADERS: [(&str, &str); 4] = [
     ),
     tags(
         (name = "keys", description = "Binary values stored under UTF-8 keys"),
+        (name = "indexes", description = "Unique and secondary indexes on the fields of JSON values"),
         (
             name = "sessions",
             description = "Client liveness. When a session ends, its keys are deleted and its \

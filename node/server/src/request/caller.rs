@@ -77,11 +77,19 @@ pub struct Caller {
     pub connection: Option<Arc<ConnectionShare>>,
     /// Set when the request turns out to be a bulk request.
     bulk_permit: OnceLock<BulkPermit>,
+    /// Whether the application enqueues jobs whose rows the principal may not write.
+    pub(crate) is_enqueuer: bool,
 }
 
 impl Caller {
     pub fn new(node: Arc<NodeState>, authorization: Authorization) -> Self {
-        Self { node, authorization, connection: None, bulk_permit: OnceLock::new() }
+        Self {
+            node,
+            authorization,
+            connection: None,
+            bulk_permit: OnceLock::new(),
+            is_enqueuer: false,
+        }
     }
 
     pub fn requester(&self) -> Requester<'_> {
@@ -129,6 +137,9 @@ impl Caller {
     ) -> Result<Option<Session<'a>>, Problem> {
         let principal = self.check()?;
         match view.session(id) {
+            Some(_) if action == Action::Write && view.is_job_session(id) => {
+                Err(Rejection::ReservedForJob.into())
+            }
             Some(it) if !view.may_use_session(&principal, action, &it) => {
                 Err(Rejection::ForeignSession(id).into())
             }
@@ -186,7 +197,7 @@ impl Caller {
     ) -> Result<CommittedWrite, Problem> {
         let store = self.store().await?;
         let age = |it: Idempotency<'_>| it.age + it.sent_at.elapsed();
-        let submitter = Submitter::new(self.check()?.into_owned(), op);
+        let submitter = self.submitter(op)?;
         let context = WriteContext { submitter, ..context.clone() };
         let written = match idempotency {
             Some(it) => store.write_idempotent(&context, op, it.key, age(it)).await,
@@ -201,11 +212,30 @@ impl Caller {
                 Problem::from(error).with_retryable(match idempotency {
                     Some(it) => store.accepts_retry(age(it)),
                     // Repeating these operations has no further effect.
-                    None => matches!(op, Op::AcquireLock { .. } | Op::Compact { .. }),
+                    None => matches!(
+                        op,
+                        Op::AcquireLock { .. } | Op::Compact { .. } | Op::CreateIndex { .. }
+                    ),
                 })
             }
             _ => error.into(),
         })
+    }
+
+    fn submitter(&self, op: &Op) -> Result<Submitter, Problem> {
+        let principal = self.check()?.into_owned();
+        if self.is_enqueuer {
+            return Ok(Submitter::Enqueuer(principal));
+        }
+        let submitter = Submitter::new(principal, op);
+        // The state machine does not know the lock of a job that is between two runs.
+        if let Op::AcquireLock { lock, .. } = op
+            && !submitter.is_application()
+            && self.node.jobs.declared_locks().any(|declared| declared == lock)
+        {
+            return Err(Rejection::ReservedForJob.into());
+        }
+        Ok(submitter)
     }
 
     /// Returns a view with `consistency` in which the request is allowed and, for a local read,

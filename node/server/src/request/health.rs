@@ -13,8 +13,11 @@ pub const CHECK_NAMES: [&str; 9] =
 /// Returns a failing check until the application's setup has finished. It is not one of the
 /// [`ready_checks`], because the node is a healthy member meanwhile.
 pub fn pending_setup(node: &NodeState) -> Option<Check> {
-    let is_pending = node.is_setting_up.load(Ordering::Relaxed);
-    is_pending.then(|| ("setup", Err("the application's setup has not finished".to_owned())))
+    node.is_setting_up.load(Ordering::Relaxed).then(|| {
+        let index =
+            node.store.get().and_then(|it| node.indexes.unready_reason(&it.unchecked_view()));
+        ("setup", Err(index.unwrap_or_else(|| "the application's setup has not finished".into())))
+    })
 }
 
 /// Waits until the [`ready_checks`] pass, except those in `excluded`. Returns false if the node

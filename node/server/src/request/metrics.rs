@@ -12,6 +12,7 @@ use prometheus::{
 };
 
 use crate::request::admission::AdmissionGate;
+use crate::request::index_metrics::IndexMetrics;
 use crate::request::rejections::{Limit, RejectionCounters};
 
 /// The values of the `method` label. Clients can invent methods, so all others share one value to
@@ -45,6 +46,7 @@ pub struct HttpMetrics {
     pub(crate) rejections: RejectionCounters,
     queued_requests: IntGauge,
     buffer_bytes: IntGauge,
+    indexes: IndexMetrics,
     /// The routes of the application that have had a request. axum does not list them.
     application_routes: ArcSwap<BTreeMap<String, Arc<RouteMetrics>>>,
 }
@@ -86,6 +88,7 @@ impl HttpMetrics {
             in_flight: gauge("hearth_http_in_flight", "Number of requests in flight.")?,
             connections: gauge("hearth_http_connections", "Number of open client connections.")?,
             rejections: RejectionCounters::register(registry)?,
+            indexes: IndexMetrics::register(registry)?,
             queued_requests: gauge(
                 "hearth_http_waiting",
                 "Number of requests queued for admission. Limited by http.queue_max.",
@@ -100,6 +103,7 @@ impl HttpMetrics {
 
     /// Updates the gauges that are sampled instead of being maintained per request.
     pub(crate) fn update_gauges(&self, store: &AdmissionGate) {
+        self.indexes.update(&store.unchecked_view());
         self.queued_requests.set(i64::try_from(store.queue_len()).unwrap_or(i64::MAX));
         self.buffer_bytes.set(i64::try_from(store.buffers.reserved_bytes()).unwrap_or(i64::MAX));
     }

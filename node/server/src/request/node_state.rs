@@ -2,7 +2,7 @@
 //! metrics.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use axum::http::HeaderValue;
@@ -20,8 +20,10 @@ use crate::request::access::authorization::Authorization;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
 use crate::request::buffers::Buffers;
+use crate::request::declared_indexes::DeclaredIndexes;
 use crate::request::denials::{DenialCounter, DenialLimiter};
 use crate::request::diagnostics::Diagnostics;
+use crate::request::jobs::Jobs;
 use crate::request::local_store::chain::Chain;
 use crate::request::local_store::contention::Contention;
 use crate::request::metrics::HttpMetrics;
@@ -49,6 +51,8 @@ pub struct Timeouts {
     pub request_timeout: Duration,
     /// Requests that take longer than this are logged as warnings.
     pub slow_request_threshold: Duration,
+    /// Time for which the result of an exactly-once request is kept, at least 1 ms.
+    pub once_window: Duration,
 }
 
 /// The destinations of this node's metrics and traces.
@@ -80,6 +84,7 @@ pub struct NodeState {
     pub(crate) denial_limiter: DenialLimiter,
     pub(crate) denial_counter: DenialCounter,
     token_expiry: IntGaugeVec,
+    scrape_lock: Mutex<()>,
     /// Set once shutdown has been requested.
     pub stopping: AtomicBool,
     pub access: AccessControl,
@@ -90,8 +95,9 @@ pub struct NodeState {
     pub public: Authorization,
     /// See [`Hosting`].
     pub application_runtime: Handle,
-    /// Whether the application's setup has yet to finish.
+    /// Whether the application's setup, or the build of its indexes, has yet to finish.
     pub is_setting_up: AtomicBool,
+    pub indexes: DeclaredIndexes,
     /// The application's part of the OpenAPI document, set at startup if it has one.
     pub application_openapi: OnceLock<&'static str>,
     /// The OpenAPI document, once it has been requested.
@@ -102,6 +108,8 @@ pub struct NodeState {
     pub(crate) chain: Chain,
     pub contention: Contention,
     pub(crate) transaction_retries: IntCounter,
+    /// The application's singletons and queues.
+    pub jobs: Jobs,
     /// The open watch streams.
     pub streams: Streams,
     /// The diagnostic data that this node provides about itself.
@@ -141,12 +149,14 @@ impl NodeState {
             denial_limiter: DenialLimiter::default(),
             denial_counter: DenialCounter::register(&registry)?,
             token_expiry,
+            scrape_lock: Mutex::default(),
             stopping: AtomicBool::new(false),
             access,
-            application: Authorization::application("(application)"),
+            application: Authorization::application(hearth_raft::APPLICATION_PRINCIPAL),
             public: Authorization::application("(public)"),
             application_runtime: hosting.runtime,
             is_setting_up: AtomicBool::new(false),
+            indexes: DeclaredIndexes::default(),
             application_openapi: OnceLock::new(),
             openapi: OnceLock::new(),
             write_activity: WriteActivity::new(),
@@ -157,6 +167,7 @@ impl NodeState {
                 "hearth_transaction_retries_total",
                 "Times that the closure of an application's transaction ran again.",
             )?,
+            jobs: Jobs::register(&registry)?,
             streams,
             diagnostics,
             registry,
@@ -182,10 +193,13 @@ impl NodeState {
 
     /// Updates the gauges that are computed on demand, and encodes all metrics as text.
     pub fn encode_metrics(&self) -> Result<String, prometheus::Error> {
+        // A concurrent scrape would see the gauges between their reset and their update.
+        let _scrape = self.scrape_lock.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(store) = self.store.get() {
             store.refresh_metrics();
             self.http_metrics.update_gauges(store);
             self.update_token_expiry(store);
+            self.jobs.update_gauges(store, &self.name);
         }
         registry::encode(&self.registry)
     }

@@ -9,7 +9,10 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 pub use hearth_api::error::{Code, Outcome, ProblemDetails};
 use hearth_api::tokens::redact;
-use hearth_raft::{ChangeError, ReadError, Rejection, Risk, WatchError, WriteError};
+use hearth_raft::{
+    ChangeError, IndexState, IndexViolation, LEVEL_10, ReadError, Rejection, Risk, State,
+    WatchError, WriteError,
+};
 
 use crate::request::rejections::Limit;
 
@@ -40,6 +43,8 @@ pub struct Problem {
     pub revisions: Option<(u64, u64)>,
     /// The risk that made a membership change unsafe.
     pub risk: Option<Risk>,
+    /// The index that refused the write, or that is unavailable.
+    pub index: Option<Box<str>>,
 }
 
 impl Problem {
@@ -63,6 +68,7 @@ impl Problem {
             requested_wait: RequestedWait::default(),
             revisions: None,
             risk: None,
+            index: None,
         }
     }
 
@@ -91,6 +97,27 @@ impl Problem {
             retry_after: expires_in_ms.map(Duration::from_millis),
             ..Self::new(Code::OutOfBounds, detail)
         }
+    }
+
+    /// Returns the problem for a query of an index that is not ready in `view`. It omits the reason
+    /// for a failure, which names rows, because a public route may return it.
+    pub fn index_unavailable(view: &State, name: &str) -> Self {
+        let (level, state) = (view.feature_level(), view.index_status(name).map(|it| it.state));
+        let reason = match state {
+            _ if level < LEVEL_10 => &format!(
+                "requires feature level {LEVEL_10}, but the cluster is at level {level}. Upgrade \
+                 every member, then run hearth cluster upgrade --commit"
+            ),
+            None | Some(IndexState::Dropping) => {
+                "does not exist. Declare it with App::index or Client::create_index"
+            }
+            Some(IndexState::Failed(_)) => "could not be built. See `hearth index list`",
+            Some(IndexState::Building | IndexState::Ready) => "is being built. Retry later",
+        };
+        let retryable = matches!(state, Some(IndexState::Building));
+        let problem = Self::new(Code::IndexUnavailable, format!("the index {name} {reason}"));
+        let retry_after = problem.retry_after.filter(|_| retryable);
+        Self { retryable, retry_after, index: Some(name.into()), ..problem }
     }
 
     /// Overrides the code's default for `retryable`.
@@ -187,6 +214,7 @@ impl Problem {
             request_id: request_id.into(),
             oldest_revision: self.revisions.map(|(oldest, _)| oldest),
             newest_revision: self.revisions.map(|(_, newest)| newest),
+            index: self.index.as_deref().map(Into::into),
             ..ProblemDetails::new(self.code, &self.detail)
         };
         details.to_json()
@@ -200,6 +228,7 @@ impl From<WriteError> for Problem {
             WriteError::Unreadable(_) => (Code::ReadFailed, None),
             WriteError::Overloaded => (Code::Overloaded, Some(Limit::Proposals)),
             WriteError::Rejected(rejection) => return (*rejection).into(),
+            WriteError::Index(violation) => return Self::from(violation),
             WriteError::MemoryFull { .. } => (Code::StorageFull, Some(Limit::MemoryBytes)),
             WriteError::LowDiskSpace { .. } => (Code::StorageFull, Some(Limit::DiskFree)),
             WriteError::IdempotencyTableFull { .. } => {
@@ -216,6 +245,17 @@ impl From<WriteError> for Problem {
     }
 }
 
+impl From<&IndexViolation> for Problem {
+    fn from(violation: &IndexViolation) -> Self {
+        let (code, index) = match violation {
+            IndexViolation::Duplicate { index } => (Code::Duplicate, index),
+            IndexViolation::InvalidValue { index, .. } => (Code::InvalidBody, index),
+            IndexViolation::TooManyIndexes { index, .. } => (Code::IndexesFull, index),
+        };
+        Self { index: Some(index.as_str().into()), ..Self::new(code, violation.to_string()) }
+    }
+}
+
 impl From<Rejection> for Problem {
     fn from(rejection: Rejection) -> Self {
         let detail = rejection.to_string();
@@ -223,7 +263,7 @@ impl From<Rejection> for Problem {
             Rejection::TokenRevoked | Rejection::TokenExpired | Rejection::AccessChanged => {
                 Self::new(Code::Unauthenticated, detail)
             }
-            Rejection::ForeignSession(_) | Rejection::Forbidden => {
+            Rejection::ForeignSession(_) | Rejection::Forbidden | Rejection::ReservedForJob => {
                 Self::new(Code::Forbidden, detail)
             }
             Rejection::QuotaExceeded(_) => {
@@ -296,7 +336,7 @@ impl From<Problem> for hearth_store::Error {
         if let Some(limit) = problem.limit {
             error = error.with_limit(limit.key());
         }
-        error
+        problem.index.into_iter().fold(error, Self::with_index)
     }
 }
 
@@ -307,6 +347,7 @@ impl From<hearth_store::Error> for Problem {
             outcome: error.outcome(),
             retry_after: error.retry_after(),
             limit: Limit::ALL.iter().copied().find(|limit| Some(limit.key()) == error.limit()),
+            index: error.index().map(Into::into),
             ..Self::new(error.code(), error.detail().to_owned())
         }
     }

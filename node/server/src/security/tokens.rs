@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, ensure};
 use hearth_api::tokens::Role;
-use hearth_raft::Grant;
+use hearth_raft::{APPLICATION_PRINCIPAL, Grant};
 use rand::Rng;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
@@ -161,6 +161,10 @@ impl TokenList {
             let is_new = list.insert(id.clone(), file_token).is_none();
             ensure!(is_new, "token {number}: id: {id} is a duplicate");
         }
+        ensure!(
+            file.certificate.iter().all(|entry| entry.name != APPLICATION_PRINCIPAL),
+            "certificate: the name {APPLICATION_PRINCIPAL} is reserved. Use another common name"
+        );
         Ok(Self { tokens: list, certificates: file.certificate })
     }
 
@@ -299,6 +303,10 @@ mod tests {
         let valid = entry(&token.id, "");
         for (text, expected) in [
             ("# truncated".to_owned(), "lists no token"),
+            (
+                "token = []\n[[certificate]]\nname = '(application)'\nrevoked = false".to_owned(),
+                "is reserved",
+            ),
             ("hearth_1_2".to_owned(), "line 1: "),
             (entry("0123", ""), "token 1: id: expected 16 lowercase hexadecimal digits"),
             (valid.repeat(2), "token 2: id: 0123456789abcdef is a duplicate"),

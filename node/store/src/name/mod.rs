@@ -97,8 +97,11 @@ pub(crate) fn decode_name<K: Name>(key: &str, prefix_bytes: usize) -> Result<K> 
 }
 
 /// Returns the part of `range` whose names are within `bounds`.
-pub(crate) fn bounded<K: Name>(range: KeyRange, bounds: impl RangeBounds<K>) -> Result<KeyRange> {
-    let key = |name: &K| validate("range", key_text::<K>(&range.prefix, name).into());
+pub(crate) fn bounded<K, A: ToName<K>>(
+    range: KeyRange,
+    bounds: impl RangeBounds<A>,
+) -> Result<KeyRange> {
+    let key = |name: &A| validate("range", key_text::<K>(&range.prefix, name).into());
     let (start, end) = (bounds.start_bound().map(key), bounds.end_bound().map(key));
     let range = match start {
         Bound::Included(key) => range.starting_at(key?),

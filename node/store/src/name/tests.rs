@@ -70,7 +70,7 @@ fn every_prefix_leads_to_the_same_key() {
 
 #[test]
 fn a_bound_is_limited_like_a_key() {
-    let range = bounded(KeyRange::prefix("t".into()), "a".repeat(KEY_BYTES_MAX)..);
+    let range = bounded::<String, _>(KeyRange::prefix("t".into()), "a".repeat(KEY_BYTES_MAX)..);
     assert_eq!(range.unwrap_err().code(), Code::KeyTooLong);
 }
 
@@ -113,7 +113,8 @@ proptest! {
     ) {
         let table = Table::<(), (String, String)>::new("t/");
         let bounds = (kinds.0.map(|()| names[0].clone()), kinds.1.map(|()| names[1].clone()));
-        let range = bounded(KeyRange::prefix(table.to_string()), bounds.clone()).unwrap();
+        let range = KeyRange::prefix(table.to_string());
+        let range = bounded::<(String, String), _>(range, bounds.clone()).unwrap();
         let prefix = table.within(&names[0].0).to_string();
         for name in &names {
             let key = table.key(name).to_string();

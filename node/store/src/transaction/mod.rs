@@ -4,6 +4,9 @@
 //! the state machine applies only if every read would still have the same result. The transaction
 //! therefore takes effect at that command or, if it writes nothing, at its snapshot.
 
+pub(crate) mod enqueue;
+mod index_scan;
+mod once;
 pub(crate) mod run;
 mod scan;
 mod snapshot;
@@ -11,7 +14,6 @@ mod write_set;
 
 use std::borrow::Borrow;
 use std::fmt;
-use std::ops::RangeBounds;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,7 +27,7 @@ use crate::transaction::snapshot::Snapshot;
 use crate::transaction::write_set::{Change, WriteSet};
 use crate::value::{decode, encode, keep_unknown_fields};
 use crate::write::ttl_ms;
-use crate::{Key, List, Name, Result, Table};
+use crate::{Bounds, Key, List, Name, Result, Selection, Table, ToName};
 
 /// The store as the closure of [`Store::transact`](crate::Store::transact) sees it: one snapshot,
 /// and the closure's own writes.
@@ -54,8 +56,8 @@ impl Transaction {
     ///
     /// Any change in the range is a conflict, including an insert. A list that reaches its `limit`
     /// does not depend on the keys after its last entry.
-    pub fn list<T, K>(&self, table: impl Into<Table<T, K>>) -> List<T, K, &Self> {
-        List::new(self, table.into())
+    pub fn list<T, K, O>(&self, rows: impl Into<Selection<T, K, O>>) -> List<T, K, &Self, O> {
+        List::new(self, rows.into())
     }
 
     /// Sets a key, which keeps its TTL.
@@ -104,7 +106,7 @@ impl Transaction {
     pub async fn delete_range<T, K: Name>(
         &self,
         table: impl Into<Table<T, K>>,
-        names: impl RangeBounds<K>,
+        names: impl Bounds<K, Value: ToName<K>>,
     ) -> Result<u64> {
         let range = bounded(KeyRange::prefix(table.into().into_prefix()?), names)?;
         // The commit validates the count, which bounds the time that it takes to apply.

@@ -12,7 +12,8 @@ use crate::{Code, Error, Key, Result, Store};
 
 /// Maximum time for one run of a closure. Its snapshot keeps overwritten values in memory.
 const RUN_TIME_MAX: Duration = Duration::from_secs(5);
-/// Time for which a transaction is retried after conflicts.
+/// Time for which a transaction is retried after its first conflict. The first attempt does not
+/// count, because it may have waited for a failover.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
@@ -118,6 +119,7 @@ impl Store {
             key,
             busy_key: None,
         };
+        let mut deadline = None;
         loop {
             let snapshot = Snapshot::new(self.0.clone().begin(progress.clone()).await?);
             let (tx, started) = (Transaction { snapshot, writes: <_>::default() }, Instant::now());
@@ -130,13 +132,14 @@ impl Store {
             progress.run_time = started.elapsed();
             progress.busy_key = tx.snapshot.newest_read();
             let last_reads =
-                (progress.started.elapsed() > RETRY_TIME_MAX).then(|| tx.snapshot.describe_reads());
+                deadline.filter(|it| *it < Instant::now()).map(|_| tx.snapshot.describe_reads());
             if let Some(result) = result
                 && tx.finish(result.is_ok()).await?
             {
                 return result;
             }
             progress.conflicts += 1;
+            deadline.get_or_insert_with(|| Instant::now() + RETRY_TIME_MAX);
             if let Some(reads) = last_reads {
                 return Err(contended(&reads, &progress).into());
             }
@@ -148,9 +151,13 @@ impl Transaction {
     /// Ends the attempt, and returns whether its result is valid.
     async fn finish(self, should_commit: bool) -> Result<bool> {
         let Self { snapshot, writes } = self;
-        match writes.into_inner().into_operations() {
-            Ok(operations) if should_commit && !operations.is_empty() => {
-                snapshot.commit(operations).await
+        let mut writes = writes.into_inner();
+        let enqueued = std::mem::take(&mut writes.enqueued);
+        match writes.into_operations() {
+            Ok(operations)
+                if should_commit && (!operations.is_empty() || snapshot.has_once_record()) =>
+            {
+                snapshot.commit(operations, enqueued).await
             }
             Ok(_) => snapshot.validate().await,
             Err(error) => match snapshot.validate().await? {

@@ -13,20 +13,24 @@ use crate::transaction::write_set::Change;
 use crate::{Entry, List, Name, Result};
 
 /// The effect of a transaction's writes on a range.
-struct Overlay {
+pub(super) struct Overlay {
     /// The parts in which the snapshot's keys are visible, in ascending order.
-    parts: Vec<KeyRange>,
-    changes: Vec<(String, Change)>,
+    pub(super) parts: Vec<KeyRange>,
+    /// In the order of their keys.
+    pub(super) changes: Vec<(String, Change)>,
 }
 
 impl Transaction {
-    fn overlay(&self, range: &KeyRange) -> Result<Overlay> {
+    pub(super) fn overlay(&self, range: &KeyRange) -> Result<Overlay> {
         let writes = self.writes.lock();
         writes.check()?;
         Ok(Overlay { parts: writes.undeleted_parts(range), changes: writes.changes_in(range) })
     }
 
-    pub(super) async fn count_range(&self, range: KeyRange) -> Result<u64> {
+    pub(crate) async fn count_range(&self, range: KeyRange) -> Result<u64> {
+        if let Some(index) = range.definition()? {
+            return Box::pin(self.count_index(index, range)).await;
+        }
         let (Overlay { parts, changes }, mut count) = (self.overlay(&range)?, 0);
         for part in &parts {
             count += self.snapshot.count(part.clone()).await?;
@@ -39,7 +43,14 @@ impl Transaction {
         Ok(count)
     }
 
-    async fn scan_range(&self, request: PageRequest, limit: usize) -> Result<Vec<Entry<Bytes>>> {
+    pub(crate) async fn scan_range(
+        &self,
+        request: PageRequest,
+        limit: usize,
+    ) -> Result<Vec<Entry<Bytes>>> {
+        if let Some(index) = request.range.definition()? {
+            return Box::pin(self.scan_index(index, request, limit)).await;
+        }
         let range = request.remaining_range();
         let Overlay { mut parts, changes } = self.overlay(&range)?;
         if changes.is_empty() && parts == [range] {
@@ -91,7 +102,9 @@ impl Source for &Transaction {
     }
 }
 
-impl<'a, T: DeserializeOwned + 'static, K: Name> IntoFuture for List<T, K, &'a Transaction> {
+impl<'a, T: DeserializeOwned + 'static, K: Name, O: 'static> IntoFuture
+    for List<T, K, &'a Transaction, O>
+{
     type Output = Result<Vec<Entry<T, K>>>;
     type IntoFuture = BoxFuture<'a, Self::Output>;
 

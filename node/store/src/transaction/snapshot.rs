@@ -1,6 +1,6 @@
 //! Reads the snapshot of an attempt, and records what its commit must validate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use hearth_api::limits::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::backend::{Attempt, Commit, KeyRange, Operation, PageRequest};
+use crate::backend::{Attempt, Commit, KeyRange, OnceRequest, Operation, PageRequest};
 use crate::read::{count_of, page_limit};
 use crate::transaction::write_set::check_limit;
 use crate::{Entry, Result};
@@ -38,6 +38,8 @@ struct ReadSet {
     bytes: usize,
     /// The key or prefix whose read has ended the attempt.
     refused: Option<String>,
+    /// The new record of an exactly-once request, which was read as absent.
+    once_record: Option<Bytes>,
 }
 
 impl Snapshot {
@@ -48,6 +50,22 @@ impl Snapshot {
     /// Waits until the backend cannot serve a read, so that the closure must start again.
     pub(super) async fn abandoned(&self) {
         self.abandoned.notified().await;
+    }
+
+    pub(super) fn cluster_clock_ms(&self) -> Option<u64> {
+        self.attempt.cluster_clock_ms()
+    }
+
+    pub(super) fn once_record(&self, request: &OnceRequest) -> Result<Option<Bytes>> {
+        self.attempt.once_record(request)
+    }
+
+    pub(super) fn set_once_record(&self, record: Bytes) {
+        self.reads.lock().once_record = Some(record);
+    }
+
+    pub(super) fn has_once_record(&self) -> bool {
+        self.reads.lock().once_record.is_some()
     }
 
     pub(super) fn is_reading(&self) -> bool {
@@ -85,7 +103,7 @@ impl Snapshot {
     }
 
     pub(super) async fn count(&self, range: KeyRange) -> Result<u64> {
-        let page = self.read(&range.prefix, self.attempt.list(count_of(range.clone()))).await?;
+        let page = self.read(range.subject(), self.attempt.list(count_of(range.clone()))).await?;
         self.record_range(range, page.count)?;
         Ok(page.count)
     }
@@ -100,7 +118,7 @@ impl Snapshot {
         let (mut entries, mut has_more) = (Vec::new(), true);
         while has_more && entries.len() < limit {
             request.limit = page_limit(limit - entries.len());
-            let page = self.read(&range.prefix, self.attempt.list(request.clone())).await?;
+            let page = self.read(range.subject(), self.attempt.list(request.clone())).await?;
             page.entries.iter().try_for_each(|it| self.charge(it.name.len() + it.value.len()))?;
             (request.offset, request.after) = (0, page.entries.last().map(|it| it.name.clone()));
             has_more = page.has_more;
@@ -132,7 +150,7 @@ impl Snapshot {
         let mut keys = Vec::from_iter(&reads.keys);
         keys.sort_by_key(|(_, entry)| entry.as_ref().map(|entry| entry.revision));
         let keys = keys.iter().rev().map(|(key, _)| format!("{key:?}"));
-        let ranges = reads.ranges.keys().map(|range| format!("a list of {:?}", range.prefix));
+        let ranges = reads.ranges.keys().map(|range| format!("a list of {:?}", range.subject()));
         let names = reads.refused.iter().cloned().chain(ranges.take(NAMED_READS_MAX));
         Vec::from_iter(names.chain(keys.take(NAMED_READS_MAX))).join(", ")
     }
@@ -145,8 +163,12 @@ impl Snapshot {
     }
 
     /// Applies `operations` if the reads are still valid, and returns whether they were.
-    pub(super) async fn commit(self, operations: Vec<Operation>) -> Result<bool> {
-        match self.reads.into_inner().into_commit(operations) {
+    pub(super) async fn commit(
+        self,
+        operations: Vec<Operation>,
+        enqueued: BTreeSet<String>,
+    ) -> Result<bool> {
+        match self.reads.into_inner().into_commit(operations, enqueued) {
             Ok(commit) => self.attempt.commit(commit).await,
             // The excess may be due to writes that never commit.
             Err(_) if self.attempt.is_speculative() => Ok(false),
@@ -156,16 +178,21 @@ impl Snapshot {
 
     /// Returns whether the reads were valid at some moment of the transaction.
     pub(super) async fn validate(self) -> Result<bool> {
-        if self.attempt.is_speculative() { self.commit(Vec::new()).await } else { Ok(true) }
+        self.reads.lock().once_record = None;
+        if self.attempt.is_speculative() {
+            self.commit(Vec::new(), BTreeSet::new()).await
+        } else {
+            Ok(true)
+        }
     }
 }
 
 impl ReadSet {
-    fn into_commit(self, operations: Vec<Operation>) -> Result<Commit> {
+    fn into_commit(self, operations: Vec<Operation>, enqueued: BTreeSet<String>) -> Result<Commit> {
         let check_reads = |count| check_limit("keys and lists read", count, TRANSACTION_READS_MAX);
         check_reads(self.ranges.len())?;
         let keys: Vec<_> = (self.keys.into_iter())
-            .filter(|(key, _)| !self.ranges.keys().any(|range| range.contains(key)))
+            .filter(|(key, _)| !self.ranges.keys().any(|it| it.index.is_none() && it.contains(key)))
             .map(|(key, entry)| (key, entry.map(|entry| entry.revision)))
             .collect();
         check_reads(keys.len() + self.ranges.len())?;
@@ -176,10 +203,18 @@ impl ReadSet {
         });
         let read = keys.iter().map(|(key, _)| key.len()).chain(self.ranges.keys().map(range_bytes));
         check_limit("bytes to commit", written.chain(read).sum(), TRANSACTION_BYTES_MAX)?;
-        Ok(Commit { keys, ranges: self.ranges.into_iter().collect(), operations })
+        Ok(Commit {
+            keys,
+            ranges: self.ranges.into_iter().collect(),
+            operations,
+            enqueued,
+            once_record: self.once_record,
+        })
     }
 }
 
 fn range_bytes(range: &KeyRange) -> usize {
-    range.prefix.len() + range.start.len() + range.end.as_ref().map_or(0, String::len)
+    range.prefix.len()
+        + range.start.len()
+        + range.end.iter().chain(&range.index).map(String::len).sum::<usize>()
 }

@@ -1,6 +1,6 @@
 //! The writes of an attempt, with one change for each key.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -52,6 +52,8 @@ pub(super) struct WriteSet {
     deleted_keys: u64,
     changes: BTreeMap<String, Change>,
     value_bytes: usize,
+    /// The keys whose only change is an enqueue.
+    pub(super) enqueued: BTreeSet<String>,
     /// The values that the closure has read, whose unknown fields a put keeps.
     read_values: HashMap<String, Bytes>,
     /// The first invalid write, which fails the transaction.
@@ -115,6 +117,7 @@ impl WriteSet {
             (Some(Add(earlier)), Add(by)) => Add(checked_sum(&key, earlier, by)?),
             (_, change) => change,
         };
+        self.enqueued.remove(&key);
         self.value_bytes += change.value_bytes();
         self.value_bytes -= self.changes.insert(key, change).map_or(0, |old| old.value_bytes());
         self.check_limits()

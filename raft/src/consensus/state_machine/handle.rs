@@ -21,6 +21,7 @@ use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use hearth_state::command::Command;
 use hearth_state::snapshot::frozen_state::FrozenState;
 use hearth_state::state::contents::{State, View};
+use hearth_state::state::indexes::Indexes;
 use hearth_state::state::policy::Policy;
 use hearth_state::state::record::PinnedRecord;
 use hearth_state::threads::background;
@@ -31,7 +32,7 @@ use hearth_storage::checkpoint::Checkpoints;
 use hearth_storage::hash_check::HashChecks;
 use hearth_storage::quarantine::Quarantine;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// Time after which a task that waits for the state hands its thread's other tasks over.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(20);
@@ -55,6 +56,8 @@ struct Shared {
     applied_index: watch::Sender<u64>,
     revision: AtomicU64,
     compacted_revision: AtomicU64,
+    indexes: ArcSwap<Indexes>,
+    index_changes: Notify,
     policy: ArcSwap<Policy>,
     policy_changes: watch::Sender<()>,
     /// Whether a linearizable read has completed since the state was loaded or replaced.
@@ -160,6 +163,16 @@ impl StateHandle {
     /// Returns [`State::compacted_revision`] as of the last applied entry.
     pub(crate) fn compacted_revision(&self) -> u64 {
         self.0.compacted_revision.load(Ordering::Relaxed)
+    }
+
+    /// Returns [`State::indexes`] as of the last applied entry.
+    pub(crate) fn indexes(&self) -> Guard<Arc<Indexes>> {
+        self.0.indexes.load()
+    }
+
+    /// Waits until the indexes have changed since the previous call. Only one task may use this.
+    pub(crate) async fn indexes_changed(&self) {
+        self.0.index_changes.notified().await;
     }
 
     /// Returns [`State::policy`] as of the last applied entry.
@@ -419,13 +432,15 @@ impl StateHandle {
             self.0.policy.store(Arc::clone(&state.policy));
             self.0.policy_changes.send_replace(());
         }
+        if !Arc::ptr_eq(&state.indexes, &self.indexes()) {
+            self.0.indexes.store(Arc::clone(&state.indexes));
+            self.0.index_changes.notify_one();
+        }
         self.0.feature_level.store(state.feature_level(), Ordering::SeqCst);
         self.0.data_bytes.store(state.data_bytes, Ordering::Relaxed);
         self.publish_memory_usage(state);
         self.0.cached_responses.store(state.cached_responses.len() as u64, Ordering::Relaxed);
-        self.0
-            .cached_response_bytes
-            .store(state.cached_responses.memory_bytes(), Ordering::Relaxed);
+        self.0.cached_response_bytes.store(state.idempotency_bytes(), Ordering::Relaxed);
         self.0.clock_ms.store(state.clock_ms, Ordering::Relaxed);
         self.0.is_discarded.store(state.is_discarded, Ordering::Relaxed);
         self.0.next_expiry_ms.store(state.next_expiry_ms(), Ordering::Relaxed);

@@ -84,8 +84,8 @@ impl StateMetrics {
             cached_response_bytes: gauge(
                 registry,
                 "hearth_store_idempotency_bytes",
-                "Memory used by responses cached under idempotency keys, in bytes. Limited by \
-                 idempotency.bytes_max.",
+                "Memory used by responses cached under idempotency keys, including the results of \
+                 exactly-once routes, in bytes. Limited by idempotency.bytes_max.",
             )?,
         })
     }
@@ -97,7 +97,7 @@ impl StateMetrics {
         set(&self.bytes, state.data_bytes);
         set(&self.memory_bytes, state.memory_bytes);
         set(&self.cached_responses, state.cached_responses.len() as u64);
-        set(&self.cached_response_bytes, state.cached_responses.memory_bytes());
+        set(&self.cached_response_bytes, state.idempotency_bytes());
     }
 }
 

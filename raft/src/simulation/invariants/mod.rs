@@ -4,7 +4,9 @@ mod applied_once;
 mod atomic_transactions;
 mod durability;
 mod election_safety;
+mod exactly_once;
 mod foreign_files_unchanged;
+mod indexes_match_rows;
 mod key_ttl;
 mod leader_completeness;
 mod locks_stay_held;
@@ -62,9 +64,14 @@ pub(super) trait Invariant {
         Ok(Outcome::Skipped)
     }
 
-    /// Checks a node's final state.
-    fn check_final_state(&mut self, _view: &View) -> Verdict {
+    /// Checks a node's current state, which may be stale.
+    fn check_view(&mut self, _view: &View) -> Verdict {
         Ok(Outcome::Skipped)
+    }
+
+    /// Checks a node's final state.
+    fn check_final_state(&mut self, view: &View) -> Verdict {
+        self.check_view(view)
     }
 }
 
@@ -75,10 +82,12 @@ pub(super) fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("atomic transactions", Box::<atomic_transactions::AtomicTransactions>::default()),
         ("durability", Box::<durability::Durability>::default()),
         ("election safety", Box::<election_safety::ElectionSafety>::default()),
+        ("exactly once", Box::<exactly_once::ExactlyOnce>::default()),
         (
             "foreign files unchanged",
             Box::<foreign_files_unchanged::ForeignFilesUnchanged>::default(),
         ),
+        ("indexes match rows", Box::<indexes_match_rows::IndexesMatchRows>::default()),
         ("key TTL", Box::<key_ttl::KeyTtl>::default()),
         ("leader completeness", Box::<leader_completeness::LeaderCompleteness>::default()),
         ("locks stay held", Box::<locks_stay_held::LocksStayHeld>::default()),

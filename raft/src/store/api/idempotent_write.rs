@@ -55,6 +55,11 @@ impl RaftStore {
                 && bytes < self.options.idempotency_bytes_max / 4
     }
 
+    /// Returns this node's `idempotency.bytes_max`.
+    pub fn idempotency_bytes_max(&self) -> u64 {
+        self.options.idempotency_bytes_max
+    }
+
     /// Returns whether [`RaftStore::write_idempotent`] still accepts a write that was first sent
     /// `elapsed` ago.
     pub fn accepts_retry(&self, elapsed: Duration) -> bool {

@@ -124,6 +124,9 @@ impl RaftStore {
                 }
             };
             match attempt {
+                Attempt::Applied(CommittedWrite { reply: Reply::IndexViolated(cause), .. }) => {
+                    return Err(WriteError::Index(*cause));
+                }
                 Attempt::Applied(written) => return Ok(written),
                 Attempt::Refused(error) => break error,
                 Attempt::NotProposed => {}

@@ -11,6 +11,7 @@ mod failover;
 pub(crate) mod failure_detector;
 pub(crate) mod file_scrub;
 pub(crate) mod history;
+pub(crate) mod index_builder;
 pub(crate) mod key_expiry;
 mod leader_delays;
 pub(crate) mod leader_placement;

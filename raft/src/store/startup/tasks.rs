@@ -18,6 +18,7 @@ use crate::store::background::application::ApplicationMonitor;
 use crate::store::background::capacity::CapacityMonitor;
 use crate::store::background::failure_detector::FailureDetector;
 use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
+use crate::store::background::index_builder::IndexBuilder;
 use crate::store::background::leader_placement::LeaderPlacement;
 use crate::store::background::repair::Repairer;
 use crate::store::background::superseded::ClusterPrecedence;
@@ -93,6 +94,13 @@ impl RaftStore {
         self.spawn_storage_maintenance(context);
         self.spawn_progress_monitors(context);
         self.spawn_timers(context);
+        let index_builder = IndexBuilder {
+            router: Arc::clone(&self.router),
+            state: self.state.clone(),
+            values: Arc::clone(self.checkpoints.value_directory()),
+            capacity: Arc::clone(&context.capacity),
+        };
+        self.spawn(index_builder.run());
     }
 
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {

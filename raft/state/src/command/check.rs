@@ -7,10 +7,13 @@
 use std::fmt::Display;
 use std::num::NonZeroU64;
 
+use hearth_index::{IndexDefinition, TERM_BYTES_MAX};
+
 use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
 use crate::command::Command;
 use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
 use crate::command::context::{FENCES_MAX, WriteContext};
+use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX};
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::command::level::{LEVEL_10, LEVEL_OLDEST};
 use crate::command::op::{
@@ -83,7 +86,8 @@ impl Command {
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         let (level, op) = (op.required_level(), op.into_op(self.bytes()));
         op.check()?;
-        Ok((level, op))
+        let is_enqueuer = matches!(context.submitter, Submitter::Enqueuer(_));
+        Ok((if is_enqueuer { level.max(LEVEL_10) } else { level }, op))
     }
 }
 
@@ -148,7 +152,10 @@ impl OpV1<'_> {
             | Self::SetAccounts(_)
             | Self::CreateLogin { .. } => LEVEL_OLDEST,
             Self::Txn(txn) => txn.required_level(),
-            Self::SetApplication { .. } => LEVEL_10,
+            Self::SetApplication { .. }
+            | Self::CreateIndex { .. }
+            | Self::DropIndex { .. }
+            | Self::AdvanceIndex { .. } => LEVEL_10,
         }
     }
 }
@@ -218,6 +225,12 @@ impl Op {
                 Accounts::decode(data).map(drop).map_err(invalid)
             }
             Self::SetApplication { name, .. } => check_max("name", name.len(), KEY_BYTES_MAX),
+            Self::CreateIndex { name } | Self::DropIndex { name } => parse_index(name).map(drop),
+            Self::AdvanceIndex { name, step } => match step {
+                IndexStep::Backfill(backfill) => backfill.check(&parse_index(name)?),
+                IndexStep::Fail(reason) => check_max("reason", reason.len(), KEY_BYTES_MAX),
+                IndexStep::Strip => Ok(()),
+            },
             Self::CreateLogin { data, .. } => check_max("data", data.len(), NAME_BYTES_MAX),
             Self::RevokeToken { name_or_id } => check_text("token", name_or_id, NAME_BYTES_MAX),
         }
@@ -247,13 +260,21 @@ impl Txn {
 impl Condition {
     fn check(&self) -> CheckResult {
         let key = &self.key;
-        if !matches!(self.predicate, Predicate::Compare(_) | Predicate::Unchanged { .. }) {
+        if !matches!(
+            self.predicate,
+            Predicate::Compare(_) | Predicate::Unchanged { .. } | Predicate::IndexUnchanged { .. }
+        ) {
             check_text("key", key, KEY_BYTES_MAX)?;
         }
         match &self.predicate {
             Predicate::Precondition(expect) => check_preconditions(std::slice::from_ref(expect)),
             Predicate::Version(_) => Ok(()),
             Predicate::Unchanged { end, .. } => check_range(key, end.as_deref()),
+            Predicate::IndexUnchanged { index, end, .. } => {
+                parse_index(index)?;
+                let bytes = key.len().max(end.as_deref().unwrap_or_default().len());
+                check_max("position", bytes, TERM_BYTES_MAX + KEY_BYTES_MAX + 1)
+            }
             Predicate::Value(value) => check_max("value", value.len(), LARGE_VALUE_BYTES_MAX),
             Predicate::Compare(comparison) => {
                 if let Operand::Value(value) = &comparison.operand {
@@ -289,6 +310,23 @@ impl TxnOp {
             Self::Txn(txn) => txn.check(),
         }
     }
+}
+
+impl Backfill {
+    fn check(&self, index: &IndexDefinition) -> CheckResult {
+        check_range(&self.start, self.end.as_deref())?;
+        check_max("rows", self.rows.len(), STEP_ROWS_MAX)?;
+        check_each("rows", &self.rows, |(key, term)| match term {
+            _ if !key.starts_with(index.prefix().as_bytes()) => {
+                Err(InvalidCommand::new("key", "must begin with the prefix of the index"))
+            }
+            Ok(text) | Err(text) => check_text("term", text, TERM_BYTES_MAX),
+        })
+    }
+}
+
+fn parse_index(name: &str) -> Result<IndexDefinition, InvalidCommand> {
+    name.parse().map_err(|reason: String| InvalidCommand::new("index", reason))
 }
 
 /// The extra byte allows for the successor of the longest key.

@@ -14,7 +14,7 @@ pub const LEVEL_8: u16 = 8;
 pub const LEVEL_9: u16 = 9;
 
 /// Adds manifests that name their cluster, the name of the application, conditions on unchanged
-/// ranges, puts in transactions that keep the expiry, and sequenced idempotency keys.
+/// ranges, puts in transactions that keep the expiry, indexes, and sequenced idempotency keys.
 pub const LEVEL_10: u16 = 10;
 
 /// The oldest level at which this build serves, which is that of the previous release. A log may

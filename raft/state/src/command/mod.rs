@@ -22,6 +22,7 @@ pub mod accounts;
 pub mod batch;
 pub mod check;
 pub mod context;
+pub mod index;
 pub mod key;
 pub mod level;
 pub mod nesting;
@@ -184,6 +185,11 @@ impl Command {
     /// Returns the idempotency key, if any. Fails like [`Command::decode`].
     pub fn idempotency(&self) -> Result<Option<Idempotency>, CodecError> {
         Ok(self.split_envelope()?.1)
+    }
+
+    /// Returns the principal and the fences. Fails like [`Command::decode`].
+    pub fn context(&self) -> Result<WriteContext, CodecError> {
+        Ok(self.split_envelope()?.0)
     }
 
     /// Decodes the envelope, and returns it with the encoded operation.

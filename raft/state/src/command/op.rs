@@ -6,8 +6,10 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use hearth_index::IndexDefinition;
 use serde::{Deserialize, Serialize};
 
+use crate::command::index::IndexStep;
 use crate::command::key::{Key, KeyRange};
 use crate::command::query::{Comparison, KeyValue, RangeQuery};
 
@@ -266,6 +268,27 @@ pub enum Op {
         /// The keys to remove.
         deletes: Vec<Key>,
     },
+    /// Declares an index. An existing one is built again if it is being dropped, or if its build
+    /// has failed and the cause may be gone. Does not advance the store's revision.
+    CreateIndex {
+        /// The name of an [`IndexDefinition`].
+        name: String,
+    },
+    /// Stops maintaining an index, and begins to free its memory. Does not advance the store's
+    /// revision.
+    DropIndex {
+        /// The name of an [`IndexDefinition`].
+        name: String,
+    },
+    /// Continues to build or drop an index. An outdated step fails with
+    /// [`Reply::PreconditionFailed`](crate::command::reply::Reply::PreconditionFailed). Does not
+    /// advance the store's revision. Only the leader submits this operation.
+    AdvanceIndex {
+        /// The name of an [`IndexDefinition`].
+        name: String,
+        /// The work to apply.
+        step: IndexStep,
+    },
 }
 
 /// When a key is removed after an [`Op::Put`].
@@ -361,6 +384,9 @@ impl Op {
             | Self::RevokeToken { .. }
             | Self::SetAccounts(_)
             | Self::CreateLogin { .. }
+            | Self::CreateIndex { .. }
+            | Self::DropIndex { .. }
+            | Self::AdvanceIndex { .. }
             | Self::SetApplication { .. }
             | Self::Compact { .. } => Vec::new(),
         }
@@ -450,12 +476,14 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// Returns the keys that the condition reads.
+    /// Returns the keys that the condition reads. A range of an index may have any row of its table.
     pub fn range(&self) -> KeyRange {
         match &self.predicate {
             Predicate::Compare(Comparison { end, .. }) | Predicate::Unchanged { end, .. } => {
                 KeyRange { start: self.key.clone(), end: end.clone() }
             }
+            Predicate::IndexUnchanged { index, .. } => (index.parse::<IndexDefinition>())
+                .map_or_else(|_| KeyRange::all(), |index| KeyRange::prefix(index.prefix())),
             Predicate::Precondition(_) | Predicate::Value(_) | Predicate::Version(_) => {
                 KeyRange::single(&self.key)
             }
@@ -481,6 +509,18 @@ pub enum Predicate {
         /// The revision that was read. The predicate is false for a compacted or future one.
         revision: u64,
         /// The number of keys in the range at that revision, without internal ones.
+        count: u64,
+    },
+    /// An index is ready, and a range of its positions has the same rows and records as when it was
+    /// read. Needs feature level 10.
+    IndexUnchanged {
+        /// The name of the index.
+        index: String,
+        /// The first position after the range, or `None` if it has no upper bound.
+        end: Option<Key>,
+        /// The revision that was read. The predicate is false for a compacted or future one.
+        revision: u64,
+        /// The number of rows in the range at that revision.
         count: u64,
     },
 }
@@ -630,14 +670,18 @@ impl IdempotencyKey {
 
     /// Returns the result of [`Self::scoped_to`] without its number, if the key is sequenced.
     pub(crate) fn sequence_of(scoped: &str) -> Option<&str> {
-        let is_part = |part: &[u8]| {
-            part[0] == b'~' && part[1..].iter().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
-        };
         let (rest, number) = scoped.as_bytes().split_last_chunk::<17>()?;
         let (scope, sequence) = rest.split_last_chunk::<33>()?;
-        (matches!(scope, [] | [.., b' ']) && is_part(sequence) && is_part(number))
+        (matches!(scope, [] | [.., b' ']) && is_hex_part(sequence, 32) && is_hex_part(number, 16))
             .then(|| &scoped[..rest.len()])
     }
+}
+
+/// Returns whether `part` is a tilde and `digits` lowercase hexadecimal digits.
+pub(crate) fn is_hex_part(part: &[u8], digits: usize) -> bool {
+    // Counting needs no branches, which random digits would make unpredictable.
+    let found = part.iter().filter(|it| it.is_ascii_digit() | (b'a'..=b'f').contains(it)).count();
+    part.len() == 1 + digits && part[0] == b'~' && found == digits
 }
 
 impl FromStr for IdempotencyKey {

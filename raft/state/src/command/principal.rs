@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::op::Op;
 
+/// The name under which an application's jobs act. No token or certificate can be bound to it.
+pub const APPLICATION_PRINCIPAL: &str = "(application)";
+
 /// The client of a request. A [`Policy`](crate::state::policy::Policy) determines its rights.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Principal {
@@ -77,6 +80,9 @@ pub enum Submitter {
     },
     /// A principal whose roles are checked when the command is applied.
     Principal(Principal),
+    /// The same, for a transaction in which the application enqueues jobs. The principal needs no
+    /// access to their rows. Needs feature level 10.
+    Enqueuer(Principal),
 }
 
 impl Submitter {
@@ -95,7 +101,12 @@ impl Submitter {
         match self {
             Self::Unnamed => None,
             Self::Checked { name, .. } => Some(name),
-            Self::Principal(principal) => principal.name(),
+            Self::Principal(principal) | Self::Enqueuer(principal) => principal.name(),
         }
+    }
+
+    /// Returns whether the application itself submits the command.
+    pub fn is_application(&self) -> bool {
+        matches!(self, Self::Principal(Principal::Configured(it)) if it.name == APPLICATION_PRINCIPAL)
     }
 }

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::command::index::IndexViolation;
 use crate::command::nesting;
 use crate::command::query::{KeyValue, RangeResult};
 
@@ -85,6 +86,9 @@ pub enum Reply {
         /// The log index of the entry after which every replica hashes its state.
         log_index: u64,
     },
+    /// An index refused the command. Nothing was changed. Callers of the store receive this as an
+    /// error, but unlike a rejection it is cached under an idempotency key.
+    IndexViolated(Box<IndexViolation>),
 }
 
 /// The reason why the state machine rejected a command.
@@ -131,6 +135,11 @@ pub enum Rejection {
     /// No role of the principal allows the operation.
     #[error("no role of the client permits this operation. Ask an administrator for access")]
     Forbidden,
+    /// The command involves the lock or the session of a singleton or a queue.
+    #[error(
+        "the lock or session is reserved for a singleton or queue of the application. Use another one"
+    )]
+    ReservedForJob,
 }
 
 /// Reason why a session or lock operation failed.

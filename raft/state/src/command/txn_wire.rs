@@ -10,6 +10,7 @@ use crate::command::level::{LEVEL_10, LEVEL_OLDEST};
 use crate::command::nesting;
 use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, RangeQuery};
+use crate::state::once::is_once_key;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct TxnV1<'a> {
@@ -45,6 +46,14 @@ pub(super) enum ConditionV1<'a> {
         comparison: Comparison,
     },
     Unchanged {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        end: Option<Key>,
+        revision: u64,
+        count: u64,
+    },
+    IndexUnchanged {
+        index: &'a str,
         #[serde(with = "serde_bytes")]
         key: &'a [u8],
         end: Option<Key>,
@@ -137,9 +146,10 @@ impl TxnV1<'_> {
             | ConditionV1::Value { .. }
             | ConditionV1::Version { .. }
             | ConditionV1::Compare { .. } => LEVEL_OLDEST,
-            ConditionV1::Unchanged { .. } => LEVEL_10,
+            ConditionV1::Unchanged { .. } | ConditionV1::IndexUnchanged { .. } => LEVEL_10,
         });
         let ops = self.then.iter().chain(&self.or_else).map(|op| match op {
+            TxnOpV1::Put { key, .. } if is_once_key(key) => LEVEL_10,
             TxnOpV1::Put { .. }
             | TxnOpV1::Delete { .. }
             | TxnOpV1::Get { .. }
@@ -168,7 +178,8 @@ impl TxnV1<'_> {
                 }
                 ConditionV1::Expect { .. }
                 | ConditionV1::Version { .. }
-                | ConditionV1::Unchanged { .. } => {}
+                | ConditionV1::Unchanged { .. }
+                | ConditionV1::IndexUnchanged { .. } => {}
             }
         }
         for op in self.then.iter().chain(&self.or_else) {
@@ -200,6 +211,9 @@ impl<'a> From<&'a Condition> for ConditionV1<'a> {
             Predicate::Unchanged { end, revision, count } => {
                 Self::Unchanged { key, end: end.clone(), revision: *revision, count: *count }
             }
+            &Predicate::IndexUnchanged { ref index, ref end, revision, count } => {
+                Self::IndexUnchanged { index, key, end: end.clone(), revision, count }
+            }
         }
     }
 }
@@ -213,6 +227,9 @@ impl ConditionV1<'_> {
             Self::Compare { key, comparison } => (key, Predicate::Compare(comparison)),
             Self::Unchanged { key, end, revision, count } => {
                 (key, Predicate::Unchanged { end, revision, count })
+            }
+            Self::IndexUnchanged { index, key, end, revision, count } => {
+                (key, Predicate::IndexUnchanged { index: index.to_owned(), end, revision, count })
             }
         };
         Condition { key: key.into(), predicate }

@@ -9,6 +9,7 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::command::index::IndexStep;
 use crate::command::key::Key;
 use crate::command::op::{Expiry, Op, Precondition};
 use crate::command::query::KeyValue;
@@ -151,6 +152,16 @@ pub(super) enum OpV1<'a> {
         name: &'a str,
         previous: Option<&'a str>,
     },
+    CreateIndex {
+        name: &'a str,
+    },
+    DropIndex {
+        name: &'a str,
+    },
+    AdvanceIndex {
+        name: &'a str,
+        step: IndexStep,
+    },
 }
 
 impl<'a> From<&'a Op> for OpV1<'a> {
@@ -198,6 +209,9 @@ impl<'a> From<&'a Op> for OpV1<'a> {
             Op::SetApplication { name, previous } => {
                 Self::SetApplication { name, previous: previous.as_deref() }
             }
+            Op::CreateIndex { name } => Self::CreateIndex { name },
+            Op::DropIndex { name } => Self::DropIndex { name },
+            Op::AdvanceIndex { name, step } => Self::AdvanceIndex { name, step: step.clone() },
             Op::SetAccounts(data) => Self::SetAccounts(data),
             Op::CreateLogin { user, password_id, data } => {
                 Self::CreateLogin { user, password_id: *password_id, data }
@@ -298,6 +312,9 @@ impl<'a> OpV1<'a> {
             Self::SetApplication { name, previous } => {
                 Op::SetApplication { name: name.to_owned(), previous: previous.map(str::to_owned) }
             }
+            Self::CreateIndex { name } => Op::CreateIndex { name: name.to_owned() },
+            Self::DropIndex { name } => Op::DropIndex { name: name.to_owned() },
+            Self::AdvanceIndex { name, step } => Op::AdvanceIndex { name: name.to_owned(), step },
             Self::SetAccounts(data) => Op::SetAccounts(command.slice_ref(data)),
             Self::CreateLogin { user, password_id, data } => Op::CreateLogin {
                 user: user.to_owned(),
@@ -342,6 +359,7 @@ mod tests {
         assert_all_variants::<Attachment>(&samples);
         assert_all_variants::<Operator>(&samples);
         assert_all_variants::<Operand>(&samples);
+        assert_all_variants::<IndexStep>(&samples);
         assert_all_variants::<SortKey>(&samples);
     }
 }

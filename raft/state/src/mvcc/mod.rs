@@ -15,6 +15,7 @@
 //! revision.
 
 pub mod changes;
+mod index_range;
 pub(crate) mod prefix_index;
 pub mod range;
 pub mod replica;

@@ -60,7 +60,7 @@ impl RangeRequest {
     }
 
     /// Returns the part of the range that holds the keys of the entries after `after`.
-    fn remaining_range(&self) -> KeyRange {
+    pub(super) fn remaining_range(&self) -> KeyRange {
         let Some(after) = &self.after else {
             return self.range.clone();
         };
@@ -239,10 +239,12 @@ fn count_at(state: &State, range: &KeyRange, revision: u64) -> u64 {
 /// Returns the sum of the hashes of all keys at `revision`, which must be readable.
 pub fn hash_keys(state: &State, revision: u64) -> io::Result<u64> {
     let mut record_of = record_reader(state, revision);
-    keys_at(state, &KeyRange::all(), revision, false, None)
-        .try_fold(0, |sum: u64, (key, source)| {
-            Ok(sum.wrapping_add(record_of(key, source)?.hash(key)))
-        })
+    keys_at(state, &KeyRange::all(), revision, false, None).try_fold(
+        0,
+        |sum: u64, (key, source)| {
+            Ok(sum.wrapping_add(record_of(key, source)?.hash_without_terms(key)))
+        },
+    )
 }
 
 /// Returns whether it is certain that no key in `range` changed between revision `after` and the

@@ -137,8 +137,19 @@ pub enum ItemV2<'a> {
     /// The last item of a stream.
     End { items: u64, checksum: u32 },
     /// Precedes a `KeyWithValue` whose value belongs in the value log although it is small, which
-    /// affects the state hash. Appears only in backups of format 3.
+    /// affects the state hash. Appears only in backups, from format 3.
     StoredValue,
+    /// A `Key` whose record has [terms](crate::state::terms). Needs feature level 10.
+    IndexedKey {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        #[serde(borrow)]
+        record: RecordV1<'a>,
+        #[serde(with = "serde_bytes")]
+        terms: &'a [u8],
+    },
+    /// The terms of the next `KeyWithValue`. Appears only in backups, from format 4.
+    Terms(#[serde(with = "serde_bytes")] &'a [u8]),
 }
 
 /// The kind of data that an item holds.
@@ -164,16 +175,17 @@ impl<'a> ItemV2<'a> {
     /// Returns the item's position, or `None` if it holds no data.
     pub fn position(&self) -> Option<Position<'a>> {
         match *self {
-            Self::Key { key, .. } | Self::KeyWithValue { key, .. } | Self::KeyRemoved { key } => {
-                Some((ItemKindV1::Key, key))
-            }
+            Self::Key { key, .. }
+            | Self::IndexedKey { key, .. }
+            | Self::KeyWithValue { key, .. }
+            | Self::KeyRemoved { key } => Some((ItemKindV1::Key, key)),
             Self::Ages { name, .. } | Self::AgesRemoved { name } => {
                 Some((ItemKindV1::Ages, name.as_bytes()))
             }
             Self::CachedResponse { key, .. } | Self::CachedResponseRemoved { key } => {
                 Some((ItemKindV1::CachedResponse, key.as_bytes()))
             }
-            Self::Meta(_) | Self::End { .. } | Self::StoredValue => None,
+            Self::Meta(_) | Self::End { .. } | Self::StoredValue | Self::Terms(_) => None,
         }
     }
 }
@@ -226,7 +238,10 @@ impl<'a> StateEntry<'a> {
     /// Propagates errors from `sink`.
     pub fn write_to(&self, sink: &mut impl ItemSink) -> io::Result<()> {
         match *self {
-            Self::Key(key, record) => sink.put(&ItemV2::Key { key, record: record.into() }),
+            Self::Key(key, record) => sink.put(&match record.encoded_terms() {
+                [] => ItemV2::Key { key, record: record.into() },
+                terms => ItemV2::IndexedKey { key, record: record.into(), terms },
+            }),
             Self::Ages(name, list) => write_ages(name, list, 0, sink),
             Self::CachedResponse(entry) => sink.put(&ItemV2::CachedResponse {
                 key: entry.key(),

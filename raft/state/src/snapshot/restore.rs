@@ -9,6 +9,7 @@ use crate::snapshot::items::{ItemV2, MetaV3};
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
 use crate::state::history::History;
+use crate::state::index_trees::IndexTrees;
 use crate::state::record::Record;
 use crate::state::{hash, memory};
 use crate::storage_error::corruption;
@@ -36,10 +37,11 @@ impl RestoredRange {
     /// # Errors
     /// Reports corruption if the item cannot appear in a base.
     pub fn add(&mut self, item: ItemV2<'_>) -> io::Result<()> {
-        let ItemV2::Key { key, record } = item else {
-            return self.rest.add_list_or_response(item);
+        let (key, record) = match item {
+            ItemV2::Key { key, record } => (key, record.to_record()),
+            ItemV2::IndexedKey { key, record, terms } => (key, record.to_indexed_record(terms)),
+            _ => return self.rest.add_list_or_response(item),
         };
-        let record = record.to_record();
         self.rest.state.track_record(key, &record);
         self.keys.push((key.into(), record));
         Ok(())
@@ -68,11 +70,15 @@ impl StateBuilder {
     /// all sort after the existing ones.
     pub fn append(&mut self, range: RestoredRange) {
         let RestoredRange { keys, rest: Self { state: other, .. } } = range;
+        for (key, record) in &keys {
+            self.state.track_index_definition(key, Some(record));
+        }
         self.keys.extend(keys);
         self.state.ages.extend(other.ages);
         self.state.expiries.extend(other.expiries);
         self.state.cached_responses.extend(other.cached_responses);
         self.state.sessions.merge(other.sessions);
+        self.state.once.merge(other.once);
         let policy = Arc::make_mut(&mut self.state.policy);
         policy.tokens.extend(other.policy.tokens.clone());
         if other.policy.accounts.revision > 0 {
@@ -80,6 +86,7 @@ impl StateBuilder {
         }
         self.state.data_bytes += other.data_bytes;
         self.state.stored_bytes += other.stored_bytes;
+        self.state.term_bytes += other.term_bytes;
         self.state.memory_bytes += other.memory_bytes;
         self.state.hash = self.state.hash.wrapping_add(other.hash);
     }
@@ -95,6 +102,9 @@ impl StateBuilder {
                 let record = record.to_record();
                 self.state.restore_key(key, record);
             }
+            ItemV2::IndexedKey { key, record, terms } => {
+                self.state.restore_key(key, record.to_indexed_record(terms));
+            }
             ItemV2::Ages { name, revision, created_revision, ages } => {
                 self.state.restore_ages(name, created_revision, revision, ages);
             }
@@ -102,11 +112,12 @@ impl StateBuilder {
                 self.state.remove_cached_response(key);
                 self.state.insert_cached_response(key, &response.into())?;
             }
-            ItemV2::KeyRemoved { key } => self.state.discard_key(key),
+            ItemV2::KeyRemoved { key } => drop(self.state.discard_key(key)),
             ItemV2::AgesRemoved { name } => self.state.remove_age_list(name),
             ItemV2::CachedResponseRemoved { key } => self.state.remove_cached_response(key),
             ItemV2::KeyWithValue { .. }
             | ItemV2::StoredValue
+            | ItemV2::Terms(_)
             | ItemV2::Meta(_)
             | ItemV2::End { .. } => {
                 return Err(corruption("expected a change, found another kind of item"));
@@ -128,6 +139,7 @@ impl StateBuilder {
             membership: Arc::new(StoredMembership::try_from(meta.membership.clone())?),
             revision: meta.revision,
             history,
+            index_trees: IndexTrees::build(&self.state.keys),
             ..self.state
         };
         let found = MetaV3::from(&state);
@@ -165,13 +177,6 @@ impl State {
             self.untrack_record(key, &old);
         }
         self.track_record(key, &record);
-    }
-
-    /// Removes `key`, if present, and subtracts it from the state's totals.
-    pub fn discard_key(&mut self, key: &[u8]) {
-        if let Some((_, old)) = self.keys.remove(key) {
-            self.untrack_record(key, &old);
-        }
     }
 
     /// Restores a chunk of ages. Appends to the existing list if it has the same creation revision,

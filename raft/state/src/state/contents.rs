@@ -12,7 +12,10 @@ use crate::state::ages::AgeList;
 use crate::state::dirty_set::DirtySet;
 use crate::state::history::History;
 use crate::state::idempotency_table::IdempotencyTable;
+use crate::state::index_trees::IndexTrees;
+use crate::state::indexes::Indexes;
 use crate::state::key_index::KeyIndex;
+use crate::state::once::OnceUsage;
 use crate::state::policy::Policy;
 use crate::state::record::{INLINE_VALUE_BYTES_MAX, inline_bytes_max};
 use crate::state::usage::SessionIndex;
@@ -40,17 +43,26 @@ pub struct State {
     pub ages: OrdMap<SmolStr, AgeList>,
     /// Keys that have a TTL, ordered by expiry time. Derived from `keys`.
     pub expiries: OrdSet<(NonZeroU64, Key)>,
+    /// The definitions of the secondary indexes. Derived from `keys`.
+    pub indexes: Arc<Indexes>,
+    /// The entries of the secondary indexes. Derived from `keys`.
+    pub index_trees: IndexTrees,
     /// Sessions by owner and age, and their key counts. Derived from `keys`.
     pub sessions: SessionIndex,
     /// The users, roles and API tokens. Derived from `keys`.
     pub policy: Arc<Policy>,
     /// Responses cached under idempotency keys.
     pub cached_responses: IdempotencyTable,
+    /// The sizes of the records of exactly-once routes, which the sizes below exclude. Derived from
+    /// `keys`.
+    pub once: OnceUsage,
     /// Total size in bytes of keys, values, content types and age lists. Limited by
     /// `storage.data_bytes_max`.
     pub data_bytes: u64,
     /// The part of `data_bytes` that is in the value log instead of memory. Derived from `keys`.
     pub stored_bytes: u64,
+    /// Total size in bytes of the encoded terms, which `data_bytes` excludes. Derived from `keys`.
+    pub term_bytes: u64,
     /// Estimated memory of the keys, sessions, locks, tokens and age lists, in bytes. Limited by
     /// `storage.memory_bytes_max`. Derived from `keys` and `ages`.
     pub memory_bytes: u64,
@@ -116,7 +128,8 @@ impl State {
         let has_summary = self.get(SUMMARY_KEY).is_some();
         let has_accounts = self.policy.accounts.revision > 0;
         let logins = self.keys.count_created(&KeyRange::prefix(LOGIN_PREFIX), u64::MAX);
-        (self.keys.len() - logins) as u64
+        (self.keys.len() - logins - self.indexes.iter().len()) as u64
+            - self.once_count()
             - u64::from(has_summary)
             - u64::from(has_accounts)
             - u64::from(self.application().is_some())
@@ -131,7 +144,10 @@ impl State {
     pub fn index_bytes(&self) -> u64 {
         /// Typical size of the revisions, addresses and lengths of one record.
         const RECORD_OVERHEAD_BYTES: u64 = 32;
-        self.data_bytes - self.stored_bytes + RECORD_OVERHEAD_BYTES * self.keys.len() as u64
+        let overhead_bytes = RECORD_OVERHEAD_BYTES * self.keys.len() as u64;
+        self.data_bytes + self.once.data_bytes - self.stored_bytes
+            + self.term_bytes
+            + overhead_bytes
     }
 
     /// Returns the metadata for a snapshot of this state.

@@ -4,6 +4,7 @@ use crate::command::op::{Op, TxnOp};
 use crate::state::contents::State;
 use crate::state::key_writes::record_bytes;
 use crate::state::memory_growth::internal_value_bytes;
+use crate::state::once::is_once_key;
 
 /// Approximate size in bytes of the internal key of a session or lock queue entry.
 const INTERNAL_ROW_BYTES: usize = 64;
@@ -51,6 +52,9 @@ impl State {
     }
 
     pub(crate) fn put_size_delta(&self, key: &[u8], value_bytes: usize, content_type: &str) -> i64 {
+        if is_once_key(key) {
+            return 0;
+        }
         let old = self.keys.get(key).map_or(0, |old| record_bytes(key, old));
         saturating_i64(key.len() + value_bytes + content_type.len())
             - i64::try_from(old).unwrap_or(i64::MAX)

@@ -16,8 +16,10 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::command::key::Key;
 use crate::state::event::{Change, Event, EventId, LOCK_PREFIX};
+use crate::state::indexes::writes::IndexedRows;
 use crate::state::memory;
 use crate::state::record::{Metadata, PinnedRecord, Record, RecordV1, ValueV1};
+use crate::state::terms::Terms;
 use crate::state::value_reads::ValueReads;
 use crate::value_log::index::ChangeSummary;
 use crate::value_log::{Deletion, ValueLog, ValueRef};
@@ -291,6 +293,10 @@ pub struct Changes {
     /// The changes of the current command. `open` has the last ones.
     closed: Vec<ChangeChunk>,
     open: ChangeChunk,
+    /// The keys without a history that the current command has changed, and their previous records.
+    unlogged: Vec<(Key, Option<Record>)>,
+    /// The rows to check at the end of the current command.
+    pub(super) indexed_rows: IndexedRows,
     /// The failure to encode a change or to read a value. A rollback does not clear it.
     pub(super) error: Option<io::Error>,
     /// The stored values that transactions read.
@@ -315,6 +321,16 @@ impl Changes {
         self.is_modified = false;
         self.closed.clear();
         self.open.clear();
+        self.unlogged.clear();
+        self.indexed_rows.clear();
+    }
+
+    /// Returns the key and the previous record of each change of the current command. The changes
+    /// of a key are in reverse order.
+    pub(super) fn undo_log(&self) -> impl Iterator<Item = (&Key, &Option<Record>)> {
+        let logged = self.closed.iter().chain([&self.open]).flat_map(|chunk| &chunk.pending);
+        let unlogged = self.unlogged.iter().map(|(key, previous)| (key, previous));
+        logged.map(|change| (&change.key, &change.previous)).chain(unlogged).rev()
     }
 
     /// Omits the oldest events, but keeps at least [`RETAINED_CHANGES`].
@@ -339,20 +355,21 @@ impl Changes {
         chunk.bytes.get(start..start + value.bytes as usize)
     }
 
-    /// Records that `key` is set to `value`, and returns its new record.
+    /// Records that `key` is set to `value`, and returns its new record. Only that has the `terms`.
     pub(super) fn put(
         &mut self,
         log: &ValueLog,
         key: &Key,
         mut metadata: Metadata,
-        value: &[u8],
+        (value, terms): (&[u8], &Terms),
         inline_bytes_max: usize,
         previous: Option<&Record>,
     ) -> Record {
         self.is_modified = true;
         let mut form = ValueV1::new(key, value, inline_bytes_max);
         if !has_history(key) {
-            return Record::new(metadata, form);
+            self.unlogged.push((key.clone(), previous.cloned()));
+            return Record::indexed(metadata, form, terms.as_bytes());
         }
         metadata.skip_address = previous.map_or(0, |previous| match previous.version {
             version if version.isqrt().pow(2) == version => previous.address,
@@ -365,7 +382,7 @@ impl Changes {
             reference.address = log.end() + self.open.bytes_through();
             self.open.bytes.extend_from_slice(value);
         }
-        let record = Record::new(metadata, form);
+        let record = Record::indexed(metadata, form, terms.as_bytes());
         self.open.pending.push(PendingChange {
             key: key.clone(),
             address,
@@ -389,6 +406,8 @@ impl Changes {
                 outcome: Outcome::Removed(removal),
                 previous: Some(previous),
             });
+        } else {
+            self.unlogged.push((key, Some(previous)));
         }
     }
 

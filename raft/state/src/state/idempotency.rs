@@ -18,7 +18,7 @@ use std::ops::Bound::{self, Excluded, Unbounded};
 
 use crate::codec::CodecError;
 use crate::command::level::LEVEL_10;
-use crate::command::op::{Idempotency, IdempotencyKey};
+use crate::command::op::{Idempotency, IdempotencyKey, is_hex_part};
 use crate::command::reply::Reply;
 use crate::state::contents::State;
 use crate::state::hash;
@@ -33,6 +33,11 @@ impl State {
     /// Returns whether a reply is cached under the idempotency key `key` of `principal`.
     pub fn has_cached_reply(&self, principal: Option<&str>, key: &IdempotencyKey) -> bool {
         self.cached_responses.contains_unexpired(&key.scoped_to(principal), self.clock_ms)
+    }
+
+    /// Returns the scoped `key` without its number, if it is sequenced at this feature level.
+    pub fn sequence_of<'a>(&self, key: &'a str) -> Option<&'a str> {
+        IdempotencyKey::sequence_of(key).filter(|_| self.feature_level() >= LEVEL_10)
     }
 
     /// Returns the responses that one under the scoped `key` replaces. Only a sequence that began
@@ -54,13 +59,11 @@ impl State {
         key: &'a str,
         bounds: impl Fn(&'a str) -> (Bound<&'a str>, Bound<&'a str>),
     ) -> impl Iterator<Item = &'a IdempotencyEntry> {
-        let sequence =
-            IdempotencyKey::sequence_of(key).filter(|_| self.feature_level() >= LEVEL_10);
-        sequence.into_iter().flat_map(move |sequence| {
+        self.sequence_of(key).into_iter().flat_map(move |sequence| {
             (self.cached_responses.range(bounds(sequence)))
                 .take(EVICTIONS_PER_COMMAND_MAX)
-                .take_while(move |entry| entry.key().starts_with(sequence))
-                .filter(move |entry| IdempotencyKey::sequence_of(entry.key()) == Some(sequence))
+                .take_while(move |entry| entry.key_bytes().starts_with(sequence.as_bytes()))
+                .filter(move |entry| is_hex_part(&entry.key_bytes()[sequence.len()..], 16))
         })
     }
 

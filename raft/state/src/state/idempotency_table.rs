@@ -70,10 +70,14 @@ impl IdempotencyEntry {
         self.0.slice.split_at(self.header().key_bytes as usize)
     }
 
+    pub(super) fn key_bytes(&self) -> &[u8] {
+        self.key_and_reply().0
+    }
+
     /// Returns the idempotency key.
     pub fn key(&self) -> &str {
         // The key was valid UTF-8 when it was stored.
-        std::str::from_utf8(self.key_and_reply().0).unwrap_or_default()
+        std::str::from_utf8(self.key_bytes()).unwrap_or_default()
     }
 
     pub(crate) fn fingerprint(&self) -> u128 {
@@ -114,13 +118,13 @@ impl IdempotencyEntry {
 
 impl Borrow<[u8]> for IdempotencyEntry {
     fn borrow(&self) -> &[u8] {
-        self.key_and_reply().0
+        self.key_bytes()
     }
 }
 
 impl Ord for IdempotencyEntry {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.key_and_reply().0.cmp(other.key_and_reply().0)
+        self.key_bytes().cmp(other.key_bytes())
     }
 }
 

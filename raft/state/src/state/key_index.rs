@@ -4,6 +4,10 @@
 //! Every page of an etcd list reports the number of keys in its range, which takes logarithmic time
 //! here. Nodes have no spare capacity, so the memory per key does not depend on how full they are.
 //!
+//! The same tree holds each [secondary index](crate::state::index_trees), in another order. There,
+//! lookups, ranges and branches use positions in place of keys. A branch has its own copy of a
+//! position, so it never keeps a removed record in memory.
+//!
 //! **Invariants.**
 //! - All leaves have the same depth. Every node but the root has at least [`WIDTH_MIN`] entries.
 //! - The key of a branch's entry is above all keys of the previous child, and above none of its
@@ -16,6 +20,7 @@ use triomphe::Arc;
 
 use crate::command::key::{Key, KeyRange};
 use crate::state::record::Record;
+use crate::state::terms::IndexId;
 
 /// Maximum number of entries in a node. A write copies the nodes that it shares with a view.
 const WIDTH_MAX: usize = if cfg!(test) { 8 } else { 19 };
@@ -32,23 +37,50 @@ pub struct KeyIndex {
     revision_max: u64,
 }
 
+/// The order of a tree. It is not a type parameter, because lookups would then be compiled into
+/// their callers' crates, some of which are not optimised.
+#[derive(Clone, Copy)]
+pub(super) enum Order {
+    Key,
+    /// By the term with this ID, followed by the key.
+    Term(IndexId),
+}
+
 #[derive(Clone)]
 enum Node {
-    Leaf(Vec<(Key, Record)>),
+    Leaf(Vec<(Key, Record)>, Order),
     Branch(Vec<(Key, KeyIndex)>),
 }
 
 impl Node {
+    /// Converts a node that is not empty into an entry of its parent.
+    fn into_child(self) -> (Key, KeyIndex) {
+        let first = match &self {
+            Self::Leaf(all, Order::Key) => all[0].0.clone(),
+            Self::Leaf(all, Order::Term(id)) => {
+                all[0].1.position(*id, &all[0].0).unwrap_or_default()
+            }
+            Self::Branch(all) => all[0].0.clone(),
+        };
+        (first, KeyIndex::new(self))
+    }
+
     fn revision_max(&self) -> u64 {
         match self {
-            Self::Leaf(all) => all.iter().fold(0, |max, it| it.1.revision.max(max)),
+            Self::Leaf(all, _) => all.iter().fold(0, |max, it| it.1.revision.max(max)),
             Self::Branch(all) => all.iter().fold(0, |max, it| it.1.revision_max.max(max)),
         }
     }
 }
 
-fn search(entries: &[(Key, Record)], key: &[u8]) -> Result<usize, usize> {
-    entries.binary_search_by(|(other, _)| (**other).cmp(key))
+fn search(entries: &[(Key, Record)], order: Order, position: &[u8]) -> Result<usize, usize> {
+    match order {
+        Order::Key => entries.binary_search_by(|(key, _)| (**key).cmp(position)),
+        Order::Term(id) => entries.binary_search_by(|(key, record)| {
+            let term = record.term(id).unwrap_or_default();
+            (term, &**key).cmp(&position.split_at(term.len().min(position.len())))
+        }),
+    }
 }
 
 fn child_index(children: &[(Key, KeyIndex)], key: &[u8]) -> usize {
@@ -68,16 +100,16 @@ fn remove_exact<T>(entries: &mut Vec<T>, index: usize) -> T {
 
 /// Splits the child at `index` if it is too wide.
 fn split_child(children: &mut Vec<(Key, KeyIndex)>, index: usize) {
-    fn halve<T>(left: &mut Vec<(Key, T)>, node: fn(Vec<(Key, T)>) -> Node) -> (Key, KeyIndex) {
+    fn halve<T>(left: &mut Vec<T>) -> Vec<T> {
         let right = left.split_off(left.len() / 2);
         left.shrink_to_fit();
-        (right[0].0.clone(), KeyIndex::new(node(right)))
+        right
     }
     let left = &mut children[index].1;
     if left.width() > WIDTH_MAX {
         let right = match Arc::make_mut(&mut left.node) {
-            Node::Leaf(entries) => halve(entries, Node::Leaf),
-            Node::Branch(entries) => halve(entries, Node::Branch),
+            Node::Leaf(entries, order) => Node::Leaf(halve(entries), *order).into_child(),
+            Node::Branch(entries) => Node::Branch(halve(entries)).into_child(),
         };
         left.len -= right.1.len;
         left.forget_revision(right.1.revision_max);
@@ -86,9 +118,13 @@ fn split_child(children: &mut Vec<(Key, KeyIndex)>, index: usize) {
 }
 
 impl KeyIndex {
+    pub(super) fn empty(order: Order) -> Self {
+        Self::new(Node::Leaf(Vec::new(), order))
+    }
+
     fn new(node: Node) -> Self {
         let (len, created_max) = match &node {
-            Node::Leaf(all) => (all.len(), all.iter().map(|it| it.1.created_revision).max()),
+            Node::Leaf(all, _) => (all.len(), all.iter().map(|it| it.1.created_revision).max()),
             Node::Branch(all) => {
                 (all.iter().map(|it| it.1.len).sum(), all.iter().map(|it| it.1.created_max).max())
             }
@@ -106,7 +142,7 @@ impl KeyIndex {
 
     fn width(&self) -> usize {
         match &*self.node {
-            Node::Leaf(entries) => entries.len(),
+            Node::Leaf(entries, _) => entries.len(),
             Node::Branch(children) => children.len(),
         }
     }
@@ -128,7 +164,9 @@ impl KeyIndex {
 
     pub(crate) fn get_key_value(&self, key: &[u8]) -> Option<(&Key, &Record)> {
         match &*self.node {
-            Node::Leaf(all) => search(all, key).ok().map(|index| (&all[index].0, &all[index].1)),
+            Node::Leaf(all, order) => {
+                search(all, *order, key).ok().map(|index| (&all[index].0, &all[index].1))
+            }
             Node::Branch(children) => children[child_index(children, key)].1.get_key_value(key),
         }
     }
@@ -140,23 +178,33 @@ impl KeyIndex {
 
     /// Inserts `entries`. An empty index takes them in linear time if they are in ascending order.
     pub fn extend(&mut self, entries: Vec<(Key, Record)>) {
-        fn pack<T>(all: Vec<(Key, T)>, node: fn(Vec<(Key, T)>) -> Node) -> Vec<(Key, KeyIndex)> {
-            let mut rest = all.into_iter();
+        if self.is_empty() && entries.is_sorted_by(|a, b| a.0 < b.0) {
+            *self = Self::from_sorted(entries.into_iter(), Order::Key);
+        } else {
+            entries.into_iter().for_each(|(key, record)| drop(self.insert(key, record)));
+        }
+    }
+
+    /// Builds a tree in linear time from `entries` that ascend in `order`.
+    pub(super) fn from_sorted(
+        entries: impl ExactSizeIterator<Item = (Key, Record)>,
+        order: Order,
+    ) -> Self {
+        fn pack<T>(
+            mut rest: impl ExactSizeIterator<Item = T>,
+            node: impl Fn(Vec<T>) -> Node,
+        ) -> Vec<(Key, KeyIndex)> {
             let nodes = (1..=rest.len().div_ceil(WIDTH_MAX)).rev().map(|nodes_left| {
                 let width = rest.len() / nodes_left;
-                let entries: Vec<_> = rest.by_ref().take(width).collect();
-                (entries[0].0.clone(), KeyIndex::new(node(entries)))
+                node(rest.by_ref().take(width).collect()).into_child()
             });
             nodes.collect()
         }
-        if !self.is_empty() || !entries.is_sorted_by(|a, b| a.0 < b.0) {
-            return entries.into_iter().for_each(|(key, record)| drop(self.insert(key, record)));
-        }
-        let mut level = pack(entries, Node::Leaf);
+        let mut level = pack(entries, |entries| Node::Leaf(entries, order));
         while level.len() > 1 {
-            level = pack(level, Node::Branch);
+            level = pack(level.into_iter(), Node::Branch);
         }
-        *self = level.pop().unwrap_or_default().1;
+        level.pop().map_or_else(|| Self::empty(order), |(_, root)| root)
     }
 
     /// Sets `key` to what `new` makes of its record. Returns the new and the previous record.
@@ -165,7 +213,17 @@ impl KeyIndex {
         key: &Key,
         new: impl FnOnce(Option<&Record>) -> Record,
     ) -> (Record, Option<Record>) {
-        let records = self.upsert_below(key, new);
+        self.upsert_at(key, key, new)
+    }
+
+    /// Like [`KeyIndex::upsert`], for a tree in any order. The new record must have `position`.
+    pub(super) fn upsert_at(
+        &mut self,
+        position: &[u8],
+        key: &Key,
+        new: impl FnOnce(Option<&Record>) -> Record,
+    ) -> (Record, Option<Record>) {
+        let records = self.upsert_below(position, key, new);
         if self.width() > WIDTH_MAX {
             let mut children = vec![(Key::default(), std::mem::take(self))];
             split_child(&mut children, 0);
@@ -176,11 +234,12 @@ impl KeyIndex {
 
     fn upsert_below(
         &mut self,
+        position: &[u8],
         key: &Key,
         new: impl FnOnce(Option<&Record>) -> Record,
     ) -> (Record, Option<Record>) {
         let (record, old) = match Arc::make_mut(&mut self.node) {
-            Node::Leaf(entries) => match search(entries, key) {
+            Node::Leaf(entries, order) => match search(entries, *order, position) {
                 Ok(index) => {
                     let record = new(Some(&entries[index].1));
                     (record.clone(), Some(std::mem::replace(&mut entries[index].1, record)))
@@ -191,8 +250,8 @@ impl KeyIndex {
                 }
             },
             Node::Branch(children) => {
-                let index = child_index(children, key);
-                let records = children[index].1.upsert_below(key, new);
+                let index = child_index(children, position);
+                let records = children[index].1.upsert_below(position, key, new);
                 split_child(children, index);
                 records
             }
@@ -220,8 +279,8 @@ impl KeyIndex {
 
     fn remove_below(&mut self, key: &[u8]) -> Option<(Key, Record)> {
         let removed = match Arc::make_mut(&mut self.node) {
-            Node::Leaf(entries) => {
-                let index = search(entries, key).ok()?;
+            Node::Leaf(entries, order) => {
+                let index = search(entries, *order, key).ok()?;
                 remove_exact(entries, index)
             }
             Node::Branch(children) => {
@@ -231,7 +290,9 @@ impl KeyIndex {
                     let left = index.saturating_sub(1);
                     let (_, right) = remove_exact(children, left + 1);
                     children[left].1 = Self::new(match (&*children[left].1.node, &*right.node) {
-                        (Node::Leaf(a), Node::Leaf(b)) => Node::Leaf([&a[..], b].concat()),
+                        (Node::Leaf(a, order), Node::Leaf(b, _)) => {
+                            Node::Leaf([&a[..], b].concat(), *order)
+                        }
                         (Node::Branch(a), Node::Branch(b)) => Node::Branch([&a[..], b].concat()),
                         _ => unreachable!("all leaves have the same depth"),
                     });
@@ -263,7 +324,7 @@ impl KeyIndex {
     fn count_ranks(&self, Range { mut start, mut end }: Range<usize>, revision: u64) -> usize {
         match &*self.node {
             _ if start == end || self.created_max <= revision => end - start,
-            Node::Leaf(entries) => {
+            Node::Leaf(entries, _) => {
                 entries[start..end].iter().filter(|it| it.1.created_revision <= revision).count()
             }
             Node::Branch(children) => children.iter().fold(0, |count, (_, child)| {
@@ -282,7 +343,7 @@ impl KeyIndex {
     fn has_newer_rank(&self, Range { mut start, mut end }: Range<usize>, revision: u64) -> bool {
         match &*self.node {
             _ if start == end || self.revision_max <= revision => false,
-            Node::Leaf(entries) => entries[start..end].iter().any(|it| it.1.revision > revision),
+            Node::Leaf(entries, _) => entries[start..end].iter().any(|it| it.1.revision > revision),
             Node::Branch(children) => children.iter().any(|(_, child)| {
                 let ranks = start.min(child.len)..end.min(child.len);
                 (start, end) = (start - ranks.start, end - ranks.end);
@@ -298,6 +359,12 @@ impl KeyIndex {
         Some(&leaf[index].0)
     }
 
+    /// Returns whether searches find `position` at `rank`, and notice its `revision`.
+    pub(super) fn is_consistent_at(&self, position: &[u8], rank: usize, revision: u64) -> bool {
+        self.rank(position) == rank
+            && revision.checked_sub(1).is_none_or(|it| self.has_newer_rank(rank..rank + 1, it))
+    }
+
     fn ranks(&self, range: &KeyRange) -> Range<usize> {
         let start = self.rank(&range.start);
         start..range.end.as_ref().map_or(self.len, |end| self.rank(end).max(start))
@@ -306,7 +373,9 @@ impl KeyIndex {
     /// Returns the number of keys below `key`.
     fn rank(&self, key: &[u8]) -> usize {
         match &*self.node {
-            Node::Leaf(entries) => search(entries, key).unwrap_or_else(|index| index),
+            Node::Leaf(entries, order) => {
+                search(entries, *order, key).unwrap_or_else(|index| index)
+            }
             Node::Branch(children) => {
                 let (before, rest) = children.split_at(child_index(children, key));
                 before.iter().map(|it| it.1.len).sum::<usize>() + rest[0].1.rank(key)
@@ -317,7 +386,7 @@ impl KeyIndex {
     /// Returns the leaf with the key of this `rank`, and the key's index in it.
     fn leaf_at(&self, mut rank: usize) -> (&[(Key, Record)], usize) {
         match &*self.node {
-            Node::Leaf(entries) => (entries, rank),
+            Node::Leaf(entries, _) => (entries, rank),
             Node::Branch(children) => {
                 let mut index = 0;
                 while let Some(rest) = rank.checked_sub(children[index].1.len) {
@@ -331,7 +400,7 @@ impl KeyIndex {
 
 impl Default for KeyIndex {
     fn default() -> Self {
-        Self::new(Node::Leaf(Vec::new()))
+        Self::empty(Order::Key)
     }
 }
 
@@ -368,7 +437,21 @@ impl<'a> Iterator for KeyIter<'a> {
         }
         self.front.next().or_else(|| self.back.next()).map(|(key, record)| (key, record))
     }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        let len = self.front.len() + self.ranks.len() + self.back.len();
+        (len, Some(len))
+    }
+
+    /// Takes logarithmic time, and so does `skip`.
+    fn nth(&mut self, n: usize) -> Option<Self::Item> {
+        let jump = n.saturating_sub(self.front.len()).min(self.ranks.len());
+        self.ranks.start += jump;
+        std::iter::from_fn(|| self.next()).nth(n - jump)
+    }
 }
+
+impl ExactSizeIterator for KeyIter<'_> {}
 
 impl DoubleEndedIterator for KeyIter<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
@@ -378,6 +461,12 @@ impl DoubleEndedIterator for KeyIter<'_> {
             self.ranks.end -= self.back.len();
         }
         self.back.next_back().or_else(|| self.front.next_back()).map(|(key, record)| (key, record))
+    }
+
+    fn nth_back(&mut self, n: usize) -> Option<Self::Item> {
+        let jump = n.saturating_sub(self.back.len()).min(self.ranks.len());
+        self.ranks.end -= jump;
+        std::iter::from_fn(|| self.next_back()).nth(n - jump)
     }
 }
 
@@ -435,10 +524,11 @@ mod tests {
                 assert!(index.has_newer(&range, newest - 1) && !index.has_newer(&range, newest));
             }
             for _ in 0..=model.len() {
+                let skipped = if rng.random_ratio(1, 8) { rng.random_range(0..30) } else { 0 };
                 if rng.random() {
-                    assert_eq!(found.next(), expected.next());
+                    assert_eq!(found.nth(skipped), expected.nth(skipped));
                 } else {
-                    assert_eq!(found.next_back(), expected.next_back());
+                    assert_eq!(found.nth_back(skipped), expected.nth_back(skipped));
                 }
             }
         }

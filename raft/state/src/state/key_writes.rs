@@ -2,13 +2,16 @@
 
 use std::num::NonZeroU64;
 
+use crate::command::index::ROW_INDEXES_MAX;
 use crate::command::key::Key;
 use crate::command::op::{Expiry, PREFIX_KEYS_MAX};
 use crate::command::reply::{Reply, SessionError};
 use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
 use crate::state::memory;
+use crate::state::once::is_once_key;
 use crate::state::record::{ContentType, Metadata, Record};
+use crate::threads::blocking::in_place;
 
 impl State {
     /// Sets a key and returns whether it was created.
@@ -95,26 +98,21 @@ impl State {
         value: &[u8],
         metadata: impl FnOnce(Option<&Record>) -> Metadata,
     ) -> bool {
+        let terms = self.indexes.terms(&key, value, &mut changes.indexed_rows);
         let (log, inline_bytes_max) = (&self.history.log, self.inline_bytes_max());
         let (record, old) = self.keys.upsert(&key, |old| {
-            changes.put(log, &key, metadata(old), value, inline_bytes_max, old)
+            changes.put(log, &key, metadata(old), (value, &terms), inline_bytes_max, old)
         });
-        // Untrack the old record first. If both records have the same expiry time, the opposite
-        // order would remove the new record's entry from the expiry index.
-        if let Some(old) = &old {
-            self.untrack_record(&key, old);
-        }
-        self.track_record(&key, &record);
+        self.track_change(&key, old.as_ref(), &record);
         self.dirty.mark_key(&key, old.as_ref());
         old.is_none()
     }
 
     /// Removes `key`, and returns whether it existed.
     pub fn remove(&mut self, changes: &mut Changes, key: &[u8], removal: Removal) -> bool {
-        let Some((key, old)) = self.keys.remove(key) else {
+        let Some((key, old)) = self.discard_key(key) else {
             return false;
         };
-        self.untrack_record(&key, &old);
         self.dirty.mark_key(&key, Some(&old));
         changes.remove(&self.history.log, key, old, removal);
         true
@@ -125,10 +123,43 @@ impl State {
             return Reply::PrefixTooLarge { keys_max: PREFIX_KEYS_MAX as u64 };
         }
         let keys: Vec<Key> = self.scan_prefix(prefix).map(|(key, _)| key.clone()).collect();
-        for key in &keys {
-            self.remove(changes, key, Removal::Deleted);
-        }
+        self.delete_all(changes, &keys);
         Reply::PrefixDeleted { keys: keys.len() as u64 }
+    }
+
+    pub(super) fn delete_all(&mut self, changes: &mut Changes, keys: &[Key]) {
+        self.change_many(keys.len(), |state| {
+            for key in keys {
+                state.remove(changes, key, Removal::Deleted);
+            }
+        });
+    }
+
+    /// Reverses the current command, which must have changed only keys. Unlike
+    /// [`State::atomically`], this costs nothing if it is not needed.
+    pub(super) fn revert(&mut self, changes: &mut Changes) {
+        // The keys stay dirty: checkpointing an unchanged key is harmless.
+        self.change_many(changes.undo_log().count(), |state| {
+            for (key, previous) in changes.undo_log() {
+                if let Some(previous) = previous {
+                    let undone = state.keys.insert(key.clone(), previous.clone());
+                    state.track_change(key, undone.as_ref(), previous);
+                } else {
+                    state.discard_key(key);
+                }
+            }
+        });
+        changes.roll_back();
+    }
+
+    /// Runs `change`, which affects this number of `keys` and their index entries. If that takes
+    /// long, the thread's other tasks move to another, so that heartbeats continue.
+    fn change_many(&mut self, keys: usize, change: impl FnOnce(&mut Self)) {
+        if keys * (1 + self.indexes.iter().len().min(ROW_INDEXES_MAX)) > PREFIX_KEYS_MAX {
+            in_place(|| change(self))
+        } else {
+            change(self)
+        }
     }
 
     /// Sets or removes an internal key without advancing the revision.
@@ -143,14 +174,43 @@ impl State {
         };
     }
 
-    /// Adds a record to the data and memory sizes, state hash, session index and expiry index.
+    /// Updates all that is derived from `keys`, in which `record` has replaced `old`.
+    pub(super) fn track_change(&mut self, key: &[u8], old: Option<&Record>, record: &Record) {
+        // Untrack the old record first. If both records have the same expiry time, the opposite
+        // order would remove the new record's entry from the expiry index.
+        if let Some(old) = old {
+            self.untrack_record(key, old);
+            self.index_trees.remove(key, old, Some(record));
+        }
+        self.track_record(key, record);
+        // The lookup lets the entries share the allocation of a long key.
+        if !record.encoded_terms().is_empty()
+            && let Some((key, _)) = self.keys.get_key_value(key)
+        {
+            self.index_trees.insert(key, record);
+        }
+    }
+
+    /// Removes `key` and all that is derived from it, without a revision or history.
+    pub fn discard_key(&mut self, key: &[u8]) -> Option<(Key, Record)> {
+        let (key, old) = self.keys.remove(key)?;
+        self.untrack_record(&key, &old);
+        self.index_trees.remove(&key, &old, None);
+        Some((key, old))
+    }
+
+    /// Adds a record to all that is derived from `keys`, except for the index trees, which loading
+    /// builds at the end.
     pub fn track_record(&mut self, key: &[u8], record: &Record) {
         self.data_bytes += record_bytes(key, record);
         self.stored_bytes += stored_bytes(record);
+        self.term_bytes += record.encoded_terms().len() as u64;
         self.memory_bytes += memory::record_bytes(key, record);
         self.hash = self.hash.wrapping_add(record.hash(key));
         self.sessions.track(key, record);
+        self.once.track(key, record);
         self.track_policy(key, Some(record));
+        self.track_index_definition(key, Some(record));
         if let Some(expires_at_ms) = record.expires_at_ms {
             self.expiries.insert((expires_at_ms, key.into()));
         }
@@ -162,10 +222,13 @@ impl State {
         assert!(self.data_bytes >= bytes, "the record was not counted");
         self.data_bytes -= bytes;
         self.stored_bytes -= stored_bytes(record);
+        self.term_bytes -= record.encoded_terms().len() as u64;
         self.memory_bytes -= memory::record_bytes(key, record);
         self.hash = self.hash.wrapping_sub(record.hash(key));
         self.sessions.untrack(key, record);
+        self.once.untrack(key, record);
         self.track_policy(key, None);
+        self.track_index_definition(key, None);
         if let Some(expires_at_ms) = record.expires_at_ms {
             let removed = self.expiries.remove(&(expires_at_ms, Key::from(key)));
             debug_assert!(removed.is_some(), "{key:?} is not in the expiry index");
@@ -175,6 +238,9 @@ impl State {
 
 /// Returns the number of bytes that a key counts towards the data quota.
 pub(super) fn record_bytes(key: &[u8], record: &Record) -> u64 {
+    if is_once_key(key) {
+        return 0;
+    }
     (key.len() + record.value_bytes() + record.content_type.len()) as u64
 }
 

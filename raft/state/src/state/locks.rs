@@ -6,7 +6,8 @@
 //!
 //! **Invariants.**
 //! - The first `permits` entries of a queue are granted, and no others.
-//! - A granted entry is removed only by an explicit release or by the end of its session.
+//! - A granted entry is removed only by an explicit release, by the end of its session, or by the
+//!   [job](super::jobs) whose lock a client has taken.
 //! - A lock is never granted to a request whose API token was revoked or has expired.
 
 use crate::command::key::{Key, KeyRange};
@@ -144,6 +145,7 @@ impl State {
         request: LockRequest<'_>,
         wait: bool,
     ) -> Result<Reply, SessionError> {
+        self.evict_clients(changes, lock, request.session);
         let existing = self.lock_entry_of(lock, request.session);
         if existing.is_none() {
             self.check_session_capacity(request.session)?;

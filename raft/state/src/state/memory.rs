@@ -7,7 +7,9 @@
 //! No result of a command depends on these sizes, so they may differ between versions.
 
 use crate::command::key;
+use crate::state::once::is_once_key;
 use crate::state::record::{self, Record};
+use crate::state::terms::TERM_HEADER_BYTES_MAX;
 
 /// Size of a key's entry in the index, with its share of the branch nodes.
 const INDEX_ENTRY_BYTES: u64 = 48;
@@ -64,16 +66,23 @@ pub(super) fn key_bytes(
     record + content_type + INDEX_ENTRY_BYTES + name_bytes(key) + expiry
 }
 
-/// Returns the memory of `key` and its record.
+/// Returns the memory that a secondary index adds to a row whose term has this `length`. A quarter
+/// is added for the record's size class and for the positions in branch nodes.
+pub(super) fn indexed_bytes(length: usize) -> u64 {
+    INDEX_ENTRY_BYTES + (TERM_HEADER_BYTES_MAX + length + length / 4) as u64
+}
+
+/// Returns the memory of `key`, its record and its entries in secondary indexes.
 pub(super) fn record_bytes(key: &[u8], record: &Record) -> u64 {
     let (content_type, is_expiring) = (record.content_type.len(), record.expires_at_ms.is_some());
     if !key.starts_with(key::INTERNAL_KEY_PREFIX.as_bytes()) {
-        return key_bytes(
-            key.len(),
-            record.inline_value().map(<[u8]>::len),
-            content_type,
-            is_expiring,
-        );
+        let value = record.inline_value().map(<[u8]>::len);
+        let indexed: u64 = record.terms().map(|(_, term)| indexed_bytes(term.len())).sum();
+        return key_bytes(key.len(), value, content_type, is_expiring) + indexed;
+    }
+    // These have their own budget.
+    if is_once_key(key) {
+        return 0;
     }
     // An internal value is inline at any size. Most are sessions or refer to one.
     key_bytes(key.len(), Some(0), content_type, is_expiring)

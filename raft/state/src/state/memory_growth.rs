@@ -1,8 +1,12 @@
 //! The memory that an operation would add to the state, by the sizes in [`crate::state::memory`].
 
+use hearth_index::TERM_BYTES_MAX;
+
 use crate::command::op::{Attachment, Expiry, Op, TxnOp};
 use crate::state::contents::State;
-use crate::state::memory::{age_list_bytes, key_bytes, record_bytes};
+use crate::state::indexes::Indexes;
+use crate::state::memory::{age_list_bytes, indexed_bytes, key_bytes, record_bytes};
+use crate::state::once::is_once_key;
 use crate::state::record::{INLINE_VALUE_BYTES_MAX, Record};
 
 /// Maximum size of a session, lock entry or token without its value, for typical names.
@@ -11,32 +15,41 @@ const INTERNAL_RECORD_BYTES: u64 = 1024;
 const COUNTER_BYTES_MAX: usize = 20;
 
 /// The parameters of a put that affect memory usage.
-struct Put {
+struct Put<'a> {
     /// `None` keeps the value.
-    value_bytes: Option<usize>,
+    value: Option<&'a [u8]>,
     content_type_bytes: usize,
     /// `None` keeps the TTL or session.
     is_expiring: Option<bool>,
 }
 
-impl Put {
-    fn growth_bytes(self, key: &[u8], state: Option<&State>) -> u64 {
+impl Put<'_> {
+    fn growth_bytes(self, key: &[u8], indexes: &Indexes, state: Option<&State>) -> u64 {
+        if is_once_key(key) {
+            return 0;
+        }
         let old = state.and_then(|state| state.get(key));
-        let value_bytes = self.value_bytes.unwrap_or(old.map_or(0, Record::value_bytes));
+        let value_bytes = self.value.map_or(old.map_or(0, Record::value_bytes), <[u8]>::len);
         let inline_bytes_max = state.map_or(INLINE_VALUE_BYTES_MAX, State::inline_bytes_max);
         let inline_bytes = (value_bytes <= inline_bytes_max).then_some(value_bytes);
         let was_expiring = old.is_none_or(|old| old.expires_at_ms.is_some());
         let is_expiring = self.is_expiring.unwrap_or(was_expiring);
         let new_bytes = key_bytes(key.len(), inline_bytes, self.content_type_bytes, is_expiring);
+        let term_lengths = indexes.maintained(key).filter_map(|index| match (state, self.value) {
+            (None, _) => Some(TERM_BYTES_MAX),
+            (_, Some(value)) => Some(index.definition.term(value).ok()??.len()),
+            (_, None) => Some(old?.term(index.id)?.len()),
+        });
+        let new_bytes = new_bytes + term_lengths.map(indexed_bytes).sum::<u64>();
         new_bytes.saturating_sub(old.map_or(0, |old| record_bytes(key, old)))
     }
 }
 
 /// Returns the maximum number of bytes by which `op` raises [`State::memory_bytes`] of `state`.
-/// Without a state, every key counts as new, which needs no lookup.
+/// Without a state, every key counts as new and every term as maximal, which needs no lookup.
 ///
 /// All branches of a transaction count, because its conditions may change before it is applied.
-pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
+pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
     let old = |key: &[u8]| state.and_then(|state| state.get(key));
     let add = |key: &[u8], has_ttl| match old(key) {
         Some(_) => 0,
@@ -45,11 +58,11 @@ pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
     match op {
         Op::Put { key, value, content_type, expiry, .. } => {
             let put = Put {
-                value_bytes: Some(value.len()),
+                value: Some(value),
                 content_type_bytes: content_type.len(),
                 is_expiring: (*expiry != Expiry::Keep).then_some(*expiry != Expiry::Never),
             };
-            put.growth_bytes(key, state)
+            put.growth_bytes(key, indexes, state)
         }
         Op::Add { key, .. } => add(key, false),
         Op::AgeAppend { name, .. } => {
@@ -62,24 +75,24 @@ pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
             let growth = txn.all_ops().into_iter().map(|op| match op {
                 TxnOp::Put { key, value, content_type, ttl_ms, session } => {
                     let put = Put {
-                        value_bytes: Some(value.len()),
+                        value: Some(value),
                         content_type_bytes: content_type.len(),
                         is_expiring: Some(ttl_ms.is_some() || session.is_some()),
                     };
-                    put.growth_bytes(key, state)
+                    put.growth_bytes(key, indexes, state)
                 }
                 TxnOp::PutKeepingExpiry { key, value, content_type } => {
                     let put = Put {
-                        value_bytes: Some(value.len()),
+                        value: Some(value),
                         content_type_bytes: content_type.len(),
                         is_expiring: None,
                     };
-                    put.growth_bytes(key, state)
+                    put.growth_bytes(key, indexes, state)
                 }
                 TxnOp::Set { key, value, session, .. } => {
                     let kept = old(key).filter(|_| value.is_none());
                     let put = Put {
-                        value_bytes: value.as_ref().map(|value| value.len()),
+                        value: value.as_deref(),
                         content_type_bytes: kept.map_or(0, |old| old.content_type.len()),
                         is_expiring: match session {
                             Attachment::Unchanged => None,
@@ -87,7 +100,7 @@ pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
                             Attachment::Session(_) | Attachment::Ttl(_) => Some(true),
                         },
                     };
-                    put.growth_bytes(key, state)
+                    put.growth_bytes(key, indexes, state)
                 }
                 TxnOp::Add { key, options, .. } => add(key, options.ttl_ms.is_some()),
                 TxnOp::Delete { .. }
@@ -101,11 +114,11 @@ pub fn growth_bytes(op: &Op, state: Option<&State>) -> u64 {
         Op::Import { puts, .. } => {
             let growth = puts.iter().map(|entry| {
                 let put = Put {
-                    value_bytes: Some(entry.value.len()),
+                    value: Some(&entry.value),
                     content_type_bytes: 0,
                     is_expiring: Some(entry.session.is_some()),
                 };
-                put.growth_bytes(&entry.key, state)
+                put.growth_bytes(&entry.key, indexes, state)
             });
             growth.sum()
         }
@@ -144,6 +157,10 @@ pub(super) fn internal_value_bytes(op: &Op, state: Option<&State>) -> Option<usi
         | Op::SetAccounts(_)
         | Op::CreateLogin { .. }
         | Op::SetApplication { .. }
+        | Op::CreateIndex { .. }
+        | Op::DropIndex { .. }
+        // The leader admits a build as a whole.
+        | Op::AdvanceIndex { .. }
         | Op::Compact { .. }
         | Op::Expire { .. }
         | Op::HashCheck => None,

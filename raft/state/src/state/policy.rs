@@ -8,9 +8,10 @@ use imbl::OrdMap;
 use crate::command::accounts::{Accounts, ROOT_ROLE, User};
 use crate::command::context::Fence;
 use crate::command::key::KeyRange;
-use crate::command::op::{Condition, Op, Txn, TxnOp};
+use crate::command::op::{Condition, Op, Precondition, Predicate, Txn, TxnOp};
 use crate::command::principal::{Grant, Principal};
 use crate::command::reply::Rejection;
+use crate::state::once::is_once_key;
 
 /// The kind of a request. Every route and RPC declares one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -244,8 +245,13 @@ impl Policy {
         let may_write = |range: &_, is_returned: bool| {
             self.allowed(principal, Action::Write, Some(range)) && (!is_returned || may_read(range))
         };
-        let mut compared = txn.conditions.iter().map(Condition::range);
+        // Only a node can name the record of an exactly-once route in these two ways.
+        let is_once = |it: &Condition| {
+            it.predicate == Predicate::Precondition(Precondition::Absent) && is_once_key(&it.key)
+        };
+        let mut compared = txn.conditions.iter().filter(|it| !is_once(it)).map(Condition::range);
         let may_apply = |op: &TxnOp| match op {
+            TxnOp::Put { key, .. } if is_once_key(key) => true,
             TxnOp::Get { key } => may_read(&KeyRange::single(key)),
             TxnOp::Range(query) => may_read(&query.range),
             TxnOp::Put { key, .. }

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::state::hash::splitmix64;
+use crate::state::terms::{self, IndexId, Terms};
 use crate::storage_error::{corruption, with_message};
 use crate::value_log::builder::ValueImporter;
 use crate::value_log::replicas::ReplicaRequestV1;
@@ -39,10 +40,20 @@ pub fn inline_bytes_max(keys: usize) -> usize {
     if keys < SMALL_STORE_KEYS_MAX { INLINE_VALUE_BYTES_MAX } else { TINY_VALUE_BYTES_MAX }
 }
 
-/// A key's [`Metadata`], and either its value or a reference to the value. There may be millions of
-/// records, so each is a single allocation. Cheap to clone.
+/// A key's [`Metadata`], either its value or a reference to the value, and its [`terms`]. There may
+/// be millions of records, so each is a single allocation. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Record(ThinArc<Metadata, u8>);
+
+/// The first byte of a record's slice if only the value follows.
+const INLINE: u8 = 0;
+/// The same if the length of the value, the value and the terms follow.
+const INLINE_WITH_TERMS: u8 = 1;
+/// Size of that length.
+const VALUE_LENGTH_BYTES: usize = size_of::<u32>();
+/// The first byte if a [`ValueRef`] and any terms follow. A higher byte replaces the value's address
+/// with its distance from [`Metadata::address`], so that typical terms fit a smaller size class.
+const STORED: u8 = 2;
 
 /// The metadata of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,8 +77,7 @@ pub struct Metadata {
     pub(crate) skip_address: u64,
 }
 
-/// Size of the reference count, the value length, the metadata, and the first byte of the slice,
-/// which is 1 if a [`ValueRef`] follows and 0 if the value does.
+/// Size of the reference count, the slice's length, the metadata, and the slice's first byte.
 pub(super) const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>() + 1;
 const _: () = assert!(HEADER_BYTES + VALUE_REF_BYTES <= 96, "the next size class is 112");
 
@@ -143,6 +153,10 @@ impl<'a> RecordV1<'a> {
     }
 
     pub(crate) fn to_record(self) -> Record {
+        self.to_indexed_record(&[])
+    }
+
+    pub(crate) fn to_indexed_record(self, encoded_terms: &[u8]) -> Record {
         let metadata = Metadata {
             address: self.address,
             skip_address: self.skip_address,
@@ -154,7 +168,7 @@ impl<'a> RecordV1<'a> {
                 self.expires_at_ms,
             )
         };
-        Record::new(metadata, self.value)
+        Record::indexed(metadata, self.value, encoded_terms)
     }
 }
 
@@ -166,29 +180,89 @@ impl<'a> From<&'a Record> for RecordV1<'a> {
 }
 
 impl Record {
-    /// Creates a record. An inline value is copied.
+    /// Creates a record without terms. An inline value is copied.
     pub fn new(metadata: Metadata, value: ValueV1<'_>) -> Self {
-        Self(match value {
+        Self::indexed(metadata, value, &[])
+    }
+
+    /// Creates a record with the encoded `terms`.
+    pub(crate) fn indexed(metadata: Metadata, value: ValueV1<'_>, terms: &[u8]) -> Self {
+        let address = metadata.address;
+        let new = |slice: &[u8]| Self(ThinArc::from_header_and_slice(metadata, slice));
+        match value {
+            ValueV1::Inline(bytes) if terms.is_empty() => new(&[&[INLINE], bytes].concat()),
             ValueV1::Inline(bytes) => {
-                ThinArc::from_header_and_slice(metadata, &[&[0], bytes].concat())
+                let length = &bytes.len().to_le_bytes()[..VALUE_LENGTH_BYTES];
+                new(&[&[INLINE_WITH_TERMS], length, bytes, terms].concat())
             }
             ValueV1::Stored(value) => {
-                let mut slice = [1; 1 + VALUE_REF_BYTES];
+                let mut slice = [STORED; 1 + VALUE_REF_BYTES];
                 let mut out = &mut slice[1..];
                 out.put_u64_le(value.digest);
                 out.put_u32_le(value.bytes);
                 out.put_u64_le(value.address);
-                ThinArc::from_header_and_slice(metadata, &slice)
+                if let Ok(distance @ STORED..) = u8::try_from(value.address.wrapping_sub(address)) {
+                    slice[0] = distance;
+                }
+                let slice =
+                    if slice[0] == STORED { &slice[..] } else { &slice[..=VALUE_IDENTITY_BYTES] };
+                if terms.is_empty() { new(slice) } else { new(&[slice, terms].concat()) }
             }
-        })
+        }
+    }
+
+    /// Returns this record with other terms.
+    #[must_use]
+    pub fn with_terms(&self, encoded_terms: &[u8]) -> Self {
+        if self.encoded_terms() == encoded_terms {
+            return self.clone();
+        }
+        Self::indexed(Metadata::clone(self), RecordV1::from(self).value, encoded_terms)
     }
 
     fn is_stored(&self) -> bool {
-        self.0.slice[0] == 1
+        self.0.slice[0] >= STORED
+    }
+
+    /// Returns the value or its reference, and the encoded terms.
+    fn parts(&self) -> (&[u8], &[u8]) {
+        let mut rest = &self.0.slice[1..];
+        let payload_bytes = match self.0.slice[0] {
+            INLINE => rest.len(),
+            INLINE_WITH_TERMS => rest.get_u32_le() as usize,
+            STORED => VALUE_REF_BYTES,
+            _ => VALUE_IDENTITY_BYTES,
+        };
+        rest.split_at(payload_bytes)
     }
 
     fn payload(&self) -> &[u8] {
-        &self.0.slice[1..]
+        self.parts().0
+    }
+
+    /// Returns the frozen layout of the terms. A record that was read from the history has none.
+    pub fn encoded_terms(&self) -> &[u8] {
+        self.parts().1
+    }
+
+    /// Returns the terms in ascending order of ID.
+    pub fn terms(&self) -> impl Iterator<Item = (IndexId, &[u8])> {
+        terms::decode(self.encoded_terms())
+    }
+
+    /// Returns the term in index `id`, or `None` if the row is not in that index.
+    pub fn term(&self, id: IndexId) -> Option<&[u8]> {
+        self.terms().find(|it| it.0 == id).map(|it| it.1)
+    }
+
+    /// Returns the terms, with that of index `id` set or removed.
+    pub fn terms_with(&self, id: IndexId, term: Option<&[u8]>) -> Terms {
+        self.terms().filter(|it| it.0 != id).chain(term.map(|term| (id, term))).collect()
+    }
+
+    /// Returns the position of the row `key` in index `id`, or `None` if it is not in that index.
+    pub fn position(&self, id: IndexId, key: &[u8]) -> Option<Key> {
+        Some([self.term(id)?, key].concat().into())
     }
 
     /// Creates a record without history. A value above `inline_bytes_max` goes to `importer`.
@@ -233,12 +307,23 @@ impl Record {
         self.is_stored().then(|| ValueRef {
             digest: reference.get_u64_le(),
             bytes: reference.get_u32_le(),
-            address: reference.get_u64_le(),
+            address: match self.0.slice[0] {
+                STORED => reference.get_u64_le(),
+                distance => self.address.wrapping_add(distance.into()),
+            },
         })
     }
 
     /// Computes the record's contribution to the state hash, without reading a stored value.
     pub fn hash(&self, key: &[u8]) -> u64 {
+        match self.encoded_terms() {
+            [] => self.hash_without_terms(key),
+            terms => xxh3_64_with_seed(terms, self.hash_without_terms(key)),
+        }
+    }
+
+    /// Computes a hash that stays the same when the record is read from the history.
+    pub(crate) fn hash_without_terms(&self, key: &[u8]) -> u64 {
         let seed = xxh3_64_with_seed(key, self.revision) ^ self.created_revision.rotate_left(32);
         let mut hash = xxh3_64_with_seed(self.content_type.as_bytes(), seed);
         hash = splitmix64(hash ^ self.version);
@@ -269,7 +354,7 @@ impl PartialEq for Record {
             }
             fields
         };
-        replicated(self) == replicated(other)
+        replicated(self) == replicated(other) && self.encoded_terms() == other.encoded_terms()
     }
 }
 

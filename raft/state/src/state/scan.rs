@@ -129,9 +129,7 @@ impl State {
     /// Removes `keys` without a revision or history, from a copy that is saved without them.
     pub fn omit(&mut self, keys: &[Key]) {
         for key in keys {
-            if let Some((_, record)) = self.keys.remove(key) {
-                self.untrack_record(key, &record);
-            }
+            self.discard_key(key);
         }
     }
 

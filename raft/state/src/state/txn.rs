@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::command::key::{Key, KeyRange};
 use crate::command::level::LEVEL_8;
-use crate::command::op::{AddOptions, Attachment, PREFIX_KEYS_MAX, Txn, TxnOp};
+use crate::command::op::{AddOptions, Attachment, Txn, TxnOp};
 use crate::command::query::{KeyValue, RangeQuery, RangeResult};
 use crate::command::reply::{Reply, SessionError, TxnError, TxnResult, TxnValue};
 use crate::state::contents::State;
@@ -17,7 +17,6 @@ use crate::state::record::Record;
 use crate::state::txn_budget::{Failure, TxnBudget};
 use crate::state::txn_path::Path;
 use crate::state::value_reads::ReadMode;
-use crate::threads::blocking::in_place;
 
 /// Maximum length of a 64-bit integer in decimal, including the sign.
 const INTEGER_BYTES_MAX: usize = 20;
@@ -195,6 +194,9 @@ impl State {
             Attachment::Ttl(ttl_ms) => self.expiry_after(Some(ttl_ms)),
             Attachment::Detached | Attachment::Session(_) => None,
         };
+        // Recovery substitutes zeros for a lost value, whose duplicates must still be refused.
+        let may_be_lost = value.is_none() && changes.reads.trusts_digests;
+        let kept_terms = if may_be_lost { Some(old()?.terms().collect()) } else { None };
         let (value, content_type) = match value {
             Some(value) => (value.clone(), "".into()),
             None => {
@@ -210,6 +212,9 @@ impl State {
                 self.upsert(changes, key.clone(), &value, |_| (content_type, expiry))
             }
         };
+        if let Some(terms) = kept_terms {
+            self.set_terms(key, &terms);
+        }
         Ok(())
     }
 
@@ -232,16 +237,7 @@ impl State {
                 previous.push(self.read_entry(changes, key, record, false, budget)?);
             }
         }
-        let mut remove = || {
-            for key in &keys {
-                self.remove(changes, key, Removal::Deleted);
-            }
-        };
-        if keys.len() > PREFIX_KEYS_MAX {
-            in_place(remove)
-        } else {
-            remove()
-        }
+        self.delete_all(changes, &keys);
         let keys = keys.len() as u64;
         Ok(TxnResult::RangeDeleted { keys, previous })
     }

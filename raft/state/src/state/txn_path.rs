@@ -1,7 +1,7 @@
 //! Evaluates the conditions of a transaction. All of them, including those of nested transactions,
 //! see the state before the transaction, so its path is known before anything changes.
 
-use crate::command::key::Key;
+use crate::command::key::{Key, KeyRange};
 use crate::command::op::{Condition, PREFIX_KEYS_MAX, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, Operator};
 use crate::command::reply::{TxnReply, TxnResult};
@@ -105,6 +105,10 @@ impl State {
             }
             Predicate::Unchanged { revision, count, .. } => {
                 self.is_unchanged(&condition.range(), *revision, *count)
+            }
+            Predicate::IndexUnchanged { index, end, revision, count } => {
+                let range = KeyRange { start: key.clone(), end: end.clone() };
+                self.is_index_unchanged(index, &range, *revision, *count)
             }
             Predicate::Compare(comparison) => {
                 let mut is_empty = true;

@@ -59,6 +59,9 @@ pub(super) fn write(state: &State, activity: &Activity, out: &mut impl Write) ->
         if record.is_small_but_stored() {
             writer.put(&ItemV2::StoredValue)?;
         }
+        if !record.encoded_terms().is_empty() {
+            writer.put(&ItemV2::Terms(record.encoded_terms()))?;
+        }
         writer.put(&ItemV2::KeyWithValue {
             key,
             revision: record.revision,
@@ -103,27 +106,30 @@ pub(super) fn read_state(
     mut import: impl FnMut(&[u8], Metadata, &[u8], usize) -> io::Result<Record>,
 ) -> io::Result<State> {
     let (mut builder, mut inline_bytes_max) = (StateBuilder::default(), INLINE_VALUE_BYTES_MAX);
+    let mut terms = Vec::new();
     let meta = read_items(input, |item| {
-        if let ItemV2::StoredValue = item {
-            inline_bytes_max = 0;
-            return Ok(());
+        match item {
+            ItemV2::StoredValue => inline_bytes_max = 0,
+            ItemV2::Terms(next) => next.clone_into(&mut terms),
+            ItemV2::KeyWithValue {
+                key,
+                revision,
+                created_revision,
+                version,
+                expires_at_ms,
+                content_type,
+                value,
+            } => {
+                let content_type = content_type.into();
+                let metadata =
+                    Metadata::new(content_type, revision, created_revision, version, expires_at_ms);
+                let record = import(key, metadata, value, inline_bytes_max)?;
+                builder.add_key(key, record.with_terms(&terms));
+                inline_bytes_max = INLINE_VALUE_BYTES_MAX;
+                terms.clear();
+            }
+            _ => builder.add_list_or_response(item)?,
         }
-        let ItemV2::KeyWithValue {
-            key,
-            revision,
-            created_revision,
-            version,
-            expires_at_ms,
-            content_type,
-            value,
-        } = item
-        else {
-            return builder.add_list_or_response(item);
-        };
-        let metadata =
-            Metadata::new(content_type.into(), revision, created_revision, version, expires_at_ms);
-        builder.add_key(key, import(key, metadata, value, inline_bytes_max)?);
-        inline_bytes_max = INLINE_VALUE_BYTES_MAX;
         Ok(())
     })?;
     builder.finish(&meta, History::default())

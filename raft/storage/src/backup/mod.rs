@@ -18,9 +18,9 @@
 //! The first and last lines have the same form in every format version, so any release can check
 //! that a file is intact. `hearth` does so without this crate (`client-cli/client/src/backup.rs`).
 //!
-//! **Contents.** Keys with their values, revisions, versions and TTLs, age lists, and the cached
-//! responses for idempotency keys. The membership and the history are not included, because a
-//! restored cluster is a new cluster.
+//! **Contents.** Keys with their values, revisions, versions and TTLs, indexes, age lists, and the
+//! cached responses for idempotency keys. The membership and the history are not included, because
+//! a restored cluster is a new cluster.
 
 #![allow(clippy::disallowed_methods, reason = "backups are not part of the data directory")]
 
@@ -34,7 +34,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hearth_state::command::reply::Reply;
 use hearth_state::state::contents::{State, View};
+use hearth_state::state::idempotency_table::IdempotencyEntry;
+use hearth_state::state::indexes::INDEX_PREFIX;
 use hearth_state::state::record::Record;
 use hearth_state::storage_error::{corruption, is_malformed};
 use hearth_state::threads::background;
@@ -48,9 +51,8 @@ use crate::disk::files::sync_directory;
 
 /// Prefix of the first line, which is followed by the format version.
 const MAGIC: &str = "hearth-backup ";
-/// The newest format. It adds one kind of item to format 2, and is written only if that occurs.
-/// Format 1 belonged to unreleased builds.
-const FORMAT: u32 = 3;
+/// The newest format. See [`oldest_format`]. Format 1 belonged to unreleased builds.
+const FORMAT: u32 = 4;
 /// Maximum length of each of the first two lines.
 const LINE_BYTES_MAX: u64 = 4096;
 /// The part of the second line that lists omitted keys.
@@ -190,7 +192,9 @@ impl Backup {
             revision: view.revision(),
             term: view.last_applied.map_or(0, |id| LogIdV1::from(id).term),
             clock_ms,
-            keys: view.keys.len() as u64 - u64::from(view.application().is_some()),
+            keys: (view.keys.len() - view.count_prefix(INDEX_PREFIX)) as u64
+                - view.once_count()
+                - u64::from(view.application().is_some()),
             names: view.ages.len() as u64,
             answers: view.cached_responses.len() as u64,
             data_bytes: view.data_bytes,
@@ -291,8 +295,7 @@ impl Backup {
 
     fn write_blocking(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut out = ChecksumStream::new(out);
-        let needs_newest = self.view.keys.iter().any(|(_, it)| it.is_small_but_stored());
-        let format = if needs_newest { FORMAT } else { 2 };
+        let format = oldest_format(&self.view);
         out.write_all(format!("{MAGIC}{format}\n").as_bytes())?;
         let (header, state) = if self.omits_damaged {
             self.without_damaged_keys(&mut out)?
@@ -304,6 +307,22 @@ impl Backup {
         let ChecksumStream { inner: out, hasher, .. } = out;
         out.write_all(checksum_line(&hasher).as_bytes())?;
         out.flush()
+    }
+}
+
+/// Returns the oldest format that can hold `state`, so that older releases can restore it.
+fn oldest_format(state: &State) -> u32 {
+    // An older release would silently drop even an empty index, and miscount exactly-once records. A refusal can outlast its index.
+    let mut replies = state.cached_responses.iter().map(IdempotencyEntry::reply);
+    if state.count_prefix(INDEX_PREFIX) > 0
+        || state.once_count() > 0
+        || replies.any(|reply| matches!(reply, Ok(Reply::IndexViolated(_))))
+    {
+        FORMAT
+    } else if state.keys.iter().any(|(_, record)| record.is_small_but_stored()) {
+        3
+    } else {
+        2
     }
 }
 
@@ -479,12 +498,14 @@ fn io_error_for(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 #[cfg(test)]
 mod tests {
     use hearth_state::command::key::Key;
+    use hearth_state::command::level::LEVEL_LATEST;
+    use hearth_state::command::op::Op;
     use hearth_state::state::history::History;
     use hearth_state::value_log::ValueDirectory;
     use tempfile::TempDir;
 
     use super::*;
-    use crate::testing::fixtures::{apply_next, put};
+    use crate::testing::fixtures::{apply_next, apply_when, idempotent, put, set_level};
 
     /// Returns a state with every kind of item, and a value that is not inline.
     fn sample_state() -> State {
@@ -540,6 +561,36 @@ mod tests {
     }
 
     #[test]
+    fn indexes_round_trip_in_every_phase() {
+        let round_trip = |state: &State| {
+            let (dir, mut bytes) = (TempDir::new().unwrap(), Vec::new());
+            let backup = Backup::new(Arc::new(state.clone()), 1, "n1", 1, Arc::default());
+            backup.write_blocking(&mut bytes).unwrap();
+            assert!(bytes.starts_with(b"hearth-backup 4\n"));
+            let (restored, _) = read(&dir.path().join("b"), &bytes).unwrap();
+            assert_eq!(restored.indexes, state.indexes);
+            assert_eq!(restored.index_trees, state.index_trees);
+        };
+        let (mut state, names) = (sample_state(), ["t/:unique:a", "t/:by:b", "t/:unique:b"]);
+        set_level(&mut state, LEVEL_LATEST);
+        let row = |a: usize| format!(r#"{{"a":{a},"b":0}}{}"#, " ".repeat(a)).into_bytes();
+        // The first index is ready, the second is being built, and the third fails.
+        for (name, rows) in names.into_iter().zip([0..600, 600..602, 602..604]) {
+            apply_next(&mut state, Op::CreateIndex { name: name.into() });
+            round_trip(&state);
+            rows.for_each(|a| drop(apply_next(&mut state, put(&format!("t/{a}"), &row(a)))));
+        }
+        state.omit(&["t/600".into()]);
+        apply_when(&mut state, 5000, idempotent(&put("t/duplicate", &row(0)), "i", 60_000));
+        // The first takes two steps. In the end, only the cached refusal needs the format.
+        for name in names.into_iter().chain([names[0]]) {
+            apply_next(&mut state, Op::DropIndex { name: name.into() });
+            round_trip(&state);
+        }
+        assert_eq!((state.count_prefix(INDEX_PREFIX), state.term_bytes), (0, 0));
+    }
+
+    #[test]
     fn detects_bit_flips_and_truncation() {
         let (_dir, path, good) = sample_file();
         // Test all of the framing but only a sample of the item bytes, which are verified as in any
@@ -575,7 +626,7 @@ mod tests {
         for (bytes, fragment) in [
             (&b""[..], "is not a Hearth backup"),
             (b"\xff\x00\x12", "is not a Hearth backup"),
-            (&newer, "has backup format 7, but this release supports only formats up to 3"),
+            (&newer, "has backup format 7, but this release supports only formats up to 4"),
             (&older, "Restore it with Hearth 0.2.0"),
             (&good[..good.len() - 1], "is truncated"),
             (&good[..good.len() / 2], "is truncated"),

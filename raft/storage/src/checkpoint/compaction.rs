@@ -32,6 +32,7 @@ use hearth_state::snapshot::items;
 use hearth_state::snapshot::items::ItemKindV1;
 use hearth_state::state::contents::{State, View};
 use hearth_state::state::history::History;
+use hearth_state::state::index_trees::IndexTrees;
 use hearth_state::sys::is_disk_full_error;
 
 use crate::checkpoint::base_builder::{BaseBuilder, target_base_bytes};
@@ -72,13 +73,15 @@ impl CompactionSource {
         let mut remaining = Arc::unwrap_or_clone(view);
         // Bases hold no values, and waiting for space must not delay the deletion of their files.
         remaining.history = History::default();
+        // Nor do they hold index entries, which would be slow to remove one by one.
+        remaining.index_trees = IndexTrees::default();
         Self { index_bytes: remaining.index_bytes(), remaining_state: remaining, journal }
     }
 
     fn remove_written(&mut self, written: &mut Vec<(ItemKindV1, Key)>) {
         for (kind, name) in written.drain(..) {
             match kind {
-                ItemKindV1::Key => self.remaining_state.discard_key(&name),
+                ItemKindV1::Key => drop(self.remaining_state.discard_key(&name)),
                 ItemKindV1::Ages => self.remaining_state.remove_age_list(&name.to_string_lossy()),
                 ItemKindV1::CachedResponse => {
                     self.remaining_state.remove_cached_response(&name.to_string_lossy())

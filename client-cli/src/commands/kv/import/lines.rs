@@ -1,7 +1,8 @@
 //! Reads the output of `hearth kv export`, or key lines without its first and last line.
 
+use std::cell::Cell;
 use std::fmt;
-use std::io::Read;
+use std::io::{self, Read};
 
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
@@ -10,13 +11,13 @@ use serde::{Deserialize, Deserializer};
 use crate::commands::kv::export_format::{Entry, Line};
 use crate::commands::kv::format::format_key_count;
 
-/// Passes each key to `on_entry`. Fails if the input is an incomplete export.
+/// Passes each key to `on_entry`, with its line number. Fails if the input is an incomplete export.
 pub(super) fn read(
     input: impl Read,
-    mut on_entry: impl FnMut(Entry) -> Result<(), String>,
+    mut on_entry: impl FnMut(u64, Entry) -> Result<(), String>,
 ) -> Result<(), String> {
     let (mut has_begun, mut has_ended, mut keys) = (false, false, 0);
-    let mut on_line = |mut line: Line| {
+    let mut on_line = |number, mut line: Line| {
         if has_ended {
             return Err("data follows `end_export`. Import each export separately".to_owned());
         }
@@ -24,7 +25,7 @@ pub(super) fn read(
         match (markers, line == Line::default()) {
             ((None, None), _) => {
                 keys += 1;
-                return on_entry(line.into_entry()?);
+                return on_entry(number, line.into_entry()?);
             }
             ((Some(_), None), true) if !has_begun && keys == 0 => has_begun = true,
             ((None, Some(end)), true) if has_begun && end.keys == keys => has_ended = true,
@@ -43,9 +44,12 @@ pub(super) fn read(
         }
         Ok(())
     };
-    let mut parser = serde_json::Deserializer::from_reader(input);
+    let line_number = Cell::new(1);
+    let mut parser = serde_json::Deserializer::from_reader(LineCounter(input, &line_number));
     while parser.end().is_err() {
-        parser.deserialize_map(LineVisitor(&mut on_line)).map_err(|error| describe(&error))?;
+        let number = line_number.get();
+        let visitor = LineVisitor(|line| on_line(number, line));
+        parser.deserialize_map(visitor).map_err(|error| describe(&error))?;
     }
     if has_begun && !has_ended {
         return Err(format!(
@@ -54,6 +58,19 @@ pub(super) fn read(
         ));
     }
     Ok(())
+}
+
+/// Tracks the line of the parser, which does not buffer, and reports its position only in errors.
+struct LineCounter<'a, R>(R, &'a Cell<u64>);
+
+impl<R: Read> Read for LineCounter<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.0.read(buffer)?;
+        for byte in &buffer[..bytes] {
+            self.1.set(self.1.get() + u64::from(*byte == b'\n'));
+        }
+        Ok(bytes)
+    }
 }
 
 /// Passes a line to a callback from within the parser, which adds the position to its error.

@@ -62,11 +62,11 @@ struct ImportOutput {
     session_keys: u64,
 }
 
-/// Operations waiting to be sent, with their keys.
+/// Operations waiting to be sent, with their line numbers and keys.
 #[derive(Default)]
 struct PendingBatch {
     operations: Vec<Operation>,
-    keys: Vec<String>,
+    keys: Vec<(u64, String)>,
     bytes: usize,
 }
 
@@ -112,7 +112,7 @@ impl Import {
         let bar = progress_bar(staged.keys, "keys");
         let mut batch = PendingBatch::default();
         for entry in bar.wrap_iter(staged.into_entries()) {
-            let entry = entry.map_err(Failure::Failed)?;
+            let (line, entry) = entry.map_err(Failure::Failed)?;
             let bytes = operation_bytes_max(&entry);
             if batch.keys.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {
                 std::mem::take(&mut batch).send(client, counts).await?;
@@ -123,7 +123,7 @@ impl Import {
                 continue;
             };
             batch.operations.push(operation);
-            batch.keys.push(key);
+            batch.keys.push((line, key));
             batch.bytes += bytes;
         }
         batch.send(client, counts).await
@@ -158,11 +158,14 @@ impl PendingBatch {
             return Ok(());
         }
         let results = write_batch(client, &self.operations).await?;
-        for (result, key) in results.into_iter().zip(self.keys) {
+        for (result, (line, key)) in results.into_iter().zip(self.keys) {
             match result {
                 Ok(()) => counts.set += 1,
                 Err(problem) if problem.has_code(Code::PreconditionFailed) => counts.kept += 1,
-                Err(problem) => return Err(write_failure(&key, problem)),
+                Err(mut problem) => {
+                    problem.detail = format!("line {line}: {}", problem.detail);
+                    return Err(write_failure(&key, problem));
+                }
             }
         }
         Ok(())

@@ -25,7 +25,7 @@ pub(super) struct Staged {
     pub(super) keys: u64,
     /// Number of keys that were skipped because they are attached to a session.
     pub(super) session_keys: u64,
-    /// One [`Line`] per key. The file has no name, so it cannot outlive the process.
+    /// One numbered [`Line`] per key. The file has no name, so it cannot outlive the process.
     file: File,
 }
 
@@ -35,7 +35,7 @@ impl Staged {
         reject_foreign_format(&input.head)?;
         let mut file = BufWriter::new(tempfile::tempfile().map_err(staging_error)?);
         let (mut keys, mut session_keys) = (HashSet::new(), 0);
-        let on_entry = |entry: Entry| {
+        let on_entry = |number: u64, entry: Entry| {
             input.position.end_entry();
             if entry.has_session && skip_session_keys {
                 session_keys += 1;
@@ -49,7 +49,7 @@ impl Staged {
             if let Some(problem) = problem {
                 return Err(format!("the key {} {problem}", quote(&entry.key)));
             }
-            serde_json::to_writer(&mut file, &Line::new(entry))
+            serde_json::to_writer(&mut file, &(number, Line::new(entry)))
                 .map_err(|error| staging_error(error.into()))
         };
         lines::read(input.reader, on_entry)?;
@@ -57,10 +57,13 @@ impl Staged {
         Ok(Self { keys: keys.len() as u64, session_keys, file: file.into_parts().0 })
     }
 
-    /// Returns the keys in input order.
-    pub(super) fn into_entries(self) -> impl Iterator<Item = Result<Entry, String>> {
-        let lines = Deserializer::from_reader(BufReader::new(self.file)).into_iter::<Line>();
-        lines.map(|line| line.map_err(|error| staging_error(error.into()))?.into_entry())
+    /// Returns the keys in input order, with their line numbers.
+    pub(super) fn into_entries(self) -> impl Iterator<Item = Result<(u64, Entry), String>> {
+        let lines = Deserializer::from_reader(BufReader::new(self.file)).into_iter::<(u64, Line)>();
+        lines.map(|line| {
+            let (number, line) = line.map_err(|error| staging_error(error.into()))?;
+            Ok((number, line.into_entry()?))
+        })
     }
 }
 

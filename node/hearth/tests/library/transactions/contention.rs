@@ -180,3 +180,19 @@ async fn plain_writes_on_the_leader_do_not_starve_a_follower() -> Result<()> {
         result = follower.transact(read_all) => result,
     }
 }
+
+#[tokio::test]
+async fn fast_writers_do_not_starve_a_slow_closure() -> Result<()> {
+    let cluster = start(2, empty_app, &[]).await;
+    let store = cluster.store(0);
+    store.put(BUSY, &0).await?;
+    let slow = store.transact(async |tx| {
+        add_extra(tx).await?;
+        sleep(Duration::from_millis(80)).await;
+        Ok(())
+    });
+    tokio::select! {
+        result = increment(cluster.store(1), Arc::default()) => panic!("{result:?}"),
+        result = slow => result,
+    }
+}

@@ -2,6 +2,8 @@
 
 mod access;
 mod contention;
+#[cfg(feature = "etcd")]
+mod import;
 mod isolation;
 mod limits;
 mod model;

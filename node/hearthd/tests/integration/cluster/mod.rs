@@ -9,6 +9,7 @@ mod etcd_kv;
 mod etcd_lease;
 mod exactly_once;
 mod formats;
+mod indexes;
 mod keys;
 mod linearizable;
 mod plain_sled;

@@ -196,8 +196,10 @@ impl<'a> BatchExecutor<'a> {
                 session::lock_not_held()
             }
             Ok(_) => Problem::unexpected_response(),
-            // Some of the writes may still fit individually.
-            Err(problem) if problem.code() == Code::StorageFull => return run_individually().await,
+            // Some of the writes may still succeed individually.
+            Err(problem) if problem.code() == Code::StorageFull || problem.index.is_some() => {
+                return run_individually().await;
+            }
             Err(problem) => problem,
         };
         combinable.iter().map(|index| (*index, failed_result(problem.clone()))).collect()

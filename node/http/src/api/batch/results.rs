@@ -17,10 +17,10 @@ pub(super) fn precondition_failed(current: Option<u64>) -> Problem {
 }
 
 pub(super) fn failed_result(problem: Problem) -> BatchOpResult {
-    let retryable = problem.is_retryable();
+    let (retryable, index) = (problem.is_retryable(), problem.index.as_deref().map(Into::into));
     let (code, detail) = problem.into_parts();
     let (status, outcome) = (code.status().as_u16(), code.outcome());
-    BatchOpResult::Failed { status, code: code.as_str().into(), detail, retryable, outcome }
+    BatchOpResult::Failed { status, code: code.as_str().into(), detail, retryable, outcome, index }
 }
 
 /// Builds the result of a write that was applied for the first time.

@@ -8,18 +8,18 @@ pub(crate) mod upgrade;
 pub(crate) mod verify;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::State;
 use axum::http::Uri;
 use hearth_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
 use hearth_api::membership::MemberRole;
+use hearth_node::request::caller::Caller;
 use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::reject_query;
 use hearth_raft::{MemberStatus, quorum};
 
+use crate::api::indexes;
 use crate::openapi::errors;
 
 errors!(StatusErrors: InvalidParameter, NoLeader);
@@ -35,11 +35,15 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
         StatusErrors
     ),
 ))]
-pub async fn status(
-    State(node): State<Arc<NodeState>>,
-    uri: Uri,
-) -> Result<Json<ClusterStatus>, Problem> {
+pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Problem> {
     reject_query(&uri)?;
+    let status = collect_status(&caller.node).await?;
+    let unready_indexes = indexes::unready(&caller, &caller.store().await?.unchecked_view());
+    Ok(Json(ClusterStatus { unready_indexes, ..status }))
+}
+
+/// Returns the status without the indexes, whose failures name keys.
+pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Problem> {
     let store = node.store().await?;
     let hearth_raft::ClusterStatus {
         node: local,
@@ -58,7 +62,7 @@ pub async fn status(
         .map(|report| report.applied_index)
         .max();
     let quota = store.quota_usage();
-    Ok(Json(ClusterStatus {
+    Ok(ClusterStatus {
         cluster_id: format!("{:032x}", store.identity().cluster_id),
         application: store.unchecked_view().application().map(str::to_owned),
         node: node.name.clone(),
@@ -77,11 +81,14 @@ pub async fn status(
             memory_bytes: quota.memory_bytes,
             memory_bytes_max: quota.memory_bytes_max,
         }),
+        singletons: node.jobs.singletons(store),
+        queues: node.jobs.queues(store),
+        unready_indexes: Vec::new(),
         members: reports
             .into_iter()
             .map(|report| to_member_json(report, highest_applied, quota.disk_free_min, &names))
             .collect(),
-    }))
+    })
 }
 
 fn to_member_json(

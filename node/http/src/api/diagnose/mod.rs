@@ -7,8 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
@@ -75,9 +73,8 @@ pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Probl
 /// Collects this node's diagnostics in the format exchanged between peers: a JSON object that maps
 /// file names to contents.
 pub(crate) async fn collect_local(node: &Arc<NodeState>) -> Result<Bytes, String> {
-    let uri = Uri::from_static("/v1/cluster");
-    let cluster = match cluster::status(State(Arc::clone(node)), uri).await {
-        Ok(Json(cluster)) => to_pretty_json(&cluster),
+    let cluster = match cluster::collect_status(node).await {
+        Ok(cluster) => to_pretty_json(&cluster),
         Err(problem) => problem.to_json(""),
     };
     let data_dir = node.diagnostics.data_dir.clone();

@@ -4,7 +4,7 @@
 
 pub(crate) mod operation;
 mod range;
-mod request;
+pub(crate) mod request;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -27,14 +27,14 @@ use crate::openapi::errors;
 use {crate::extract::write::WriteHeaders, request::TxnRequest};
 
 /// Maximum size of a transaction's request body.
-const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub(crate) const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Memory for one operation and its result, excluding the key and the value.
 pub(crate) const OPERATION_BYTES: usize = 1024;
 /// Memory for one condition, excluding the key and the value.
-const CONDITION_BYTES: usize = 256;
+pub(crate) const CONDITION_BYTES: usize = 256;
 
 errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger, IntegerOverflow,
-    OutOfBounds, KeyNotFound, PrefixTooLarge,
+    OutOfBounds, KeyNotFound, PrefixTooLarge, Duplicate,
     BodyTooLarge, ResultTooLarge, KeyTooLong, IdempotencyKeyReused, IdempotencyFull, Overloaded,
     NoLeader, OutcomeUnknown, StorageFull, LockLost, SessionNotFound, SessionFull);
 

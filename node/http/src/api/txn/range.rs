@@ -1,21 +1,24 @@
 //! The ranges of a transaction.
 
 use hearth_api::limits::TRANSACTION_DELETED_KEYS_MAX;
+use hearth_index::IndexDefinition;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::problem::{Code, Problem};
 use hearth_raft::{Condition, KeyRange, Predicate, Txn, TxnOp};
 use serde::Deserialize;
 
 use crate::extract::body::{JsonInteger, invalid_body};
-use crate::extract::range::parse_range;
+use crate::extract::range::{parse_range, position_range};
 use crate::extract::write::WriteOptions;
 
 /// Requires a range to have the same keys, with the same revisions, as when it was listed. At least
-/// one of `prefix`, `start` and `end` must be set.
+/// one of `index`, `prefix`, `start` and `end` must be set.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct UnchangedRange {
+    /// The name of an index. The range is then one of its positions, and the index must be ready.
+    index: Option<String>,
     /// Selects the keys with this prefix.
     prefix: Option<String>,
     /// Selects the keys from this one on.
@@ -32,8 +35,16 @@ pub(crate) struct UnchangedRange {
 
 impl UnchangedRange {
     pub(super) fn validate(self, location: &str) -> Result<Condition, Problem> {
-        let KeyRange { start, end } = validate_range(location, self.prefix, self.start, self.end)?;
         let (revision, count) = (self.revision.0, self.count.0);
+        if let Some(index) = self.index {
+            let invalid = |reason| invalid_body(format!("{location}: {reason}"));
+            index.parse::<IndexDefinition>().map_err(invalid)?;
+            let KeyRange { start, end } =
+                position_range(self.prefix.as_deref(), self.start.as_deref(), self.end.as_deref());
+            let predicate = Predicate::IndexUnchanged { index, end, revision, count };
+            return Ok(Condition { key: start, predicate });
+        }
+        let KeyRange { start, end } = validate_range(location, self.prefix, self.start, self.end)?;
         Ok(Condition { key: start, predicate: Predicate::Unchanged { end, revision, count } })
     }
 }

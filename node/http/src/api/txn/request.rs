@@ -13,6 +13,9 @@ use crate::extract::body::{JsonInteger, invalid_body, read_json, strip_bom};
 use crate::extract::operation::{Binary, BoundedList};
 use crate::extract::path;
 
+/// The field `if` of a request.
+pub(crate) type Conditions = BoundedList<TxnCondition, TRANSACTION_READS_MAX>;
+
 /// A transaction. `then` and `else` may have at most 1,000 operations in total.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -21,7 +24,7 @@ pub(crate) struct TxnRequest {
     /// The conditions that must all hold for `then` to be applied. An empty list always holds.
     #[serde(default, rename = "if")]
     #[cfg_attr(test, schema(value_type = Vec<TxnCondition>, max_items = 1000))]
-    conditions: BoundedList<TxnCondition, TRANSACTION_READS_MAX>,
+    conditions: Conditions,
     /// The operations applied, in order, if all conditions hold.
     #[serde(default)]
     #[cfg_attr(test, schema(value_type = Vec<TxnOperation>, max_items = 1000))]
@@ -69,35 +72,39 @@ pub(super) struct BranchKeys {
 pub(super) fn parse(body: &[u8]) -> Result<(Txn, BranchKeys), Problem> {
     let request: TxnRequest = read_json(strip_bom(body)?)
         .map_err(|error| invalid_body(format!("body: invalid transaction: {error}")))?;
-    let operations = request.then.count + request.or_else.count;
-    for (field, count, max) in [
-        ("if", request.conditions.count, TRANSACTION_READS_MAX),
-        ("then and else", operations, TRANSACTION_WRITES_MAX),
-    ] {
-        if count > max {
-            return Err(Problem::new(
-                Code::BodyTooLarge,
-                format!("{field}: {count} entries; the limit is {max}"),
-            ));
-        }
-    }
+    check_length(
+        "then and else",
+        request.then.count + request.or_else.count,
+        TRANSACTION_WRITES_MAX,
+    )?;
     let keys = BranchKeys {
         then: operation_keys_of(&request.then.items),
         or_else: operation_keys_of(&request.or_else.items),
     };
-    let conditions = request.conditions.items.into_iter().enumerate();
-    let conditions =
-        conditions.map(|(index, condition)| condition.validate(&format!("if[{index}]")));
     let branch = |name: &str, ops: Vec<TxnOperation>| {
         let ops = ops.into_iter().enumerate();
         ops.map(|(index, op)| op.validate(&format!("{name}[{index}]"))).collect::<Result<_, _>>()
     };
     let txn = Txn {
-        conditions: conditions.collect::<Result<_, _>>()?,
+        conditions: validate_conditions(request.conditions)?,
         then: branch("then", request.then.items)?,
         or_else: branch("else", request.or_else.items)?,
     };
     Ok((txn, keys))
+}
+
+pub(crate) fn validate_conditions(conditions: Conditions) -> Result<Vec<Condition>, Problem> {
+    check_length("if", conditions.count, TRANSACTION_READS_MAX)?;
+    let conditions = conditions.items.into_iter().enumerate();
+    conditions.map(|(index, condition)| condition.validate(&format!("if[{index}]"))).collect()
+}
+
+fn check_length(field: &str, count: usize, max: usize) -> Result<(), Problem> {
+    if count > max {
+        let detail = format!("{field}: {count} entries; the limit is {max}");
+        return Err(Problem::new(Code::BodyTooLarge, detail));
+    }
+    Ok(())
 }
 
 fn operation_keys_of(ops: &[TxnOperation]) -> Vec<String> {

@@ -29,6 +29,10 @@ use crate::request::problem::{Code, Problem};
 
 /// Time after which a round continues without a member, which then commits alone.
 pub(super) const SLOT_TIME_MAX: Duration = Duration::from_millis(50);
+/// Maximum time of a long slot, which must end within the node's turn.
+const LONG_SLOT_TIME_MAX: Duration = Duration::from_millis(800);
+/// The interval between long slots, as a multiple of their time.
+const LONG_SLOT_INTERVAL_FACTOR: u32 = 5;
 /// A round takes no further member after this time, this many commands, or this many bytes.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(100);
 const ROUND_COMMANDS_MAX: usize = 128;
@@ -36,7 +40,12 @@ const ROUND_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of members that wait for a slot.
 const WAITING_MAX: usize = 8192;
 
-type Member = oneshot::Sender<Result<Slot, Problem>>;
+struct Member {
+    /// The start of its transaction.
+    started: Instant,
+    slot_time: Duration,
+    sender: oneshot::Sender<Result<Slot, Problem>>,
+}
 
 /// The transactions of one node that wait for a round.
 #[derive(Default)]
@@ -45,17 +54,29 @@ pub(crate) struct Chain(Mutex<Queue>);
 #[derive(Default)]
 struct Queue {
     /// In the order in which their transactions started.
-    members: VecDeque<(Instant, Member)>,
+    members: VecDeque<Member>,
+    next_long_slot: Option<Instant>,
     has_driver: bool,
 }
 
 impl Chain {
+    /// Returns the time of a slot for a closure that is too slow for an ordinary one. All members
+    /// wait for it, so such closures together get only a tenth of the time.
+    pub(super) fn reserve_long_slot(&self, run_time: Duration) -> Option<Duration> {
+        let (mut queue, now, time) = (self.0.lock(), Instant::now(), 2 * run_time);
+        (time <= LONG_SLOT_TIME_MAX && queue.next_long_slot <= Some(now)).then(|| {
+            queue.next_long_slot = Some(now + LONG_SLOT_INTERVAL_FACTOR * time);
+            time
+        })
+    }
+
     /// Waits for a slot, for a transaction that began at `started`. Returns `None` if the chain makes
     /// no progress, so that the caller proceeds alone and learns why.
     pub(super) async fn join(
         &self,
         node: &Arc<NodeState>,
         started: Instant,
+        slot_time: Duration,
     ) -> Result<Option<Slot>, Problem> {
         let (sender, slot) = oneshot::channel();
         let had_driver = {
@@ -64,8 +85,8 @@ impl Chain {
                 let detail = format!("{WAITING_MAX} writes are waiting for busy keys. Retry later");
                 return Err(Problem::new(Code::Overloaded, detail));
             }
-            let index = queue.members.partition_point(|(other, _)| *other <= started);
-            queue.members.insert(index, (started, sender));
+            let index = queue.members.partition_point(|other| other.started <= started);
+            queue.members.insert(index, Member { started, slot_time, sender });
             std::mem::replace(&mut queue.has_driver, true)
         };
         if !had_driver {
@@ -81,7 +102,7 @@ impl Chain {
 
     /// Removes the oldest member, if its transaction began by `time`.
     fn pop(&self, time: Instant) -> Option<Member> {
-        Some(self.0.lock().members.pop_front_if(|(started, _)| *started <= time)?.1)
+        self.0.lock().members.pop_front_if(|member| member.started <= time)
     }
 }
 
@@ -163,7 +184,7 @@ async fn run_round(node: &Arc<NodeState>, store: &RaftStore) {
         Err(problem) => {
             while let Some(member) = node.chain.pop(requested) {
                 // It may have been cancelled.
-                drop(member.send(Err(problem.clone())));
+                drop(member.sender.send(Err(problem.clone())));
             }
             return;
         }
@@ -198,13 +219,13 @@ async fn collect(chain: &Chain, view: &View, requested: Instant) -> Vec<Submissi
         let (submission, mut submitted) = oneshot::channel();
         let is_round_over = Arc::clone(&is_round_over);
         // If the member was cancelled, this drops the slot.
-        drop(member.send(Ok(Slot {
+        drop(member.sender.send(Ok(Slot {
             view: view.clone(),
             pending: pending.clone(),
             is_round_over,
             submission,
         })));
-        let in_time = timeout(SLOT_TIME_MAX, &mut submitted).await;
+        let in_time = timeout(member.slot_time, &mut submitted).await;
         // A submission must be either received here or returned to its member.
         submitted.close();
         if let Some(mut submission) = in_time.map_or_else(|_| submitted.try_recv().ok(), Result::ok)

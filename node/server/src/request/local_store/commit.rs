@@ -2,35 +2,45 @@
 
 use std::collections::BTreeMap;
 
-use hearth_raft::{Attachment, Condition, Key, KeyRange, LEVEL_10, Predicate, State, Txn, TxnOp};
+use hearth_raft::{Condition, Key, KeyRange, LEVEL_10, Predicate, State, Txn};
 use hearth_store::backend::{Commit, Operation};
 
 use crate::request::local_store::convert::{has_revision, to_range, to_txn_op};
 use crate::request::local_store::effect::PendingWrites;
+use crate::request::local_store::level_9;
 use crate::request::pacer::Cost;
-use crate::request::problem::{Code, Problem};
+use crate::request::problem::Problem;
 
 /// Converts the commit of an attempt that has read `view` and the `pending` writes.
 pub(super) fn to_txn(
-    Commit { keys, ranges, operations }: Commit,
+    Commit { keys, ranges, operations, .. }: Commit,
     view: &State,
     pending: Option<&PendingWrites>,
-) -> Result<Txn, Problem> {
+) -> Txn {
     let level = view.feature_level();
-    if level < LEVEL_10 && !ranges.is_empty() {
-        return Err(level_too_low(level));
-    }
     let (mut conditions, mut pending_reads) = (Vec::new(), BTreeMap::new());
     for (key, revision) in keys {
         match pending.and_then(|pending| pending.get(&key)) {
             Some(value) => drop(pending_reads.insert(Key::from(key), value)),
+            // An import may give a key another value with the same revision. A condition on any
+            // range detects that.
+            None if conditions.is_empty() && level >= LEVEL_10 => {
+                conditions.push(is_unchanged(view, KeyRange::single(key)));
+            }
             None => {
                 conditions.push(Condition { key: key.into(), predicate: has_revision(revision) })
             }
         }
     }
-    for (range, _) in ranges {
-        let range = to_range(&range);
+    for (range, count) in ranges {
+        let (range, index) = (to_range(&range), range.index);
+        // The read would have been deferred if a pending write affected it.
+        if let Some(index) = index {
+            let (end, revision) = (range.end, view.revision());
+            let predicate = Predicate::IndexUnchanged { index, end, revision, count };
+            conditions.push(Condition { key: range.start, predicate });
+            continue;
+        }
         let mut rest = range.clone();
         for (key, value) in pending.iter().flat_map(|pending| pending.range(&range)) {
             conditions.push(is_unchanged(view, rest.before(key)));
@@ -47,9 +57,9 @@ pub(super) fn to_txn(
     let then = operations.into_iter().map(to_txn_op).collect();
     let mut txn = Txn { conditions, then, or_else: Vec::new() };
     if level < LEVEL_10 {
-        lower_to_level_9(view, &mut txn);
+        level_9::lower(view, &mut txn);
     }
-    Ok(txn)
+    txn
 }
 
 fn is_unchanged(view: &State, range: KeyRange) -> Condition {
@@ -60,20 +70,12 @@ fn is_unchanged(view: &State, range: KeyRange) -> Condition {
     }
 }
 
-/// Replaces the puts that keep a TTL. A key that has one loses its media type.
-fn lower_to_level_9(view: &State, txn: &mut Txn) {
-    for op in &mut txn.then {
-        let TxnOp::PutKeepingExpiry { key, value, content_type } = op.clone() else { continue };
-        let record = view.get(&key);
-        let predicate = has_revision(record.map(|record| record.revision));
-        txn.conditions.push(Condition { key: key.clone(), predicate });
-        *op = if record.is_some_and(|it| it.expires_at_ms().or(it.session()).is_some()) {
-            let session = Attachment::Unchanged;
-            TxnOp::Set { key, value: Some(value), session, return_previous: false }
-        } else {
-            TxnOp::Put { key, value, content_type, ttl_ms: None, session: None }
-        };
-    }
+/// Returns the keys whose writers can cause a conflict. For an index, that is its whole table.
+pub(super) fn keys_read(commit: &Commit) -> Result<Vec<KeyRange>, Problem> {
+    let ranges = commit.ranges.iter().map(|(range, _)| {
+        Ok(range.definition()?.map_or_else(|| to_range(range), |it| KeyRange::prefix(it.prefix())))
+    });
+    commit.keys.iter().map(|(key, _)| Ok(KeyRange::single(key))).chain(ranges).collect()
 }
 
 pub(super) fn cost(commit: &Commit) -> Cost {
@@ -82,13 +84,4 @@ pub(super) fn cost(commit: &Commit) -> Cost {
         _ => 1,
     });
     Cost(costs.sum())
-}
-
-fn level_too_low(level: u16) -> Problem {
-    let detail = format!(
-        "a transaction that writes, and lists or deletes a range, requires feature level \
-         {LEVEL_10}, but the cluster is at level {level}. Upgrade every member, then run hearth \
-         cluster upgrade --commit"
-    );
-    Problem::new(Code::InvalidBody, detail)
 }

@@ -142,9 +142,6 @@ pub(super) fn to_written(reply: Reply, revision: u64) -> Result<Written, Problem
         } => {
             return Err(Problem::out_of_bounds("", value, bound, expires_in_ms));
         }
-        Reply::KeyReused => {
-            (Code::IdempotencyKeyReused, "the idempotency key was used for a different write")
-        }
         Reply::SessionFailed(SessionError::NotHeld) => (
             Code::LockLost,
             "this instance of the job has lost its lock. The write was not applied",

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use hearth_index::IndexDefinition;
 use hearth_raft::{Key, KeyRange, LEVEL_10, State};
 use hearth_store::backend::{Operation, Write};
 
@@ -95,7 +96,29 @@ impl PendingWrites {
         self.unknown.iter().any(|unknown| !unknown.intersect(range).is_empty())
     }
 
-    /// Returns the other keys in `range` that are written, with their expected values.
+    /// Returns whether a written row is at one of `positions` of `index` in `view`, or may be later.
+    pub(super) fn affects(
+        &self,
+        view: &State,
+        index: &IndexDefinition,
+        positions: &KeyRange,
+    ) -> bool {
+        let table = KeyRange::prefix(index.prefix());
+        self.is_unknown(&table)
+            || self.range(&table).any(|(key, value)| {
+                let enters = |json: &Bytes| match index.term(json) {
+                    Ok(term) => {
+                        term.is_some_and(|it| positions.contains(&[it.as_bytes(), key].concat()))
+                    }
+                    // The write will be refused, which may leave an earlier one of the same row.
+                    Err(_) => true,
+                };
+                view.index_position(index.name(), key).is_some_and(|old| positions.contains(&old))
+                    || value.as_ref().is_some_and(enters)
+            })
+    }
+
+    /// Returns the keys in `range` that are written with a known result, and their expected values.
     pub(super) fn range(&self, range: &KeyRange) -> impl Iterator<Item = (&Key, &Option<Bytes>)> {
         self.values.range(range.bounds())
     }

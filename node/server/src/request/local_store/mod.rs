@@ -6,6 +6,8 @@ mod commit;
 pub mod contention;
 mod convert;
 mod effect;
+mod level_9;
+mod once;
 mod read;
 mod watch;
 mod write;
@@ -43,10 +45,17 @@ pub struct LocalStore {
     authorization: Authorization,
     /// The lock that every write and transaction requires.
     fence: Option<Fence>,
-    /// Number of writes that were applied, may have been, or are in progress.
-    writes: AtomicUsize,
+    writes: WriteCounts,
     /// The store that counts the writes of this one.
     parent: Option<Arc<Self>>,
+}
+
+/// Numbers of writes that were applied, may have been, or are in progress.
+#[derive(Default)]
+struct WriteCounts {
+    /// The transactions of exactly-once requests.
+    once: AtomicUsize,
+    other: AtomicUsize,
 }
 
 impl LocalStore {
@@ -56,13 +65,13 @@ impl LocalStore {
         fence: Option<Fence>,
     ) -> Arc<Self> {
         let node = Arc::downgrade(node);
-        Arc::new(Self { node, authorization, fence, writes: 0.into(), parent: None })
+        Arc::new(Self { node, authorization, fence, writes: <_>::default(), parent: None })
     }
 
     /// Returns a store for another principal, whose writes count as writes of this one.
     pub fn acting_as(self: &Arc<Self>, authorization: Authorization) -> Store {
         let (node, parent) = (self.node.clone(), Some(Arc::clone(self)));
-        Arc::new(Self { node, authorization, fence: None, writes: 0.into(), parent }).store()
+        Arc::new(Self { node, authorization, fence: None, writes: <_>::default(), parent }).store()
     }
 
     /// Returns the typed interface to this backend.
@@ -77,7 +86,12 @@ impl LocalStore {
 
     /// Returns whether any write through this store may have been applied.
     pub fn has_written(&self) -> bool {
-        self.writes.load(Ordering::Relaxed) > 0
+        self.writes.once.load(Ordering::Relaxed) > 0 || !self.is_repeatable()
+    }
+
+    /// Returns whether a repetition of the request would apply none of these writes again.
+    pub fn is_repeatable(&self) -> bool {
+        self.writes.other.load(Ordering::Relaxed) == 0
     }
 
     async fn caller(&self) -> Result<Caller, Problem> {
@@ -100,8 +114,8 @@ impl Backend for LocalStore {
         Box::pin(async move { Ok(self.list(request).await?) })
     }
 
-    fn write(&self, write: Write, once: Option<String>) -> BoxFuture<'_, Result<Written>> {
-        Box::pin(async move { Ok(self.write(write, once).await?) })
+    fn write(&self, write: Write) -> BoxFuture<'_, Result<Written>> {
+        Box::pin(async move { Ok(self.write(write).await?) })
     }
 
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>> {
@@ -123,6 +137,23 @@ fn new_caller(node: &Weak<NodeState>, authorization: &Authorization) -> Result<C
 /// the node, whose vote the others need.
 fn is_setting_up(node: &NodeState) -> bool {
     node.is_setting_up.load(Ordering::Relaxed) && !node.is_stopping() && !node.store.is_compute_only
+}
+
+/// During the setup, waits until the declared indexes are ready, as after an upgrade or a drop.
+async fn wait_for_indexes(node: &NodeState) {
+    let must_wait = || {
+        is_setting_up(node)
+            && node.store.get().is_some_and(|it| node.indexes.is_pending(&it.unchecked_view()))
+    };
+    if must_wait() {
+        tracing::warn!(
+            "the setup waits for its indexes. See hearth index list. During an upgrade, upgrade \
+             every member, then run hearth cluster upgrade --commit"
+        );
+    }
+    while must_wait() {
+        Box::pin(tokio::time::sleep(SETUP_RETRY_DELAY)).await;
+    }
 }
 
 /// Returns true, after a delay, if a call of the setup has failed for lack of a leader.

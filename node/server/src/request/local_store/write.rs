@@ -1,41 +1,43 @@
 //! Sends writes to the leader, until their outcome is known.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::BoxFuture;
-use hearth_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
+use hearth_raft::{CommittedWrite, IdempotencyKey, Op, WriteContext};
 use hearth_store::backend::{SequencedKey, Write, Written};
-use ring::digest::{SHA256, digest};
 
 use crate::request::caller::{Caller, Idempotency};
+use crate::request::local_store::chain::SLOT_TIME_MAX;
 use crate::request::local_store::convert::{to_op, to_written};
 use crate::request::local_store::effect::Effect;
-use crate::request::local_store::{HANDLER_STORE, LocalStore, is_setting_up, should_retry};
+use crate::request::local_store::{
+    HANDLER_STORE, LocalStore, WriteCounts, is_setting_up, should_retry, wait_for_indexes,
+};
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Outcome, Problem};
 
 impl LocalStore {
-    pub(super) async fn write(
-        &self,
-        write: Write,
-        once: Option<String>,
-    ) -> Result<Written, Problem> {
+    pub(super) async fn write(&self, write: Write) -> Result<Written, Problem> {
         let (caller, effect) = (self.caller().await?, Effect::from(&write));
         // As in the HTTP API, a write needs both permissions, because its result reveals data.
         caller.authorize_update("key", &effect.range).await?;
-        if let Write::Put { value, .. } = &write {
+        if let Write::Put { key, value, .. } = &write {
+            let store = caller.store().await?;
+            if caller.node.indexes.check_put(store, key).is_err() {
+                wait_for_indexes(&caller.node).await;
+                caller.node.indexes.check_put(store, key)?;
+            }
             caller.pace(Cost::of_bytes(value.len())).await?;
         }
         let (node, mut slot) = (&caller.node, None);
         // A stream of such writes would otherwise starve the transactions that read the key.
         if node.contention.is_busy(&effect.range) {
-            slot = Box::pin(node.chain.join(node, Instant::now())).await?;
+            slot = Box::pin(node.chain.join(node, Instant::now(), SLOT_TIME_MAX)).await?;
         }
-        let send = self.send(caller, to_op(write), once);
-        self.count_write(async {
+        let send = self.send(caller, to_op(write));
+        self.count_write(|it| &it.other, async {
             match slot {
                 Some(slot) => slot.submit(Vec::new(), vec![effect], send).await,
                 None => send.await,
@@ -47,11 +49,12 @@ impl LocalStore {
     /// Runs `write`, and counts it for [`LocalStore::has_written`] unless it has had no effect.
     pub(super) async fn count_write(
         &self,
+        counter: fn(&WriteCounts) -> &AtomicUsize,
         write: impl Future<Output = Result<Written, Problem>>,
     ) -> Result<Written, Problem> {
         // Counted first, because the handler may drop this future, or fail while it is pending.
         let handler = HANDLER_STORE.try_with(Arc::clone).ok();
-        let writes = &handler.as_deref().or(self.parent.as_deref()).unwrap_or(self).writes;
+        let writes = counter(&handler.as_deref().or(self.parent.as_deref()).unwrap_or(self).writes);
         writes.fetch_add(1, Ordering::Relaxed);
         let result = write.await;
         if result.as_ref().map_or_else(
@@ -63,39 +66,18 @@ impl LocalStore {
         result
     }
 
-    /// Applies `op` once, under this store's fence. `once` is the application's idempotency key.
+    /// Applies `op` once, under this store's fence.
     pub(super) fn send(
         &self,
         caller: Caller,
         op: Op,
-        once: Option<String>,
     ) -> BoxFuture<'static, Result<Written, Problem>> {
         let fences = Vec::from_iter(self.fence.clone());
         let mut context = WriteContext { fences, are_fences_implicit: true, ..Default::default() };
         Box::pin(async move {
-            let written = match once {
-                Some(key) => write_once(&caller, &op, &mut context, key).await?,
-                None => write_in_sequence(&caller, &op, &mut context).await?,
-            };
+            let written = write_in_sequence(&caller, &op, &mut context).await?;
             to_written(written.reply, written.revision)
         })
-    }
-}
-
-async fn write_once(
-    caller: &Caller,
-    op: &Op,
-    context: &mut WriteContext,
-    mut key: String,
-) -> Result<CommittedWrite, Problem> {
-    loop {
-        let written = write_with_key(caller, op, context, Some(&key)).await?;
-        if !written.replayed || written.reply != Reply::SessionFailed(SessionError::NotHeld) {
-            return Ok(written);
-        }
-        // A former instance of the job has spent the key on a refusal. All instances then derive the
-        // same successor, so the write is still applied once.
-        key = BASE64_STANDARD.encode(digest(&SHA256, key.as_bytes()));
     }
 }
 
@@ -108,7 +90,7 @@ async fn write_in_sequence(
 ) -> Result<CommittedWrite, Problem> {
     if is_setting_up(&caller.node) || caller.store().await?.can_afford_sequenced_key() {
         let key = SequencedKey::acquire();
-        match write_with_key(caller, op, context, Some(&key.to_string())).await {
+        match write_with_key(caller, op, context, Some(key.as_str())).await {
             Err(it)
                 if it.code() == Code::IdempotencyFull && it.outcome() == Outcome::NotApplied => {}
             // The application's retry would have another key.

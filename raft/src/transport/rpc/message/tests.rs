@@ -8,6 +8,7 @@ use hearth_state::codec;
 use hearth_state::codec::CodecError;
 use hearth_state::command::Command;
 use hearth_state::command::batch::CommandBatch;
+use hearth_state::command::index::IndexViolation;
 use hearth_state::command::op::Op;
 use hearth_state::command::query::{KeyValue, RangeResult};
 use hearth_state::command::reply::{
@@ -232,6 +233,7 @@ fn replies() -> Samples<Reply> {
         ("rejected, token revoked", Rejection::TokenRevoked),
         ("rejected, access changed", Rejection::AccessChanged),
         ("rejected, forbidden", Rejection::Forbidden),
+        ("rejected, reserved for job", Rejection::ReservedForJob),
         ("rejected, token expired", Rejection::TokenExpired),
         ("rejected, foreign session", Rejection::ForeignSession(258)),
         ("rejected", Rejection::QuotaExceeded(258)),
@@ -273,6 +275,15 @@ fn replies() -> Samples<Reply> {
         operation: 258,
         reason,
     }));
+    let violations = vec![
+        ("duplicate", IndexViolation::Duplicate { index: "i".into() }),
+        (
+            "invalid value",
+            IndexViolation::InvalidValue { index: "i".into(), key: "a".into(), reason: "e".into() },
+        ),
+        ("too many indexes", IndexViolation::TooManyIndexes { index: "i".into(), limit: 258 }),
+    ];
+    replies.extend(wrap(violations, |violation| Reply::IndexViolated(Box::new(violation))));
     replies.extend(wrap(rejections, Reply::Rejected));
     replies.extend(wrap(session_errors, Reply::SessionFailed));
     replies
@@ -593,6 +604,7 @@ fn golden_messages_cover_every_variant() {
     assert_all_variants::<Risk>(&samples);
     assert_all_variants::<MemberRole>(&samples);
     assert_all_variants::<Reply>(&samples);
+    assert_all_variants::<IndexViolation>(&samples);
     assert_all_variants::<Rejection>(&samples);
     assert_all_variants::<SessionError>(&samples);
     assert_all_variants::<TxnResult>(&samples);

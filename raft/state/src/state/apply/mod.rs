@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::command::context::WriteContext;
-use crate::command::level::LEVEL_9;
+use crate::command::level::{LEVEL_9, LEVEL_10};
 use crate::command::op::{CACHED_READ_BYTES_MAX, Op, Precondition};
 use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::command::{Command, DecodedCommand};
@@ -101,6 +101,10 @@ impl State {
         } else {
             self.apply_op(changes, op, &context)
         };
+        if let Err(violation) = self.check_indexes(changes) {
+            self.revert(changes);
+            reply = Reply::IndexViolated(Box::new(violation));
+        }
         if changes.is_modified {
             self.revision = changes.revision();
         }
@@ -133,7 +137,10 @@ impl State {
         data_bytes_max: u64,
     ) -> Reply {
         // After the quota was lowered, a write that does not grow the data still succeeds.
-        let allowed_bytes = self.data_bytes.max(data_bytes_max);
+        let allowed_bytes = self.data_bytes.max(match self.bookkeeping(&context.submitter, &op) {
+            Some(kind) if self.feature_level() >= LEVEL_10 => kind.quota(data_bytes_max),
+            _ => data_bytes_max,
+        });
         self.atomically(changes, |state, changes| {
             let reply = state.apply_op(changes, op, context);
             if state.data_bytes > allowed_bytes {
@@ -237,6 +244,9 @@ impl State {
             Op::SetApplication { name, previous } => {
                 self.set_application(&name, previous.as_deref())
             }
+            Op::CreateIndex { name } => self.create_index(changes, &name),
+            Op::DropIndex { name } => self.drop_index(changes, &name),
+            Op::AdvanceIndex { name, step } => self.advance_index(changes, &name, step),
             Op::SetAccounts(data) => self.set_accounts(&data),
             Op::CreateLogin { user, password_id, data } => {
                 self.create_login(&user, password_id, &data)

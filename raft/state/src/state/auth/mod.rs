@@ -15,6 +15,7 @@ use crate::command::principal::{Principal, Submitter};
 use crate::command::reply::{Rejection, Reply};
 use crate::state::contents::{LOGIN_PREFIX, State};
 use crate::state::history::{Changes, Removal};
+use crate::state::jobs::without_enqueues;
 use crate::state::policy::Action;
 use crate::state::record::Record;
 use crate::state::row::Row;
@@ -115,10 +116,17 @@ impl State {
 
     /// Checks that the submitter of a command may perform it now.
     pub(super) fn authorize(&self, context: &WriteContext, op: &Op) -> Result<(), Rejection> {
+        self.protect_jobs(context, op)?;
+        let check = |principal, keys_of: &Op| {
+            self.policy.check_write(principal, keys_of, &context.fences, self.clock_ms)?;
+            self.check_sessions(op, |it| self.may_use_session(principal, Action::Write, it))
+        };
         match &context.submitter {
-            Submitter::Principal(principal) => {
-                self.policy.check_write(principal, op, &context.fences, self.clock_ms)?;
-                self.check_sessions(op, |it| self.may_use_session(principal, Action::Write, it))
+            Submitter::Principal(principal) => check(principal, op),
+            Submitter::Enqueuer(principal) => {
+                check(principal, &without_enqueues(op))?;
+                let may_write = self.policy.allowed(principal, Action::Write, None);
+                may_write.then_some(()).ok_or(Rejection::Forbidden)
             }
             Submitter::Checked { name, token_id, restricted } => {
                 token_id.iter().try_for_each(|id| self.check_token(id))?;
@@ -133,6 +141,7 @@ impl State {
                 | Op::EndSession { expired: true, .. }
                 | Op::CancelWait { .. }
                 | Op::SetApplication { .. }
+                | Op::AdvanceIndex { .. }
                 | Op::Compact { .. } => Ok(()),
                 _ => Err(Rejection::AccessChanged),
             },
@@ -202,7 +211,9 @@ impl State {
         match submitter {
             Submitter::Unnamed => true,
             Submitter::Checked { restricted, .. } => !restricted,
-            Submitter::Principal(principal) => !self.policy.has_prefixes(principal),
+            Submitter::Principal(principal) | Submitter::Enqueuer(principal) => {
+                !self.policy.has_prefixes(principal)
+            }
         }
     }
 

@@ -19,9 +19,7 @@
 use std::num::NonZeroU64;
 
 use crate::command::key::{Key, KeyRange};
-use crate::command::op::{
-    EXPIRY_TIME_MS_MAX, SESSION_FLAG, SESSION_KEYS_MAX, SESSIONS_MAX, is_valid_session_id,
-};
+use crate::command::op::{EXPIRY_TIME_MS_MAX, SESSION_FLAG, SESSION_KEYS_MAX, is_valid_session_id};
 use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
@@ -220,7 +218,7 @@ impl State {
             return Reply::SessionFailed(SessionError::IdTaken);
         }
         // Before the search, which every rejected command would otherwise repeat.
-        if let Some(limit) = self.sessions.usage.limit_reached(owner, SESSIONS_MAX) {
+        if let Some(limit) = self.sessions.usage.limit_reached(owner, self.sessions_max(owner)) {
             return Reply::Rejected(Rejection::TooManySessions(limit));
         }
         while id.is_none() && self.session(changes.revision()).is_some() {

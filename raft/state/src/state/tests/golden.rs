@@ -1,10 +1,12 @@
 //! Golden bytes of commands and of the rows of a checkpoint.
 
 use super::import::{entry, import};
+use super::indexes::index_unchanged;
 use super::ranges::{compare, delete_range, set};
 use super::*;
 use crate::command::accounts::{Accounts, Permission, User};
 use crate::command::context::Fence;
+use crate::command::index::{Backfill, IndexStep};
 use crate::command::key::KeyRange;
 use crate::command::op::{AddOptions, Attachment};
 use crate::command::principal::{Grant, Principal};
@@ -12,6 +14,7 @@ use crate::command::query::{Operand, Operator, RangeQuery, RangeResult, SortKey}
 use crate::command::reply::{TxnReply, TxnResult};
 use crate::snapshot::items::{CachedResponseV2, MetaV3};
 use crate::state::idempotency_table::CachedResponse;
+use crate::state::indexes::Phase;
 use crate::state::record::RecordV1;
 use crate::testing::golden;
 use crate::types::membership_codec;
@@ -84,6 +87,9 @@ fn typed_put(expiry: Expiry, only_if: Vec<Precondition>) -> Op {
 
 /// Returns an operation for each wire layout, with its name in the golden file.
 pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
+    let advance = |step| Op::AdvanceIndex { name: "a:by:b".into(), step };
+    let rows = vec![("a".into(), Ok("t".into())), ("a".into(), Err("e".into()))];
+    let backfill = Backfill { revision: 258, start: "a".into(), end: Some("b".into()), rows };
     vec![
         ("put", put("a/b", b"\0\xff")),
         ("delete", Op::delete("a")),
@@ -151,6 +157,15 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
             "txn with unchanged range",
             txn(vec![unchanged(KeyRange::prefix("a"), 258, 3)], vec![], vec![]),
         ),
+        ("create index", Op::CreateIndex { name: "a:by:b".into() }),
+        ("drop index", Op::DropIndex { name: "a:by:b".into() }),
+        ("backfill index", advance(IndexStep::Backfill(backfill))),
+        ("fail index", advance(IndexStep::Fail("e".into()))),
+        ("strip index", advance(IndexStep::Strip)),
+        (
+            "txn with unchanged index",
+            txn(vec![index_unchanged("a:by:b", KeyRange::prefix("a"), 258, 3)], vec![], vec![]),
+        ),
         ("txn keeping expiry", txn_of([txn_put_keeping_expiry("a", "v")])),
         ("txn with version", txn(vec![condition("a", Predicate::Version(258))], vec![], vec![])),
     ]
@@ -198,6 +213,7 @@ fn golden_bytes_on_disk() {
     ];
     let submitters = principals.map(Submitter::Principal);
     add_case("submitters", encode_v2("submitters", &(Submitter::Unnamed, &submitters)).unwrap());
+    add_case("enqueuer", encode_v2("enqueuer", &Submitter::Enqueuer(Principal::Node)).unwrap());
     add_case("lock waiter", submitters[2].waiter_label().into());
     for (name, op) in sample_ops() {
         // No wildcard arm: a new operation fails to compile here, as a reminder to add it to
@@ -210,6 +226,7 @@ fn golden_bytes_on_disk() {
             Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
             Op::Expire { .. } | Op::HashCheck | Op::SetAccounts(_) | Op::CreateLogin { .. } => {}
             Op::SetApplication { .. } => {}
+            Op::CreateIndex { .. } | Op::DropIndex { .. } | Op::AdvanceIndex { .. } => {}
         }
         add_case(&format!("command {name}"), plain(&op).with_clock(258).bytes().to_vec());
     }
@@ -241,5 +258,12 @@ fn golden_bytes_on_disk() {
         let record = RecordV1::from(state.get(key).unwrap());
         add_case(name, encode_v2("record row", &record).unwrap());
     }
+    let phases = [
+        Phase::Building { since_revision: 2, cursor: "a".into() },
+        Phase::Ready,
+        Phase::Failed { reason: "e".into(), rows: vec!["a".into()], revision: 3 },
+        Phase::Dropping,
+    ];
+    add_case("index phases", encode_v2("phases", &phases).unwrap());
     golden::check(golden::ON_DISK, "", &written);
 }

@@ -1,9 +1,11 @@
 pub(crate) mod golden;
 mod import;
+mod indexes;
 mod model;
 mod ranges;
 mod sequences;
 mod stored_values;
+mod terms;
 mod validation;
 
 use std::collections::BTreeMap;

@@ -42,7 +42,7 @@ fn random_op(rng: &mut StdRng, revision: u64) -> Op {
     }
 }
 
-fn holds(state: &State, condition: Condition) -> bool {
+pub(super) fn holds(state: &State, condition: Condition) -> bool {
     let reply = apply_next(&mut state.clone(), txn(vec![condition], vec![], vec![]));
     matches!(reply, Reply::Txn(reply) if reply.succeeded)
 }

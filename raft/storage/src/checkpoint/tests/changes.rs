@@ -32,6 +32,11 @@ fn checkpoint_captures_all_changes() {
         for _ in 0..rng.random_range(0..60) {
             index += 1;
             let (key, name) = (format!("k{}", rng.random_range(0..20)), format!("n{}", index % 3));
+            let row = format!("k{}", rng.random_range(0..20));
+            if state.get(&row).is_some() {
+                let term = [None, Some("a"), Some("b")][rng.random_range(0..3)];
+                set_term(&mut state, &row, rng.random_range(0..2), term);
+            }
             let value = vec![7; [0, 10, 512, 513, 9000, 20_000][rng.random_range(0..6)]];
             let op = match rng.random_range(0..20) {
                 0..8 => put(&key, &value),

@@ -1,11 +1,13 @@
 //! Tests of snapshot transfers between two checkpoint directories.
 
 use hearth_state::command::key::KeyRange;
+use hearth_state::command::level::LEVEL_LATEST;
 use hearth_state::mvcc::range::{RangeRequest, read_page};
 
 use super::*;
 use crate::checkpoint::incoming::{FileMismatch, IncomingSnapshot, ReceivedSnapshot};
 use crate::checkpoint::outgoing::OutgoingFiles;
+use crate::testing::fixtures::set_level;
 
 /// A node whose checkpoint has several bases, journals and value files.
 pub(super) struct Leader {
@@ -381,4 +383,34 @@ fn discarded_state_stays_a_placeholder_until_a_snapshot_is_installed() {
     assert!(!loaded.is_discarded);
     assert_same_state(&loaded, &leader.state);
     assert_only_live_files(&checkpoints);
+}
+
+#[test]
+fn indexes_survive_collection_transfer_and_restart() {
+    let mut state = large_state();
+    set_level(&mut state, LEVEL_LATEST);
+    let row =
+        |n: usize| put(&format!("t/{n}"), format!(r#"{{"a":{}}}{:n$}"#, n % 7, "").as_bytes());
+    apply_next(&mut state, Op::CreateIndex { name: "t/:by:a".into() });
+    (300..600).for_each(|n| drop(apply_next(&mut state, row(n))));
+    let mut leader = Leader::new(state);
+    let unfinished = Op::CreateIndex { name: "t/:unique:a".into() };
+    for op in [unfinished, row(599), Op::delete("t/300")] {
+        leader.checkpoint(op);
+    }
+    leader.checkpoint(Op::compact(leader.state.revision()));
+    assert!(collect(&leader.checkpoints, &mut leader.state) > 0);
+
+    let (dir, follower) = create();
+    leader.install_in(&follower);
+    let (_follower, loaded) = restart(follower, &dir);
+    assert_same_state(&loaded, &leader.state);
+    assert_eq!(
+        (&loaded.indexes, loaded.term_bytes),
+        (&leader.state.indexes, leader.state.term_bytes)
+    );
+    for state in [&*loaded, &leader.state] {
+        let page = state.index_range("t/:by:a", &RangeRequest::new(KeyRange::all())).unwrap();
+        assert_eq!(page.records.iter().filter(|it| it.1.read_uncached().is_ok()).count(), 299);
+    }
 }

@@ -1,0 +1,47 @@
+//! `hearth queue list`
+
+use std::time::Duration;
+
+use hearth_client::client::Client;
+use hearth_client::cluster::QueueStatus;
+
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::format_ttl;
+
+/// Lists the queues that have a worker or jobs.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "WAITING includes delayed jobs. OVERDUE is the time since the oldest waiting \
+        job became due.\n\
+        With -o json, one line per queue: \
+        {\"name\",\"node\",\"waiting\",\"running\",\"failed\",\"overdue_ms\"}."
+)]
+pub struct List {}
+
+impl List {
+    /// Fetches and prints the queues.
+    pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let queues = client.cluster().await?.queues;
+        match output.format {
+            Format::Json => queues.iter().try_for_each(|queue| output.json(queue)),
+            Format::Table => print_table(&queues, output),
+        }
+    }
+}
+
+pub(crate) fn print_table(queues: &[QueueStatus], output: &mut Output<'_>) -> Result<(), Failure> {
+    let header = ["QUEUE", "NODE", "WAITING", "RUNNING", "FAILED", "OVERDUE"];
+    output.table(header, queues.iter().map(row).collect())
+}
+
+fn row(queue: &QueueStatus) -> [String; 6] {
+    [
+        queue.name.clone(),
+        queue.node.as_deref().unwrap_or("NO WORKER").to_owned(),
+        queue.waiting.to_string(),
+        queue.running.to_string(),
+        queue.failed.to_string(),
+        format_ttl((queue.overdue_ms > 0).then(|| Duration::from_millis(queue.overdue_ms))),
+    ]
+}

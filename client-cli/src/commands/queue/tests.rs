@@ -1,0 +1,78 @@
+//! Golden requests and output of the queue commands.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use hearth_client::mock_server::{Reply, cluster_reply, json, rejection, response};
+use hearth_store::Id;
+use serde_json::json;
+
+use crate::commands::tests::{Transcript, run};
+
+const ID: &str = "01a2cebc-5f80-7c31-9d4e-6b0f8a27e513";
+const ROW: &str = "{\"attempts\":20,\"error\":\"no\\u001b[2J route\",\"failed_at_ms\":1700000000000,\
+    \"payload\":[1,\n123456789012345678901234567890]}";
+
+fn status() -> Reply {
+    cluster_reply(json!({
+        "quorum": 1,
+        "members": [{"name": "n1"}],
+        "singletons": [{"name": "shop/clean", "node": "n1"}, {"name": "shop/\u{1b}", "node": null}],
+        "queues": [
+            {"name": "mail", "node": "n1", "waiting": 7, "running": 4, "failed": 2, "overdue_ms": 0},
+            {"name": "old", "node": null, "waiting": 1, "running": 0, "failed": 0, "overdue_ms": 9000},
+        ],
+    }))
+}
+
+/// Returns a page of failed jobs, by ID and value.
+fn page(jobs: &[(&str, &str)], next: Option<&str>) -> Reply {
+    let key = |id: &str| format!("hearth/queues/mail/failed/{id}");
+    let items = Vec::from_iter(jobs.iter().map(|(id, row)| {
+        json!({"key": key(id), "revision": 5, "created_revision": 5, "version": 1,
+            "size": row.len(), "value": BASE64_STANDARD.encode(row)})
+    }));
+    let page = json!({"revision": 9, "count": jobs.len(), "items": items, "next": next.map(key)});
+    json(&page.to_string())
+}
+
+fn deleted() -> Reply {
+    response(204, "").with_header("hearth-revision: 10")
+}
+
+#[tokio::test]
+async fn output_matches_transcript() {
+    let later = ID.replace("513", "514");
+    let pages = || vec![page(&[(ID, ROW)], Some(ID)), page(&[(&later, "junk")], None)];
+    let (one, none) = (|| page(&[(ID, ROW)], None), || page(&[], None));
+    let missing = rejection(404, "key_not_found").with_header("hearth-revision: 9");
+    let cases = [
+        ("status", vec![status()]),
+        ("queue list", vec![status()]),
+        ("queue list -o json", vec![status()]),
+        ("queue failed mail", pages()),
+        ("queue failed mail -o json", pages()),
+        ("queue failed mail --limit 1", pages()),
+        ("queue failed old", vec![none(), status()]),
+        ("queue failed male", vec![none(), status()]),
+        ("queue failed mail/waiting", vec![]),
+        ("queue retry mail", vec![]),
+        ("queue retry mail 7", vec![]),
+        (&format!("queue retry mail {ID}"), vec![missing]),
+        ("queue retry old --all", vec![none(), status()]),
+        (&format!("queue delete mail {ID} --all"), vec![]),
+        (&format!("queue delete mail {ID}"), vec![deleted()]),
+        ("queue delete mail --all --yes -o json", vec![one(), one(), deleted()]),
+        ("queue delete mail --all --yes -o json", vec![one(), one(), rejection(403, "forbidden")]),
+    ];
+    Transcript::check("queue/transcript.txt", cases).await;
+}
+
+#[tokio::test]
+async fn all_continues_after_a_full_page() {
+    let ids = Vec::from_iter((0..super::resolve::PAGE_IDS).map(|_| Id::new().to_string()));
+    let jobs = Vec::from_iter(ids.iter().map(|id| (id.as_str(), "")));
+    let mut replies = vec![page(&jobs, None), page(&jobs, None)];
+    replies.extend(ids.iter().map(|_| deleted()).chain([page(&[(ID, "")], None), deleted()]));
+    let run = run("queue delete mail --all --yes", replies).await;
+    assert_eq!(run.stdout, format!("deleted {} jobs\n", ids.len() + 1));
+    assert!(run.server.request_lines()[ids.len() + 2].contains(ids.last().unwrap()));
+}

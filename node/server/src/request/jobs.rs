@@ -1,0 +1,155 @@
+//! The status and the metrics of an application's singletons and queues.
+//!
+//! Both come from the keys and locks of the local state, so any node reports any job, and no value
+//! is read.
+
+use std::collections::BTreeSet;
+use std::sync::OnceLock;
+
+use hearth_api::cluster::{QueueStatus, SingletonStatus};
+use hearth_monitoring::log_throttle::LogThrottle;
+use hearth_monitoring::metrics::{counter_vec, gauge_vec};
+use hearth_raft::{KeyRange, QUEUE_PREFIX, RaftStore, State};
+use hearth_store::queue::layout::QueueKeys;
+use prometheus::{IntCounterVec, IntGaugeVec, Registry};
+
+/// Maximum number of steps of a search for undeclared jobs. Clients can write keys and take locks
+/// under the same prefixes.
+const SEARCH_STEPS_MAX: usize = 64;
+
+/// The jobs that this node has declared, and the metrics of all jobs.
+pub struct Jobs {
+    /// Limits the warnings about jobs that cannot start, by lock.
+    pub log_throttle: LogThrottle,
+    locks: OnceLock<Vec<String>>,
+    failures: IntCounterVec,
+    active: IntGaugeVec,
+    waiting: IntGaugeVec,
+    running: IntGaugeVec,
+    failed: IntGaugeVec,
+    overdue: IntGaugeVec,
+}
+
+impl Jobs {
+    pub(crate) fn register(registry: &Registry) -> prometheus::Result<Self> {
+        let by_queue = |name, help| gauge_vec(registry, name, help, "queue");
+        Ok(Self {
+            log_throttle: LogThrottle::default(),
+            locks: OnceLock::new(),
+            failures: counter_vec(
+                registry,
+                "hearth_job_failures_total",
+                "Times that a singleton or a queue's worker ended with an error or a panic.",
+                &["lock"],
+            )?,
+            active: gauge_vec(
+                registry,
+                "hearth_job_active",
+                "1 if this node runs the singleton or the queue's worker, and 0 otherwise.",
+                "lock",
+            )?,
+            waiting: by_queue(
+                "hearth_queue_waiting_jobs",
+                "Number of jobs that are due or delayed.",
+            )?,
+            running: by_queue(
+                "hearth_queue_running_jobs",
+                "Number of jobs that a worker has claimed.",
+            )?,
+            failed: by_queue("hearth_queue_failed_jobs", "Number of jobs without attempts left.")?,
+            overdue: by_queue(
+                "hearth_queue_overdue_seconds",
+                "Time since the oldest waiting job became due, or 0.",
+            )?,
+        })
+    }
+
+    /// Sets the locks of this node's singletons and workers. Only the first call has an effect.
+    pub fn declare(&self, locks: Vec<String>) {
+        for lock in self.locks.get_or_init(|| locks) {
+            // A rate would miss the first failure of a series that did not start at zero.
+            self.failures.with_label_values(&[lock]);
+        }
+    }
+
+    /// Counts an error or a panic of the job with this lock.
+    pub fn count_failure(&self, lock: &str) {
+        self.failures.with_label_values(&[lock]).inc();
+    }
+
+    pub(crate) fn declared_locks(&self) -> impl Iterator<Item = &str> {
+        self.locks.get().into_iter().flatten().map(String::as_str)
+    }
+
+    /// Returns the singletons that this node declares or another one runs.
+    pub fn singletons(&self, store: &RaftStore) -> Vec<SingletonStatus> {
+        let view = store.unchecked_view();
+        let prefix = view.application().map(|name| format!("{name}/"));
+        let held = prefix.iter().flat_map(|prefix| held_locks(&view, prefix));
+        let locks = self.declared_locks().chain(held).filter(|it| !it.starts_with(QUEUE_PREFIX));
+        let status = |lock: &str| SingletonStatus { name: lock.into(), node: holder(&view, lock) };
+        BTreeSet::from_iter(locks).into_iter().map(status).collect()
+    }
+
+    /// Returns the queues that have a worker or jobs.
+    pub fn queues(&self, store: &RaftStore) -> Vec<QueueStatus> {
+        let view = store.unchecked_view();
+        let locks = self.declared_locks().chain(held_locks(&view, QUEUE_PREFIX));
+        let mut names = BTreeSet::from_iter(locks.filter_map(|it| it.strip_prefix(QUEUE_PREFIX)));
+        let mut rest = KeyRange::prefix(QUEUE_PREFIX);
+        for _ in 0..SEARCH_STEPS_MAX {
+            let Some((key, _)) = view.range(&rest).next() else { break };
+            rest = rest.after(key);
+            if let Some(keys) = QueueKeys::of(key) {
+                names.insert(keys.0);
+                rest.start = KeyRange::prefix(keys.prefix()).end.unwrap_or(rest.start);
+            }
+        }
+        names.into_iter().map(|name| queue_status(&view, name, store.now_ms())).collect()
+    }
+
+    pub(crate) fn update_gauges(&self, store: &RaftStore, own_name: &str) {
+        let (singletons, queues) = (self.singletons(store), self.queues(store));
+        for gauges in [&self.active, &self.waiting, &self.running, &self.failed, &self.overdue] {
+            gauges.reset();
+        }
+        let set = |gauges: &IntGaugeVec, label: &str, value: u64| {
+            gauges.with_label_values(&[label]).set(value.cast_signed());
+        };
+        let is_own = |node: Option<String>| u64::from(node.as_deref() == Some(own_name));
+        for SingletonStatus { name, node } in singletons {
+            set(&self.active, &name, is_own(node));
+        }
+        for QueueStatus { name, node, waiting, running, failed, overdue_ms } in queues {
+            set(&self.active, &[QUEUE_PREFIX, &name].concat(), is_own(node));
+            set(&self.waiting, &name, waiting);
+            set(&self.running, &name, running);
+            set(&self.failed, &name, failed);
+            set(&self.overdue, &name, overdue_ms / 1000);
+        }
+    }
+}
+
+fn held_locks<'a>(view: &'a State, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    view.lock_names(prefix, None).take(SEARCH_STEPS_MAX).filter(|it| view.job_holding(it).is_some())
+}
+
+/// Returns the name of the node that runs the job with this lock.
+fn holder(view: &State, lock: &str) -> Option<String> {
+    view.job_holding(lock).map(|entry| String::from_utf8_lossy(entry.request.value).into_owned())
+}
+
+fn queue_status(view: &State, name: &str, now_ms: u64) -> QueueStatus {
+    let keys = QueueKeys(name);
+    let count = |prefix| view.count_client_keys(&KeyRange::prefix(prefix));
+    let mut waiting = view.scan_prefix(keys.waiting_prefix()).take(SEARCH_STEPS_MAX);
+    let oldest = waiting.find_map(|(key, _)| keys.parse_waiting(key));
+    QueueStatus {
+        name: name.to_owned(),
+        node: holder(view, &[QUEUE_PREFIX, name].concat()),
+        waiting: count(keys.waiting_prefix()),
+        running: count(keys.running_prefix()),
+        failed: count(keys.failed_prefix()),
+        overdue_ms: oldest.map_or(0, |(due_ms, _)| now_ms.saturating_sub(due_ms)),
+    }
+}

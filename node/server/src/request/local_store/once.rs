@@ -1,0 +1,52 @@
+//! Reads and writes the record of an exactly-once request, as a part of its transaction.
+
+use std::num::NonZeroU64;
+
+use bytes::Bytes;
+use hearth_raft::{Condition, Key, LEVEL_10, State, TTL_MS_MAX, Txn, TxnOp};
+
+use crate::request::caller::Caller;
+use crate::request::local_store::convert::has_revision;
+use crate::request::problem::{Code, Problem};
+use crate::request::rejections::Limit;
+
+pub(super) fn read_record(view: &State, key: &Key) -> Result<Option<Bytes>, Problem> {
+    let level = view.feature_level();
+    if level < LEVEL_10 {
+        let detail = format!(
+            "Idempotency-Key: this route requires feature level {LEVEL_10}, but the cluster is at \
+             level {level}. Upgrade every member, then run hearth cluster upgrade --commit"
+        );
+        return Err(Problem::new(Code::LevelTooLow, detail));
+    }
+    // An internal value is always inline.
+    Ok(view.get(key).map(|it| Bytes::copy_from_slice(it.inline_value().unwrap_or_default())))
+}
+
+/// Makes `txn` require that `key` is still absent, and store `record` there.
+///
+/// An attempt that has failed has no record. It still needs the condition, because the pending writes
+/// of a duplicate may have caused its error.
+pub(super) async fn add_record(
+    caller: &Caller,
+    txn: &mut Txn,
+    key: Key,
+    record: Option<Bytes>,
+) -> Result<(), Problem> {
+    txn.conditions.push(Condition { key: key.clone(), predicate: has_revision(None) });
+    let Some(value) = record else { return Ok(()) };
+    let (store, window) = (caller.store().await?, caller.node.timeouts.once_window);
+    let bytes_max = store.idempotency_bytes_max();
+    // The latest view, so that only the writes in flight can exceed the limit.
+    if !store.unchecked_view().has_capacity_for_once(&key, bytes_max) {
+        let detail = format!(
+            "Idempotency-Key: this user's share of idempotency.bytes_max ({bytes_max} bytes) is used \
+             up. Retry later, raise that limit, or shorten idempotency.once_window ({window:?})"
+        );
+        return Err(Problem::new(Code::IdempotencyFull, detail).with_limit(Limit::IdempotencyBytes));
+    }
+    let ttl_ms =
+        NonZeroU64::new(u64::try_from(window.as_millis()).unwrap_or(u64::MAX).min(TTL_MS_MAX));
+    txn.then.push(TxnOp::Put { key, value, content_type: String::new(), ttl_ms, session: None });
+    Ok(())
+}

@@ -1,0 +1,229 @@
+//! Finds the JSON type of a field without a value, as the crate `serde-reflection` does: a
+//! deserializer follows the field's path, and records what the type asks it for.
+//!
+//! A type that accepts any input reveals nothing. That includes `serde_json::Value`, the keys of maps,
+//! structs with `#[serde(flatten)]`, and untagged and internally tagged enums.
+
+use std::fmt;
+
+use serde::de::value::StrDeserializer;
+use serde::de::{
+    self, DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor,
+};
+
+/// Valid as a string and as an ID. A type that rejects it hides the later parts of its tuple.
+const SAMPLE_TEXT: &str = "00000000-0000-0000-0000-000000000000";
+const STRING: Kind = Kind::Scalar("a string");
+const ARRAY: Kind = Kind::Other("an array");
+const OBJECT: Kind = Kind::Other("an object");
+
+/// What a type has revealed about a path.
+#[derive(Clone, Default)]
+pub(super) struct Shape {
+    /// The value at the end of the path if `is_found`, or else the one at which the probe stopped.
+    pub(super) kind: Kind,
+    pub(super) is_found: bool,
+    pub(super) is_optional: bool,
+    /// The real name of a field that the path names by an alias.
+    pub(super) alias_of: Option<&'static str>,
+    pub(super) enum_name: Option<&'static str>,
+}
+
+#[derive(Clone, Default)]
+pub(super) enum Kind {
+    #[default]
+    Unknown,
+    /// A type that can be indexed, and its description.
+    Scalar(&'static str),
+    /// A type that cannot.
+    Other(&'static str),
+    Tuple(Vec<Shape>),
+    /// An object that has only these fields.
+    Missing(&'static [&'static str]),
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unknown => "any value",
+            Self::Scalar(text) | Self::Other(text) => text,
+            Self::Tuple(_) => "an array",
+            Self::Missing(_) => "an object",
+        })
+    }
+}
+
+pub(super) fn probe<T: DeserializeOwned>(path: &[&str]) -> Shape {
+    let mut shape = Shape::default();
+    // The input is incomplete, so an error is expected.
+    drop(T::deserialize(Probe::new(path, &mut shape)));
+    shape
+}
+
+/// The error that ends a probe.
+#[derive(Debug, Default)]
+struct Stop {
+    duplicate_field: Option<&'static str>,
+}
+
+impl fmt::Display for Stop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the probe has ended")
+    }
+}
+
+impl std::error::Error for Stop {}
+
+impl de::Error for Stop {
+    fn custom<T: fmt::Display>(_: T) -> Self {
+        Self::default()
+    }
+
+    fn duplicate_field(name: &'static str) -> Self {
+        Self { duplicate_field: Some(name) }
+    }
+}
+
+type Visited<'de, V> = Result<<V as Visitor<'de>>::Value, Stop>;
+
+struct Probe<'a> {
+    path: &'a [&'a str],
+    shape: &'a mut Shape,
+}
+
+impl<'a> Probe<'a> {
+    fn new(path: &'a [&'a str], shape: &'a mut Shape) -> Self {
+        shape.is_found = path.is_empty();
+        Self { path, shape }
+    }
+
+    fn stop<T>(self, kind: Kind) -> Result<T, Stop> {
+        self.shape.kind = kind;
+        Err(Stop::default())
+    }
+}
+
+/// Implements methods that record `$kind` and offer a sample.
+macro_rules! record {
+    ($kind:expr, $visit:ident $sample:tt: $($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
+            self.shape.kind = $kind;
+            visitor.$visit $sample
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Probe<'_> {
+    type Error = Stop;
+
+    record!(Kind::Scalar("a boolean"), visit_bool(true): deserialize_bool);
+    record!(Kind::Scalar("an integer"), visit_u64(1):
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128);
+    record!(STRING, visit_char('a'): deserialize_char);
+    record!(STRING, visit_str(SAMPLE_TEXT): deserialize_str deserialize_string);
+    record!(Kind::Other("a float"), visit_f64(1.0): deserialize_f32 deserialize_f64);
+    record!(ARRAY, visit_unit(): deserialize_seq);
+    record!(Kind::Unknown, visit_unit(): deserialize_any);
+
+    serde::forward_to_deserialize_any!(bytes byte_buf unit unit_struct identifier ignored_any);
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
+        self.shape.is_optional = true;
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Visited<'de, V> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Visited<'de, V> {
+        let mut parts = vec![Shape::default(); length];
+        let result = visitor.visit_seq(Parts(parts.iter_mut()));
+        self.shape.kind = Kind::Tuple(parts);
+        result
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        length: usize,
+        visitor: V,
+    ) -> Visited<'de, V> {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, _: V) -> Visited<'de, V> {
+        let kind = if self.path.is_empty() { OBJECT } else { Kind::Unknown };
+        self.stop(kind)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Visited<'de, V> {
+        let [name, rest @ ..] = self.path else { return self.stop(OBJECT) };
+        if !fields.contains(name) {
+            return self.stop(Kind::Missing(fields));
+        }
+        let field = RepeatedField { name, value: Some(Probe::new(rest, self.shape)) };
+        if let Err(Stop { duplicate_field: Some(real_name) }) = visitor.visit_map(field) {
+            self.shape.alias_of = (real_name != *name).then_some(real_name);
+        }
+        Err(Stop::default())
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Visited<'de, V> {
+        match self.path.first() {
+            Some(variant) if variants.contains(variant) => self.stop(Kind::Unknown),
+            Some(_) => self.stop(Kind::Missing(variants)),
+            None => {
+                self.shape.kind = STRING;
+                self.shape.enum_name = Some(name);
+                visitor.visit_enum(StrDeserializer::new(variants.first().unwrap_or(&"")))
+            }
+        }
+    }
+}
+
+/// An object that has one field twice. The error for the duplicate reveals the real name of an alias.
+struct RepeatedField<'a> {
+    name: &'a str,
+    value: Option<Probe<'a>>,
+}
+
+impl<'de> MapAccess<'de> for RepeatedField<'_> {
+    type Error = Stop;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Stop> {
+        seed.deserialize(StrDeserializer::new(self.name)).map(Some)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Stop> {
+        seed.deserialize(self.value.take().ok_or_else(Stop::default)?)
+    }
+}
+
+/// The remaining parts of a tuple.
+struct Parts<'a>(std::slice::IterMut<'a, Shape>);
+
+impl<'de> SeqAccess<'de> for Parts<'_> {
+    type Error = Stop;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Stop> {
+        self.0.next().map(|shape| seed.deserialize(Probe::new(&[], shape))).transpose()
+    }
+}

@@ -1,0 +1,153 @@
+//! Lists and counts of an index that include the writes of their transaction.
+//!
+//! A write hides its row wherever the snapshot has it, and a put adds the row at its new position.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use hearth_index::IndexDefinition;
+
+use crate::backend::{Expiry, KeyRange, PageRequest, Projection};
+use crate::read::first_page;
+use crate::transaction::Transaction;
+use crate::transaction::scan::Overlay;
+use crate::transaction::write_set::Change;
+use crate::{Code, Entry, Error, Result};
+
+/// The effect of a transaction's writes on an index.
+struct IndexOverlay {
+    index: IndexDefinition,
+    table: Overlay,
+    has_range_delete: bool,
+}
+
+enum Row<'a> {
+    Stored(Entry<Bytes>),
+    Put(&'a str, &'a Change),
+}
+
+impl IndexOverlay {
+    /// Returns the position of a row, if it is in `range`.
+    fn position(&self, range: &KeyRange, key: &str, json: &[u8]) -> Result<Option<String>> {
+        let term = self.index.term(json).map_err(|reason| {
+            let detail = format!("the value of {key:?} does not fit {}: {reason}", self.index);
+            Error::new(Code::InvalidBody, detail).with_index(self.index.name())
+        })?;
+        Ok(term.map(|term| term + key).filter(|position| range.contains(position)))
+    }
+
+    /// Returns the rows that the transaction has put into `range`, by position.
+    fn puts(&self, range: &KeyRange) -> Result<BTreeMap<String, Row<'_>>> {
+        let mut rows = BTreeMap::new();
+        for (key, change) in &self.table.changes {
+            if let Change::Put(json, _) = change {
+                rows.extend(self.position(range, key, json)?.zip(Some(Row::Put(key, change))));
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Replaces the position in the name of `entry` with its key.
+    fn row(&self, entry: Entry<Bytes>) -> Result<Entry<Bytes>> {
+        let key = self.index.row_key(&entry.name).ok_or_else(|| {
+            Error::new(Code::Internal, format!("the index {} has an invalid entry", self.index))
+        })?;
+        Ok(Entry { name: key.to_owned(), ..entry })
+    }
+
+    fn is_unwritten(&self, key: &str) -> bool {
+        self.table.parts.iter().any(|part| part.contains(key))
+            && self.table.changes.binary_search_by(|(other, _)| other.as_str().cmp(key)).is_err()
+    }
+}
+
+impl Transaction {
+    fn index_overlay(&self, index: IndexDefinition) -> Result<IndexOverlay> {
+        let keys = KeyRange::prefix(index.prefix().to_owned());
+        let table = self.overlay(&keys)?;
+        Ok(IndexOverlay { has_range_delete: table.parts != [keys], index, table })
+    }
+
+    pub(super) async fn count_index(&self, index: IndexDefinition, range: KeyRange) -> Result<u64> {
+        let overlay = self.index_overlay(index)?;
+        // The deleted rows may be anywhere in the index.
+        if overlay.has_range_delete || range.is_empty() {
+            let request = PageRequest { projection: Projection::Keys, ..first_page(range) };
+            return Ok(self.scan_index(overlay.index, request, usize::MAX).await?.len() as u64);
+        }
+        let mut count = self.snapshot.count(range.clone()).await?;
+        for (key, _) in &overlay.table.changes {
+            if count > 0
+                && let Some(old) = self.snapshot.get(key).await?
+            {
+                count -= u64::from(overlay.position(&range, key, &old.value)?.is_some());
+            }
+        }
+        Ok(count + overlay.puts(&range)?.len() as u64)
+    }
+
+    pub(super) async fn scan_index(
+        &self,
+        index: IndexDefinition,
+        request: PageRequest,
+        limit: usize,
+    ) -> Result<Vec<Entry<Bytes>>> {
+        let (overlay, range) = (self.index_overlay(index)?, request.remaining_range());
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        if overlay.table.changes.is_empty() && !overlay.has_range_delete {
+            let entries = self.snapshot.scan(request, limit).await?;
+            return entries.into_iter().map(|entry| overlay.row(entry)).collect();
+        }
+        let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
+        let mut rows = overlay.puts(&range)?;
+        rows.extend(self.unwritten_rows(&overlay, &request, offset.saturating_add(limit)).await?);
+        let (mut rows, mut entries) = (Vec::from_iter(rows.into_values()), Vec::new());
+        if request.is_reverse {
+            rows.reverse();
+        }
+        for row in rows.into_iter().skip(offset).take(limit) {
+            entries.extend(match row {
+                Row::Stored(entry) => Some(entry),
+                // Its TTL is that of the old row, which may be outside the range.
+                Row::Put(key, put @ Change::Put(_, Expiry::Keep))
+                    if request.projection == Projection::Entries =>
+                {
+                    put.clone().apply(key, self.snapshot.get(key).await?)?
+                }
+                Row::Put(key, put) => put.clone().apply(key, None)?,
+            });
+        }
+        Ok(entries)
+    }
+
+    /// Returns at least the first `needed` rows that the transaction has not written, or all.
+    async fn unwritten_rows(
+        &self,
+        overlay: &IndexOverlay,
+        request: &PageRequest,
+        needed: usize,
+    ) -> Result<Vec<(String, Row<'static>)>> {
+        let mut request = PageRequest { offset: 0, ..request.clone() };
+        let (mut rows, mut hidden) = (Vec::new(), 0);
+        while rows.len() < needed {
+            // Each scan becomes a condition of the commit, so they grow geometrically.
+            let limit = (needed - rows.len()).max(hidden);
+            let entries = self.snapshot.scan(request.clone(), limit).await?;
+            request.after = entries.get(limit - 1).map(|entry| entry.name.clone());
+            for entry in entries {
+                let (position, row) = (entry.name.clone(), overlay.row(entry)?);
+                if overlay.is_unwritten(&row.name) {
+                    rows.push((position, Row::Stored(row)));
+                } else {
+                    hidden += 1;
+                }
+            }
+            if request.after.is_none() {
+                break;
+            }
+        }
+        Ok(rows)
+    }
+}

@@ -1,0 +1,120 @@
+//! The definition of an index, which is also its name.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::json::member;
+use crate::term::{TERM_BYTES_MAX, TermError, append_part, skip_part};
+
+/// Maximum number of fields of an index.
+pub const FIELDS_MAX: usize = 4;
+/// Maximum length of the name of an index.
+pub const NAME_BYTES_MAX: usize = 256;
+
+/// An index on JSON fields of the keys with a prefix.
+///
+/// Its name is `PREFIX:by:FIELDS` or `PREFIX:unique:FIELDS`, such as `users/:by:address.city,age`.
+/// Two versions of an application therefore cannot disagree about what a name means.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct IndexDefinition {
+    name: String,
+    prefix_bytes: usize,
+    fields_start: usize,
+    is_unique: bool,
+}
+
+impl IndexDefinition {
+    /// Creates a definition. A dot separates the parts of a nested field.
+    ///
+    /// # Errors
+    /// Returns a message that names the index and the rule that it breaks.
+    pub fn new(prefix: &str, fields: &[&str], is_unique: bool) -> Result<Self, String> {
+        let start = format!("{prefix}:{}:", if is_unique { "unique" } else { "by" });
+        let (fields_start, name) = (start.len(), start + &fields.join(","));
+        let is_invalid = |it: &&&str| it.contains([':', ',']) || it.split('.').any(str::is_empty);
+        let reason = if name.len() > NAME_BYTES_MAX {
+            let bytes = name.len();
+            return Err(format!("index name: {bytes} bytes; the limit is {NAME_BYTES_MAX}"));
+        } else if prefix.is_empty() {
+            "the prefix of its table must not be empty".to_owned()
+        } else if name.contains(char::is_control) {
+            "control characters are not allowed".to_owned()
+        } else if !(1..=FIELDS_MAX).contains(&fields.len()) {
+            format!("{} fields; must be 1 to {FIELDS_MAX}", fields.len())
+        } else if let Some(field) = fields.iter().find(is_invalid) {
+            format!("{field:?} is not a field. Write it like \"email\" or \"address.city\"")
+        } else {
+            return Ok(Self { name, prefix_bytes: prefix.len(), fields_start, is_unique });
+        };
+        Err(format!("index {name:?}: {reason}"))
+    }
+
+    /// Returns the name, which parses to this definition.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the prefix of the rows' keys. It is not empty, and has no control character.
+    pub fn prefix(&self) -> &str {
+        &self.name[..self.prefix_bytes]
+    }
+
+    /// Returns the fields, in sort order.
+    pub fn fields(&self) -> impl Iterator<Item = &str> {
+        self.name[self.fields_start..].split(',')
+    }
+
+    /// Returns whether rows must have different terms, except those that
+    /// [have a null](crate::has_null).
+    pub fn is_unique(&self) -> bool {
+        self.is_unique
+    }
+
+    /// Returns the term of a row, or `None` if the row is not a JSON object, or the first field is
+    /// null. A missing field counts as null.
+    ///
+    /// # Errors
+    /// Fails if a field cannot be indexed, or the term exceeds [`TERM_BYTES_MAX`].
+    pub fn term(&self, json: &[u8]) -> Result<Option<String>, TermError> {
+        let mut term = String::new();
+        for field in self.fields() {
+            let value = field.split('.').try_fold(json, member).unwrap_or(b"null");
+            if term.is_empty() && value == b"null" {
+                return Ok(None);
+            }
+            append_part(&mut term, value)?;
+        }
+        if term.len() > TERM_BYTES_MAX {
+            return Err(TermError::TooLong { bytes: term.len() });
+        }
+        Ok(Some(term))
+    }
+
+    /// Returns the key of the row at a position, or `None` if that does not begin with a term.
+    pub fn row_key<'a>(&self, position: &'a str) -> Option<&'a str> {
+        let key = self.fields().try_fold(position.as_bytes(), |rest, _| skip_part(rest))?;
+        position.get(position.len() - key.len()..)
+    }
+}
+
+impl FromStr for IndexDefinition {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        let mut parts = name.rsplitn(3, ':');
+        match (parts.next(), parts.next(), parts.next()) {
+            (Some(fields), Some(kind @ ("by" | "unique")), Some(prefix)) => {
+                Self::new(prefix, &Vec::from_iter(fields.split(',')), kind == "unique")
+            }
+            _ => Err("index name: must be PREFIX:by:FIELDS or PREFIX:unique:FIELDS, such as \
+                      users/:unique:email"
+                .to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for IndexDefinition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.name)
+    }
+}

@@ -1,0 +1,74 @@
+//! Finds members of JSON objects (RFC 8259), in linear time and without recursion.
+//!
+//! What serde_json accepts depends on its version and on the features that an application enables,
+//! so replicas could disagree. This scanner does not validate the values that it skips.
+
+use std::borrow::Cow;
+
+/// Returns the text of the member `name`, if `json` is an object. As in most parsers, the last of
+/// several counts.
+pub(crate) fn member<'a>(json: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let (mut rest, mut found) = (json.trim_ascii().strip_prefix(b"{")?, None);
+    loop {
+        let key = take_value(&mut rest)?;
+        rest = rest.strip_prefix(b":")?;
+        let value = take_value(&mut rest)?;
+        if string(key).is_some_and(|key| key == name) {
+            found = Some(value);
+        }
+        if rest == b"}" {
+            return found;
+        }
+        rest = rest.strip_prefix(b",")?;
+    }
+}
+
+/// Advances to the delimiter that follows a value, and returns the value.
+fn take_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (mut depth, mut bytes) = (0_usize, rest.iter().enumerate());
+    loop {
+        match bytes.next()? {
+            (end, b':' | b',' | b'}' | b']') if depth == 0 => {
+                return rest.split_off(..end).map(<[u8]>::trim_ascii);
+            }
+            (_, b'{' | b'[') => depth += 1,
+            (_, b'}' | b']') => depth -= 1,
+            (_, b'"') => {
+                while let (_, b'\\') = bytes.find(|(_, byte)| matches!(byte, b'"' | b'\\'))? {
+                    bytes.next();
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Decodes a string. Returns `None` for any other value, and for invalid Unicode.
+pub(crate) fn string(json: &[u8]) -> Option<Cow<'_, str>> {
+    let text = str::from_utf8(json).ok()?.strip_prefix('"')?.strip_suffix('"')?;
+    if !text.contains('\\') {
+        return Some(text.into());
+    }
+    // Escapes are UTF-16 code units, which may form surrogate pairs.
+    let (mut units, mut characters) = (Vec::new(), text.chars());
+    while let Some(mut character) = characters.next() {
+        if character == '\\' {
+            character = match characters.next()? {
+                'u' => {
+                    let digit = |unit: u32, _| Some(16 * unit + characters.next()?.to_digit(16)?);
+                    units.push((0..4).try_fold(0, digit)?.try_into().ok()?);
+                    continue;
+                }
+                'b' => '\u{8}',
+                'f' => '\u{c}',
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                literal @ ('"' | '\\' | '/') => literal,
+                _ => return None,
+            };
+        }
+        units.extend_from_slice(character.encode_utf16(&mut [0; 2]));
+    }
+    String::from_utf16(&units).ok().map(Cow::Owned)
+}

@@ -1,0 +1,17 @@
+//! The definitions of indexes, and the terms that they derive from rows.
+//!
+//! A *term* encodes the indexed fields of a row, and sorts like their values. A *position* is a term
+//! followed by the row's key. No term is a prefix of another of its index, so positions sort by value
+//! and then by key.
+//!
+//! The state machine uses this crate to maintain indexes, and a transaction uses it to find its own
+//! writes in them. The result for any input is therefore frozen: a change needs a feature level.
+
+mod definition;
+mod json;
+mod term;
+#[cfg(test)]
+mod tests;
+
+pub use definition::{FIELDS_MAX, IndexDefinition, NAME_BYTES_MAX};
+pub use term::{TERM_BYTES_MAX, TermError, append_part, append_text_prefix, has_null};

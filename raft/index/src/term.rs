@@ -1,0 +1,111 @@
+//! The encoding of terms. A term is UTF-8, like the keys of tables, and has one part for each field.
+//!
+//! | Value | Part |
+//! |---|---|
+//! | null, false, true | `!`, `#`, `$` |
+//! | negative integer of n digits | `-`, the character `z` - n, and the nines' complement of each digit |
+//! | other integer of n digits | the character `0` + n, and the digits |
+//! | string | `s`, the text, and NUL. The bytes 0 and 1 are escaped as 1 1 and 1 2 |
+
+use std::{fmt, iter};
+
+use crate::json::string;
+
+/// Maximum length of a term. It bounds the memory that an index needs for a row.
+pub const TERM_BYTES_MAX: usize = 512;
+/// The number of digits of `u128::MAX`.
+const DIGITS_MAX: u8 = 39;
+
+/// The reason why a row cannot be indexed. Its text is frozen, because a failed build stores it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TermError {
+    /// A field is a float, an array or an object, or is malformed.
+    UnsupportedType,
+    /// The term exceeds [`TERM_BYTES_MAX`].
+    TooLong {
+        /// The length of the term.
+        bytes: usize,
+    },
+}
+
+impl fmt::Display for TermError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::UnsupportedType => {
+                f.write_str("an indexed field must be a string, an integer, a boolean or null")
+            }
+            Self::TooLong { bytes } => {
+                write!(f, "the indexed fields take {bytes} bytes; the limit is {TERM_BYTES_MAX}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for TermError {}
+
+/// Appends the part for a JSON value, which has no surrounding whitespace.
+///
+/// # Errors
+/// Fails unless the value is a string, an integer of up to 39 digits, a boolean or null.
+pub fn append_part(term: &mut String, json: &[u8]) -> Result<(), TermError> {
+    match json {
+        b"null" => term.push('!'),
+        b"false" => term.push('#'),
+        b"true" => term.push('$'),
+        b"0" | b"-0" => term.push_str("10"),
+        [b'"', ..] => {
+            append_text_prefix(term, &string(json).ok_or(TermError::UnsupportedType)?);
+            term.push('\0');
+        }
+        [b'-', digits @ ..] => {
+            term.extend(['-', (b'z' - digit_count(digits)?).into()]);
+            term.extend(digits.iter().map(|digit| char::from(b'9' - digit + b'0')));
+        }
+        digits => {
+            term.push((b'0' + digit_count(digits)?).into());
+            term.extend(digits.iter().copied().map(char::from));
+        }
+    }
+    Ok(())
+}
+
+/// Appends the common prefix of the parts for all strings that begin with `text`.
+pub fn append_text_prefix(term: &mut String, text: &str) {
+    term.reserve(text.len() + 2);
+    term.push('s');
+    for character in text.chars() {
+        match character {
+            '\0' => term.push_str("\u{1}\u{1}"),
+            '\u{1}' => term.push_str("\u{1}\u{2}"),
+            _ => term.push(character),
+        }
+    }
+}
+
+/// Returns whether a part of `term` is null. As in SQL, such a term is never a duplicate.
+pub fn has_null(term: &[u8]) -> bool {
+    iter::successors(Some(term), |rest| skip_part(rest)).any(|rest| rest.starts_with(b"!"))
+}
+
+/// Returns what follows the first part.
+pub(crate) fn skip_part(term: &[u8]) -> Option<&[u8]> {
+    match term {
+        [] => None,
+        [b'!' | b'#' | b'$', rest @ ..] => Some(rest),
+        [b's', rest @ ..] => rest.get(rest.iter().position(|byte| *byte == 0)? + 1..),
+        [b'-', length, rest @ ..] => rest.get(usize::from(b'z'.checked_sub(*length)?)..),
+        [length, rest @ ..] => rest.get(usize::from(length.checked_sub(b'0')?)..),
+    }
+}
+
+/// Returns the length of a positive integer.
+fn digit_count(digits: &[u8]) -> Result<u8, TermError> {
+    match u8::try_from(digits.len()) {
+        Ok(count @ 1..=DIGITS_MAX)
+            if digits[0] != b'0' && digits.iter().all(u8::is_ascii_digit) =>
+        {
+            Ok(count)
+        }
+        _ => Err(TermError::UnsupportedType),
+    }
+}

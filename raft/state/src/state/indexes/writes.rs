@@ -1,0 +1,103 @@
+//! Derives the terms of each written row, and checks them at the end of the command, so that a
+//! transaction may swap two unique values.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hearth_index::{TermError, has_null};
+
+use crate::command::index::IndexViolation;
+use crate::command::key::{Key, KeyRange};
+use crate::state::contents::State;
+use crate::state::history::Changes;
+use crate::state::indexes::{Index, Indexes, Phase, is_row};
+use crate::state::terms::{IndexId, Terms};
+
+/// The indexed rows that a command has written, each with the error of its last value, if any.
+pub(crate) type IndexedRows = BTreeMap<(IndexId, Key), (Arc<Index>, Option<TermError>)>;
+
+/// The way in which a row violates an index.
+pub(super) enum Conflict {
+    /// The row with this key has the same term.
+    Duplicate(Key),
+    /// The value cannot be indexed, for this reason.
+    InvalidValue(String),
+}
+
+impl Conflict {
+    /// Returns the phase of a build that found this conflict in the row `key` at `revision`.
+    pub(super) fn into_failure(self, key: Key, revision: u64) -> Phase {
+        // The state hash covers the phase. It must not quote a key, because the characters that
+        // `Debug` escapes depend on the compiler's version.
+        let (reason, rows) = match self {
+            Self::Duplicate(other) => (String::new(), vec![other, key]),
+            Self::InvalidValue(reason) => (reason, vec![key]),
+        };
+        Phase::Failed { reason, rows, revision }
+    }
+
+    fn into_violation(self, index: &Index, key: Key) -> IndexViolation {
+        let index = index.definition.to_string();
+        match self {
+            Self::Duplicate(_) => IndexViolation::Duplicate { index },
+            Self::InvalidValue(reason) => IndexViolation::InvalidValue { index, key, reason },
+        }
+    }
+}
+
+impl Indexes {
+    /// Returns the indexes that a write of `key` maintains.
+    pub(crate) fn maintained(&self, key: &[u8]) -> impl Iterator<Item = &Arc<Index>> {
+        let is_active =
+            |index: &Index| matches!(index.phase, Phase::Building { .. } | Phase::Ready);
+        self.covering(key).filter(move |index| is_active(index) && is_row(key))
+    }
+
+    /// Returns the terms of a row with this `value`, and adds the row to `written`.
+    pub(crate) fn terms(&self, key: &Key, value: &[u8], written: &mut IndexedRows) -> Terms {
+        let terms = self.maintained(key).filter_map(|index| {
+            let term = index.definition.term(value);
+            let error = term.as_ref().err().copied();
+            written.insert((index.id, key.clone()), (Arc::clone(index), error));
+            Some((index.id, term.ok()??))
+        });
+        terms.collect()
+    }
+}
+
+impl State {
+    /// Checks the rows that the current command has written, and fails the builds that they violate.
+    ///
+    /// # Errors
+    /// Fails if a row violates a ready index. The caller must then revert the command.
+    pub(crate) fn check_indexes(&mut self, changes: &mut Changes) -> Result<(), IndexViolation> {
+        let mut failures = BTreeMap::new();
+        for ((id, key), (index, error)) in std::mem::take(&mut changes.indexed_rows) {
+            let conflict = match error {
+                Some(error) => self.get(&key).map(|_| Conflict::InvalidValue(error.to_string())),
+                None => self.find_duplicate(&index, &key),
+            };
+            let Some(conflict) = conflict else { continue };
+            if index.phase == Phase::Ready {
+                return Err(conflict.into_violation(&index, key));
+            }
+            failures.entry(id).or_insert((index, key, conflict));
+        }
+        for (index, key, conflict) in failures.into_values() {
+            let phase = conflict.into_failure(key, changes.revision());
+            self.set_phase(changes, &index, &phase);
+        }
+        Ok(())
+    }
+
+    /// Looks for another row with the term of `key`, if `index` forbids that.
+    pub(super) fn find_duplicate(&self, index: &Index, key: &Key) -> Option<Conflict> {
+        if !index.definition.is_unique() {
+            return None;
+        }
+        let term = self.get(key)?.term(index.id).filter(|term| !has_null(term))?;
+        let mut rows = self.index_tree(index.id).range(&KeyRange::prefix(term));
+        let (other, _) = rows.find(|(other, _)| *other != key)?;
+        Some(Conflict::Duplicate(other.clone()))
+    }
+}

@@ -1,0 +1,138 @@
+//! The records of exactly-once routes, which hold the results of their transactions.
+//!
+//! A record is an internal key with a TTL, which a transaction puts on the condition that it is
+//! absent. No API lets a client name one, so that needs no permission. The records count towards
+//! `idempotency.bytes_max` instead of the data and memory quotas.
+
+use imbl::OrdMap;
+
+use crate::command::context::principal_share;
+use crate::command::key::{INLINE_BYTES_MAX, Key};
+use crate::state::contents::State;
+use crate::state::memory;
+use crate::state::record::Record;
+
+/// Followed by the ID of a record.
+const ONCE_PREFIX: &str = "\u{0}hearth/~";
+const ID_BYTES: usize = 13;
+const _: () = assert!(ONCE_PREFIX.len() + ID_BYTES <= INLINE_BYTES_MAX, "a key would allocate");
+/// Size of an entry in [`OnceUsage::by_user`], whose nodes count as half full.
+const USER_ENTRY_BYTES: u64 = 48;
+/// A user may hold this multiple of the free budget. Nobody is thus refused below two thirds of
+/// `idempotency.bytes_max`, which is above the threshold of its alert.
+const USER_SHARE_FACTOR: u64 = 8;
+
+/// The start of an ID.
+type UserHash = [u8; 4];
+
+/// Returns the key of a record. `id` is four bytes of a hash of the user, and nine of the request.
+pub fn once_key(id: [u8; ID_BYTES]) -> Key {
+    [ONCE_PREFIX.as_bytes(), &id].concat().into()
+}
+
+/// Returns whether `key` is the result of [`once_key`].
+pub fn is_once_key(key: &[u8]) -> bool {
+    user_of(key).is_some()
+}
+
+fn user_of(key: &[u8]) -> Option<UserHash> {
+    key.strip_prefix(ONCE_PREFIX.as_bytes())?.first_chunk().copied()
+}
+
+fn record_bytes(key: &[u8], record: &Record) -> u64 {
+    memory::key_bytes(key.len(), Some(record.value_bytes()), 0, true)
+}
+
+/// The sizes of the records.
+#[derive(Debug, Clone, Default)]
+pub struct OnceUsage {
+    /// Total size of their keys and values.
+    pub(super) data_bytes: u64,
+    /// The sum of `by_user`.
+    record_bytes: u64,
+    /// The memory of each user's records. Entries that reach zero are removed.
+    by_user: OrdMap<UserHash, u64>,
+}
+
+impl OnceUsage {
+    /// Returns the estimated memory, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        self.record_bytes + USER_ENTRY_BYTES * self.by_user.len() as u64
+    }
+
+    pub(super) fn track(&mut self, key: &[u8], record: &Record) {
+        let Some(user) = user_of(key) else { return };
+        self.data_bytes += (key.len() + record.value_bytes()) as u64;
+        self.add(user, record_bytes(key, record));
+    }
+
+    pub(super) fn untrack(&mut self, key: &[u8], record: &Record) {
+        let Some(user) = user_of(key) else { return };
+        let (bytes, used) = (record_bytes(key, record), self.by_user.entry(user).or_default());
+        assert!(*used >= bytes, "the record was not counted");
+        *used -= bytes;
+        if *used == 0 {
+            self.by_user.remove(&user);
+        }
+        self.record_bytes -= bytes;
+        self.data_bytes -= (key.len() + record.value_bytes()) as u64;
+    }
+
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.data_bytes += other.data_bytes;
+        other.by_user.into_iter().for_each(|(user, bytes)| self.add(user, bytes));
+    }
+
+    fn add(&mut self, user: UserHash, bytes: u64) {
+        self.record_bytes += bytes;
+        *self.by_user.entry(user).or_default() += bytes;
+    }
+}
+
+impl State {
+    /// Returns the number of records of exactly-once routes.
+    pub fn once_count(&self) -> u64 {
+        self.count_prefix(ONCE_PREFIX) as u64
+    }
+
+    /// Returns the memory that counts towards `idempotency.bytes_max`, in bytes.
+    pub fn idempotency_bytes(&self) -> u64 {
+        self.cached_responses.memory_bytes() + self.once.memory_bytes()
+    }
+
+    /// Returns whether a record may be added under `key`, if `idempotency.bytes_max` is `bytes_max`.
+    ///
+    /// All records together have the share of one principal. A user may hold a multiple of the rest,
+    /// so the heaviest users are refused first (Choudhury and Hahne, *Dynamic Queue Length
+    /// Thresholds for Shared-Memory Packet Switches*).
+    pub fn has_capacity_for_once(&self, key: &[u8], bytes_max: u64) -> bool {
+        let free = (principal_share(bytes_max).saturating_sub(self.once.memory_bytes()))
+            .min(bytes_max.saturating_sub(self.idempotency_bytes()));
+        let used = user_of(key).and_then(|user| self.once.by_user.get(&user).copied());
+        used.unwrap_or(0) / USER_SHARE_FACTOR < free
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU64;
+
+    use super::*;
+    use crate::state::history::Changes;
+
+    /// The sizes are those in `docs/concepts/exactly-once.md`.
+    #[test]
+    fn counts_only_towards_its_own_budget_until_it_expires() {
+        for (result_bytes, memory_bytes) in [(4, 236), (38, 268), (300, 588)] {
+            let (mut state, changes) = (State::default(), &mut Changes::default());
+            let value = vec![0; 16 + result_bytes];
+            changes.begin_revision(1);
+            state.put(changes, once_key([7; ID_BYTES]), &value, "", NonZeroU64::new(1));
+            assert_eq!(state.idempotency_bytes(), memory_bytes + USER_ENTRY_BYTES);
+            assert_eq!((state.key_count(), state.data_bytes, state.memory_bytes), (0, 0, 0));
+            state.clock_ms = state.next_expiry_ms();
+            state.expire(changes, 1);
+            assert_eq!((state.idempotency_bytes(), state.index_bytes()), (0, 0));
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The terms of a row: its sort key in each secondary index that contains it.
+//!
+//! Terms are part of the row's [`Record`](crate::state::record::Record), so an index is updated and
+//! loaded without reading a value. Indexes have no history, so the value log has no terms.
+//!
+//! **Frozen layout.** For each index, in ascending order of ID: the ID and the length of the term,
+//! both as unsigned LEB128, and then the term.
+
+/// Identifies a secondary index within records. An ID below 128 takes one byte.
+pub type IndexId = u16;
+
+/// Maximum size of the ID and the length that precede a term.
+pub(super) const TERM_HEADER_BYTES_MAX: usize = 5;
+
+/// The encoded terms of one row. Collect it from pairs of an ID and a term, in any order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Terms(Vec<u8>);
+
+impl Terms {
+    /// Returns the frozen layout, which is empty if there are no terms.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl<T: AsRef<[u8]>> FromIterator<(IndexId, T)> for Terms {
+    fn from_iter<I: IntoIterator<Item = (IndexId, T)>>(terms: I) -> Self {
+        let (mut terms, mut bytes) = (Vec::from_iter(terms), Vec::new());
+        terms.sort_unstable_by_key(|(id, _)| *id);
+        debug_assert!(terms.is_sorted_by(|a, b| a.0 < b.0), "a row has one term per index");
+        for (id, term) in terms {
+            append_number(&mut bytes, id.into());
+            append_number(&mut bytes, term.as_ref().len());
+            bytes.extend_from_slice(term.as_ref());
+        }
+        Self(bytes)
+    }
+}
+
+/// Decodes the frozen layout. Stops at corrupt bytes, which the state hash detects.
+pub(super) fn decode(mut bytes: &[u8]) -> impl Iterator<Item = (IndexId, &[u8])> {
+    std::iter::from_fn(move || {
+        let (id, length) = (take_number(&mut bytes)?, take_number(&mut bytes)?);
+        Some((id.try_into().ok()?, bytes.split_off(..length)?))
+    })
+}
+
+fn append_number(out: &mut Vec<u8>, mut number: usize) {
+    while number >= 0x80 {
+        out.push(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    out.push(number.to_le_bytes()[0]);
+}
+
+fn take_number(bytes: &mut &[u8]) -> Option<usize> {
+    let last = bytes.iter().position(|byte| *byte < 0x80)?;
+    let digits = bytes.split_off(..=last)?.iter();
+    Some(digits.rfold(0, |number, digit| (number << 7) | usize::from(digit & 0x7f)))
+}
