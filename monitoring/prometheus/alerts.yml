@@ -294,6 +294,49 @@ groups:
           summary: The newest scheduled backup is {{ $value | humanizeDuration }} old.
           runbook: docs/runbooks/alerts.md#hearthbackupold
 
+  - name: hearth-application
+    rules:
+      - alert: HearthJobsFailed
+        expr: max by (job, queue) (hearth_queue_failed_jobs) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The queue {{ $labels.queue }} has failed jobs.
+          runbook: docs/runbooks/alerts.md#hearthjobsfailed
+
+      # The minimum ignores a node that lags behind.
+      - alert: HearthQueueStalled
+        expr: min by (job, queue) (hearth_queue_overdue_seconds) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A job of the queue {{ $labels.queue }} has been due for over ten minutes.
+          runbook: docs/runbooks/alerts.md#hearthqueuestalled
+
+      - alert: HearthJobNotRunning
+        expr: max by (job, lock) (hearth_job_active) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No node runs {{ $labels.lock }}.
+          runbook: docs/runbooks/alerts.md#hearthjobnotrunning
+
+      - alert: HearthJobFailing
+        expr: sum by (job, lock) (increase(hearth_job_failures_total[10m])) > 2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The job {{ $labels.lock }} keeps failing.
+          runbook: docs/runbooks/alerts.md#hearthjobfailing
+
+      - alert: HearthIndexBuildFailed
+        expr: max by (job) (hearth_indexes{state="failed"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: An index could not be built. The nodes that declare it are not ready.
+          runbook: docs/runbooks/alerts.md#hearthindexbuildfailed
+
   - name: hearth-process
     rules:
       - alert: HearthCertificateExpiring
@@ -323,10 +366,10 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthtokenexpiring
 
       - alert: HearthIdempotencyTableFull
-        # One principal may use only 75 % of the table.
+        # One principal may use only 75 % of the table, and one user of an application 67 %.
         expr: |
           hearth_store_idempotency_bytes
-            > on (job, instance, node) 0.65 * hearth_limit{key="idempotency.bytes_max"}
+            > on (job, instance, node) 0.6 * hearth_limit{key="idempotency.bytes_max"}
         labels: {severity: warning}
         annotations:
           summary: >-

@@ -504,3 +504,59 @@ tests:
             exp_annotations:
               summary: The token shop expires in 1d 0h 0m 0s.
               runbook: docs/runbooks/alerts.md#hearthtokenexpiring
+
+  - name: jobs and an index fail, while another queue is healthy and changes its node
+    interval: 1m
+    input_series:
+      - {series: 'hearth_queue_failed_jobs{node="n1", queue="mail"}', values: 0x20 2x20}
+      - {series: 'hearth_queue_failed_jobs{node="n2", queue="mail"}', values: 0x20 2x20}
+      - {series: 'hearth_queue_overdue_seconds{node="n1", queue="mail"}', values: 0x15 60+60x25}
+      - {series: 'hearth_queue_overdue_seconds{node="n1", queue="ok"}', values: 0x40}
+      - {series: 'hearth_queue_overdue_seconds{node="lagging", queue="ok"}', values: 0+60x40}
+      - {series: 'hearth_job_active{node="n1", lock="shop/clean"}', values: 1x20 0x20}
+      - {series: 'hearth_job_active{node="n1", lock="hearth/queues/ok"}', values: 1x18 0x22}
+      - {series: 'hearth_job_active{node="n2", lock="hearth/queues/ok"}', values: 0x20 1x20}
+      - {series: 'hearth_job_failures_total{node="n1", lock="shop/clean"}', values: 0x5 1x15 3+2x20}
+      - {series: 'hearth_indexes{node="n1", state="ready"}', values: 1x40}
+      - {series: 'hearth_indexes{node="n1", state="failed"}', values: 0x20 1x20}
+    alert_rule_test:
+      - {alertname: HearthJobsFailed, eval_time: 20m}
+      - alertname: HearthJobsFailed
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, queue: mail}
+            exp_annotations:
+              summary: The queue mail has failed jobs.
+              runbook: docs/runbooks/alerts.md#hearthjobsfailed
+      - {alertname: HearthQueueStalled, eval_time: 20m}
+      - alertname: HearthQueueStalled
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, queue: mail}
+            exp_annotations:
+              summary: A job of the queue mail has been due for over ten minutes.
+              runbook: docs/runbooks/alerts.md#hearthqueuestalled
+      - {alertname: HearthJobNotRunning, eval_time: 20m}
+      - alertname: HearthJobNotRunning
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, lock: shop/clean}
+            exp_annotations:
+              summary: No node runs shop/clean.
+              runbook: docs/runbooks/alerts.md#hearthjobnotrunning
+      - {alertname: HearthJobFailing, eval_time: 20m}
+      - alertname: HearthJobFailing
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, lock: shop/clean}
+            exp_annotations:
+              summary: The job shop/clean keeps failing.
+              runbook: docs/runbooks/alerts.md#hearthjobfailing
+      - {alertname: HearthIndexBuildFailed, eval_time: 20m}
+      - alertname: HearthIndexBuildFailed
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: An index could not be built. The nodes that declare it are not ready.
+              runbook: docs/runbooks/alerts.md#hearthindexbuildfailed
