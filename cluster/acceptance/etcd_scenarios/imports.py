@@ -3,7 +3,9 @@
 import base64
 import http.server
 import json
+import pathlib
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -156,6 +158,16 @@ def from_postgres(sandbox, cluster):
     run(*psql, "INSERT INTO ages (name, age) VALUES ('Bob', 1), ('Eve', NULL)")
     ensure_refused(cluster, "age", export("CSV"), "row 14: the name or the age is NULL")
     sandbox.passed("COPY … CSV")
+
+    guide = pathlib.Path(__file__).resolve().parents[3] / "docs/coming-from-sql.md"
+    name = 'a "b" \\ \x01\x02\né'
+    run(*psql, f"CREATE TABLE users AS SELECT 7 AS id, $${name}$$ AS name, NULL AS email")
+    query = re.search("```sql\n(.*?)```", guide.read_text(), re.DOTALL)[1]
+    hearth(cluster, "kv", "import", stdin=run(*psql, query).strip() + "\n")
+    row = json.loads(hearth(cluster, "kv", "get", "users/7"))
+    ensure_equal("the row from PostgreSQL", {"name": name, "email": None}, row)
+    hearth(cluster, "kv", "delete", "users/7")
+    sandbox.passed("the export in Coming from SQL")
 
 
 def start_proxy(sandbox, target, on_third_batch):
