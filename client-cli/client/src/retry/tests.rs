@@ -50,6 +50,7 @@ fn retry_decision_for_every_code_and_request_kind() {
         let (read, write, idempotent) = match problem.code.as_str() {
             "overloaded"
             | "idempotency_full"
+            | "index_unavailable"
             | "too_many_attempts"
             | "no_leader"
             | "read_failed"
@@ -90,6 +91,7 @@ fn retry_decision_for_every_code_and_request_kind() {
 fn every_code_is_classified_as_definitive_or_not() {
     let expected_definitive = [
         "body_too_large",
+        "duplicate",
         "future_revision",
         "headers_too_large",
         "idempotency_key_reused",
@@ -125,6 +127,8 @@ fn every_code_is_classified_as_definitive_or_not() {
         "foreign_origin",
         "idempotency_full",
         "impossible_change",
+        "index_unavailable",
+        "indexes_full",
         "internal",
         "level_too_low",
         "member_not_found",
