@@ -243,7 +243,7 @@ pub(crate) fn dump_state(state: &State) -> Vec<String> {
     )];
     for (key, record) in state.keys.iter() {
         let Metadata { content_type, revision, created_revision, version, expires_at_ms, .. } =
-            &**record;
+            &record.metadata();
         let (value, content_type) = (value_of(state, key), &**content_type);
         let (len, checksum) = (value.len(), crc32fast::hash(&value));
         lines.push(format!(

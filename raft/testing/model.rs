@@ -453,8 +453,8 @@ impl Model {
                     bytes: value_of(state, key).to_vec(),
                     content_type: r.content_type.to_string(),
                     revision: r.revision,
-                    created_revision: r.created_revision,
-                    version: r.version,
+                    created_revision: r.created_revision(),
+                    version: r.version(),
                     expires_at_ms: r.expires_at_ms(),
                     session: r.session(),
                 };

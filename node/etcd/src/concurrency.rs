@@ -213,7 +213,7 @@ async fn enter(
 async fn wait_for_turn(call: &Call, range: &KeyRange, own: &LeaderKey) -> Result<(), Error> {
     let (mut view, created) = (call.read_view(true, None).await?, own.rev.cast_unsigned());
     loop {
-        if view.get(&own.key).is_none_or(|record| record.created_revision != created) {
+        if view.get(&own.key).is_none_or(|record| record.created_revision() != created) {
             return Err(Error::new(Code::Unknown, "mutex: session is expired"));
         }
         let revision = view.revision();

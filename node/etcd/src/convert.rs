@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hearth_etcd_api::{Code, proto};
-use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, Key, KeyRange, KeyValue, Metadata};
+use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, Key, KeyRange, KeyValue, Record};
 
 use crate::error::{Error, EtcdError};
 
@@ -45,14 +45,14 @@ pub(super) fn writable_key(key: &[u8]) -> Result<Key, Error> {
 }
 
 /// Converts a stored record and its value.
-pub(super) fn key_value(key: &Key, metadata: &Metadata, value: Bytes) -> proto::KeyValue {
+pub(super) fn key_value(key: &Key, record: &Record, value: Bytes) -> proto::KeyValue {
     proto::KeyValue {
         key: Bytes::copy_from_slice(key),
-        create_revision: metadata.created_revision.cast_signed(),
-        mod_revision: metadata.revision.cast_signed(),
-        version: metadata.version.cast_signed(),
+        create_revision: record.created_revision().cast_signed(),
+        mod_revision: record.revision.cast_signed(),
+        version: record.version().cast_signed(),
         value,
-        lease: metadata.session().unwrap_or(0).cast_signed(),
+        lease: record.session().unwrap_or(0).cast_signed(),
     }
 }
 

@@ -16,7 +16,7 @@ use hearth_state::command::op::{Op, Txn, TxnOp};
 use hearth_state::state::contents::State;
 use hearth_state::state::history::Changes;
 use hearth_state::state::index_trees::IndexTrees;
-use hearth_state::state::record::{Metadata, Record};
+use hearth_state::state::record::Record;
 use hearth_state::state::value_reads::ReadMode;
 use hearth_state::types::id_codec::LogIdV1;
 use hearth_state::types::member::Member;
@@ -279,7 +279,7 @@ fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<
         let value = old.read_uncached()?;
         // The state hash depends on whether the value is inline.
         let bytes_max = old.inline_value().map_or(0, <[u8]>::len);
-        let record = Record::import(&key, Metadata::clone(&old), &value, bytes_max, importer)?;
+        let record = Record::import(&key, old.metadata(), &value, bytes_max, importer)?;
         state.keys.insert(key, record.with_terms(old.encoded_terms()));
     }
     Ok(())
@@ -303,8 +303,7 @@ mod tests {
         apply_next(&mut state, Op::CreateIndex { name: "t/:unique:a".into() });
         apply_next(&mut state, put("t/lost", &row));
         let old = state.get("t/lost").unwrap().clone();
-        let lost =
-            Record::new(Metadata::clone(&old), ValueV1::Stored(ValueRef::new(1 << 40, &row)));
+        let lost = Record::new(old.metadata(), ValueV1::Stored(ValueRef::new(1 << 40, &row)));
         state.keys.insert("t/lost".into(), lost.with_terms(old.encoded_terms()));
 
         let (key, session) = ("t/lost".into(), Attachment::Detached);
@@ -314,7 +313,7 @@ mod tests {
             let payload = EntryPayload::Normal(plain(op).into());
             replay.apply(&mut state, Entry { log_id, payload }).unwrap();
         }
-        assert_eq!(state.get("t/lost").unwrap().version, 3);
+        assert_eq!(state.get("t/lost").unwrap().version(), 3);
         assert_eq!(replay.omit_damaged_keys(&mut state), BTreeSet::from(["t/lost".into()]));
         assert_eq!((state.count_prefix("t/"), state.index_trees), (0, IndexTrees::default()));
     }

@@ -139,7 +139,7 @@ fn digest(
 mod tests {
     use std::time::Duration;
 
-    use hearth_state::state::record::{Metadata, Record, ValueV1};
+    use hearth_state::state::record::{Record, ValueV1};
 
     use super::*;
     use crate::testing::fixtures::{apply_next, put, sample_state, set_term};
@@ -150,7 +150,7 @@ mod tests {
         let slot = state.get(key).unwrap();
         let mut value = slot.inline_value().unwrap().to_vec();
         value[0] ^= 1;
-        let record = Record::new(Metadata::clone(slot), ValueV1::Inline(&value));
+        let record = Record::new(slot.metadata(), ValueV1::Inline(&value));
         state.keys.insert(key.into(), record);
         state
     }

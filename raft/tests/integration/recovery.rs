@@ -224,7 +224,7 @@ async fn check_new_cluster(dir: &Path, cluster: &NewCluster, value: &[u8]) {
     assert_eq!(view.compacted_revision(), cluster.revision - 1);
     assert!(view.revision() >= cluster.revision && view.applied_index() >= cluster.revision);
     let record = view.pin("large").unwrap();
-    assert_eq!(record.version, 2);
+    assert_eq!(record.version(), 2);
     assert!(view.once_count() == 1 && view.once.memory_bytes() > 0);
     assert_eq!(store.read_value(&record).await.unwrap(), value);
     close(store).await;

@@ -153,7 +153,7 @@ pub async fn get(
         return Err(not_found(&key, headers));
     };
     headers.insert(ETAG, etag(record.revision));
-    headers.insert(HEARTH_VERSION, HeaderValue::from(record.version));
+    headers.insert(HEARTH_VERSION, HeaderValue::from(record.version()));
     if let Some(session) = record.session() {
         headers.insert(HEARTH_SESSION, HeaderValue::from(session));
     }

@@ -31,7 +31,7 @@ impl Invariant for ExactlyOnce {
         for (column, prefix) in [REQUEST_EFFECTS, QUEUE, JOB_EFFECTS].into_iter().enumerate() {
             for (key, record) in view.scan_prefix(prefix) {
                 let request = str::from_utf8(key).unwrap().rsplit('/').next().unwrap();
-                counts.entry(request).or_default()[column] += record.version;
+                counts.entry(request).or_default()[column] += record.version();
             }
         }
         match counts.iter().find(|(_, counts)| !matches!(counts, [1, 1, 0] | [1, 0, 1])) {

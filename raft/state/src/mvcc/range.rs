@@ -344,7 +344,7 @@ fn surviving_keys<'a>(
     if revision == state.revision() {
         return ordered(current.map(|(key, record)| (key, Source::Current(record))), reverse);
     }
-    let surviving = current.filter(move |(_, record)| record.created_revision <= revision).map(
+    let surviving = current.filter(move |(_, record)| record.created_revision() <= revision).map(
         move |(key, record)| {
             if record.revision <= revision {
                 (key, Source::Current(record))

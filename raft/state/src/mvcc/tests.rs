@@ -60,8 +60,8 @@ impl From<&PinnedRecord> for Version {
             value: record.read_uncached().unwrap(),
             content_type: record.content_type.to_string(),
             revision: record.revision,
-            created_revision: record.created_revision,
-            version: record.version,
+            created_revision: record.created_revision(),
+            version: record.version(),
             expires_at_ms: record.expires_at_ms(),
             session: record.session(),
         }
@@ -430,7 +430,7 @@ fn read_of_old_version_skips_most_later_ones() {
     let read = |revision| {
         let mut request = RangeRequest::new(KeyRange::all());
         request.revision = Some(revision);
-        read_page(&state, &request).map(|page| page.records[0].1.version)
+        read_page(&state, &request).map(|page| page.records[0].1.version())
     };
     for version in [1, 2, 961, 1000, 1022] {
         assert_eq!(read(version).unwrap(), version);

@@ -226,7 +226,7 @@ impl PendingChange {
             replaced_value: previous.and_then(Record::stored_value),
             // No read can see a key that is created and deleted in the same revision.
             ends_lifetime_from: removed
-                .map(|record| record.created_revision)
+                .map(|record| record.created_revision())
                 .filter(|created_revision| *created_revision < revision),
         }
     }
@@ -371,9 +371,9 @@ impl Changes {
             self.unlogged.push((key.clone(), previous.cloned()));
             return Record::indexed(metadata, form, terms.as_bytes());
         }
-        metadata.skip_address = previous.map_or(0, |previous| match previous.version {
+        metadata.skip_address = previous.map_or(0, |previous| match previous.version() {
             version if version.isqrt().pow(2) == version => previous.address,
-            _ => previous.skip_address,
+            _ => previous.skip_address(),
         });
         let outcome = OutcomeV1::Put(RecordV1::new(&metadata, form));
         let address = self.encode(log, key, outcome, previous);

@@ -65,6 +65,14 @@ impl Node {
         (first, KeyIndex::new(self))
     }
 
+    /// Returns whether `revision` is that of a record, or the highest of a child.
+    fn has_revision(&self, revision: u64) -> bool {
+        match self {
+            Self::Leaf(all, _) => all.iter().any(|it| it.1.revision == revision),
+            Self::Branch(all) => all.iter().any(|it| it.1.revision_max == revision),
+        }
+    }
+
     fn revision_max(&self) -> u64 {
         match self {
             Self::Leaf(all, _) => all.iter().fold(0, |max, it| it.1.revision.max(max)),
@@ -124,7 +132,7 @@ impl KeyIndex {
 
     fn new(node: Node) -> Self {
         let (len, created_max) = match &node {
-            Node::Leaf(all, _) => (all.len(), all.iter().map(|it| it.1.created_revision).max()),
+            Node::Leaf(all, _) => (all.len(), all.iter().map(|it| it.1.created_revision()).max()),
             Node::Branch(all) => {
                 (all.iter().map(|it| it.1.len).sum(), all.iter().map(|it| it.1.created_max).max())
             }
@@ -135,7 +143,8 @@ impl KeyIndex {
 
     /// Updates `revision_max` after a record with `revision` has left this subtree.
     fn forget_revision(&mut self, revision: u64) {
-        if revision == self.revision_max {
+        // The keys of a bulk write share their revision, so this search usually ends at once.
+        if revision == self.revision_max && !self.node.has_revision(revision) {
             self.revision_max = self.node.revision_max();
         }
     }
@@ -257,7 +266,7 @@ impl KeyIndex {
             }
         };
         self.len += usize::from(old.is_none());
-        self.created_max = self.created_max.max(record.created_revision);
+        self.created_max = self.created_max.max(record.created_revision());
         if record.revision >= self.revision_max {
             self.revision_max = record.revision;
         } else if let Some(old) = &old {
@@ -325,7 +334,7 @@ impl KeyIndex {
         match &*self.node {
             _ if start == end || self.created_max <= revision => end - start,
             Node::Leaf(entries, _) => {
-                entries[start..end].iter().filter(|it| it.1.created_revision <= revision).count()
+                entries[start..end].iter().filter(|it| it.1.created_revision() <= revision).count()
             }
             Node::Branch(children) => children.iter().fold(0, |count, (_, child)| {
                 let ranks = start.min(child.len)..end.min(child.len);
@@ -517,7 +526,7 @@ mod tests {
             let range = KeyRange { start: random_key(&mut rng), end: Some(random_key(&mut rng)) };
             assert_eq!(index.get(&range.start), model.get(&range.start));
             let (mut found, mut expected) = (index.range(&range), model.range(range.bounds()));
-            let old = expected.clone().filter(|(_, record)| record.created_revision <= revision);
+            let old = expected.clone().filter(|(_, record)| record.created_revision() <= revision);
             assert_eq!(index.count_created(&range, revision), old.count());
             assert_exact_revisions(&index);
             if let Some(newest @ 1..) = expected.clone().map(|(_, record)| record.revision).max() {

@@ -44,7 +44,7 @@ impl State {
     ) -> bool {
         // The field encodes either the expiry time or the session.
         self.upsert(changes, key, value, |old| {
-            (content_type.into(), old.and_then(|old| old.expires_at_ms))
+            (content_type.into(), old.and_then(|old| old.expiry()))
         })
     }
 
@@ -85,7 +85,7 @@ impl State {
         self.write_record(changes, key, value, |old| {
             let (content_type, expiry) = attributes(old);
             let (created, version) =
-                old.map_or((revision, 1), |old| (old.created_revision, old.version + 1));
+                old.map_or((revision, 1), |old| (old.created_revision(), old.version() + 1));
             Metadata::new(content_type, revision, created, version, expiry)
         })
     }
@@ -211,7 +211,7 @@ impl State {
         self.once.track(key, record);
         self.track_policy(key, Some(record));
         self.track_index_definition(key, Some(record));
-        if let Some(expires_at_ms) = record.expires_at_ms {
+        if let Some(expires_at_ms) = record.expiry() {
             self.expiries.insert((expires_at_ms, key.into()));
         }
     }
@@ -229,7 +229,7 @@ impl State {
         self.once.untrack(key, record);
         self.track_policy(key, None);
         self.track_index_definition(key, None);
-        if let Some(expires_at_ms) = record.expires_at_ms {
+        if let Some(expires_at_ms) = record.expiry() {
             let removed = self.expiries.remove(&(expires_at_ms, Key::from(key)));
             debug_assert!(removed.is_some(), "{key:?} is not in the expiry index");
         }

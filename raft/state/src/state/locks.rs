@@ -63,7 +63,7 @@ impl<'a> LockEntry<'a> {
         let request =
             LockRequest { session: record.session().unwrap_or_default(), permits, value, waiter };
         Self {
-            token: record.created_revision,
+            token: record.created_revision(),
             granted: number & GRANTED_FLAG != 0,
             request,
             revision: record.revision,

@@ -74,7 +74,7 @@ pub(super) fn indexed_bytes(length: usize) -> u64 {
 
 /// Returns the memory of `key`, its record and its entries in secondary indexes.
 pub(super) fn record_bytes(key: &[u8], record: &Record) -> u64 {
-    let (content_type, is_expiring) = (record.content_type.len(), record.expires_at_ms.is_some());
+    let (content_type, is_expiring) = (record.content_type.len(), record.expiry().is_some());
     if !key.starts_with(key::INTERNAL_KEY_PREFIX.as_bytes()) {
         let value = record.inline_value().map(<[u8]>::len);
         let indexed: u64 = record.terms().map(|(_, term)| indexed_bytes(term.len())).sum();

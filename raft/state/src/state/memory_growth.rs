@@ -32,7 +32,7 @@ impl Put<'_> {
         let value_bytes = self.value.map_or(old.map_or(0, Record::value_bytes), <[u8]>::len);
         let inline_bytes_max = state.map_or(INLINE_VALUE_BYTES_MAX, State::inline_bytes_max);
         let inline_bytes = (value_bytes <= inline_bytes_max).then_some(value_bytes);
-        let was_expiring = old.is_none_or(|old| old.expires_at_ms.is_some());
+        let was_expiring = old.is_none_or(|old| old.expiry().is_some());
         let is_expiring = self.is_expiring.unwrap_or(was_expiring);
         let new_bytes = key_bytes(key.len(), inline_bytes, self.content_type_bytes, is_expiring);
         let term_lengths = indexes.maintained(key).filter_map(|index| match (state, self.value) {

@@ -39,6 +39,7 @@ pub mod indexes;
 pub mod jobs;
 pub mod key_index;
 mod key_writes;
+mod leb128;
 pub mod locks;
 pub mod memory;
 pub mod memory_growth;

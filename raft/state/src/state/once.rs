@@ -123,7 +123,7 @@ mod tests {
     /// The sizes are those in `docs/concepts/exactly-once.md`.
     #[test]
     fn counts_only_towards_its_own_budget_until_it_expires() {
-        for (result_bytes, memory_bytes) in [(4, 236), (38, 268), (300, 588)] {
+        for (result_bytes, memory_bytes) in [(4, 220), (38, 252), (300, 524)] {
             let (mut state, changes) = (State::default(), &mut Changes::default());
             let value = vec![0; 16 + result_bytes];
             changes.begin_revision(1);

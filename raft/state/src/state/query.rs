@@ -58,14 +58,14 @@ impl<'a> Selection<'a> {
         let query = self.query;
         let field = match query.sort_by {
             SortKey::Key => 0,
-            SortKey::Version => record.version,
-            SortKey::CreatedRevision => record.created_revision,
+            SortKey::Version => record.version(),
+            SortKey::CreatedRevision => record.created_revision(),
             SortKey::Revision => record.revision,
         };
         let rank = (if query.reverse { !field } else { field }, self.offered);
         self.offered += 1;
         if !query.revisions.contains(&record.revision)
-            || !query.created_revisions.contains(&record.created_revision)
+            || !query.created_revisions.contains(&record.created_revision())
             || self.first_excluded.is_some_and(|excluded| rank > excluded)
         {
             return;

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::state::hash::splitmix64;
+use crate::state::leb128;
 use crate::state::terms::{self, IndexId, Terms};
 use crate::storage_error::{corruption, with_message};
 use crate::value_log::builder::ValueImporter;
@@ -42,16 +43,40 @@ pub fn inline_bytes_max(keys: usize) -> usize {
 
 /// A key's [`Metadata`], either its value or a reference to the value, and its [`terms`]. There may
 /// be millions of records, so each is a single allocation. Cheap to clone.
+///
+/// The slice has the form of the value, the offset of the value, the [`Packed`] fields, the value,
+/// and the terms. This layout exists only in memory.
 #[derive(Debug, Clone)]
-pub struct Record(ThinArc<Metadata, u8>);
+pub struct Record(ThinArc<RecordHeader, u8>);
 
-/// The first byte of a record's slice if only the value follows.
+/// The fields of a record's [`Metadata`] that have a fixed size.
+#[derive(Debug)]
+pub struct RecordHeader {
+    pub content_type: ContentType,
+    pub revision: u64,
+    pub address: u64,
+}
+
+/// The other fields, in their order. They are mostly small, so each is stored as LEB128.
+#[derive(Clone, Copy)]
+enum Packed {
+    Expiry,
+    /// The distance from the created revision to the revision.
+    Age,
+    Version,
+    SkipAddress,
+}
+
+/// The offset of the packed fields.
+const PACKED_START: usize = 2;
+
+/// The form of an inline value without terms.
 const INLINE: u8 = 0;
-/// The same if the length of the value, the value and the terms follow.
+/// The form of an inline value with terms. Its length precedes it.
 const INLINE_WITH_TERMS: u8 = 1;
 /// Size of that length.
 const VALUE_LENGTH_BYTES: usize = size_of::<u32>();
-/// The first byte if a [`ValueRef`] and any terms follow. A higher byte replaces the value's address
+/// The form of a [`ValueRef`]. A higher byte replaces the value's address
 /// with its distance from [`Metadata::address`], so that typical terms fit a smaller size class.
 const STORED: u8 = 2;
 
@@ -68,8 +93,8 @@ pub struct Metadata {
     pub version: u64,
     /// Either the expiry time, measured by
     /// [`State::clock_ms`](crate::state::contents::State::clock_ms), or the encoded session that
-    /// the key is attached to. `None` if the key never expires. See [`Metadata::expires_at_ms`] and
-    /// [`Metadata::session`].
+    /// the key is attached to. `None` if the key never expires. See [`Record::expires_at_ms`] and
+    /// [`Record::session`].
     pub expires_at_ms: Option<NonZeroU64>,
     /// The address of the change that wrote this record, or 0 if it is not in the value log.
     pub address: u64,
@@ -77,9 +102,12 @@ pub struct Metadata {
     pub(crate) skip_address: u64,
 }
 
-/// Size of the reference count, the slice's length, the metadata, and the slice's first byte.
-pub(super) const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<Metadata>() + 1;
-const _: () = assert!(HEADER_BYTES + VALUE_REF_BYTES <= 96, "the next size class is 112");
+/// Size of the packed fields of a key that has a TTL and has been overwritten. A new key needs 4.
+const TYPICAL_PACKED_BYTES: usize = 15;
+/// Size of the reference count, the slice's length, and all that precedes the value.
+pub(super) const HEADER_BYTES: usize =
+    size_of::<[usize; 2]>() + size_of::<RecordHeader>() + PACKED_START + TYPICAL_PACKED_BYTES;
+const _: () = assert!(HEADER_BYTES + VALUE_REF_BYTES <= 80, "the next size class is 96");
 
 impl Metadata {
     pub fn new(
@@ -157,7 +185,11 @@ impl<'a> RecordV1<'a> {
     }
 
     pub(crate) fn to_indexed_record(self, encoded_terms: &[u8]) -> Record {
-        let metadata = Metadata {
+        Record::indexed(self.metadata(), self.value, encoded_terms)
+    }
+
+    fn metadata(&self) -> Metadata {
+        Metadata {
             address: self.address,
             skip_address: self.skip_address,
             ..Metadata::new(
@@ -167,15 +199,23 @@ impl<'a> RecordV1<'a> {
                 self.version,
                 self.expires_at_ms,
             )
-        };
-        Record::indexed(metadata, self.value, encoded_terms)
+        }
     }
 }
 
 impl<'a> From<&'a Record> for RecordV1<'a> {
     fn from(record: &'a Record) -> Self {
         let inline = || ValueV1::Inline(record.payload());
-        Self::new(record, record.stored_value().map_or_else(inline, ValueV1::Stored))
+        Self {
+            revision: record.revision,
+            created_revision: record.created_revision(),
+            version: record.version(),
+            expires_at_ms: record.expiry(),
+            address: record.address,
+            skip_address: record.skip_address(),
+            content_type: &record.content_type,
+            value: record.stored_value().map_or_else(inline, ValueV1::Stored),
+        }
     }
 }
 
@@ -187,28 +227,71 @@ impl Record {
 
     /// Creates a record with the encoded `terms`.
     pub(crate) fn indexed(metadata: Metadata, value: ValueV1<'_>, terms: &[u8]) -> Self {
-        let address = metadata.address;
-        let new = |slice: &[u8]| Self(ThinArc::from_header_and_slice(metadata, slice));
+        let Metadata { content_type, revision, address, .. } = metadata;
+        let inline_bytes = if let ValueV1::Inline(bytes) = value { bytes.len() } else { 0 };
+        let other_bytes_max = PACKED_START + 4 * leb128::BYTES_MAX + VALUE_REF_BYTES;
+        let mut slice = Vec::with_capacity(other_bytes_max + inline_bytes + terms.len());
+        slice.extend_from_slice(&[INLINE, 0]);
+        leb128::append(&mut slice, metadata.expires_at_ms.map_or(0, NonZeroU64::get));
+        leb128::append(&mut slice, revision.wrapping_sub(metadata.created_revision));
+        leb128::append(&mut slice, metadata.version);
+        leb128::append(&mut slice, metadata.skip_address);
+        slice[1] = slice.len().to_le_bytes()[0];
         match value {
-            ValueV1::Inline(bytes) if terms.is_empty() => new(&[&[INLINE], bytes].concat()),
             ValueV1::Inline(bytes) => {
-                let length = &bytes.len().to_le_bytes()[..VALUE_LENGTH_BYTES];
-                new(&[&[INLINE_WITH_TERMS], length, bytes, terms].concat())
+                if !terms.is_empty() {
+                    slice[0] = INLINE_WITH_TERMS;
+                    slice.extend_from_slice(&bytes.len().to_le_bytes()[..VALUE_LENGTH_BYTES]);
+                }
+                slice.extend_from_slice(bytes);
             }
             ValueV1::Stored(value) => {
-                let mut slice = [STORED; 1 + VALUE_REF_BYTES];
-                let mut out = &mut slice[1..];
-                out.put_u64_le(value.digest);
-                out.put_u32_le(value.bytes);
-                out.put_u64_le(value.address);
-                if let Ok(distance @ STORED..) = u8::try_from(value.address.wrapping_sub(address)) {
-                    slice[0] = distance;
+                let distance = u8::try_from(value.address.wrapping_sub(address));
+                slice[0] = distance.unwrap_or(STORED).max(STORED);
+                slice.put_u64_le(value.digest);
+                slice.put_u32_le(value.bytes);
+                if slice[0] == STORED {
+                    slice.put_u64_le(value.address);
                 }
-                let slice =
-                    if slice[0] == STORED { &slice[..] } else { &slice[..=VALUE_IDENTITY_BYTES] };
-                if terms.is_empty() { new(slice) } else { new(&[slice, terms].concat()) }
             }
         }
+        slice.extend_from_slice(terms);
+        Self(ThinArc::from_header_and_slice(
+            RecordHeader { content_type, revision, address },
+            &slice,
+        ))
+    }
+
+    fn packed(&self, field: Packed) -> u64 {
+        let mut rest = &self.0.slice[PACKED_START..];
+        for _ in 0..field as u8 {
+            leb128::take(&mut rest);
+        }
+        leb128::take(&mut rest).unwrap_or_default()
+    }
+
+    /// Returns [`Metadata::expires_at_ms`], which is a time or a session.
+    pub fn expiry(&self) -> Option<NonZeroU64> {
+        NonZeroU64::new(self.packed(Packed::Expiry))
+    }
+
+    /// Returns the revision that created the key.
+    pub fn created_revision(&self) -> u64 {
+        self.revision.wrapping_sub(self.packed(Packed::Age))
+    }
+
+    /// Returns the number of times the key was written since it was created.
+    pub fn version(&self) -> u64 {
+        self.packed(Packed::Version)
+    }
+
+    pub(crate) fn skip_address(&self) -> u64 {
+        self.packed(Packed::SkipAddress)
+    }
+
+    /// Returns a copy of the metadata.
+    pub fn metadata(&self) -> Metadata {
+        RecordV1::from(self).metadata()
     }
 
     /// Returns this record with other terms.
@@ -217,7 +300,7 @@ impl Record {
         if self.encoded_terms() == encoded_terms {
             return self.clone();
         }
-        Self::indexed(Metadata::clone(self), RecordV1::from(self).value, encoded_terms)
+        RecordV1::from(self).to_indexed_record(encoded_terms)
     }
 
     fn is_stored(&self) -> bool {
@@ -226,8 +309,9 @@ impl Record {
 
     /// Returns the value or its reference, and the encoded terms.
     fn parts(&self) -> (&[u8], &[u8]) {
-        let mut rest = &self.0.slice[1..];
-        let payload_bytes = match self.0.slice[0] {
+        let slice = &self.0.slice;
+        let mut rest = &slice[usize::from(slice[1])..];
+        let payload_bytes = match slice[0] {
             INLINE => rest.len(),
             INLINE_WITH_TERMS => rest.get_u32_le() as usize,
             STORED => VALUE_REF_BYTES,
@@ -303,8 +387,8 @@ impl Record {
 
     /// Returns the reference to the value if the value is in the value log.
     pub fn stored_value(&self) -> Option<ValueRef> {
-        let mut reference = self.payload();
-        self.is_stored().then(|| ValueRef {
+        let mut reference = self.is_stored().then(|| self.payload())?;
+        Some(ValueRef {
             digest: reference.get_u64_le(),
             bytes: reference.get_u32_le(),
             address: match self.0.slice[0] {
@@ -324,10 +408,10 @@ impl Record {
 
     /// Computes a hash that stays the same when the record is read from the history.
     pub(crate) fn hash_without_terms(&self, key: &[u8]) -> u64 {
-        let seed = xxh3_64_with_seed(key, self.revision) ^ self.created_revision.rotate_left(32);
+        let seed = xxh3_64_with_seed(key, self.revision) ^ self.created_revision().rotate_left(32);
         let mut hash = xxh3_64_with_seed(self.content_type.as_bytes(), seed);
-        hash = splitmix64(hash ^ self.version);
-        if let Some(expires_at_ms) = self.expires_at_ms {
+        hash = splitmix64(hash ^ self.version());
+        if let Some(expires_at_ms) = self.expiry() {
             hash = splitmix64(hash ^ expires_at_ms.get());
         }
         if self.is_stored() {
@@ -361,9 +445,9 @@ impl PartialEq for Record {
 impl Eq for Record {}
 
 impl Deref for Record {
-    type Target = Metadata;
+    type Target = RecordHeader;
 
-    fn deref(&self) -> &Metadata {
+    fn deref(&self) -> &RecordHeader {
         &self.0.header.header
     }
 }
@@ -528,5 +612,26 @@ impl Deref for ContentType {
 
     fn deref(&self) -> &str {
         self.0.as_ref().map_or("", |text| text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_keeps_every_field_at_any_size() {
+        let numbers = [0, 1, 2, 3, 127, 128, 255, 256, 1 << 52, u64::MAX];
+        for (a, b) in numbers.into_iter().flat_map(|a| numbers.map(|b| (a, b))) {
+            let mut metadata = Metadata::new("t".into(), a, b, !a, NonZeroU64::new(b));
+            (metadata.address, metadata.skip_address) = (a, !b);
+            for value in [ValueV1::Inline(b"value"), ValueV1::Stored(ValueRef::new(b, b"value"))] {
+                for terms in [&b""[..], b"terms"] {
+                    let record = Record::indexed(metadata.clone(), value, terms);
+                    assert_eq!(RecordV1::from(&record), RecordV1::new(&metadata, value));
+                    assert_eq!(record.encoded_terms(), terms);
+                }
+            }
+        }
     }
 }

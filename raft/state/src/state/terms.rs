@@ -6,6 +6,8 @@
 //! **Frozen layout.** For each index, in ascending order of ID: the ID and the length of the term,
 //! both as unsigned LEB128, and then the term.
 
+use crate::state::leb128;
+
 /// Identifies a secondary index within records. An ID below 128 takes one byte.
 pub type IndexId = u16;
 
@@ -29,8 +31,8 @@ impl<T: AsRef<[u8]>> FromIterator<(IndexId, T)> for Terms {
         terms.sort_unstable_by_key(|(id, _)| *id);
         debug_assert!(terms.is_sorted_by(|a, b| a.0 < b.0), "a row has one term per index");
         for (id, term) in terms {
-            append_number(&mut bytes, id.into());
-            append_number(&mut bytes, term.as_ref().len());
+            leb128::append(&mut bytes, id.into());
+            leb128::append(&mut bytes, term.as_ref().len() as u64);
             bytes.extend_from_slice(term.as_ref());
         }
         Self(bytes)
@@ -40,21 +42,7 @@ impl<T: AsRef<[u8]>> FromIterator<(IndexId, T)> for Terms {
 /// Decodes the frozen layout. Stops at corrupt bytes, which the state hash detects.
 pub(super) fn decode(mut bytes: &[u8]) -> impl Iterator<Item = (IndexId, &[u8])> {
     std::iter::from_fn(move || {
-        let (id, length) = (take_number(&mut bytes)?, take_number(&mut bytes)?);
-        Some((id.try_into().ok()?, bytes.split_off(..length)?))
+        let (id, length) = (leb128::take(&mut bytes)?, leb128::take(&mut bytes)?);
+        Some((id.try_into().ok()?, bytes.split_off(..usize::try_from(length).ok()?)?))
     })
-}
-
-fn append_number(out: &mut Vec<u8>, mut number: usize) {
-    while number >= 0x80 {
-        out.push(number.to_le_bytes()[0] | 0x80);
-        number >>= 7;
-    }
-    out.push(number.to_le_bytes()[0]);
-}
-
-fn take_number(bytes: &mut &[u8]) -> Option<usize> {
-    let last = bytes.iter().position(|byte| *byte < 0x80)?;
-    let digits = bytes.split_off(..=last)?.iter();
-    Some(digits.rfold(0, |number, digit| (number << 7) | usize::from(digit & 0x7f)))
 }

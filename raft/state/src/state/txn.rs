@@ -154,9 +154,9 @@ impl State {
                         value: self.return_value(changes, key, Some(record), budget)?,
                         content_type: record.content_type.to_string(),
                         revision: record.revision,
-                        created_revision: record.created_revision,
+                        created_revision: record.created_revision(),
                         expires_in_ms: record.expires_in_ms(self.clock_ms),
-                        version: record.version,
+                        version: record.version(),
                     })
                 }
             }),
@@ -190,7 +190,7 @@ impl State {
     ) -> Result<(), Failure> {
         let old = || self.get(key).ok_or(TxnError::KeyNotFound);
         let expiry = match session {
-            Attachment::Unchanged => old()?.expires_at_ms,
+            Attachment::Unchanged => old()?.expiry(),
             Attachment::Ttl(ttl_ms) => self.expiry_after(Some(ttl_ms)),
             Attachment::Detached | Attachment::Session(_) => None,
         };
@@ -281,8 +281,8 @@ impl State {
             key: key.clone(),
             value: self.return_value(changes, key, (!keys_only).then_some(record), budget)?,
             revision: record.revision,
-            created_revision: record.created_revision,
-            version: record.version,
+            created_revision: record.created_revision(),
+            version: record.version(),
             session: record.session(),
         })
     }
@@ -374,7 +374,7 @@ impl State {
         }
         let expiry = self.expiry_after(options.ttl_ms);
         self.upsert(changes, key.clone(), sum.to_string().as_bytes(), |old| match old {
-            Some(old) => (old.content_type.clone(), old.expires_at_ms),
+            Some(old) => (old.content_type.clone(), old.expiry()),
             None => (COUNTER_CONTENT_TYPE.into(), expiry),
         });
         Ok(sum)

@@ -101,7 +101,7 @@ impl State {
                 None => false,
             },
             Predicate::Version(version) => {
-                self.get(key).map_or(0, |record| record.version) == *version
+                self.get(key).map_or(0, |record| record.version()) == *version
             }
             Predicate::Unchanged { revision, count, .. } => {
                 self.is_unchanged(&condition.range(), *revision, *count)
@@ -133,9 +133,9 @@ impl State {
     ) -> Result<bool, Failure> {
         let (operator, record) = (comparison.operator, entry.map(|(_, record)| record));
         let (field, operand) = match &comparison.operand {
-            Operand::Version(operand) => (record.map(|record| record.version), operand),
+            Operand::Version(operand) => (record.map(|record| record.version()), operand),
             Operand::CreatedRevision(operand) => {
-                (record.map(|record| record.created_revision), operand)
+                (record.map(|record| record.created_revision()), operand)
             }
             Operand::Revision(operand) => (record.map(|record| record.revision), operand),
             Operand::Session(operand) => (record.and_then(|record| record.session()), operand),

@@ -65,9 +65,9 @@ pub(super) fn write(state: &State, activity: &Activity, out: &mut impl Write) ->
         writer.put(&ItemV2::KeyWithValue {
             key,
             revision: record.revision,
-            created_revision: record.created_revision,
-            version: record.version,
-            expires_at_ms: record.expires_at_ms,
+            created_revision: record.created_revision(),
+            version: record.version(),
+            expires_at_ms: record.expiry(),
             content_type: &record.content_type,
             value: stored.as_deref().unwrap_or(&value),
         })?;

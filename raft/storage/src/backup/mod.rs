@@ -551,7 +551,7 @@ mod tests {
         let records = |state: &State| -> Vec<_> {
             let describe = |(key, record): (&Key, &Record)| {
                 let value = state.pin_record(key, record).read_uncached().unwrap();
-                (key.clone(), record.revision, record.version, value)
+                (key.clone(), record.revision, record.version(), value)
             };
             state.keys.iter().map(describe).collect()
         };

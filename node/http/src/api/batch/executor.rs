@@ -300,8 +300,8 @@ impl<'a> BatchExecutor<'a> {
         Ok(BatchOpResult::Read {
             status: StatusCode::OK.as_u16(),
             revision: record.revision,
-            created_revision: record.created_revision,
-            version: record.version,
+            created_revision: record.created_revision(),
+            version: record.version(),
             content_type: content_type(&record).map(str::to_owned),
             expires_in_ms: record.expires_in_ms(store.now_ms()),
             value,

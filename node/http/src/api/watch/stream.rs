@@ -129,8 +129,8 @@ impl EventStream {
         if let Some(record) = event.previous.filter(|_| self.contents.previous) {
             let data = open_object(&PreviousValue {
                 revision: record.revision,
-                created_revision: record.created_revision,
-                version: record.version,
+                created_revision: record.created_revision(),
+                version: record.version(),
                 content_type: content_type(&record).map(Into::into),
                 size: record.value_bytes(),
                 value: None,
@@ -165,8 +165,8 @@ impl EventStream {
             key: key.to_string_lossy(),
             key_base64: key.as_binary().map(|key| Base64(key.into())),
             revision: record.revision,
-            created_revision: record.created_revision,
-            version: record.version,
+            created_revision: record.created_revision(),
+            version: record.version(),
             created,
             content_type: content_type(record).map(Into::into),
             size: record.value_bytes(),

@@ -149,7 +149,7 @@ fn keys_expire_by_command_timestamp() {
         session: None,
     };
     apply_when(&mut state, 10_000, plain(&txn_of([counter, txn_add("n", 1)])));
-    assert_eq!(state.get("n").unwrap().expires_at_ms, NonZeroU64::new(10_051));
+    assert_eq!(state.get("n").unwrap().expiry(), NonZeroU64::new(10_051));
     assert_eq!(state.expiries.len(), 1);
 }
 

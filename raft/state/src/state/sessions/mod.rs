@@ -23,7 +23,7 @@ use crate::command::op::{EXPIRY_TIME_MS_MAX, SESSION_FLAG, SESSION_KEYS_MAX, is_
 use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
-use crate::state::record::{Metadata, Record};
+use crate::state::record::Record;
 use crate::state::row::Row;
 use crate::state::usage::SessionIndex;
 
@@ -87,10 +87,10 @@ pub fn session_expiry(session: u64) -> NonZeroU64 {
         .unwrap_or(SESSION_FLAG)
 }
 
-impl Metadata {
+impl Record {
     /// Returns the session that the key is attached to.
     pub fn session(&self) -> Option<u64> {
-        self.expires_at_ms
+        self.expiry()
             .filter(|expiry| *expiry > EXPIRY_TIME_MS_MAX)
             .map(|expiry| expiry.get() ^ SESSION_FLAG.get())
     }
@@ -98,7 +98,7 @@ impl Metadata {
     /// Returns the key's expiry time, measured by [`State::clock_ms`], or `None` if the key has no
     /// TTL or is attached to a session.
     pub fn expires_at_ms(&self) -> Option<u64> {
-        self.expires_at_ms.filter(|expiry| *expiry <= EXPIRY_TIME_MS_MAX).map(NonZeroU64::get)
+        self.expiry().filter(|expiry| *expiry <= EXPIRY_TIME_MS_MAX).map(NonZeroU64::get)
     }
 
     /// Returns the remaining TTL at `clock_ms`, in milliseconds.
@@ -122,7 +122,7 @@ fn decode_session<'a>(key: &[u8], record: &'a Record) -> Option<Session<'a>> {
     let Row { number: ttl_ms, label: owner, data: metadata } = Row::decode(record);
     Some(Session {
         id: u64::from_str_radix(id, 16).ok()?,
-        created_revision: record.created_revision,
+        created_revision: record.created_revision(),
         ttl_ms,
         owner,
         metadata,

@@ -49,8 +49,8 @@ fn imported_keys_keep_their_revisions() {
             key,
             value: record.read_uncached().unwrap(),
             revision: record.revision,
-            created_revision: record.created_revision,
-            version: record.version,
+            created_revision: record.created_revision(),
+            version: record.version(),
             session: record.session(),
         });
         assert_eq!(read.collect::<Vec<_>>(), entries);

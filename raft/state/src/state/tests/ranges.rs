@@ -157,7 +157,7 @@ fn set_keeps_the_value_or_the_session() {
     ] {
         let record = state.get(key).unwrap();
         assert_eq!(value_of(&state, key), value);
-        let actual = (&*record.content_type, record.version, record.session());
+        let actual = (&*record.content_type, record.version(), record.session());
         assert_eq!(actual, (content_type, version, session), "{key}");
     }
 }
@@ -276,14 +276,14 @@ fn sorted_entries(state: &State, query: &RangeQuery) -> (Vec<KeyValue>, u64) {
     let in_range = || state.keys.iter().filter(|(key, _)| query.range.contains(key));
     let mut entries: Vec<KeyValue> = in_range()
         .filter(|(_, record)| query.revisions.contains(&record.revision))
-        .filter(|(_, record)| query.created_revisions.contains(&record.created_revision))
+        .filter(|(_, record)| query.created_revisions.contains(&record.created_revision()))
         .map(|(key, record)| KeyValue {
             key: key.clone(),
             value: value_of(state, key)
                 .slice(..usize::from(!query.keys_only) * record.value_bytes()),
             revision: record.revision,
-            created_revision: record.created_revision,
-            version: record.version,
+            created_revision: record.created_revision(),
+            version: record.version(),
             session: None,
         })
         .collect();
