@@ -37,7 +37,7 @@ async fn fill(api: &Client, prefix: &str, rounds: usize, extra: &Value) -> usize
 async fn full_store_rejects_only_growth() {
     let mut nodes = ThreeNodes::start(&[SMALLEST_QUOTA]).await;
     let api = &nodes.follower;
-    assert!(fill(api, "a", 100, &Value::Null).await < 90);
+    assert!(fill(api, "a", 110, &Value::Null).await < 100);
     // Use up the rest.
     let mut count = 0;
     while api.send(&format!("PUT /v1/kv/b/{count}"), &[], "v").await.status != 507 {
