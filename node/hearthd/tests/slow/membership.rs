@@ -364,6 +364,24 @@ async fn survives_change_of_all_addresses() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_changes_its_address_while_its_forwarded_write_awaits_it() {
+    let mut cluster = start_cluster(Options::stable_leader().simulated_network()).await;
+    let [_, follower, absent] = leader_and_followers(&mut cluster).await;
+    put_eventually(&cluster.node(follower).client, "k", "v").await;
+    cluster.kill(absent).unwrap();
+    cluster.block_replication(&[follower]).unwrap();
+    let put = cluster.node(follower).client.put_key("k", "w");
+    let outcome = tokio::time::timeout(Duration::from_secs(2), put).await;
+    assert_ne!(outcome, Ok(Outcome::Acknowledged));
+
+    cluster.kill(follower).unwrap();
+    cluster.change_addresses(&[follower]).unwrap();
+    cluster.block_replication(&[]).unwrap();
+    cluster.spawn(follower).unwrap();
+    put_eventually(&cluster.node(follower).client, "k", "x").await;
+}
+
 /// Writes must resume through a new election, not because the paused node resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_while_transfer_target_is_paused() {

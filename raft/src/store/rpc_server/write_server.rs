@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use hearth_monitoring::traces::TraceContext;
@@ -11,6 +12,7 @@ use hearth_state::command::Command;
 use hearth_state::command::check::InvalidCommand;
 use hearth_state::types::write_outcome::ProposeResult;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::timeout;
 
 use crate::store::rpc_server::RpcServer;
 use crate::store::rpc_server::in_flight::{InFlightBudget, QUEUED_RESPONSES_MAX};
@@ -19,6 +21,9 @@ use crate::transport::frame::invalid_data;
 use crate::transport::handshake::server::InboundConnection;
 use crate::transport::rpc::message::{RequestV1, ResponseV1, WriteRejectionV1};
 
+/// A connection at its limit is closed if none of its writes completes within this time.
+const CAPACITY_TIMEOUT: Duration = Duration::from_secs(60);
+
 impl RpcServer {
     /// Serves writes forwarded by another node. Many may be in flight, and each response is sent
     /// when its write is applied. No task waits for a response: a callback encodes it and passes
@@ -26,6 +31,9 @@ impl RpcServer {
     ///
     /// On shutdown, the responses to all accepted writes are sent first, followed by a final
     /// `Stopped` response. The peer retries any later writes on the next leader.
+    ///
+    /// If the peer disconnects, its writes are not awaited. They may need the vote of its next
+    /// process, which is not admitted from another address while this connection exists.
     pub(super) async fn serve_writes(self: Arc<Self>, caller: InboundConnection) -> io::Result<()> {
         let InboundConnection { mut reader, mut writer, .. } = caller;
         let mut stopping = self.stopping.subscribe();
@@ -57,7 +65,7 @@ impl RpcServer {
                     _ = &mut shutdown => break,
                     frame = reader.next_frame() => frame?,
                 };
-                let Some(frame) = frame else { break };
+                let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
                 let (command, request) = match codec::decode("request", &frame.body)? {
                     RequestV1::Write { command } => (command, None),
                     RequestV1::WriteTraced { command, trace_id, span_id } => {
@@ -67,7 +75,8 @@ impl RpcServer {
                         return Err(invalid_data("unexpected request type on the forward channel"));
                     }
                 };
-                let permit = budget.acquire(&frame).await?;
+                // While it waits for capacity, this loop cannot notice that the peer is gone.
+                let permit = timeout(CAPACITY_TIMEOUT, budget.acquire(&frame)).await??;
                 let (responses, id) = (responses.clone(), frame.id);
                 let reply = move |outcome: ProposeResult| {
                     let outcome = outcome.map(Into::into).map_err(WriteRejectionV1::from);
