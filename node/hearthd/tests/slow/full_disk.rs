@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::capacity::wait_rejected;
 use crate::fixture::{
     leader_and_followers, put_eventually, read_log, start_cluster, stop_all, value_file_bytes,
-    wait_for_text, wait_reclaimed, wait_until,
+    wait_for, wait_for_text, wait_reclaimed, wait_until,
 };
 use crate::value_files::{damage, stop_all_with_purged_logs, value_of};
 
@@ -275,7 +275,9 @@ async fn deleting_small_values_frees_full_disk() {
     }
     fill_leaving(&cluster, 0, 0);
     wait_for_text(&cluster.node(0).log, "not enough disk space for a checkpoint").await;
-    client.send_ok("DELETE /v1/kv?prefix=s", "").await;
+    // On a busy machine, 40,000 deletes can outlast the client's timeout. A refusal is not retried.
+    let delete = async || client.request("DELETE /v1/kv?prefix=s", &[], "").await;
+    assert_eq!(wait_for("a response", delete).await.status, 200);
     put_eventually(&client, "after", "v").await;
     cluster.kill_and_restart(0).await.unwrap();
     assert_eq!(client.get_key("s0/0").await.unwrap(), None);
