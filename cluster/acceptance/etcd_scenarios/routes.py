@@ -103,7 +103,7 @@ class Client:
         if files[1:]:
             self.tls.load_cert_chain(*files[1:])
 
-    def send(self, method, target, body=None):
+    def send(self, method, target, body=None, may_reconnect=True):
         """Returns the status and the first line of the body, which may never end."""
         is_etcd = target.startswith("/v3/")
         address = self.etcd if is_etcd else self.app if target.startswith("/roles/") else self.http
@@ -124,11 +124,12 @@ class Client:
             try:
                 connection.request(method, target, None if body is None else encode(body).encode(), headers)
                 response = connection.getresponse()
-            except (ConnectionError, ssl.SSLEOFError):
-                # The node may close an idle connection.
-                if not is_reused:
+            except (ConnectionError, ssl.SSLEOFError) as error:
+                # The node may close an idle connection, or one whose TLS handshake is late because
+                # hundreds of threads compete in this process.
+                if not (is_reused or may_reconnect and isinstance(error, ssl.SSLEOFError)):
                     raise
-                return self.send(method, target, body)
+                return self.send(method, target, body, may_reconnect and is_reused)
             line = response.readline().decode(errors="replace")
             if self.idle is not None and response.length is not None:
                 response.read()
