@@ -141,7 +141,7 @@ impl Builds {
     }
 }
 
-/// What this node has done and logged for one index.
+/// The retry and logging state of one declared index.
 struct Build {
     declaration: Declaration,
     /// Set after a failure.

@@ -1,6 +1,6 @@
 //! Finds members of JSON objects (RFC 8259), in linear time and without recursion.
 //!
-//! What serde_json accepts depends on its version and on the features that an application enables,
+//! The grammar of serde_json depends on its version and on the features that an application enables,
 //! so replicas could disagree. This scanner does not validate the values that it skips.
 
 use std::borrow::Cow;

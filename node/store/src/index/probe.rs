@@ -17,7 +17,7 @@ const STRING: Kind = Kind::Scalar("a string");
 const ARRAY: Kind = Kind::Other("an array");
 const OBJECT: Kind = Kind::Other("an object");
 
-/// What a type has revealed about a path.
+/// The result of probing a type for a field path.
 #[derive(Clone, Default)]
 pub(super) struct Shape {
     /// The value at the end of the path if `is_found`, or else the one at which the probe stopped.
