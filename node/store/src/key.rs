@@ -49,15 +49,25 @@ use crate::{Code, Error, Result, value};
 ///
 /// - Unknown fields stay with the JSON object at their path, even if another struct is assigned to
 ///   it, or another variant of an enum with `#[serde(tag)]` or `#[serde(untagged)]`.
-/// - They follow a `#[serde(alias)]`, and are dropped with their object if it is removed or skipped.
-/// - A string or number that the transaction has not changed keeps its stored form, and so does an
-///   unknown variant that `#[serde(other)]` reads as the fallback. Structs in a set need an `id` for
-///   that. If such a variant is the key of a map, a put that changes the map fails.
+/// - They follow a `#[serde(alias)]`, and are dropped with their object if it is removed.
+/// - A string or number that the transaction has not changed keeps its stored form. An unknown variant
+///   that `#[serde(other)]` reads as the fallback is treated like an unknown field, until another
+///   variant is assigned.
+/// - A field that `T` skips is kept if it contains anything unknown. There, a fallback other than
+///   `#[serde(other)]`, such as `#[serde(from = "String")]`, is not detected.
 /// - An element of an array is recognized if it is unchanged, or by its field `id`. Without an `id`,
-///   a changed element is taken for the one that had its index, if none was moved or removed, and its
-///   first field and half of all its fields are unchanged.
-/// - If an element with unknown fields and without an `id` is not recognized, and the array has a new
-///   one, the put fails with [`Code::UnexpectedValue`]. So give elements an `id`, or use a map.
+///   a changed element of a list is taken for the one that had its index, if none was moved or
+///   removed, and its first field and half of all its fields are unchanged. In a tuple, the index
+///   suffices.
+///
+/// Rather than lose something unknown, the put fails with [`Code::UnexpectedValue`] if:
+///
+/// - Its element has no `id` and is not recognized, and the array has a new one. So give elements an
+///   `id`, or use a map.
+/// - It is all that distinguishes two elements of a set, and the transaction changes them.
+/// - The transaction changes its object to a default that `skip_serializing_if` omits. `None` and an
+///   empty collection count as removal.
+/// - It is a variant that is the key of a map, and the transaction changes the map.
 pub struct Table<T, K = String> {
     prefix: Cow<'static, str>,
     types: PhantomData<fn() -> (T, K)>,

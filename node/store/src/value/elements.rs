@@ -3,27 +3,59 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use super::probe::{Probe, Sequence};
 use super::tree::Tree;
+use crate::Result;
 
-/// Returns the index in `stored` of each element of `known`. They differ if the type is a set.
-///
-/// Also returns the elements that decoding has dropped, as a set does with a second unknown variant.
-pub(super) fn before_decoding(
-    stored: &[Tree<'_>],
+/// Returns the index in `known` of each element of the stored `array`. A set reorders its elements,
+/// and merges those that differ only in unknown parts.
+pub(super) fn after_decoding(
+    array: &Tree<'_>,
     known: &[Tree<'_>],
-) -> (Vec<Option<usize>>, Vec<usize>) {
-    let common = &field_paths(stored) & &field_paths(known);
-    let mut pairs = Pairs::new(stored, known);
-    pairs.add_by_key(|element| Some(element.partial_digest(0, &mut |it| common.contains(&it))));
-    pairs.add_by_key(id);
-    pairs.add_in_place(|_, _| true);
-    let paired: HashSet<_> = pairs.origins.iter().flatten().copied().collect();
-    if known.len() - paired.len() > 1 {
-        return (pairs.origins, Vec::new());
+    path: u64,
+    probe: &mut Probe<'_>,
+) -> Result<Vec<Option<usize>>> {
+    let stored = &array.elements;
+    if stored.len() == known.len() {
+        let sequence = probe.sequence(array, path)?;
+        if sequence == Sequence::Tuple || known.len() == 1 {
+            return Ok((0..known.len()).map(Some).collect());
+        }
+        let common = &field_paths(stored) & &field_paths(known);
+        let key = |element: &Tree<'_>| {
+            id(element).or_else(|| Some(element.partial_digest(0, &mut |it| common.contains(&it))))
+        };
+        let mut pairs = Pairs::new(known, stored);
+        pairs.add_by_key(key);
+        let is_certain = !pairs.origins.contains(&None)
+            && known.iter().map(key).collect::<HashSet<_>>().len() == known.len();
+        pairs.add_in_place(|_, _| true);
+        if is_certain || (sequence == Sequence::List && !pairs.origins.contains(&None)) {
+            return Ok(pairs.origins);
+        }
     }
-    let mut rest = (0..stored.len()).filter(|index| !paired.contains(index));
-    let origins = pairs.origins.iter().map(|origin| origin.or_else(|| rest.next())).collect();
-    (origins, rest.collect())
+    // The JSON does not tell, so the type decodes each changed element alone.
+    let mut read = |element: &Tree<'_>| probe.read_with(array, &format!("[{}]", element.text));
+    let mut pairs = Pairs::new(known, stored);
+    pairs.add_by_key(|element| Some(element.digest()));
+    let paired: HashSet<_> = pairs.origins.iter().flatten().copied().collect();
+    let (taken, free): (Vec<_>, Vec<_>) = (0..known.len()).partition(|it| paired.contains(it));
+    let mut by_reading = HashMap::<_, Vec<_>>::new();
+    for index in free.into_iter().rev() {
+        by_reading.entry(read(&known[index])?).or_default().push(index);
+    }
+    let mut taken = taken.into_iter();
+    for (origin, element) in pairs.origins.iter_mut().zip(stored).filter(|it| it.0.is_none()) {
+        let reading = read(element)?;
+        while !by_reading.contains_key(&reading)
+            && let Some(index) = taken.next()
+        {
+            by_reading.entry(read(&known[index])?).or_insert(vec![index]);
+        }
+        let equal = by_reading.get_mut(&reading);
+        *origin = equal.and_then(|it| if it.len() > 1 { it.pop() } else { it.first().copied() });
+    }
+    Ok(pairs.origins)
 }
 
 fn id(element: &Tree<'_>) -> Option<u64> {
@@ -31,7 +63,11 @@ fn id(element: &Tree<'_>) -> Option<u64> {
 }
 
 /// Returns the index in `known` of each element of `new`.
-pub(super) fn before_editing(known: &[Tree<'_>], new: &[Tree<'_>]) -> Vec<Option<usize>> {
+pub(super) fn before_editing(
+    known: &[Tree<'_>],
+    new: &[Tree<'_>],
+    sequence: Sequence,
+) -> Vec<Option<usize>> {
     let mut pairs = Pairs::new(known, new);
     pairs.add_by_key(|element| Some(element.digest()));
     pairs.add_by_key(id);
@@ -39,6 +75,9 @@ pub(super) fn before_editing(known: &[Tree<'_>], new: &[Tree<'_>]) -> Vec<Option
         let unchanged = old.fields.iter().filter(|&(name, field)| {
             new.fields.get(name).is_some_and(|it| it.digest() == field.digest())
         });
+        if sequence != Sequence::List {
+            return sequence == Sequence::Tuple && id(old).is_none();
+        }
         id(old).is_none()
             && first_value(old) == first_value(new)
             && unchanged.count() >= old.fields.len() / 2
@@ -50,16 +89,6 @@ pub(super) fn before_editing(known: &[Tree<'_>], new: &[Tree<'_>]) -> Vec<Option
 fn first_value(element: &Tree<'_>) -> Option<u64> {
     let first = element.fields.values().min_by_key(|field| field.text.as_ptr())?;
     first_value(first).or(Some(first.digest()))
-}
-
-/// Returns the elements of `known` that may have been either edited or replaced, each with an element
-/// that it may have become. `origins` is the result of [`before_editing`].
-pub(super) fn ambiguous(known: &[Tree<'_>], origins: &[Option<usize>]) -> Vec<(usize, usize)> {
-    let Some(added) = origins.iter().position(Option::is_none) else { return Vec::new() };
-    let paired: HashSet<_> = origins.iter().flatten().collect();
-    let is_lost =
-        |index: &usize| !paired.contains(index) && !known[*index].fields.contains_key("id");
-    (0..known.len()).filter(is_lost).map(|index| (index, added)).collect()
 }
 
 fn field_paths(elements: &[Tree<'_>]) -> HashSet<u64> {

@@ -1,4 +1,5 @@
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::Ipv6Addr;
 
 use proptest::prelude::*;
@@ -205,6 +206,8 @@ fn unknown_variants_are_kept_unless_they_are_changed() {
         [map, "{Blue:Other}", "{Blue:Pink}"],
     ]);
     assert_refused::<HashMap<Colour, Colour>>(map, "{Other:Blue}", "fallback variant");
+    let both = "{Other:Red,Pink:Red}";
+    assert_refused::<HashMap<Colour, Colour>>(both, "{Other:Blue}", "fallback variant");
     let edited = "[{c:Blue,v:Other}]";
     assert_refused::<Vec<Renamed<Colour>>>("[{c:Red,v:Pink}]", edited, "edited or replaced");
     let edited = "[{c:Blue,v:1.0}]";
@@ -225,6 +228,140 @@ fn unknown_fields_follow_an_alias() {
     ]]);
 }
 
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Shade {
+    Red,
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Sparse<T: Default + PartialEq> {
+    n: u32,
+    #[serde(default, alias = "was", skip_serializing_if = "is_default")]
+    v: T,
+}
+
+#[test]
+fn unknown_parts_of_skipped_fields_are_kept() {
+    #[derive(Serialize, Deserialize, Default, PartialEq)]
+    #[serde(tag = "t")]
+    enum Kind {
+        #[default]
+        #[serde(other)]
+        Other,
+    }
+    assert_merges::<Sparse<Kind>>(&[["{n:1,v:{t:C}}", "{n:2}", "{n:2,v:{t:C}}"]]);
+    assert_merges::<Sparse<Shade>>(&[
+        ["{n:1,v:Pink}", "{n:2}", "{n:2,v:Pink}"],
+        ["{n:1,was:Pink}", "{n:2}", "{n:2,was:Pink}"],
+        ["{n:1,was:Pink}", "{n:1,v:Red}", "{n:1,v:Red}"],
+        ["{n:1,v:Red}", "{n:1}", "{n:1}"],
+    ]);
+    assert_merges::<Sparse<Sparse<Shade>>>(&[
+        ["{n:1,v:{n:0,x:1}}", "{n:2}", "{n:2,v:{n:0,x:1}}"],
+        ["{n:1,was:{n:0,v:Pink,x:1}}", "{n:1,v:{n:1}}", "{n:1,v:{n:1,v:Pink,x:1}}"],
+        ["{n:1,v:{n:1,was:Red}}", "{n:1}", "{n:1}"],
+    ]);
+    assert_merges::<Sparse<(u8, Shade)>>(&[[
+        "{n:1,v:[0,Pink]}",
+        "{n:1,v:[1,Other]}",
+        "{n:1,v:[1,Pink]}",
+    ]]);
+    assert_refused::<Sparse<Sparse<Shade>>>("{n:1,v:{n:1,v:Pink}}", "{n:1}", "skipped");
+}
+
+#[test]
+fn removed_and_read_only_fields_do_not_return() {
+    #[derive(Serialize, Deserialize)]
+    struct Legacy {
+        #[serde(default, skip_serializing, rename = "v")]
+        _v: Vec<String>,
+    }
+    assert_merges::<Legacy>(&[["{v:[text],x:1}", "{}", "{x:1}"]]);
+    assert_merges::<Sparse<Option<Item>>>(&[["{n:1,v:{a:1,x:1}}", "{n:1}", "{n:1}"]]);
+    assert_merges::<Sparse<Vec<Item>>>(&[["{n:1,v:[{a:1,x:1}]}", "{n:1}", "{n:1}"]]);
+    assert_merges::<Sparse<HashMap<String, Item>>>(&[["{n:1,v:{p:{a:1,x:1}}}", "{n:1}", "{n:1}"]]);
+    assert_merges::<Flat<HashMap<String, Item>>>(&[["{n:1,p:{a:1,x:1}}", "{n:1}", "{n:1}"]]);
+}
+
+#[test]
+fn unknown_variants_stay_with_their_element_of_a_set() {
+    type Set = BTreeSet<BTreeMap<String, Shade>>;
+    let stored = "[{b:Pink},{a:Grey},{b:Teal}]";
+    assert_merges::<Set>(&[
+        [stored, "[{a:Other},{b:Other}]", "[{a:Grey},{b:Pink},{b:Teal}]"],
+        [stored, "[{a:Other}]", "[{a:Grey}]"],
+    ]);
+    assert_refused::<Set>(stored, "[{a:Other},{b:Other,c:Red}]", "edited or replaced");
+    assert_refused::<Set>("[{id:Pink},{id:Grey}]", "[{c:Red,id:Other}]", "cannot tell apart");
+    assert_refused::<Set>("[{b:Pink}]", "[{a:Red},{b:Other,c:Red}]", "edited or replaced");
+}
+
+#[test]
+fn a_value_without_unknown_parts_is_decoded_once_and_not_copied() {
+    thread_local!(static DECODED: Cell<u32> = const { Cell::new(0) });
+    #[derive(Serialize)]
+    struct Counted(Value);
+    impl<'a> Deserialize<'a> for Counted {
+        fn deserialize<D: Deserializer<'a>>(json: D) -> Result<Self, D::Error> {
+            DECODED.set(DECODED.get() + 1);
+            Value::deserialize(json).map(Self)
+        }
+    }
+    for case in [["1", "2"], ["{a:1}", "{a:2}"], ["{b: [1, 2], a: 1}", "{a:2,b:[1]}"]] {
+        let [stored, new] = case.map(|json| Bytes::from(quoted(json)));
+        let merged = keep_unknown_fields::<Counted>(&stored, new.clone()).unwrap();
+        assert_eq!((merged.as_ptr(), DECODED.take()), (new.as_ptr(), 1));
+    }
+}
+
+/// A newer version of `Sparse<Shade>`.
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Newer {
+    #[serde(default, skip_serializing_if = "is_default")]
+    x: u8,
+    #[serde(skip_serializing_if = "is_default")]
+    v: Option<String>,
+    n: u32,
+}
+
+fn newer() -> impl Strategy<Value = Newer> {
+    let variant = prop::sample::select(&[None, Some("Red"), Some("Pink"), Some("Grey")]);
+    (0..2_u8, variant, 0..3_u32).prop_map(|(x, v, n)| Newer { x, v: v.map(String::from), n })
+}
+
+type Row<T> = (Sparse<T>, Vec<T>, BTreeSet<T>, HashSet<T>);
+
+/// Makes the same change in either version. Only changes from 5 on may be refused.
+fn edit<T: Clone + Default + Ord + std::hash::Hash>(
+    row: &mut Row<T>,
+    change: u8,
+    n: fn(&mut T) -> &mut u32,
+) {
+    let renumber = |mut element: T, from| {
+        if *n(&mut element) == from {
+            *n(&mut element) = 9;
+        }
+        element
+    };
+    match change {
+        0 => row.0.n += 1,
+        1 => *n(&mut row.0.v) += 1,
+        2 => row.1.retain_mut(|it| *n(it) != 1),
+        3 => row.2.retain(|it| *n(&mut it.clone()) != 1),
+        4 => row.3.extend([renumber(T::default(), 0)]),
+        5 => *n(&mut row.0.v) = 0,
+        6 => row.1 = row.1.drain(..).map(|it| renumber(it, 1)).collect(),
+        _ => row.3 = row.3.drain().map(|it| renumber(it, 1)).collect(),
+    }
+}
+
 fn array(numbers: impl IntoIterator<Item = u32>, element: &str) -> String {
     let elements = numbers.into_iter().map(|number| element.replace('#', &number.to_string()));
     format!("[{}]", Vec::from_iter(elements).join(","))
@@ -234,6 +371,8 @@ fn array(numbers: impl IntoIterator<Item = u32>, element: &str) -> String {
 fn large_and_deep_values_merge_within_the_limits() {
     let [stored, new, merged] = ["{old:#,x:#}", "{a:#}", "{a:#,x:#}"].map(|it| array(0..2000, it));
     assert_merges::<Vec<Item>>(&[[&stored, &new, &merged]]);
+    let [stored, new] = ["{n:#,v:Pink}", "{n:#}"].map(|it| array(0..2000, it));
+    assert_merges::<HashSet<Sparse<Shade>>>(&[[&stored, &new, &stored]]);
     let deep = format!("{{a:1,x:{}{}}}", "[".repeat(5000), "]".repeat(5000));
     assert_merges::<Item>(&[[&deep, "{a:1}", &deep]]);
 
@@ -243,6 +382,25 @@ fn large_and_deep_values_merge_within_the_limits() {
 }
 
 proptest! {
+    #[test]
+    fn an_old_version_changes_only_what_it_edits(
+        v in newer(),
+        list in prop::collection::vec(newer(), 0..5),
+        change in 0..8_u8,
+    ) {
+        let (sorted, hashed) = (list.iter().cloned().collect(), list.iter().cloned().collect());
+        let mut row: Row<Newer> = (Sparse { n: 0, v }, list, sorted, hashed);
+        let stored = write(row.clone()).unwrap();
+        let mut old: Row<Sparse<Shade>> = decode("", &stored).unwrap();
+        let has_unknown = decode::<Row<Newer>>("", &write(old.clone()).unwrap()).unwrap() != row;
+        edit(&mut old, change, |it| &mut it.n);
+        edit(&mut row, change, |it| &mut it.n);
+        match keep_unknown_fields::<Row<Sparse<Shade>>>(&stored, write(old).unwrap()) {
+            Ok(merged) => prop_assert_eq!(decode::<Row<Newer>>("", &merged).unwrap(), row),
+            Err(error) => prop_assert!(has_unknown && change >= 5, "{error}"),
+        }
+    }
+
     #[test]
     fn equal_maps_have_equal_bytes_and_read_back(entries: [(i128, (u128, f32, f64, char)); 4]) {
         let json = write(HashMap::from(entries)).unwrap();

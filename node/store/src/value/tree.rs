@@ -45,6 +45,10 @@ impl<'a> Tree<'a> {
         self.text.starts_with('[')
     }
 
+    pub fn is_scalar(&self) -> bool {
+        !self.is_object() && !self.is_array()
+    }
+
     /// Returns a hash of the contents. It ignores order, because that of a `HashSet` is random.
     pub fn digest(&self) -> u64 {
         self.partial_digest(0, &mut |_| true)
@@ -52,7 +56,7 @@ impl<'a> Tree<'a> {
 
     /// Like `digest`, but omits each field unless `includes` accepts the hash of its path.
     pub fn partial_digest(&self, path: u64, includes: &mut impl FnMut(u64) -> bool) -> u64 {
-        if !self.text.starts_with(['{', '[']) {
+        if self.is_scalar() {
             return hash((path, self.text));
         }
         let mut sum = 0_u64;

@@ -8,17 +8,20 @@
 //!
 //! A scalar that decoding changed and the application did not is a candidate too. That keeps a variant
 //! which `#[serde(other)]` reads as its fallback.
+//!
+//! One rule covers every stored part without a counterpart in the new JSON: if it contains anything
+//! unknown and the application has not removed it, it is put back, or else the write is refused.
 
-use std::any::type_name;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
+use std::ptr;
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::probe::{Probe, Renaming, UNKNOWN_NAME};
+use super::probe::{Name, Probe, round_trip};
 use super::tree::{Tree, hash, span};
 use super::{elements, within_limit};
 use crate::{Code, Error, Result};
@@ -28,41 +31,33 @@ pub(crate) fn keep_unknown_fields<T>(stored: &[u8], new: Bytes) -> Result<Bytes>
 where
     T: DeserializeOwned + Serialize,
 {
-    let probe = Probe::new::<T>();
-    let Some(known) = (probe.round_trip)(stored).filter(|known| known.as_bytes() != stored) else {
+    // The common case ends here: the type writes exactly what it has read.
+    let Some(known) = round_trip::<T>(stored).ok().filter(|known| known.as_bytes() != stored)
+    else {
         return Ok(new);
     };
     let [Ok(stored), Ok(known), Ok(tree)] = [stored, known.as_bytes(), &new].map(Tree::parse)
     else {
         return Ok(new.clone());
     };
-    let (groups, renamings) = Default::default();
-    let mut merge = Merge { probe, known: known.text, groups, renamings };
-    merge.visit([&stored, &known, &tree], 0, false)?;
+    let digest = known.digest();
+    let mut merge = Merge { probe: Probe::new::<T>(stored.text, digest), groups: BTreeMap::new() };
+    if stored.digest() != digest {
+        merge.visit([&stored, &known, &tree], 0)?;
+    }
     if merge.groups.is_empty() {
         return Ok(new.clone());
     }
     let groups = Vec::from_iter(merge.groups.into_values());
-    let (merged, kept) = add_ignored(tree.text, &groups, &mut merge.probe)?;
-    if let Some(candidate) = kept.iter().find(|candidate| candidate.is_ambiguous) {
-        let part = match candidate.edit {
-            Edit::AddField(name) => format!("the field {name:?}"),
-            Edit::AddElement | Edit::Replace => "a variant".to_owned(),
-        };
-        let detail = format!(
-            "value: an array element has {part} that {} does not know, and it is unclear whether \
-            the element was edited or replaced. Give the elements a field `id`, or drop unknown \
-            fields with Transaction::replace",
-            type_name::<T>()
-        );
-        return Err(Error::new(Code::UnexpectedValue, detail));
-    }
+    let merged = add_ignored(tree.text, &groups, &mut merge.probe)?;
     within_limit("value with its unknown fields", merged)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Edit<'a> {
     AddField(&'a str),
+    /// Adds a known field whose object or array has unknown parts.
+    AddSkipped(&'a str),
     AddElement,
     Replace,
 }
@@ -72,8 +67,6 @@ struct Candidate<'a> {
     /// The slice of the new JSON that `value` would be added to, or replace.
     target: &'a str,
     value: &'a str,
-    /// Whether `target` may be another than the one that had the value.
-    is_ambiguous: bool,
 }
 
 impl Candidate<'_> {
@@ -84,121 +77,149 @@ impl Candidate<'_> {
 
     fn text(&self) -> String {
         match self.edit {
-            Edit::AddField(name) => format!("{}:{}", Value::from(name), self.value),
+            Edit::AddField(name) | Edit::AddSkipped(name) => {
+                format!("{}:{}", Value::from(name), self.value)
+            }
             Edit::AddElement | Edit::Replace => self.value.to_owned(),
         }
     }
-
-    /// Returns a text that affects decoding if the type knows the candidate.
-    fn probe_text(&self) -> String {
-        match self.edit {
-            // A struct refuses a known field that occurs twice. A map refuses the value, or changes.
-            Edit::AddField(name) => format!("{0}:[[]],{0}:[[]]", Value::from(name)),
-            // Another spelling of a known value is no reason to refuse the write.
-            Edit::Replace if self.is_ambiguous => Value::from(UNKNOWN_NAME).to_string(),
-            Edit::AddElement | Edit::Replace => self.text(),
-        }
-    }
 }
 
-/// The same part of the stored, the known and the new JSON.
+/// The same part of the stored, the known and the new JSON. Within a field that the known JSON
+/// skips, the new JSON stands in for it.
 type Versions<'a> = [&'a Tree<'a>; 3];
 
-/// The search for candidates. The *shape* of an object, its depth and names, stands in for its type,
-/// so that the number of probes does not grow with the length of an array or map.
+/// The search for candidates.
 struct Merge<'a> {
-    probe: Probe,
-    known: &'a str,
+    probe: Probe<'a>,
     /// The candidates that are kept or dropped together.
     groups: BTreeMap<(Edit<'a>, u64), Vec<Candidate<'a>>>,
-    /// By stored name and shape.
-    renamings: HashMap<(&'a str, u64), Option<Renaming<'a>>>,
 }
 
 impl<'a> Merge<'a> {
-    fn add(&mut self, edit: Edit<'a>, group: u64, [from, to]: [&Tree<'a>; 2], is_ambiguous: bool) {
-        let candidate = Candidate { edit, target: to.text, value: from.text, is_ambiguous };
+    fn add(&mut self, edit: Edit<'a>, group: u64, [from, to]: [&Tree<'a>; 2]) {
+        let candidate = Candidate { edit, target: to.text, value: from.text };
         self.groups.entry((edit, group)).or_default().push(candidate);
     }
 
-    fn visit(&mut self, versions: Versions<'a>, depth: usize, is_ambiguous: bool) -> Result<()> {
+    fn visit(&mut self, versions: Versions<'a>, path: u64) -> Result<()> {
         let [stored, known, new] = versions;
         // A default for null must be written, so that indexes see it.
-        if stored.text == known.text || stored.text == "null" {
+        if stored.text == known.text
+            || stored.text == "null"
+            || (ptr::eq(known, new) && !self.probe.has_unknown(stored, None, path)?)
+        {
             return Ok(());
         }
         if known.is_object() && new.is_object() {
-            self.visit_object(versions, depth, is_ambiguous)?;
-        } else if known.is_array() && new.is_array() {
-            self.visit_array(versions, depth, is_ambiguous)?;
-        } else if known.text == new.text {
-            let group = hash((depth, new.text, is_ambiguous));
-            self.add(Edit::Replace, group, [stored, new], is_ambiguous);
+            self.visit_object(versions, path)?;
+        } else if versions.iter().all(|it| it.is_array()) {
+            self.visit_array(versions, path)?;
+        } else if known.text == new.text && !known.is_array() {
+            self.add(Edit::Replace, hash((path, new.text)), [stored, new]);
         }
         Ok(())
     }
 
-    fn visit_object(
-        &mut self,
-        [stored, known, new]: Versions<'a>,
-        depth: usize,
-        is_ambiguous: bool,
-    ) -> Result<()> {
-        let names = known.fields.keys().map(String::as_str);
-        let added = Vec::from_iter(
-            names.filter(|it| !stored.fields.contains_key(*it) && new.fields.contains_key(*it)),
-        );
-        let shape = hash((depth, Vec::from_iter(new.fields.keys()), &added));
+    fn visit_object(&mut self, [stored, known, new]: Versions<'a>, path: u64) -> Result<()> {
+        let missing = self.probe.missing_names(stored, Some(known), path)?;
+        let names = known.fields.keys().chain(new.fields.keys()).map(String::as_str);
+        let added = Vec::from_iter(names.filter(|it| !stored.fields.contains_key(*it)));
+        let shape = hash((path, Vec::from_iter(new.fields.keys())));
         for (name, field) in &stored.fields {
-            let mut name = name.as_str();
-            if !added.is_empty() && !known.fields.contains_key(name) {
-                let renaming = match self.renamings.get(&(name, shape)) {
-                    Some(renaming) => *renaming,
-                    None => self.probe.renaming(self.known, known, (name, field.text), &added)?,
-                };
-                self.renamings.insert((name, shape), renaming);
-                match renaming {
-                    Some(Renaming::Alias(current)) => name = current,
-                    Some(Renaming::Fallback) if known.text == new.text && !is_ambiguous => {
-                        self.add(Edit::Replace, shape, [stored, new], false);
-                        break;
-                    }
-                    Some(Renaming::Fallback) => return Err(unknown_key(name)),
-                    None => {}
+            let kind = missing.get(name.as_str());
+            let current = match kind {
+                None if field.text == known.fields[name].text => continue,
+                Some(Name::Ignored) if !new.fields.contains_key(name) => {
+                    self.add(Edit::AddField(name), shape, [field, new]);
+                    continue;
                 }
+                Some(Name::Fallback) if known.text == new.text && !ptr::eq(known, new) => {
+                    self.add(Edit::Replace, shape, [stored, new]);
+                    break;
+                }
+                Some(Name::Fallback) if is_fallback_removed([stored, known, new]) => continue,
+                Some(Name::Fallback) => return Err(unknown_key(name)),
+                Some(Name::Known) if !self.probe.is_map_or_set(stored, path)? => {
+                    self.probe.current_name(stored, name, &added, path)?
+                }
+                _ => name,
+            };
+            let path = self.probe.field_path(stored, current, path)?;
+            match (known.fields.get(current), new.fields.get(current)) {
+                (known, Some(new)) => self.visit([field, known.unwrap_or(new), new], path)?,
+                (Some(known), None)
+                    if known.is_scalar() || self.probe.omitting_removes(stored, name, path)? => {}
+                (known, None) if !self.probe.has_unknown(field, known, path)? => {}
+                (Some(_), None) => return Err(skipped(&self.probe, name)),
+                (None, None) if field.is_scalar() => {
+                    self.add(Edit::AddField(name), shape, [field, new])
+                }
+                (None, None) => self.add(Edit::AddSkipped(name), shape, [field, new]),
             }
-            match (known.fields.get(name), new.fields.get(name)) {
-                (Some(known), Some(new)) => {
-                    self.visit([field, known, new], depth + 1, is_ambiguous)?;
+        }
+        Ok(())
+    }
+
+    fn visit_array(&mut self, [stored, known, new]: Versions<'a>, path: u64) -> Result<()> {
+        let in_known = elements::after_decoding(stored, &known.elements, path, &mut self.probe)?;
+        let sequence = self.probe.sequence(stored, path)?;
+        let origins = elements::before_editing(&known.elements, &new.elements, sequence);
+        let in_new: HashMap<_, _> = origins.into_iter().zip(&new.elements).collect();
+        let has_added = in_new.contains_key(&None);
+        let mut visited = HashMap::new();
+        for (index, (element, origin)) in stored.elements.iter().zip(in_known).enumerate() {
+            let path = self.probe.element_path(stored, index, path)?;
+            let Some(known) = origin.map(|index| &known.elements[index]) else {
+                if self.probe.has_unknown(element, None, path)? {
+                    self.add(Edit::AddElement, path, [element, new]);
                 }
-                (None, None) => self.add(Edit::AddField(name), shape, [field, new], is_ambiguous),
+                continue;
+            };
+            let mut has_unknown = |part| self.probe.has_unknown(part, Some(known), path);
+            let edited =
+                in_new.get(&origin).filter(|it| !known.is_scalar() || it.text == known.text);
+            match (edited, visited.insert(origin, element)) {
+                (Some(edited), None) => self.visit([element, known, edited], path)?,
+                (Some(_), Some(twin)) if has_unknown(element)? || has_unknown(twin)? => {
+                    self.add(Edit::AddElement, path, [element, new]);
+                }
+                (None, _)
+                    if has_added
+                        && !known.is_scalar()
+                        && !known.fields.contains_key("id")
+                        && has_unknown(element)? =>
+                {
+                    let problem = "it is unclear whether the element was edited or replaced. Give \
+                        the elements a field `id`";
+                    return Err(refusal(&self.probe, "an array element", problem));
+                }
                 _ => {}
             }
         }
         Ok(())
     }
+}
 
-    fn visit_array(
-        &mut self,
-        [stored, known, new]: Versions<'a>,
-        depth: usize,
-        is_ambiguous: bool,
-    ) -> Result<()> {
-        let (in_stored, dropped) = elements::before_decoding(&stored.elements, &known.elements);
-        let in_known = elements::before_editing(&known.elements, &new.elements);
-        let pairs = in_known.iter().enumerate().filter_map(|(new, known)| Some(((*known)?, new)));
-        for (from, to) in pairs.chain(elements::ambiguous(&known.elements, &in_known)) {
-            if let Some(index) = in_stored[from] {
-                let versions = [&stored.elements[index], &known.elements[from], &new.elements[to]];
-                self.visit(versions, depth + 1, is_ambiguous || in_known[to].is_none())?;
-            }
-        }
-        for index in dropped {
-            let group = hash(new.text.as_ptr());
-            self.add(Edit::AddElement, group, [&stored.elements[index], new], is_ambiguous);
-        }
-        Ok(())
-    }
+/// Whether the application has removed the entry that a map's unknown keys were read as.
+fn is_fallback_removed([stored, known, new]: Versions<'_>) -> bool {
+    let mut keys = known.fields.keys().filter(|key| !stored.fields.contains_key(*key)).peekable();
+    new.fields.is_empty()
+        || (keys.peek().is_some() && keys.all(|key| !new.fields.contains_key(key)))
+}
+
+fn refusal(probe: &Probe<'_>, part: &str, problem: &str) -> Error {
+    let detail = format!(
+        "value: {part} contains a field or variant that {} does not know, and {problem}, or drop \
+        unknown fields with Transaction::replace",
+        probe.type_name
+    );
+    Error::new(Code::UnexpectedValue, detail)
+}
+
+fn skipped(probe: &Probe<'_>, name: &str) -> Error {
+    let problem = "its new value is skipped. Remove its skip_serializing_if";
+    refusal(probe, &format!("the field {name:?}"), problem)
 }
 
 fn unknown_key(name: &str) -> Error {
@@ -209,33 +230,31 @@ fn unknown_key(name: &str) -> Error {
     Error::new(Code::UnexpectedValue, detail)
 }
 
-/// Returns `new` with the groups that do not affect decoding, which it finds by bisection, and their
-/// candidates.
-fn add_ignored<'a>(
-    new: &str,
-    groups: &'a [Vec<Candidate<'a>>],
-    probe: &mut Probe,
-) -> Result<(String, Vec<&'a Candidate<'a>>)> {
+/// Returns `new` with the groups that do not affect decoding, which it finds by bisection.
+fn add_ignored(new: &str, groups: &[Vec<Candidate<'_>>], probe: &mut Probe<'_>) -> Result<String> {
     let expected = probe.read(new)?;
     let (mut result, mut kept, mut pending) = (new.to_owned(), Vec::new(), vec![groups]);
     while let Some(groups) = pending.pop() {
         let mut edits: Vec<_> = kept.iter().copied().chain(groups.iter().flatten()).collect();
         edits.sort_by_key(|edit| edit.replaced_span(new).start);
-        let merged = splice(new, &edits, Candidate::text);
-        if probe.read(&splice(new, &edits, Candidate::probe_text))? == expected
-            && probe.read(&merged)? == expected
-            && expected.is_some()
-        {
+        let merged = splice(new, &edits);
+        if expected.is_some() && probe.read(&merged)? == expected {
             (result, kept) = (merged, edits);
         } else if groups.len() > 1 {
             pending.extend(groups.chunks(groups.len().div_ceil(2)).rev());
+        } else if let Edit::AddSkipped(name) = groups[0][0].edit {
+            return Err(skipped(probe, name));
+        } else if groups[0][0].edit == Edit::AddElement {
+            let problem = "it is one of several that the type cannot tell apart. Give the elements \
+                distinct fields `id`";
+            return Err(refusal(probe, "a changed array element", problem));
         }
     }
-    Ok((result, kept))
+    Ok(result)
 }
 
 /// Applies `edits`, which are in the order of their spans. Skips those within a replaced part.
-fn splice<'a>(new: &str, edits: &[&Candidate<'a>], text: fn(&Candidate<'a>) -> String) -> String {
+fn splice(new: &str, edits: &[&Candidate<'_>]) -> String {
     let (mut json, mut copied) = (String::new(), 0);
     for candidate in edits {
         let replaced = candidate.replaced_span(new);
@@ -245,7 +264,7 @@ fn splice<'a>(new: &str, edits: &[&Candidate<'a>], text: fn(&Candidate<'a>) -> S
         if candidate.edit != Edit::Replace && !json.ends_with(['{', '[']) {
             json.push(',');
         }
-        json += &text(candidate);
+        json += &candidate.text();
     }
     json + &new[copied..]
 }
