@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fmt::{self, Write};
+use std::fmt;
 use std::ops::Bound;
 
 use axum::Json;
@@ -84,11 +84,19 @@ impl AgeRows {
     }
 
     fn next_chunk(&mut self) -> String {
-        let mut chunk = String::new();
-        for age in self.list.iter_from(self.position).take(CHUNK_BYTES / self.row_bytes()) {
-            let separator = if self.position == 0 { '[' } else { ',' };
-            // Writing to a string cannot fail.
-            let _ = write!(chunk, "{separator}[{},{age}]", self.name);
+        let rows = (self.list.len() - self.position).min(CHUNK_BYTES / self.row_bytes());
+        let mut chunk = String::with_capacity(rows * self.row_bytes() + "]".len());
+        // `write!` takes several times as long per row.
+        for age in self.list.iter_from(self.position).take(rows) {
+            chunk.push_str(if self.position == 0 { "[[" } else { ",[" });
+            chunk.push_str(&self.name);
+            chunk.push(',');
+            for place in [100, 10, 1] {
+                if age >= place || place == 1 {
+                    chunk.push(char::from(b'0' + age / place % 10));
+                }
+            }
+            chunk.push(']');
             self.position += 1;
         }
         if self.is_finished() {
@@ -268,6 +276,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn encodes_every_age_across_chunks() {
+        let ages = Vec::from_iter((0..=AGE_YEARS_MAX).cycle().take(10_000));
+        let mut list = AgeList::empty(1);
+        list.extend(&ages, 1);
+        let mut rows = AgeRows { name: json!("Ada").to_string(), list, position: 0 };
+        let chunks = std::iter::from_fn(|| (!rows.is_finished()).then(|| rows.next_chunk()));
+        let expected = Value::from_iter(ages.iter().map(|age| json!(["Ada", age])));
+        assert_eq!(String::from_iter(chunks), expected.to_string());
+    }
 
     proptest! {
         /// JSON-like input never causes a panic, and any accepted value is within the limits.
