@@ -54,8 +54,9 @@ use crate::{Code, Error, Result, value};
 ///   that `#[serde(other)]` reads as the fallback is treated like an unknown field, until another
 ///   variant is assigned.
 /// - A field that `T` skips is kept if it contains anything unknown. There, a fallback other than
-///   `#[serde(other)]`, such as `#[serde(from = "String")]`, is not detected.
-/// - An element of an array is recognized if it is unchanged, or by its field `id`. Without an `id`,
+///   `#[serde(other)]`, such as `#[serde(from = "String")]`, is not detected. A
+///   `skip_serializing` field may also be kept if it has a fallback or accepts any JSON.
+/// - An element of an array is recognized if it is unchanged, or by a unique field `id`. Without one,
 ///   a changed element of a list is taken for the one that had its index, if none was moved or
 ///   removed, and its first field and half of all its fields are unchanged. In a tuple, the index
 ///   suffices.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::probe::{Probe, Sequence};
-use super::tree::Tree;
+use super::tree::{Tree, hash};
 use crate::Result;
 
 /// Returns the index in `known` of each element of the stored `array`. A set reorders its elements,
@@ -62,15 +62,34 @@ fn id(element: &Tree<'_>) -> Option<u64> {
     element.fields.get("id").map(Tree::digest)
 }
 
+/// Returns a function like `id` that disregards an `id` which several `elements` share.
+pub(super) fn unique_id(elements: &[Tree<'_>]) -> impl Fn(&Tree<'_>) -> Option<u64> {
+    let mut seen = HashSet::new();
+    let shared: HashSet<_> =
+        elements.iter().filter_map(id).filter(|it| !seen.insert(*it)).collect();
+    move |element| id(element).filter(|it| !shared.contains(it))
+}
+
+/// Whether two `elements` differ only in the order of their contents, which digests ignore.
+pub(super) fn has_permutations(elements: &[Tree<'_>]) -> bool {
+    let mut texts = HashMap::new();
+    elements.iter().any(|it| *texts.entry(it.digest()).or_insert(it.text) != it.text)
+}
+
 /// Returns the index in `known` of each element of `new`.
 pub(super) fn before_editing(
     known: &[Tree<'_>],
     new: &[Tree<'_>],
     sequence: Sequence,
+    compares_text: bool,
 ) -> Vec<Option<usize>> {
     let mut pairs = Pairs::new(known, new);
+    let id = unique_id(known);
+    if compares_text {
+        pairs.add_by_key(|element| Some(hash(element.text)));
+    }
     pairs.add_by_key(|element| Some(element.digest()));
-    pairs.add_by_key(id);
+    pairs.add_by_key(&id);
     pairs.add_in_place(|old, new| {
         let unchanged = old.fields.iter().filter(|&(name, field)| {
             new.fields.get(name).is_some_and(|it| it.digest() == field.digest())

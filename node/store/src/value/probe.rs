@@ -1,7 +1,7 @@
 //! Finds out how a type treats a part of its JSON, by decoding variations of it.
 //!
-//! A *path* is a hash of the field names that lead to a part, without indexes and the keys of maps.
-//! It stands in for the part's type, so that a longer array or map needs no more probes.
+//! A *path* is a hash of the fields and variants that lead to a part, without indexes and the keys of
+//! maps. It stands in for the part's type, so that a longer array or map needs no more probes.
 
 use std::any::type_name;
 use std::collections::HashMap;
@@ -73,6 +73,11 @@ impl<'a> Probe<'a> {
 
     /// Returns the digest of what the type reads, or `None` if it refuses `json`.
     pub fn read(&mut self, json: &str) -> Result<Option<u64>> {
+        let known = self.decode(json)?.ok();
+        Ok(known.and_then(|known| Some(Tree::parse(known.as_bytes()).ok()?.digest())))
+    }
+
+    fn decode(&mut self, json: &str) -> Result<serde_json::Result<String>> {
         self.probed_bytes += json.len();
         if self.probed_bytes > PROBED_BYTES_MAX {
             let detail = format!(
@@ -82,8 +87,14 @@ impl<'a> Probe<'a> {
             );
             return Err(Error::new(Code::BodyTooLarge, detail));
         }
-        let known = (self.round_trip)(json.as_bytes()).ok();
-        Ok(known.and_then(|known| Some(Tree::parse(known.as_bytes()).ok()?.digest())))
+        let result = (self.round_trip)(json.as_bytes());
+        // Decoding stops at an error.
+        if let Err(error) = &result
+            && error.line() == 1
+        {
+            self.probed_bytes -= json.len().saturating_sub(error.column());
+        }
+        Ok(result)
     }
 
     fn replacing(&self, part: &Tree<'_>, json: &str) -> String {
@@ -117,6 +128,49 @@ impl<'a> Probe<'a> {
             return Ok(false);
         }
         self.cached(("repeats", path, part.is_object()), |it| it.reads_alike(part, &repeated(part)))
+    }
+
+    /// Adds the variant of `object` to its path, because variants may give a name different types.
+    /// Also returns the names of its tags.
+    pub fn variant_path<'t>(
+        &mut self,
+        object: &'t Tree<'_>,
+        mut path: u64,
+    ) -> Result<(u64, Vec<&'t str>)> {
+        let (fields, mut tags) = (&object.fields, Vec::new());
+        if !(1..=STRUCT_FIELDS_MAX).contains(&fields.len()) || self.is_map_or_set(object, path)? {
+            return Ok((path, tags));
+        }
+        if self.fails_with(object, "[[]]", "untagged enum", path)? {
+            return Ok((hash((path, Vec::from_iter(fields.keys()))), tags));
+        }
+        for (name, field) in fields.iter().filter(|it| it.1.text.starts_with('"')) {
+            let field_path = hash((path, name));
+            // An adjacent tag is read like any other enum, but has only its content beside it.
+            if self.fails_with(field, "true", "variant identifier", field_path)?
+                || (fields.len() == 2
+                    && fields.values().any(|it| !it.is_scalar())
+                    && self.fails_with(object, "true", "adjacently tagged", path)?)
+            {
+                path = hash((field_path, field.text));
+                tags.push(name.as_str());
+            }
+        }
+        Ok((path, tags))
+    }
+
+    /// Whether `json` in place of `part` causes an error that contains `message`.
+    fn fails_with(
+        &mut self,
+        part: &Tree<'_>,
+        json: &str,
+        message: &str,
+        path: u64,
+    ) -> Result<bool> {
+        self.cached((message, path), |probe| {
+            let result = probe.decode(&probe.replacing(part, json))?;
+            Ok(result.is_err_and(|error| error.to_string().contains(message)))
+        })
     }
 
     pub fn field_path(&mut self, object: &Tree<'_>, name: &str, path: u64) -> Result<u64> {
@@ -210,6 +264,7 @@ impl<'a> Probe<'a> {
         if part.text.starts_with('"') {
             return self.is_fallback(part, known, path);
         }
+        let (path, _) = self.variant_path(part, path)?;
         if self.missing_names(part, known, path)?.values().any(|name| *name != Name::Known) {
             return Ok(true);
         }
@@ -222,6 +277,26 @@ impl<'a> Probe<'a> {
         for (index, element) in part.elements.iter().enumerate() {
             let path = self.element_path(part, index, path)?;
             if self.has_unknown(element, known.and_then(|it| it.elements.get(index)), path)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether a field or element of `part` is a set, at any depth.
+    pub fn contains_set(&mut self, part: &Tree<'_>, path: u64) -> Result<bool> {
+        let (path, _) = self.variant_path(part, path)?;
+        let mut children = Vec::new();
+        for (name, field) in &part.fields {
+            children.push((field, self.field_path(part, name, path)?));
+        }
+        for (index, element) in part.elements.iter().enumerate() {
+            children.push((element, self.element_path(part, index, path)?));
+        }
+        for (child, path) in children {
+            if (child.is_array() && self.is_map_or_set(child, path)?)
+                || self.contains_set(child, path)?
+            {
                 return Ok(true);
             }
         }
@@ -255,8 +330,8 @@ impl<'a> Probe<'a> {
             // Any text reads alike in a `skip_serializing` field too, which must not return. Only
             // the error tells it from the tag of an enum.
             let is_text = known.is_none()
-                && (probe.round_trip)(probe.replacing(string, "true").as_bytes())
-                    .is_err_and(|error| error.to_string().contains("expected a string"));
+                && (probe.fails_with(string, "true", "expected a string", path)?
+                    || probe.fails_with(string, "true", "expected path string", path)?);
             Ok(probe.read_with(string, &unknown)?.is_some() && !is_text)
         })?;
         Ok(has_fallback

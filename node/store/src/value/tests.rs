@@ -277,13 +277,84 @@ fn unknown_parts_of_skipped_fields_are_kept() {
 }
 
 #[test]
+fn variants_may_give_one_name_different_types() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum Internal {
+        A(Sparse<u8>),
+        B { n: u32 },
+        C(Sparse<String>),
+        D(Sparse<Shade>),
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "t", content = "c")]
+    enum Adjacent {
+        A(Sparse<u8>),
+        B { n: u32 },
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Bare {
+        A { a: Sparse<String>, p: u8 },
+        B { a: Sparse<Shade> },
+    }
+    assert_merges::<BTreeMap<String, Internal>>(&[
+        [
+            "{p:{t:A,n:1,v:0},q:{t:B,n:1,v:7}}",
+            "{p:{t:A,n:2},q:{t:B,n:1}}",
+            "{p:{t:A,n:2},q:{t:B,n:1,v:7}}",
+        ],
+        [
+            r#"{p:{t:C,n:1,v:""},q:{t:D,n:1,v:Pink}}"#,
+            "{p:{t:C,n:2},q:{t:D,n:1}}",
+            "{p:{t:C,n:2},q:{t:D,n:1,v:Pink}}",
+        ],
+        [
+            "{p:{t:B,n:1,v:6},q:{t:B,n:1,v:7}}",
+            "{p:{t:A,n:1},q:{t:B,n:1}}",
+            "{p:{t:A,n:1},q:{t:B,n:1,v:7}}",
+        ],
+    ]);
+    assert_merges::<Vec<Adjacent>>(&[[
+        "[{t:A,c:{n:1,v:0}},{t:B,c:{n:1,v:7}}]",
+        "[{t:A,c:{n:1}},{t:B,c:{n:1}}]",
+        "[{t:A,c:{n:1}},{t:B,c:{n:1,v:7}}]",
+    ]]);
+    assert_merges::<Vec<Bare>>(&[[
+        r#"[{a:{n:1,v:""},p:1},{a:{n:1,v:Pink}}]"#,
+        "[{a:{n:1},p:1},{a:{n:1}}]",
+        "[{a:{n:1},p:1},{a:{n:1,v:Pink}}]",
+    ]]);
+    let [stored, new] = ["{t:B,n:#,v:#}", "{t:B,n:#}"].map(|it| array(0..2000, it));
+    assert_merges::<Vec<Internal>>(&[[&stored, &new, &stored]]);
+}
+
+#[test]
+fn similar_elements_are_not_confused() {
+    let stored = "[[Pink,Red],[Red,Grey]]";
+    assert_merges::<Vec<Vec<Shade>>>(&[[stored, "[[Red,Other]]", "[[Red,Grey]]"]]);
+    for _ in 0..32 {
+        assert_merges::<Vec<HashSet<Shade>>>(&[[stored, "[[Other,Red],[Red,Other]]", stored]]);
+    }
+    let twins = "[{id:1,a:1,x:1},{id:1,a:2,x:2}]";
+    assert_refused::<Vec<Item>>(twins, "[{id:1,a:3}]", "edited or replaced");
+    assert_merges::<Vec<Item>>(&[[
+        twins,
+        "[{id:1,a:1},{id:1,a:3}]",
+        "[{id:1,a:1,x:1},{id:1,a:3,x:2}]",
+    ]]);
+}
+
+#[test]
 fn removed_and_read_only_fields_do_not_return() {
     #[derive(Serialize, Deserialize)]
     struct Legacy {
         #[serde(default, skip_serializing, rename = "v")]
         _v: Vec<String>,
+        #[serde(default, skip_serializing, rename = "p")]
+        _p: std::path::PathBuf,
     }
-    assert_merges::<Legacy>(&[["{v:[text],x:1}", "{}", "{x:1}"]]);
+    assert_merges::<Legacy>(&[["{v:[text],p:text,x:1}", "{}", "{x:1}"]]);
     assert_merges::<Sparse<Option<Item>>>(&[["{n:1,v:{a:1,x:1}}", "{n:1}", "{n:1}"]]);
     assert_merges::<Sparse<Vec<Item>>>(&[["{n:1,v:[{a:1,x:1}]}", "{n:1}", "{n:1}"]]);
     assert_merges::<Sparse<HashMap<String, Item>>>(&[["{n:1,v:{p:{a:1,x:1}}}", "{n:1}", "{n:1}"]]);

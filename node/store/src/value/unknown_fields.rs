@@ -122,10 +122,14 @@ impl<'a> Merge<'a> {
     }
 
     fn visit_object(&mut self, [stored, known, new]: Versions<'a>, path: u64) -> Result<()> {
+        let (path, tags) = self.probe.variant_path(stored, path)?;
         let missing = self.probe.missing_names(stored, Some(known), path)?;
         let names = known.fields.keys().chain(new.fields.keys()).map(String::as_str);
         let added = Vec::from_iter(names.filter(|it| !stored.fields.contains_key(*it)));
-        let shape = hash((path, Vec::from_iter(new.fields.keys())));
+        // A newly assigned variant may know a field, which the other objects must not lose with it.
+        let new_tags =
+            Vec::from_iter(tags.iter().map(|tag| new.fields.get(*tag).map(|it| it.text)));
+        let shape = hash((path, new_tags, Vec::from_iter(new.fields.keys())));
         for (name, field) in &stored.fields {
             let kind = missing.get(name.as_str());
             let current = match kind {
@@ -164,7 +168,12 @@ impl<'a> Merge<'a> {
     fn visit_array(&mut self, [stored, known, new]: Versions<'a>, path: u64) -> Result<()> {
         let in_known = elements::after_decoding(stored, &known.elements, path, &mut self.probe)?;
         let sequence = self.probe.sequence(stored, path)?;
-        let origins = elements::before_editing(&known.elements, &new.elements, sequence);
+        // The order within a set may be random, so it must not identify an element.
+        let compares_text = elements::has_permutations(&known.elements)
+            && !self.probe.contains_set(stored, path)?;
+        let id = elements::unique_id(&known.elements);
+        let origins =
+            elements::before_editing(&known.elements, &new.elements, sequence, compares_text);
         let in_new: HashMap<_, _> = origins.into_iter().zip(&new.elements).collect();
         let has_added = in_new.contains_key(&None);
         let mut visited = HashMap::new();
@@ -187,11 +196,11 @@ impl<'a> Merge<'a> {
                 (None, _)
                     if has_added
                         && !known.is_scalar()
-                        && !known.fields.contains_key("id")
+                        && id(known).is_none()
                         && has_unknown(element)? =>
                 {
                     let problem = "it is unclear whether the element was edited or replaced. Give \
-                        the elements a field `id`";
+                        the elements a unique field `id`";
                     return Err(refusal(&self.probe, "an array element", problem));
                 }
                 _ => {}
