@@ -1,0 +1,150 @@
+//! The service on Hearth. It takes the flags of any node.
+
+use std::process::ExitCode;
+
+use axum::extract::Path;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use hearth::{App, Code, Error, Index, Job, Key, Once, Queue, Result, Store, Table};
+use versus_postgres::{PAGE_ROWS, PageRow, Post, SEED_BALANCE, Totals, USERS, new_id};
+
+const AUTHORS: Table<String, i64> = Table::new("authors/");
+const POSTS: Table<Post, i64> = Table::new("posts/");
+const BY_SLUG: Index<Post, i64, String> = POSTS.unique(&["slug"]);
+const BY_TOPIC: Index<Post, i64, i64> = POSTS.index(&["topic"]);
+const ACCOUNTS: Table<i64, i64> = Table::new("accounts/");
+const HOT: Key<i64> = Key::new("hot");
+
+// Purchases are only counted for each buyer, so that the data does not grow with time.
+const PURCHASED: Table<i64, i64> = Table::new("purchased/");
+const CONFIRMED: Table<i64, i64> = Table::new("confirmed/");
+const CONFIRMATIONS: Queue<i64> = Queue::new("confirmations");
+
+fn main() -> ExitCode {
+    let router = Router::new()
+        .route("/empty", get(async || ()))
+        .route("/get/{id}", get(by_id))
+        .route("/insert", post(insert))
+        .route("/page/{topic}", get(page))
+        .route("/transfer/{from}/{to}", post(transfer))
+        .route("/hot", post(hot))
+        .route("/hot-add", post(hot_add))
+        .route("/purchase/{buyer}", post(purchase))
+        .route("/seed/users", post(seed_users))
+        .route("/seed/posts/{start}/{end}", post(seed_posts))
+        .route("/totals", get(totals))
+        .route("/totals/purchases", get(purchase_totals));
+    let mut app = App::new("versus", "0").index(BY_SLUG).index(BY_TOPIC).serve(router);
+    // The other services have no worker, so only the endurance run starts one.
+    if std::env::var_os("VERSUS_WORKER").is_some() {
+        app = app.worker(CONFIRMATIONS, 256, confirm);
+    }
+    app.main()
+}
+
+async fn by_id(store: Store, Path(id): Path<i64>) -> Result<Json<Post>> {
+    Ok(Json(store.get(POSTS.key(id)).await?.ok_or_else(Error::not_found)?.value))
+}
+
+async fn insert(store: Store, Json(post): Json<Post>) -> Result<Json<i64>> {
+    let id = new_id();
+    store.put(POSTS.key(id), &post).if_absent().await?;
+    Ok(Json(id))
+}
+
+async fn page(store: Store, Path(topic): Path<i64>) -> Result<Json<Vec<PageRow>>> {
+    store
+        .transact(async |tx| {
+            let mut rows = Vec::new();
+            for entry in tx.list(BY_TOPIC.equal(topic)).reverse().limit(PAGE_ROWS).await? {
+                let post = entry.value;
+                let author = tx.get(AUTHORS.key(post.author)).await?;
+                rows.push(PageRow { post, author_name: author.ok_or_else(Error::not_found)? });
+            }
+            Ok(Json(rows))
+        })
+        .await
+}
+
+async fn transfer(store: Store, Path((from, to)): Path<(i64, i64)>) -> Result<()> {
+    store
+        .transact(async |tx| {
+            let source = tx.get(ACCOUNTS.key(from)).await?.ok_or_else(Error::not_found)?;
+            let target = tx.get(ACCOUNTS.key(to)).await?.ok_or_else(Error::not_found)?;
+            if source < 1 || from == to {
+                return Err(Error::new(Code::OutOfBounds, "send from another account with funds"));
+            }
+            tx.put(ACCOUNTS.key(from), &(source - 1));
+            tx.put(ACCOUNTS.key(to), &(target + 1));
+            Ok(())
+        })
+        .await
+}
+
+async fn hot(store: Store) -> Result<Json<i64>> {
+    store.update(HOT, |count| Ok(count.unwrap_or(0) + 1)).await.map(Json)
+}
+
+async fn hot_add(store: Store) -> Result<Json<i64>> {
+    store.add(HOT, 1).await.map(Json)
+}
+
+async fn purchase(Path(buyer): Path<i64>, Once(once, ()): Once) -> Result<Json<i64>> {
+    let count = once.transact(buyer, async |tx| {
+        let count = tx.get(PURCHASED.key(buyer)).await?.unwrap_or(0) + 1;
+        tx.put(PURCHASED.key(buyer), &count);
+        tx.enqueue(CONFIRMATIONS, &buyer);
+        Ok(count)
+    });
+    count.await.map(Json)
+}
+
+async fn confirm(job: Job, buyer: i64) -> Result<()> {
+    job.transact(async |tx| {
+        tx.add(CONFIRMED.key(buyer), 1);
+        Ok(())
+    })
+    .await
+}
+
+async fn seed_users(store: Store) -> Result<()> {
+    const BATCH_USERS: i64 = 500;
+    for batch in 0..USERS / BATCH_USERS {
+        let seeded = store.transact(async |tx| {
+            for id in batch * BATCH_USERS..(batch + 1) * BATCH_USERS {
+                tx.put(AUTHORS.key(id), &format!("author {id}"));
+                tx.put(ACCOUNTS.key(id), &SEED_BALANCE);
+            }
+            Ok::<_, Error>(())
+        });
+        seeded.await?;
+    }
+    Ok(())
+}
+
+async fn seed_posts(store: Store, Path((start, end)): Path<(i64, i64)>) -> Result<()> {
+    store
+        .transact(async |tx| {
+            for id in start..end {
+                tx.put(POSTS.key(id), &Post::seed(id));
+            }
+            Ok(())
+        })
+        .await
+}
+
+async fn totals(store: Store) -> Result<Json<Totals>> {
+    Ok(Json(Totals {
+        posts: store.list(POSTS).count().await? as i64,
+        money: sum(&store, ACCOUNTS).await?,
+        hot: store.get(HOT).await?.map_or(0, |entry| entry.value),
+    }))
+}
+
+async fn purchase_totals(store: Store) -> Result<Json<(i64, i64)>> {
+    Ok(Json((sum(&store, PURCHASED).await?, sum(&store, CONFIRMED).await?)))
+}
+
+async fn sum(store: &Store, table: Table<i64, i64>) -> Result<i64> {
+    Ok(store.list(table).await?.iter().map(|entry| entry.value).sum())
+}

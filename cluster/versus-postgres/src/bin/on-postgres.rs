@@ -1,0 +1,164 @@
+//! The service on PostgreSQL. Every statement is prepared, and every route but `/hot` needs one.
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post, put};
+use axum::{Json, Router};
+use deadpool_postgres::{Manager, Pool};
+use serde::{Deserialize, Serialize};
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{NoTls, Row};
+use versus_postgres::{
+    BODY_BYTES, BoxError, PageRow, Post, SEED_AUTHORS, SEED_BALANCE, SEED_POSTS, TOPICS, Totals,
+    USERS, new_id, serve,
+};
+
+const SCHEMA: &str = "
+    create table author (id bigint primary key, name text not null);
+    create table post (id bigint primary key, slug text not null unique, topic bigint not null,
+        author bigint not null, body text not null);
+    create index on post (topic, id);
+    create table account (id bigint primary key, balance bigint not null check (balance >= 0))
+        with (fillfactor = 80);
+    create table hot (id int primary key, n bigint not null);
+    create table age (id bigserial, name text not null,
+        age smallint not null check (age between 0 and 150));
+    create index on age (name, id);";
+
+type Db = State<Pool>;
+type Result<T, E = Failure> = std::result::Result<T, E>;
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let args = Vec::from_iter(std::env::args());
+    let [_, address, connection, pool_size] = args.as_slice() else {
+        return Err("usage: on-postgres ADDRESS CONNECTION_STRING POOL_SIZE".into());
+    };
+    let pool = Pool::builder(Manager::new(connection.parse()?, NoTls)).max_size(pool_size.parse()?);
+    let router = Router::new()
+        .route("/empty", get(async || ()))
+        .route("/get/{id}", get(by_id))
+        .route("/insert", post(insert))
+        .route("/page/{topic}", get(page))
+        .route("/transfer/{from}/{to}", post(transfer))
+        .route("/hot", post(hot))
+        .route("/hot-add", post(hot_add))
+        .route("/age", put(append_age))
+        .route("/age/{name}", get(list_ages))
+        .route("/seed", post(seed))
+        .route("/totals", get(totals))
+        .with_state(pool.build()?);
+    serve(address, router).await
+}
+
+async fn by_id(db: Db, Path(id): Path<i64>) -> Result<Json<Post>> {
+    let sql = "select slug, topic, author, body from post where id = $1";
+    Ok(Json(to_post(query(db, sql, &[&id]).await?.first().ok_or("no such post")?)))
+}
+
+async fn insert(db: Db, Json(post): Json<Post>) -> Result<Json<i64>> {
+    let (id, sql) = (new_id(), "insert into post values ($1, $2, $3, $4, $5)");
+    query(db, sql, &[&id, &post.slug, &post.topic, &post.author, &post.body]).await?;
+    Ok(Json(id))
+}
+
+async fn page(db: Db, Path(topic): Path<i64>) -> Result<Json<Vec<PageRow>>> {
+    // The limit is a literal, so that the generic plan can take it into account.
+    let sql =
+        "select slug, topic, p.author, body, name from post p join author a on a.id = p.author
+        where topic = $1 order by p.id desc limit 20";
+    let rows = query(db, sql, &[&topic]).await?;
+    let rows = rows.iter().map(|row| PageRow { post: to_post(row), author_name: row.get(4) });
+    Ok(Json(rows.collect()))
+}
+
+/// Locks in the order of the IDs to avoid deadlocks, and does nothing unless both accounts exist.
+async fn transfer(db: Db, Path((from, to)): Path<(i64, i64)>) -> Result<()> {
+    let sql = "update account set balance = balance + case id when $1 then -1 else 1 end
+        where id in ($1, $2) and 2 = (select count(*) from
+            (select from account where id in ($1, $2) order by id for no key update) locked)
+        returning id";
+    query(db, sql, &[&from, &to]).await?.first().ok_or("no such account")?;
+    Ok(())
+}
+
+/// The application computes the new value, as with Hearth's `update`.
+async fn hot(db: Db) -> Result<Json<i64>> {
+    let mut client = db.get().await?;
+    let tx = client.transaction().await?;
+    let read = tx.prepare_cached("select n from hot where id = 1 for update").await?;
+    let write = tx.prepare_cached("update hot set n = $1 where id = 1").await?;
+    let count = tx.query_one(&read, &[]).await?.get::<_, i64>(0) + 1;
+    tx.execute(&write, &[&count]).await?;
+    tx.commit().await?;
+    Ok(Json(count))
+}
+
+async fn hot_add(db: Db) -> Result<Json<i64>> {
+    Ok(Json(query(db, "update hot set n = n + 1 where id = 1 returning n", &[]).await?[0].get(0)))
+}
+
+#[derive(Serialize, Deserialize)]
+struct Age {
+    name: String,
+    age: i16,
+    #[serde(skip_deserializing)]
+    revision: i64,
+}
+
+async fn append_age(db: Db, Json(age): Json<Age>) -> Result<Json<Age>> {
+    let sql = "insert into age (name, age) values ($1, $2) returning id";
+    let revision = query(db, sql, &[&age.name, &age.age]).await?[0].get(0);
+    Ok(Json(Age { revision, ..age }))
+}
+
+async fn list_ages(db: Db, Path(name): Path<String>) -> Result<Response> {
+    let rows = query(db, "select age from age where name = $1 order by id", &[&name]).await?;
+    let ages = Vec::from_iter(rows.iter().map(|row| (&name, row.get::<_, i16>(0))));
+    Ok(Json(ages).into_response())
+}
+
+async fn seed(db: Db) -> Result<()> {
+    let sql = format!(
+        "{SCHEMA}
+        insert into author select i, 'author ' || i from generate_series(0, {USERS} - 1) i;
+        insert into account select i, {SEED_BALANCE} from generate_series(0, {USERS} - 1) i;
+        insert into post
+            select i, 'seed-' || i, i % {TOPICS}, i % {SEED_AUTHORS}, repeat('x', {BODY_BYTES})
+            from generate_series(0, {SEED_POSTS} - 1) i;
+        insert into hot values (1, 0);"
+    );
+    Ok(db.get().await?.batch_execute(&sql).await?)
+}
+
+async fn totals(db: Db) -> Result<Json<Totals>> {
+    let sql = "select (select count(*) from post), (select sum(balance)::bigint from account), n
+        from hot";
+    let row = &query(db, sql, &[]).await?[0];
+    Ok(Json(Totals { posts: row.get(0), money: row.get(1), hot: row.get(2) }))
+}
+
+async fn query(db: Db, sql: &str, args: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
+    let client = db.get().await?;
+    Ok(client.query(&client.prepare_cached(sql).await?, args).await?)
+}
+
+fn to_post(row: &Row) -> Post {
+    Post { slug: row.get(0), topic: row.get(1), author: row.get(2), body: row.get(3) }
+}
+
+/// Any error. The benchmark expects none, so they all have the same status.
+struct Failure(String);
+
+impl<E: std::fmt::Debug> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self(format!("{error:?}"))
+    }
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        (StatusCode::INTERNAL_SERVER_ERROR, self.0).into_response()
+    }
+}
