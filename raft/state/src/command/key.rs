@@ -32,6 +32,18 @@ enum Storage {
 const _: () = assert!(size_of::<Key>() == 24);
 
 impl Key {
+    /// Joins two parts. A typical key needs no temporary allocation.
+    pub(crate) fn concat(first: &[u8], second: &[u8]) -> Self {
+        match [0; 96].get_mut(..first.len() + second.len()) {
+            Some(buffer) => {
+                buffer[..first.len()].copy_from_slice(first);
+                buffer[first.len()..].copy_from_slice(second);
+                Self::from(&*buffer)
+            }
+            None => [first, second].concat().into(),
+        }
+    }
+
     /// Returns the key as text. Bytes that are not UTF-8 become replacement characters.
     pub fn to_string_lossy(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(self)
@@ -203,11 +215,8 @@ impl KeyRange {
     /// Returns the range of the keys that begin with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         let prefix = prefix.as_ref();
-        let end = prefix.iter().rposition(|byte| *byte < u8::MAX).map(|last| {
-            let mut end = prefix[..=last].to_vec();
-            end[last] += 1;
-            end.into()
-        });
+        let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
+        let end = last.map(|last| Key::concat(&prefix[..last], &[prefix[last] + 1]));
         let start = prefix.into();
         Self { start, end }
     }
@@ -283,7 +292,7 @@ impl KeyRange {
 
 /// Returns the smallest key that sorts after `key`.
 fn successor(key: &[u8]) -> Key {
-    [key, &[0]].concat().into()
+    Key::concat(key, &[0])
 }
 
 #[cfg(test)]
@@ -329,6 +338,15 @@ mod tests {
                 let mut inside = keys.iter().filter(|key| between.contains(key));
                 assert!(inside.all(|key| key.starts_with(&common_prefix)));
             }
+        }
+    }
+
+    #[test]
+    fn parts_of_any_length_are_joined() {
+        let bytes = Vec::from_iter(0..=u8::MAX);
+        for whole in (0..bytes.len()).map(|length| &bytes[..length]) {
+            let (first, second) = whole.split_at(whole.len() / 3);
+            assert_eq!(*Key::concat(first, second), *whole);
         }
     }
 }

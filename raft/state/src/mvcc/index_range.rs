@@ -15,8 +15,9 @@ impl State {
         let tree = self.index_tree(id);
         let mut rest = tree.range(&request.remaining_range());
         let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
+        let mut records = Vec::with_capacity(request.limit.min(rest.len()));
         let mut nth = |n| if request.reverse { rest.nth_back(n) } else { rest.nth(n) };
-        let (mut next, mut records, mut bytes) = (nth(offset), Vec::new(), 0);
+        let (mut next, mut bytes) = (nth(offset), 0);
         while records.len() < request.limit
             && (records.is_empty() || bytes < request.bytes_max)
             && let Some((key, record)) = next

@@ -346,7 +346,10 @@ impl KeyIndex {
 
     /// Returns whether a record in `range` has a revision above `revision`.
     pub(crate) fn has_newer(&self, range: &KeyRange, revision: u64) -> bool {
-        self.has_newer_rank(self.ranks(range), revision)
+        if range.is_single() {
+            return self.get(&range.start).is_some_and(|record| record.revision > revision);
+        }
+        !range.is_empty() && self.has_newer_rank(self.ranks(range), revision)
     }
 
     fn has_newer_rank(&self, Range { mut start, mut end }: Range<usize>, revision: u64) -> bool {

@@ -175,7 +175,7 @@ impl State {
     }
 
     /// Updates all that is derived from `keys`, in which `record` has replaced `old`.
-    pub(super) fn track_change(&mut self, key: &[u8], old: Option<&Record>, record: &Record) {
+    pub(super) fn track_change(&mut self, key: &Key, old: Option<&Record>, record: &Record) {
         // Untrack the old record first. If both records have the same expiry time, the opposite
         // order would remove the new record's entry from the expiry index.
         if let Some(old) = old {
@@ -183,11 +183,10 @@ impl State {
             self.index_trees.remove(key, old, Some(record));
         }
         self.track_record(key, record);
-        // The lookup lets the entries share the allocation of a long key.
-        if !record.encoded_terms().is_empty()
-            && let Some((key, _)) = self.keys.get_key_value(key)
-        {
-            self.index_trees.insert(key, record);
+        if !record.encoded_terms().is_empty() {
+            // The entries share the allocation of a long key, which an overwrite does not replace.
+            let stored = old.and_then(|_| self.keys.get_key_value(key));
+            self.index_trees.insert(stored.map_or(key, |(key, _)| key), record);
         }
     }
 

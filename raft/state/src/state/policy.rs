@@ -147,6 +147,9 @@ impl Policy {
     }
 
     fn covers(&self, binding: &Binding<'_>, action: Action, range: &KeyRange) -> bool {
+        if matches!(binding, Binding::Grant(grant) if grant.prefixes.is_empty()) {
+            return true;
+        }
         // No key is empty.
         let mut next = if range.start.is_empty() { "\0".into() } else { range.start.clone() };
         while let Some(permitted) = self.permitted_range(binding, action, &next) {

@@ -346,7 +346,7 @@ impl Record {
 
     /// Returns the position of the row `key` in index `id`, or `None` if it is not in that index.
     pub fn position(&self, id: IndexId, key: &[u8]) -> Option<Key> {
-        Some([self.term(id)?, key].concat().into())
+        Some(Key::concat(self.term(id)?, key))
     }
 
     /// Creates a record without history. A value above `inline_bytes_max` goes to `importer`.

@@ -108,6 +108,9 @@ impl State {
 
     /// Counts the keys in `range`, without the internal ones, in logarithmic time.
     pub fn count_client_keys(&self, range: &KeyRange) -> u64 {
+        if range.is_single() {
+            return self.client_keys(range).count() as u64;
+        }
         let count = |part| self.keys.count_created(&part, u64::MAX) as u64;
         range.without_internal_keys().into_iter().map(count).sum()
     }
