@@ -32,8 +32,8 @@ impl DeclaredIndexes {
     /// failed its build are exempt, so that the application can correct them.
     pub(crate) fn check_put(&self, store: &RaftStore, key: &str) -> Result<(), Problem> {
         let definitions = self.definitions.read();
-        for index in definitions.iter().filter(|it| it.is_unique() && key.starts_with(it.prefix()))
-        {
+        let unique = definitions.iter().filter(|it| it.is_unique() && key.starts_with(it.prefix()));
+        for index in unique.filter(|index| !store.is_index_ready(index.name())) {
             let view = store.unchecked_view();
             if !is_ready(&view, index) && !view.has_failed_build(index.name(), key) {
                 return Err(Problem::index_unavailable(&view, index.name()));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hearth_state::state::contents::View;
+use hearth_state::state::indexes::Phase;
 use tokio::time::Instant;
 
 use crate::store::errors::ReadError;
@@ -32,6 +33,12 @@ impl RaftStore {
     /// requests, not to serve data.
     pub fn unchecked_view(&self) -> View {
         self.state.view()
+    }
+
+    /// Returns whether the index `name` is ready on this node. Unlike a view, this does not make the
+    /// next writes copy their paths through the trees.
+    pub fn is_index_ready(&self, name: &str) -> bool {
+        self.state.indexes().get(name).is_some_and(|index| index.phase == Phase::Ready)
     }
 
     /// Rejects reads if the node is quarantined.
