@@ -95,6 +95,8 @@ pub struct NodeState {
     pub public: Authorization,
     /// See [`Hosting`].
     pub application_runtime: Handle,
+    /// The runtime of consensus, on which the node was created.
+    pub(crate) runtime: Handle,
     /// Whether the application's setup, or the build of its indexes, has yet to finish.
     pub is_setting_up: AtomicBool,
     pub indexes: DeclaredIndexes,
@@ -155,6 +157,7 @@ impl NodeState {
             application: Authorization::application(hearth_raft::APPLICATION_PRINCIPAL),
             public: Authorization::application("(public)"),
             application_runtime: hosting.runtime,
+            runtime: Handle::current(),
             is_setting_up: AtomicBool::new(false),
             indexes: DeclaredIndexes::default(),
             application_openapi: OnceLock::new(),

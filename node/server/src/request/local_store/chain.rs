@@ -90,8 +90,8 @@ impl Chain {
             std::mem::replace(&mut queue.has_driver, true)
         };
         if !had_driver {
-            // On the handlers' runtime, a slot is passed on without waking another thread.
-            node.application_runtime.spawn(Driver { node: Arc::clone(node), is_done: false }.run());
+            // From another runtime, the first command of a round would get a log entry to itself.
+            node.runtime.spawn(Driver { node: Arc::clone(node), is_done: false }.run());
         }
         match timeout(2 * node.timeouts.request_timeout, slot).await {
             Ok(Ok(Ok(slot))) => Ok(Some(slot)),
@@ -189,8 +189,12 @@ async fn run_round(node: &Arc<NodeState>, store: &RaftStore) {
             return;
         }
     };
-    let submissions = collect(&node.chain, &view, requested).await;
-    drop(view);
+    // On the handlers' runtime, a slot is passed on without waking another thread.
+    let collected = node.application_runtime.spawn(collect(Arc::clone(node), view, requested));
+    let Ok(submissions) = collected.await else {
+        // That runtime has stopped. Any other members proceed alone.
+        return node.chain.0.lock().members.clear();
+    };
     let sends = submissions.into_iter().map(|Submission { reads, send, result, .. }| async move {
         // A command that had to yield would be overtaken.
         let written = unconstrained(send).await;
@@ -207,14 +211,14 @@ async fn run_round(node: &Arc<NodeState>, store: &RaftStore) {
 }
 
 /// Runs the members that began before `view` was `requested`, and returns their commands.
-async fn collect(chain: &Chain, view: &View, requested: Instant) -> Vec<Submission> {
+async fn collect(node: Arc<NodeState>, view: View, requested: Instant) -> Vec<Submission> {
     let (mut submissions, mut pending) = (Vec::new(), Arc::new(PendingWrites::default()));
     let (started, is_round_over) = (Instant::now(), Arc::new(AtomicBool::new(false)));
     while submissions.len() < ROUND_COMMANDS_MAX
         && pending.bytes < ROUND_BYTES_MAX
         && started.elapsed() < ROUND_TIME_MAX
         && !is_round_over.load(Ordering::Relaxed)
-        && let Some(member) = chain.pop(requested)
+        && let Some(member) = node.chain.pop(requested)
     {
         let (submission, mut submitted) = oneshot::channel();
         let is_round_over = Arc::clone(&is_round_over);
@@ -231,7 +235,7 @@ async fn collect(chain: &Chain, view: &View, requested: Instant) -> Vec<Submissi
         if let Some(mut submission) = in_time.map_or_else(|_| submitted.try_recv().ok(), Result::ok)
         {
             for effect in submission.effects.drain(..) {
-                Arc::make_mut(&mut pending).push(view, effect);
+                Arc::make_mut(&mut pending).push(&view, effect);
             }
             submissions.push(submission);
         }
