@@ -112,6 +112,7 @@ pub use hearth_state::types::member_change::{
 };
 pub use hearth_state::types::member_change_error::{ChangeError, Risk};
 pub use hearth_state::types::write_outcome::CommittedWrite;
+pub use hearth_state::value_log::directory::open_value_files_max;
 pub use hearth_state::watch::watcher::{WatchOutcome, Watcher};
 pub use hearth_storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
 pub use hearth_storage::disk::access::{check_writable, restrict_to_owner};

@@ -11,9 +11,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::options::NodeOptions;
 
-/// Descriptors reserved for the state, the log, peer connections and permanently open files. This
-/// is far more than they use.
-const RESERVED_FDS: usize = 192;
+/// Descriptors reserved for the state, the log, peer connections and permanently open files,
+/// besides the value files. This is far more than they use.
+const RESERVED_FDS: usize = 160;
 /// Minimum descriptor limit that a node starts with.
 const FD_LIMIT_MIN: usize = 256;
 
@@ -99,5 +99,5 @@ fn unreserved(limit: usize, admin_listen: Option<&str>) -> anyhow::Result<usize>
         "the file descriptor limit is {limit}, but a node needs at least {limit_min}. Raise the \
          limit (ulimit -n)"
     );
-    Ok(limit - admin - RESERVED_FDS)
+    Ok(limit - admin - RESERVED_FDS - hearth_raft::open_value_files_max(limit))
 }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
 use crate::fs::{self, remove_if_exists};
@@ -20,8 +21,6 @@ use crate::value_log::replicas::Replicas;
 const FILE_PREFIX: &str = "values-";
 /// Maximum number of concurrent reads of values.
 const READS_MAX: usize = 16;
-/// Maximum number of files that stay open between reads.
-const OPEN_FILES_MAX: usize = 32;
 /// A value must fit in one shard. With four, the smallest allowed cache holds the largest value.
 const CACHE_SHARDS: usize = 4;
 /// Memory that a cached value needs in addition to its bytes.
@@ -72,6 +71,12 @@ impl Weighter<CacheKey, Bytes> for ValueWeighter {
     }
 }
 
+/// Returns the number of value files that stay open between reads, in a process with this soft limit.
+/// A read of any other file needs a blocking thread, even if the value is in the page cache.
+pub fn open_value_files_max(descriptor_limit: usize) -> usize {
+    (descriptor_limit / 64).clamp(32, 4096)
+}
+
 /// Returns the name of the value file with this number.
 pub fn file_name(number: u64) -> String {
     format!("{FILE_PREFIX}{number:08}")
@@ -100,12 +105,15 @@ impl ValueDirectory {
             .estimated_items_capacity(entries.unwrap_or(usize::MAX).max(1))
             .build()
             .map_err(io::Error::other)?;
+        let descriptor_limit = getrlimit(Resource::Nofile).current;
+        let descriptor_limit =
+            descriptor_limit.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);
         let (hasher, lifecycle) = (DefaultHashBuilder::default(), DefaultLifecycle::default());
         Ok(Arc::new(Self {
             path: path.to_owned(),
             next_number: AtomicU64::new(last_number + 1),
             cache: Cache::with_options(options, ValueWeighter, hasher, lifecycle),
-            open_files: Cache::new(OPEN_FILES_MAX),
+            open_files: Cache::new(open_value_files_max(descriptor_limit)),
             region_load: Mutex::default(),
             counters: ValueCounters::default(),
             reads: BlockingPool::new(READS_MAX),

@@ -6,8 +6,8 @@
 //! | … | the bytes of the segment |
 //! | … | its [`SegmentIndex`], in a checksummed frame |
 //!
-//! The manifest records the size and hash of the whole file ([`ValueFileV1`]). Only a few files
-//! stay open, so the number of files does not affect the number of descriptors.
+//! The manifest records the size and hash of the whole file ([`ValueFileV1`]). The number of files
+//! that stay open is [bounded](super::directory::open_value_files_max).
 
 use std::collections::BTreeSet;
 use std::fs::File;
