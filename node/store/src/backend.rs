@@ -20,13 +20,16 @@ pub const CONTENT_TYPE: &str = "application/json";
 /// The events of a watch, before they are decoded.
 pub type Changes = BoxStream<'static, Result<Event<Bytes>>>;
 
+/// An entry whose key the caller has already.
+pub type UnnamedEntry = Entry<Bytes, ()>;
+
 /// Returns an entry, which other crates cannot write as a literal.
-pub fn entry(
-    name: String,
+pub fn entry<K>(
+    name: K,
     value: Bytes,
     revision: u64,
     expires_in: Option<Duration>,
-) -> Entry<Bytes> {
+) -> Entry<Bytes, K> {
     Entry { name, value, revision, expires_in }
 }
 
@@ -80,7 +83,7 @@ impl Progress {
 /// attempt like a conflict, and the closure does not see the error.
 pub trait Attempt: Send + Sync {
     /// Reads a key.
-    fn get(&self, key: String) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>>;
+    fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>>;
     /// Reads one page of a range. The request has no revision, and is not local.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
     /// Reads the record of an exactly-once request. The commit then requires that there is none.

@@ -13,7 +13,8 @@ pub(crate) fn member<'a>(json: &'a [u8], name: &str) -> Option<&'a [u8]> {
         let key = take_value(&mut rest)?;
         rest = rest.strip_prefix(b":")?;
         let value = take_value(&mut rest)?;
-        if string(key).is_some_and(|key| key == name) {
+        let may_match = key.len() == name.len() + 2 || key.contains(&b'\\');
+        if may_match && string(key).is_some_and(|key| key == name) {
             found = Some(value);
         }
         if rest == b"}" {
@@ -25,21 +26,24 @@ pub(crate) fn member<'a>(json: &'a [u8], name: &str) -> Option<&'a [u8]> {
 
 /// Advances to the delimiter that follows a value, and returns the value.
 fn take_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (mut depth, mut bytes) = (0_usize, rest.iter().enumerate());
+    let (mut depth, mut end) = (0_usize, 0);
     loop {
-        match bytes.next()? {
-            (end, b':' | b',' | b'}' | b']') if depth == 0 => {
+        match rest.get(end)? {
+            b':' | b',' | b'}' | b']' if depth == 0 => {
                 return rest.split_off(..end).map(<[u8]>::trim_ascii);
             }
-            (_, b'{' | b'[') => depth += 1,
-            (_, b'}' | b']') => depth -= 1,
-            (_, b'"') => {
-                while let (_, b'\\') = bytes.find(|(_, byte)| matches!(byte, b'"' | b'\\'))? {
-                    bytes.next();
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth -= 1,
+            b'"' => loop {
+                end += 1 + memchr::memchr2(b'"', b'\\', rest.get(end + 1..)?)?;
+                if rest[end] == b'"' {
+                    break;
                 }
-            }
+                end += 1;
+            },
             _ => {}
         }
+        end += 1;
     }
 }
 

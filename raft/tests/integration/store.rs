@@ -251,9 +251,9 @@ async fn assert_history(store: &RaftStore, watcher: &mut Watcher, history: &KeyH
             RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::single("k")) };
         let view = store.linearizable_view().await.unwrap();
         let page = store.range(view, request).await.unwrap();
-        let records = page.records.into_iter().map(|(_, record)| record).collect();
+        let records = Vec::from_iter(page.records.into_iter().map(|(_, record)| record));
         let expected: Vec<_> = size.iter().map(|size| vec![b'x'; *size]).collect();
-        assert_eq!(store.read_values(records).await.unwrap(), expected);
+        assert_eq!(store.read_values(&records, true).await.unwrap(), expected);
     }
 }
 

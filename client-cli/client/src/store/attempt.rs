@@ -4,7 +4,6 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hearth_api::encoding::Base64;
 use hearth_store::backend::{
@@ -15,7 +14,7 @@ use tokio::task::JoinSet;
 use super::queue::Turn;
 use super::read_set::{has_revision, is_unchanged};
 use super::snapshot::Snapshot;
-use super::{Code, Entry, Error, RemoteStore, Result, to_range};
+use super::{Code, Error, RemoteStore, Result, to_range};
 use crate::txn::{Op, Txn};
 
 struct RemoteAttempt {
@@ -39,13 +38,13 @@ pub(super) async fn begin(store: Arc<RemoteStore>, progress: Progress) -> Box<dy
 }
 
 impl Attempt for RemoteAttempt {
-    fn get(&self, key: String) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>> {
+    fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<backend::UnnamedEntry>>> {
         Box::pin(async move {
-            let value = run_read(Arc::clone(&self.snapshot).get(key.clone())).await?;
+            let value = run_read(Arc::clone(&self.snapshot).get(key.to_owned())).await?;
             if value.as_ref().is_none_or(|it| it.expires_in.is_none() && it.session.is_none()) {
-                self.without_expiry().insert(key.clone());
+                self.without_expiry().insert(key.to_owned());
             }
-            Ok(value.map(|it| backend::entry(key, it.bytes, it.revision, it.expires_in)))
+            Ok(value.map(|it| backend::entry((), it.bytes, it.revision, it.expires_in)))
         })
     }
 

@@ -97,7 +97,8 @@ impl UnreadPairs {
             true => vec![Bytes::new(); count],
             false => {
                 let records = self.records.as_slice()[..count].iter().map(|it| it.1.clone());
-                store.read_values(records.collect()).await?
+                let records = Vec::from_iter(records);
+                store.read_values(&records, records.len() > 1).await?
             }
         };
         let pairs = values.into_iter().zip(&mut self.records);

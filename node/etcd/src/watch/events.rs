@@ -221,7 +221,8 @@ impl Message {
 
     /// Reads the missing values together, because they are usually neighbours in a file.
     async fn read_values(&mut self, call: &Call) -> Result<(), Error> {
-        let values = call.store().await?.read_values(std::mem::take(&mut self.unread)).await?;
+        let records = std::mem::take(&mut self.unread);
+        let values = call.store().await?.read_values(&records, records.len() > 1).await?;
         for (&(index, is_previous), value) in self.unread_pairs.iter().zip(values) {
             let proto::Event { kv, prev_kv, .. } = &mut self.events[index];
             if let Some(pair) = if is_previous { prev_kv } else { kv } {

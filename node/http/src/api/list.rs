@@ -175,7 +175,8 @@ pub(super) async fn respond_with_page<F: Future<Output = Result<RangePage, Probl
     let values = match request.count_values {
         true => {
             let records = page.records.iter().map(|(_, record)| record.clone());
-            store.read_values(records.collect()).await?
+            let records = Vec::from_iter(records);
+            store.read_values(&records, records.len() > 1).await?
         }
         false => Vec::new(),
     };

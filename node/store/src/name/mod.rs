@@ -161,13 +161,13 @@ impl<P: NamePart> Name for P {
 
 impl<P: NamePart> ToName<P> for P {
     fn append_name(&self, key: &mut String) {
-        key.push_str(&self.to_text());
+        self.append_text(key);
     }
 }
 
 impl<P: NamePart> ToName<P> for &P {
     fn append_name(&self, key: &mut String) {
-        key.push_str(&P::to_text(self));
+        P::append_text(self, key);
     }
 }
 

@@ -30,6 +30,11 @@ pub trait NamePart: Sized + Send + Sync + 'static {
 
     /// Returns the value that has this text, if there is one.
     fn from_text(text: &str) -> Option<Self>;
+
+    #[doc(hidden)]
+    fn append_text(&self, key: &mut String) {
+        key.push_str(&self.to_text());
+    }
 }
 
 macro_rules! impl_as_displayed {
@@ -48,14 +53,23 @@ macro_rules! impl_as_displayed {
 
 impl_as_displayed!(bool, Uuid);
 
+const ZEROS: &str = "0000000000000000000000000000000000000000";
+
 macro_rules! impl_for_integers {
     ($width:literal: $($type:ty),*) => {$(
         impl NamePart for $type {
             fn to_text(&self) -> String {
+                super::key_text::<Self>("", self)
+            }
+
+            fn append_text(&self, key: &mut String) {
                 if (0..).contains(self) {
-                    format!("{:01$}", self, $width)
+                    // `format!` pads one character at a time.
+                    let mut buffer = itoa::Buffer::new();
+                    let digits = buffer.format(*self);
+                    key.extend([&ZEROS[digits.len()..$width], digits]);
                 } else {
-                    format!("-{}", nines_complement(&format!("{:01$}", !self, $width - 1)))
+                    key.extend(["-", &nines_complement(&format!("{:01$}", !self, $width - 1))]);
                 }
             }
 

@@ -48,11 +48,12 @@ impl IndexOverlay {
     }
 
     /// Replaces the position in the name of `entry` with its key.
-    fn row(&self, entry: Entry<Bytes>) -> Result<Entry<Bytes>> {
+    fn row(&self, mut entry: Entry<Bytes>) -> Result<Entry<Bytes>> {
         let key = self.index.row_key(&entry.name).ok_or_else(|| {
             Error::new(Code::Internal, format!("the index {} has an invalid entry", self.index))
         })?;
-        Ok(Entry { name: key.to_owned(), ..entry })
+        entry.name.drain(..entry.name.len() - key.len());
+        Ok(entry)
     }
 
     fn is_unwritten(&self, key: &str) -> bool {
@@ -116,7 +117,7 @@ impl Transaction {
                 {
                     put.clone().apply(key, self.snapshot.get(key).await?)?
                 }
-                Row::Put(key, put) => put.clone().apply(key, None)?,
+                Row::Put(key, put) => put.clone().apply::<()>(key, None)?,
             });
         }
         Ok(entries)

@@ -48,7 +48,10 @@ impl Transaction {
         key: impl Into<Key<T, K>>,
     ) -> Result<Option<T>> {
         let key = key.into().into_text()?;
-        self.get_json(&key).await?.map(|json| decode(&key, &json)).transpose()
+        let Some(json) = self.get_json(&key).await? else { return Ok(None) };
+        let value = decode(&key, &json);
+        self.writes.lock().record_reads([(key, json)]);
+        value.map(Some)
     }
 
     /// Like [`Store::list`](crate::Store::list). An entry that this transaction has written has the
@@ -121,11 +124,11 @@ impl Transaction {
         self.writes.lock().check()?;
         let change = self.writes.lock().change(key);
         let entry = match change {
-            None => self.snapshot.get(key).await?,
+            None => return Ok(self.snapshot.get(key).await?.map(|entry| entry.value)),
             Some(add @ Change::Add(_)) => add.apply(key, self.snapshot.get(key).await?)?,
-            Some(change) => change.apply(key, None)?,
+            Some(change) => change.apply::<()>(key, None)?,
         };
-        Ok(entry.inspect(|entry| self.writes.lock().record_read(entry)).map(|entry| entry.value))
+        Ok(entry.map(|entry| entry.value))
     }
 
     fn put_json(&self, key: Result<String>, json: Result<Bytes>) -> TransactionPut<'_> {

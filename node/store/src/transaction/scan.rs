@@ -90,8 +90,8 @@ impl Source for &Transaction {
             let has_values = request.projection == Projection::Entries;
             let entries = self.scan_range(request, limit).await?;
             if has_values {
-                let mut writes = self.writes.lock();
-                entries.iter().for_each(|entry| writes.record_read(entry));
+                let values = entries.iter().map(|entry| (entry.name.clone(), entry.value.clone()));
+                self.writes.lock().record_reads(values);
             }
             Ok(entries)
         })

@@ -11,7 +11,9 @@ use hearth_api::limits::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::backend::{Attempt, Commit, KeyRange, OnceRequest, Operation, PageRequest};
+use crate::backend::{
+    Attempt, Commit, KeyRange, OnceRequest, Operation, PageRequest, UnnamedEntry,
+};
 use crate::read::{count_of, page_limit};
 use crate::transaction::write_set::check_limit;
 use crate::{Entry, Result};
@@ -32,7 +34,7 @@ pub(super) struct Snapshot {
 
 #[derive(Default)]
 struct ReadSet {
-    keys: BTreeMap<String, Option<Entry<Bytes>>>,
+    keys: BTreeMap<String, Option<UnnamedEntry>>,
     /// The number of keys in each range.
     ranges: BTreeMap<KeyRange, u64>,
     bytes: usize,
@@ -92,11 +94,11 @@ impl Snapshot {
         check_limit("bytes read", reads.bytes, TRANSACTION_READ_BYTES_MAX)
     }
 
-    pub(super) async fn get(&self, key: &str) -> Result<Option<Entry<Bytes>>> {
+    pub(super) async fn get(&self, key: &str) -> Result<Option<UnnamedEntry>> {
         if let Some(entry) = self.reads.lock().keys.get(key) {
             return Ok(entry.clone());
         }
-        let entry = self.read(key, self.attempt.get(key.to_owned())).await?;
+        let entry = self.read(key, self.attempt.get(key)).await?;
         self.charge(key.len() + entry.as_ref().map_or(0, |entry| entry.value.len()))?;
         self.reads.lock().keys.insert(key.to_owned(), entry.clone());
         Ok(entry)

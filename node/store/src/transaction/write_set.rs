@@ -22,10 +22,10 @@ pub(super) enum Change {
 
 impl Change {
     /// Returns the entry that replaces `old`. It has no revision yet.
-    pub(super) fn apply(
+    pub(super) fn apply<K>(
         self,
         key: &str,
-        old: Option<Entry<Bytes>>,
+        old: Option<Entry<Bytes, K>>,
     ) -> Result<Option<Entry<Bytes>>> {
         let (value, expiry) = match self {
             Self::Put(value, expiry) => (value, expiry),
@@ -90,8 +90,8 @@ impl WriteSet {
         })
     }
 
-    pub(super) fn record_read(&mut self, entry: &Entry<Bytes>) {
-        self.read_values.insert(entry.name.clone(), entry.value.clone());
+    pub(super) fn record_reads(&mut self, values: impl IntoIterator<Item = (String, Bytes)>) {
+        self.read_values.extend(values);
     }
 
     /// Returns the current value of `key`, if the closure has read the key.

@@ -35,13 +35,16 @@ impl RaftStore {
     }
 
     /// Returns the values of `records`, in order. The caller must bound their total size. They may
-    /// share their memory. Several values count as a scan, which does not fill the cache.
+    /// share their memory. A read that `is_scan` does not fill the cache.
     ///
     /// # Errors
     /// See [`RaftStore::read_value`].
-    pub async fn read_values(&self, records: Vec<PinnedRecord>) -> Result<Vec<Bytes>, ReadError> {
-        let directory = self.checkpoints.value_directory();
-        read_values(directory, &records, records.len() > 1).await.map_err(read_error)
+    pub async fn read_values(
+        &self,
+        records: &[PinnedRecord],
+        is_scan: bool,
+    ) -> Result<Vec<Bytes>, ReadError> {
+        read_values(self.checkpoints.value_directory(), records, is_scan).await.map_err(read_error)
     }
 
     /// Reads one page of keys from `view`, at its revision or an earlier one. The caller must bound

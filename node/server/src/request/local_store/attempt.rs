@@ -8,8 +8,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hearth_index::IndexDefinition;
 use hearth_raft::{Action, Key, KeyRange, Op, RaftStore, RangePage, RangeRequest, View, once_key};
-use hearth_store::backend::{self, Attempt, Commit, OnceRequest, Page, PageRequest, Progress};
-use hearth_store::{Entry, Result};
+use hearth_store::Result;
+use hearth_store::backend::{
+    self, Attempt, Commit, OnceRequest, Page, PageRequest, Progress, UnnamedEntry,
+};
 
 use crate::request::admission::Work;
 use crate::request::budget::Permit;
@@ -98,26 +100,20 @@ impl LocalAttempt {
         self.caller.authorization.require(&self.caller.node, Action::Read, "key", range).await
     }
 
-    async fn get(&self, key: String) -> Result<Option<Entry<Bytes>>, Problem> {
-        let range = KeyRange::single(&key);
+    async fn get(&self, key: &str) -> Result<Option<UnnamedEntry>, Problem> {
+        let range = KeyRange::single(key);
         self.authorize_read(&range).await?;
         if let Some(slot) = &self.slot {
             if slot.pending.is_unknown(&range) {
                 return Err(slot.defer());
             }
-            if let Some(value) = slot.pending.get(&key) {
+            if let Some(value) = slot.pending.get(key) {
                 self.pending_reads.fetch_add(1, Ordering::Relaxed);
                 self.caller.node.contention.mark_busy(range);
-                return Ok(value.map(|value| backend::entry(key, value, u64::MAX, None)));
+                return Ok(value.map(|value| backend::entry((), value, u64::MAX, None)));
             }
         }
-        let record = self.view.pin(&key);
-        let entry = read_entry(&self.caller, key, record).await?;
-        // The attempt keeps the value. If it kept the reservation too, attempts could deadlock.
-        Ok(entry.map(|mut entry| {
-            entry.value = Bytes::copy_from_slice(&entry.value);
-            entry
-        }))
+        read_entry(&self.caller, (), self.view.pin(key)).await
     }
 
     async fn list(&self, page: PageRequest) -> Result<Page, Problem> {
@@ -251,7 +247,7 @@ impl LocalAttempt {
 }
 
 impl Attempt for LocalAttempt {
-    fn get(&self, key: String) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>> {
+    fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
         Box::pin(async move { Ok(self.get(key).await?) })
     }
 

@@ -26,12 +26,12 @@ pub(super) fn key_text(key: &Key) -> Result<String, Problem> {
     })
 }
 
-pub(super) fn new_entry(
+pub(super) fn new_entry<K>(
     store: &hearth_raft::RaftStore,
-    name: String,
+    name: K,
     record: &PinnedRecord,
     value: Bytes,
-) -> Entry<Bytes> {
+) -> Entry<Bytes, K> {
     let time_left = |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(store.now_ms()));
     backend::entry(name, value, record.revision, record.expires_at_ms().map(time_left))
 }

@@ -10,6 +10,9 @@ use crate::request::local_store::convert::{key_text, new_entry, to_range_request
 use crate::request::local_store::{LocalStore, should_retry};
 use crate::request::problem::Problem;
 
+/// A list of up to this length is probably shown to a user, and read again. Its values are cached.
+const CACHED_LIST_ENTRIES_MAX: usize = 128;
+
 impl LocalStore {
     pub(super) async fn get(
         &self,
@@ -57,14 +60,22 @@ pub(super) async fn read_view(
     Ok(view)
 }
 
-pub(super) async fn read_entry(
+pub(super) async fn read_entry<K>(
     caller: &Caller,
-    key: String,
+    name: K,
     record: Option<PinnedRecord>,
-) -> Result<Option<Entry<Bytes>>, Problem> {
+) -> Result<Option<Entry<Bytes, K>>, Problem> {
     let Some(record) = record else { return Ok(None) };
-    let value = caller.value(&record).await?;
-    Ok(Some(new_entry(caller.store().await?, key, &record, value)))
+    let store = caller.store().await?;
+    let value = match record.try_read() {
+        Some(value) => value,
+        None => {
+            // An attempt keeps the value. If it kept the reservation too, attempts could deadlock.
+            let _reservation = Box::pin(caller.reserve(record.value_bytes())).await?;
+            Box::pin(store.read_value(&record)).await?
+        }
+    };
+    Ok(Some(new_entry(store, name, &record, value)))
 }
 
 /// Returns the memory that [`read_entries`] needs.
@@ -80,16 +91,21 @@ pub(super) async fn read_entries(
     page: RangePage,
 ) -> Result<Page, Problem> {
     let store = caller.store().await?;
+    let (keys, records): (Vec<_>, Vec<_>) = page.records.into_iter().unzip();
     let values = if request.count_values {
-        store.read_values(page.records.iter().map(|it| it.1.clone()).collect()).await?
+        let is_scan =
+            CACHED_LIST_ENTRIES_MAX < if page.has_more { request.limit } else { keys.len() };
+        store.read_values(&records, is_scan).await?
     } else {
-        vec![Bytes::new(); page.records.len()]
+        vec![Bytes::new(); records.len()]
     };
-    let entries = (page.records.iter().zip(values))
-        .map(|((key, record), value)| Ok(new_entry(store, key_text(key)?, record, value)));
+    let mut entries = Vec::with_capacity(keys.len());
+    for ((key, record), value) in keys.iter().zip(&records).zip(values) {
+        entries.push(new_entry(store, key_text(key)?, record, value));
+    }
     Ok(Page {
         revision: page.revision,
-        entries: entries.collect::<Result<_, Problem>>()?,
+        entries,
         has_more: page.has_more,
         count: page.count.unwrap_or_default(),
     })
