@@ -53,9 +53,14 @@ use crate::{Code, Error, Result, value};
 /// - A string or number that the transaction has not changed keeps its stored form. An unknown variant
 ///   that `#[serde(other)]` reads as the fallback is treated like an unknown field, until another
 ///   variant is assigned.
-/// - A field that `T` skips is kept if it contains anything unknown. There, a fallback other than
-///   `#[serde(other)]`, such as `#[serde(from = "String")]`, is not detected. A
-///   `skip_serializing` field may also be kept if it has a fallback or accepts any JSON.
+/// - A field that `skip_serializing_if` omits is kept if it contains anything unknown. A
+///   `skip_serializing` field is dropped, as is one that a hand-written `serialize_struct` omits
+///   without calling `skip_field`.
+/// - Serde does not tell these two attributes apart within an omitted field, or in a struct or variant
+///   that is flattened or has a flattened field. There, a `skip_serializing` field may be kept. With
+///   `flatten`, an omitted hand-written fallback, such as `#[serde(from = "String")]`, may be lost.
+/// - In a value of more than 4,096 bytes, untagged variants must differ in the names or JSON types of
+///   their own fields. Otherwise, a collection that mixes them may lose unknown fields.
 /// - An element of an array is recognized if it is unchanged, or by a unique field `id`. Without one,
 ///   a changed element of a list is taken for the one that had its index, if none was moved or
 ///   removed, and its first field and half of all its fields are unchanged. In a tuple, the index

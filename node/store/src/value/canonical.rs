@@ -3,6 +3,7 @@
 //! Converting to `serde_json::Value` would not do: it turns NaN into null, merges duplicate keys,
 //! widens `f32`, refuses large integers, and sorts only without the feature `preserve_order`.
 
+use std::any::type_name;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::mem;
@@ -12,6 +13,9 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use super::DEPTH_MAX;
 
+/// The field that [`encode_marked`] adds to a struct.
+pub(super) const STRUCT_MARK: &str = "\0struct";
+
 pub(super) struct Encoded {
     pub json: String,
     /// The number of values such as `Some(None)`, which have the same JSON as `None`.
@@ -20,15 +24,24 @@ pub(super) struct Encoded {
 
 pub(super) fn encode<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<Encoded> {
     let nulls_in_some = &Cell::new(0);
-    let context = Context { depth: 0, is_in_some: false, nulls_in_some };
+    let context = Context { depth: 0, is_in_some: false, is_marking: false, nulls_in_some };
     let json = serde_json::to_string(&Canonical(value, context))?;
     Ok(Encoded { json, nulls_in_some: nulls_in_some.get() })
+}
+
+/// Also writes a null for each field that `skip_serializing_if` omits, and [`STRUCT_MARK`] in each
+/// object for which serde reports such fields. With `flatten` it does not.
+pub(super) fn encode_marked<V: Serialize>(value: &V) -> serde_json::Result<String> {
+    let nulls_in_some = &Cell::new(0);
+    let context = Context { depth: 0, is_in_some: false, is_marking: true, nulls_in_some };
+    serde_json::to_string(&Canonical(value, context))
 }
 
 #[derive(Clone, Copy)]
 struct Context<'a> {
     depth: usize,
     is_in_some: bool,
+    is_marking: bool,
     nulls_in_some: &'a Cell<usize>,
 }
 
@@ -65,10 +78,12 @@ macro_rules! forward_scalars {
 }
 
 macro_rules! forward_containers {
-    ($($method:ident($($arg:ident: $type:ty),*) -> $container:ident;)*) => {$(
+    ($($method:ident($($arg:ident: $type:ty),*) -> $container:ident $(, marks $len:ident)?;)*) => {$(
         type $container = Canonical<'a, S::$container>;
 
         fn $method(self, $($arg: $type),*) -> Result<Self::$container, S::Error> {
+            // `serde_json` closes an object of length 0 at once.
+            $(let $len = $len + usize::from(self.1.is_marking);)?
             Ok(Canonical(self.0.$method($($arg),*)?, self.1.nested::<S::Error>()?))
         }
     )*};
@@ -91,11 +106,11 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
         serialize_seq(len: Option<usize>) -> SerializeSeq;
         serialize_tuple(len: usize) -> SerializeTuple;
         serialize_tuple_struct(name: Label, len: usize) -> SerializeTupleStruct;
-        serialize_struct(name: Label, len: usize) -> SerializeStruct;
+        serialize_struct(name: Label, len: usize) -> SerializeStruct, marks len;
         serialize_tuple_variant(name: Label, index: u32, variant: Label, len: usize)
             -> SerializeTupleVariant;
         serialize_struct_variant(name: Label, index: u32, variant: Label, len: usize)
-            -> SerializeStructVariant;
+            -> SerializeStructVariant, marks len;
     }
 
     fn serialize_unit(self) -> Result<S::Ok, S::Error> {
@@ -157,10 +172,19 @@ macro_rules! impl_container {
             where
                 V: Serialize + ?Sized,
             {
+                // A `RawValue` poses as a struct, and accepts no other field.
+                $(self.1.is_marking = self.1.is_marking && !$name.starts_with("$serde_json");)?
                 self.0.$method($($name,)? &Canonical(value, self.1))
             }
 
-            fn end(self) -> Result<S::Ok, S::Error> {
+            $(fn skip_field(&mut self, $name: Label) -> Result<(), S::Error> {
+                if self.1.is_marking { self.0.$method($name, &()) } else { Ok(()) }
+            })?
+
+            #[allow(unused_mut, reason = "only structs are marked")]
+            fn end(mut self) -> Result<S::Ok, S::Error> {
+                $(let $name = STRUCT_MARK;
+                ser::$container::skip_field(&mut self, $name)?;)?
                 self.0.end()
             }
         }
@@ -195,7 +219,11 @@ impl<S: Serializer> ser::SerializeMap for SortedMap<'_, S> {
     }
 
     fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), S::Error> {
-        let json = to_raw_value(&Canonical(value, self.context)).map_err(S::Error::custom)?;
+        // serde buffers a flattened variant in its private `Content`, which forgets skipped fields.
+        let is_marking =
+            self.context.is_marking && !type_name::<V>().ends_with("::content::Content");
+        let context = Context { is_marking, ..self.context };
+        let json = to_raw_value(&Canonical(value, context)).map_err(S::Error::custom)?;
         self.entries.insert(mem::take(&mut self.key), json);
         Ok(())
     }

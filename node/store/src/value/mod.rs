@@ -3,6 +3,7 @@
 mod canonical;
 mod elements;
 mod probe;
+mod skipped;
 #[cfg(test)]
 mod tests;
 mod tree;

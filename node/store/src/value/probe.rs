@@ -6,12 +6,14 @@
 use std::any::type_name;
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::ops::Deref;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::canonical;
+use super::skipped::WritableNames;
 use super::tree::{Tree, hash, span};
 use crate::{Code, Error, Result};
 
@@ -21,11 +23,11 @@ const PROBED_BYTES_MAX: usize = 64 << 20;
 const UNKNOWN_NAME: &str = "\0?";
 /// An object with more fields is assumed to contain a flattened map.
 const STRUCT_FIELDS_MAX: usize = 128;
+/// Up to this size of a value, each untagged object is probed separately, in quadratic time.
+const SEPARATELY_PROBED_BYTES_MAX: usize = 4096;
 
 /// Decodes JSON as a `T`, and encodes it again.
-pub(super) fn round_trip<T: DeserializeOwned + Serialize>(
-    json: &[u8],
-) -> serde_json::Result<String> {
+fn round_trip<T: DeserializeOwned + Serialize>(json: &[u8]) -> serde_json::Result<String> {
     Ok(canonical::encode(&serde_json::from_slice::<T>(json)?)?.json)
 }
 
@@ -54,18 +56,25 @@ pub(super) struct Probe<'a> {
     round_trip: fn(&[u8]) -> serde_json::Result<String>,
     stored: &'a str,
     known_digest: u64,
+    /// Computed on first use.
+    writable: &'a dyn Deref<Target = WritableNames>,
     answers: HashMap<u64, bool>,
     probed_bytes: usize,
 }
 
 impl<'a> Probe<'a> {
-    pub fn new<T: DeserializeOwned + Serialize>(stored: &'a str, known_digest: u64) -> Self {
+    pub fn new<T: DeserializeOwned + Serialize>(
+        stored: &'a str,
+        known_digest: u64,
+        writable: &'a dyn Deref<Target = WritableNames>,
+    ) -> Self {
         let (type_name, answers) = (type_name::<T>(), HashMap::new());
         Self {
             type_name,
             round_trip: round_trip::<T>,
             stored,
             known_digest,
+            writable,
             answers,
             probed_bytes: 0,
         }
@@ -142,7 +151,10 @@ impl<'a> Probe<'a> {
             return Ok((path, tags));
         }
         if self.fails_with(object, "[[]]", "untagged enum", path)? {
-            return Ok((hash((path, Vec::from_iter(fields.keys()))), tags));
+            // Any value may select the variant, but usually the names and JSON types do.
+            let text = (self.stored.len() <= SEPARATELY_PROBED_BYTES_MAX).then_some(object.text);
+            let types = Vec::from_iter(fields.iter().map(|(name, it)| (name, it.json_type())));
+            return Ok((hash((path, text, types)), tags));
         }
         for (name, field) in fields.iter().filter(|it| it.1.text.starts_with('"')) {
             let field_path = hash((path, name));
@@ -251,32 +263,71 @@ impl<'a> Probe<'a> {
         })
     }
 
+    /// Whether the type can write the field `name` that `known` lacks, if that matters and serde tells.
+    pub fn is_writable(
+        &mut self,
+        object: &Tree<'_>,
+        known: &Tree<'_>,
+        name: &str,
+        path: u64,
+    ) -> Result<Option<bool>> {
+        let (field, writable) = (&object.fields[name], self.writable);
+        let is_plain =
+            field.fields.is_empty() && field.elements.is_empty() && !field.text.starts_with('"');
+        if is_plain || known.fields.contains_key(name) {
+            return Ok(None);
+        }
+        let Some(names) = writable.get(&known.text.as_ptr()) else { return Ok(None) };
+        let added = names.iter().map(String::as_str).filter(|it| !object.fields.contains_key(*it));
+        if names.iter().any(|it| it == name) {
+            return Ok(Some(true));
+        }
+        let current = self.current_name(object, name, &Vec::from_iter(added), path)?;
+        Ok((!known.fields.contains_key(current)).then_some(current != name))
+    }
+
     /// Whether `part` contains an unknown field or variant. `known` is what the type writes for it.
+    /// `is_skipped` says that it is certainly within a field that `skip_serializing_if` omits.
     pub fn has_unknown(
         &mut self,
         part: &Tree<'_>,
         known: Option<&Tree<'_>>,
+        is_skipped: bool,
         path: u64,
     ) -> Result<bool> {
         if known.is_some_and(|known| known.digest() == part.digest()) {
             return Ok(false);
         }
         if part.text.starts_with('"') {
-            return self.is_fallback(part, known, path);
+            return self.is_fallback(part, is_skipped || known.is_some(), path);
         }
         let (path, _) = self.variant_path(part, path)?;
         if self.missing_names(part, known, path)?.values().any(|name| *name != Name::Known) {
             return Ok(true);
         }
         for (name, field) in &part.fields {
+            let is_skipped = match known {
+                Some(known) => self.is_writable(part, known, name, path)? == Some(true),
+                None => is_skipped,
+            };
             let path = self.field_path(part, name, path)?;
-            if self.has_unknown(field, known.and_then(|it| it.fields.get(name)), path)? {
+            if self.has_unknown(
+                field,
+                known.and_then(|it| it.fields.get(name)),
+                is_skipped,
+                path,
+            )? {
                 return Ok(true);
             }
         }
         for (index, element) in part.elements.iter().enumerate() {
             let path = self.element_path(part, index, path)?;
-            if self.has_unknown(element, known.and_then(|it| it.elements.get(index)), path)? {
+            if self.has_unknown(
+                element,
+                known.and_then(|it| it.elements.get(index)),
+                is_skipped,
+                path,
+            )? {
                 return Ok(true);
             }
         }
@@ -319,17 +370,12 @@ impl<'a> Probe<'a> {
         Ok(hash((path, (self.sequence(array, path)? == Sequence::Tuple).then_some(index))))
     }
 
-    fn is_fallback(
-        &mut self,
-        string: &Tree<'_>,
-        known: Option<&Tree<'_>>,
-        path: u64,
-    ) -> Result<bool> {
+    fn is_fallback(&mut self, string: &Tree<'_>, is_writable: bool, path: u64) -> Result<bool> {
         let unknown = Value::from(UNKNOWN_NAME).to_string();
-        let has_fallback = self.cached(("enum", path, known.is_some()), |probe| {
+        let has_fallback = self.cached(("enum", path, is_writable), |probe| {
             // Any text reads alike in a `skip_serializing` field too, which must not return. Only
             // the error tells it from the tag of an enum.
-            let is_text = known.is_none()
+            let is_text = !is_writable
                 && (probe.fails_with(string, "true", "expected a string", path)?
                     || probe.fails_with(string, "true", "expected path string", path)?);
             Ok(probe.read_with(string, &unknown)?.is_some() && !is_text)

@@ -330,6 +330,86 @@ fn variants_may_give_one_name_different_types() {
 }
 
 #[test]
+fn untagged_variants_may_have_the_same_names() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Bare<P> {
+        A { a: Sparse<String>, p: u8 },
+        B { a: Sparse<Shade>, p: P },
+        C { a: Flat<()>, p: String },
+    }
+    let new = "[{a:{n:1},p:1},{a:{n:1},p:300}]";
+    let stored = r#"[{a:{n:1,v:""},p:1},{a:{n:1,v:""},p:300}]"#;
+    assert_merges::<Vec<Bare<u32>>>(&[[stored, new, &stored.replacen(r#",v:"""#, "", 1)]]);
+    let [stored, new, merged] = [
+        r#"{a:{n:#,v:""},p:1},{a:{n:#,v:7},p:q}"#,
+        "{a:{n:#},p:1},{a:{n:#},p:q}",
+        "{a:{n:#},p:1},{a:{n:#,v:7},p:q}",
+    ]
+    .map(|it| array(0..250, it));
+    assert_merges::<Vec<Bare<u32>>>(&[[&stored, &new, &merged]]);
+}
+
+#[derive(Serialize, Deserialize, Default, PartialEq, Eq, Hash)]
+#[serde(from = "String")]
+enum Manual {
+    Red,
+    #[default]
+    Other,
+}
+
+impl From<String> for Manual {
+    fn from(name: String) -> Self {
+        if name == "Red" { Self::Red } else { Self::Other }
+    }
+}
+
+#[test]
+fn a_skipped_hand_written_fallback_is_kept() {
+    assert_merges::<Sparse<Manual>>(&[
+        ["{n:1,v:Pink}", "{n:2}", "{n:2,v:Pink}"],
+        ["{n:1,was:Pink}", "{n:2}", "{n:2,was:Pink}"],
+        ["{n:1,v:Pink}", "{n:1,v:Red}", "{n:1,v:Red}"],
+        ["{n:1,v:Red}", "{n:1}", "{n:1}"],
+    ]);
+    assert_merges::<Sparse<Sparse<Manual>>>(&[
+        ["{n:1,v:{n:0,v:Pink}}", "{n:2}", "{n:2,v:{n:0,v:Pink}}"],
+        ["{n:1,v:{n:0,v:Pink}}", "{n:1,v:{n:1}}", "{n:1,v:{n:1,v:Pink}}"],
+    ]);
+    assert_refused::<Sparse<Sparse<Manual>>>("{n:1,v:{n:1,v:Pink}}", "{n:1}", "skipped");
+    let [stored, new] = ["{n:#,v:Pink}", "{n:#}"].map(|it| format!("[1,{}]", array(0..2000, it)));
+    assert_merges::<(Box<RawValue>, HashSet<Sparse<Manual>>)>(&[[&stored, &new, &stored]]);
+}
+
+#[test]
+fn a_read_only_field_does_not_return_whatever_its_type() {
+    #[derive(Serialize, Deserialize)]
+    struct Legacy<T> {
+        #[serde(default, skip_serializing, rename = "v")]
+        _v: T,
+    }
+    assert_merges::<Legacy<Value>>(&[["{v:{a:text},x:1}", "{}", "{x:1}"]]);
+    assert_merges::<(Legacy<Shade>, Sparse<Shade>)>(&[[
+        "[{v:Pink},{n:1,v:Pink}]",
+        "[{},{n:2}]",
+        "[{},{n:2,v:Pink}]",
+    ]]);
+    assert_merges::<Flat<Legacy<String>>>(&[["{n:1,v:text}", "{n:2}", "{n:2}"]]);
+}
+
+#[test]
+fn a_flattened_field_is_not_taken_for_read_only() {
+    #[derive(Serialize, Deserialize)]
+    enum External {
+        A {
+            #[serde(default, skip_serializing_if = "is_default")]
+            v: Shade,
+        },
+    }
+    assert_merges::<Flat<External>>(&[["{A:{v:Pink},n:1}", "{A:{},n:2}", "{A:{v:Pink},n:2}"]]);
+}
+
+#[test]
 fn similar_elements_are_not_confused() {
     let stored = "[[Pink,Red],[Red,Grey]]";
     assert_merges::<Vec<Vec<Shade>>>(&[[stored, "[[Red,Other]]", "[[Red,Grey]]"]]);

@@ -12,6 +12,7 @@
 //! One rule covers every stored part without a counterpart in the new JSON: if it contains anything
 //! unknown and the application has not removed it, it is put back, or else the write is refused.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::ptr;
@@ -21,9 +22,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::probe::{Name, Probe, round_trip};
+use super::probe::{Name, Probe};
+use super::skipped::writable_names;
 use super::tree::{Tree, hash, span};
-use super::{elements, within_limit};
+use super::{canonical, elements, within_limit};
 use crate::{Code, Error, Result};
 
 /// Returns `new` with the parts of `stored` that `T` ignores, or unchanged if `stored` is not a `T`.
@@ -31,9 +33,10 @@ pub(crate) fn keep_unknown_fields<T>(stored: &[u8], new: Bytes) -> Result<Bytes>
 where
     T: DeserializeOwned + Serialize,
 {
+    let Ok(value) = serde_json::from_slice::<T>(stored) else { return Ok(new) };
+    let known = canonical::encode(&value).map(|it| it.json);
     // The common case ends here: the type writes exactly what it has read.
-    let Some(known) = round_trip::<T>(stored).ok().filter(|known| known.as_bytes() != stored)
-    else {
+    let Some(known) = known.ok().filter(|known| known.as_bytes() != stored) else {
         return Ok(new);
     };
     let [Ok(stored), Ok(known), Ok(tree)] = [stored, known.as_bytes(), &new].map(Tree::parse)
@@ -41,7 +44,9 @@ where
         return Ok(new.clone());
     };
     let digest = known.digest();
-    let mut merge = Merge { probe: Probe::new::<T>(stored.text, digest), groups: BTreeMap::new() };
+    let writable = LazyCell::new(|| writable_names(&value, &known));
+    let probe = Probe::new::<T>(stored.text, digest, &writable);
+    let mut merge = Merge { probe, groups: BTreeMap::new() };
     if stored.digest() != digest {
         merge.visit([&stored, &known, &tree], 0)?;
     }
@@ -107,7 +112,7 @@ impl<'a> Merge<'a> {
         // A default for null must be written, so that indexes see it.
         if stored.text == known.text
             || stored.text == "null"
-            || (ptr::eq(known, new) && !self.probe.has_unknown(stored, None, path)?)
+            || (ptr::eq(known, new) && !self.probe.has_unknown(stored, None, true, path)?)
         {
             return Ok(());
         }
@@ -149,12 +154,20 @@ impl<'a> Merge<'a> {
                 }
                 _ => name,
             };
+            let is_writable =
+                if known.fields.contains_key(current) || new.fields.contains_key(current) {
+                    None
+                } else {
+                    self.probe.is_writable(stored, known, name, path)?
+                };
+            let is_skipped = is_writable.unwrap_or(ptr::eq(known, new));
             let path = self.probe.field_path(stored, current, path)?;
             match (known.fields.get(current), new.fields.get(current)) {
                 (known, Some(new)) => self.visit([field, known.unwrap_or(new), new], path)?,
                 (Some(known), None)
                     if known.is_scalar() || self.probe.omitting_removes(stored, name, path)? => {}
-                (known, None) if !self.probe.has_unknown(field, known, path)? => {}
+                (None, None) if is_writable == Some(false) => {}
+                (known, None) if !self.probe.has_unknown(field, known, is_skipped, path)? => {}
                 (Some(_), None) => return Err(skipped(&self.probe, name)),
                 (None, None) if field.is_scalar() => {
                     self.add(Edit::AddField(name), shape, [field, new])
@@ -180,12 +193,12 @@ impl<'a> Merge<'a> {
         for (index, (element, origin)) in stored.elements.iter().zip(in_known).enumerate() {
             let path = self.probe.element_path(stored, index, path)?;
             let Some(known) = origin.map(|index| &known.elements[index]) else {
-                if self.probe.has_unknown(element, None, path)? {
+                if self.probe.has_unknown(element, None, false, path)? {
                     self.add(Edit::AddElement, path, [element, new]);
                 }
                 continue;
             };
-            let mut has_unknown = |part| self.probe.has_unknown(part, Some(known), path);
+            let mut has_unknown = |part| self.probe.has_unknown(part, Some(known), false, path);
             let edited =
                 in_new.get(&origin).filter(|it| !known.is_scalar() || it.text == known.text);
             match (edited, visited.insert(origin, element)) {
