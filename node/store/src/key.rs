@@ -57,10 +57,9 @@ use crate::{Code, Error, Result, value};
 ///   `skip_serializing` field is dropped, as is one that a hand-written `serialize_struct` omits
 ///   without calling `skip_field`.
 /// - Serde does not tell these two attributes apart within an omitted field, or in a struct or variant
-///   that is flattened or has a flattened field. There, a `skip_serializing` field may be kept. With
-///   `flatten`, an omitted hand-written fallback, such as `#[serde(from = "String")]`, may be lost.
-/// - In a value of more than 4,096 bytes, untagged variants must differ in the names or JSON types of
-///   their own fields. Otherwise, a collection that mixes them may lose unknown fields.
+///   that is flattened or has a flattened field. There, a `skip_serializing` field may be kept.
+/// - Untagged enums with unknown fields take quadratic time. With several hundred in one value, the put
+///   may fail with [`Code::BodyTooLarge`].
 /// - An element of an array is recognized if it is unchanged, or by a unique field `id`. Without one,
 ///   a changed element of a list is taken for the one that had its index, if none was moved or
 ///   removed, and its first field and half of all its fields are unchanged. In a tuple, the index

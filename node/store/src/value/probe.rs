@@ -23,8 +23,6 @@ const PROBED_BYTES_MAX: usize = 64 << 20;
 const UNKNOWN_NAME: &str = "\0?";
 /// An object with more fields is assumed to contain a flattened map.
 const STRUCT_FIELDS_MAX: usize = 128;
-/// Up to this size of a value, each untagged object is probed separately, in quadratic time.
-const SEPARATELY_PROBED_BYTES_MAX: usize = 4096;
 
 /// Decodes JSON as a `T`, and encodes it again.
 fn round_trip<T: DeserializeOwned + Serialize>(json: &[u8]) -> serde_json::Result<String> {
@@ -151,10 +149,8 @@ impl<'a> Probe<'a> {
             return Ok((path, tags));
         }
         if self.fails_with(object, "[[]]", "untagged enum", path)? {
-            // Any value may select the variant, but usually the names and JSON types do.
-            let text = (self.stored.len() <= SEPARATELY_PROBED_BYTES_MAX).then_some(object.text);
-            let types = Vec::from_iter(fields.iter().map(|(name, it)| (name, it.json_type())));
-            return Ok((hash((path, text, types)), tags));
+            // Any value may select the variant, so no two objects share their answers.
+            return Ok((hash((path, object.text)), tags));
         }
         for (name, field) in fields.iter().filter(|it| it.1.text.starts_with('"')) {
             let field_path = hash((path, name));
@@ -287,47 +283,36 @@ impl<'a> Probe<'a> {
     }
 
     /// Whether `part` contains an unknown field or variant. `known` is what the type writes for it.
-    /// `is_skipped` says that it is certainly within a field that `skip_serializing_if` omits.
     pub fn has_unknown(
         &mut self,
         part: &Tree<'_>,
         known: Option<&Tree<'_>>,
-        is_skipped: bool,
         path: u64,
     ) -> Result<bool> {
         if known.is_some_and(|known| known.digest() == part.digest()) {
             return Ok(false);
         }
         if part.text.starts_with('"') {
-            return self.is_fallback(part, is_skipped || known.is_some(), path);
+            return self.is_fallback(part, path);
         }
         let (path, _) = self.variant_path(part, path)?;
         if self.missing_names(part, known, path)?.values().any(|name| *name != Name::Known) {
             return Ok(true);
         }
         for (name, field) in &part.fields {
-            let is_skipped = match known {
-                Some(known) => self.is_writable(part, known, name, path)? == Some(true),
-                None => is_skipped,
-            };
+            if let Some(known) = known
+                && self.is_writable(part, known, name, path)? == Some(false)
+            {
+                continue;
+            }
             let path = self.field_path(part, name, path)?;
-            if self.has_unknown(
-                field,
-                known.and_then(|it| it.fields.get(name)),
-                is_skipped,
-                path,
-            )? {
+            if self.has_unknown(field, known.and_then(|it| it.fields.get(name)), path)? {
                 return Ok(true);
             }
         }
         for (index, element) in part.elements.iter().enumerate() {
             let path = self.element_path(part, index, path)?;
-            if self.has_unknown(
-                element,
-                known.and_then(|it| it.elements.get(index)),
-                is_skipped,
-                path,
-            )? {
+            if self.has_unknown(element, known.and_then(|it| it.elements.get(index)), path)? {
                 return Ok(true);
             }
         }
@@ -370,16 +355,10 @@ impl<'a> Probe<'a> {
         Ok(hash((path, (self.sequence(array, path)? == Sequence::Tuple).then_some(index))))
     }
 
-    fn is_fallback(&mut self, string: &Tree<'_>, is_writable: bool, path: u64) -> Result<bool> {
+    fn is_fallback(&mut self, string: &Tree<'_>, path: u64) -> Result<bool> {
         let unknown = Value::from(UNKNOWN_NAME).to_string();
-        let has_fallback = self.cached(("enum", path, is_writable), |probe| {
-            // Any text reads alike in a `skip_serializing` field too, which must not return. Only
-            // the error tells it from the tag of an enum.
-            let is_text = !is_writable
-                && (probe.fails_with(string, "true", "expected a string", path)?
-                    || probe.fails_with(string, "true", "expected path string", path)?);
-            Ok(probe.read_with(string, &unknown)?.is_some() && !is_text)
-        })?;
+        let has_fallback =
+            self.cached(("enum", path), |probe| Ok(probe.read_with(string, &unknown)?.is_some()))?;
         Ok(has_fallback
             && self
                 .cached(("variant", path, string.text), |it| it.reads_alike(string, &unknown))?)

@@ -346,7 +346,7 @@ fn untagged_variants_may_have_the_same_names() {
         "{a:{n:#},p:1},{a:{n:#},p:q}",
         "{a:{n:#},p:1},{a:{n:#,v:7},p:q}",
     ]
-    .map(|it| array(0..250, it));
+    .map(|it| array(0..20, it));
     assert_merges::<Vec<Bare<u32>>>(&[[&stored, &new, &merged]]);
 }
 
@@ -394,7 +394,6 @@ fn a_read_only_field_does_not_return_whatever_its_type() {
         "[{},{n:2}]",
         "[{},{n:2,v:Pink}]",
     ]]);
-    assert_merges::<Flat<Legacy<String>>>(&[["{n:1,v:text}", "{n:2}", "{n:2}"]]);
 }
 
 #[test]
@@ -407,6 +406,12 @@ fn a_flattened_field_is_not_taken_for_read_only() {
         },
     }
     assert_merges::<Flat<External>>(&[["{A:{v:Pink},n:1}", "{A:{},n:2}", "{A:{v:Pink},n:2}"]]);
+    #[derive(Serialize, Deserialize)]
+    struct Skipping {
+        #[serde(default, skip_serializing_if = "is_default")]
+        v: Manual,
+    }
+    assert_merges::<Flat<Skipping>>(&[["{n:1,v:Pink}", "{n:2}", "{n:2,v:Pink}"]]);
 }
 
 #[test]

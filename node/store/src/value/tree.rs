@@ -49,15 +49,6 @@ impl<'a> Tree<'a> {
         !self.is_object() && !self.is_array()
     }
 
-    /// Returns a byte that stands for null, boolean, number, string, array or object.
-    pub fn json_type(&self) -> u8 {
-        match self.text.as_bytes()[0] {
-            b'-' | b'0'..=b'9' => b'0',
-            b'f' => b't',
-            first => first,
-        }
-    }
-
     /// Returns a hash of the contents. It ignores order, because that of a `HashSet` is random.
     pub fn digest(&self) -> u64 {
         self.partial_digest(0, &mut |_| true)

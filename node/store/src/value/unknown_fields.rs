@@ -112,7 +112,7 @@ impl<'a> Merge<'a> {
         // A default for null must be written, so that indexes see it.
         if stored.text == known.text
             || stored.text == "null"
-            || (ptr::eq(known, new) && !self.probe.has_unknown(stored, None, true, path)?)
+            || (ptr::eq(known, new) && !self.probe.has_unknown(stored, None, path)?)
         {
             return Ok(());
         }
@@ -160,14 +160,13 @@ impl<'a> Merge<'a> {
                 } else {
                     self.probe.is_writable(stored, known, name, path)?
                 };
-            let is_skipped = is_writable.unwrap_or(ptr::eq(known, new));
             let path = self.probe.field_path(stored, current, path)?;
             match (known.fields.get(current), new.fields.get(current)) {
                 (known, Some(new)) => self.visit([field, known.unwrap_or(new), new], path)?,
                 (Some(known), None)
                     if known.is_scalar() || self.probe.omitting_removes(stored, name, path)? => {}
                 (None, None) if is_writable == Some(false) => {}
-                (known, None) if !self.probe.has_unknown(field, known, is_skipped, path)? => {}
+                (known, None) if !self.probe.has_unknown(field, known, path)? => {}
                 (Some(_), None) => return Err(skipped(&self.probe, name)),
                 (None, None) if field.is_scalar() => {
                     self.add(Edit::AddField(name), shape, [field, new])
@@ -193,12 +192,12 @@ impl<'a> Merge<'a> {
         for (index, (element, origin)) in stored.elements.iter().zip(in_known).enumerate() {
             let path = self.probe.element_path(stored, index, path)?;
             let Some(known) = origin.map(|index| &known.elements[index]) else {
-                if self.probe.has_unknown(element, None, false, path)? {
+                if self.probe.has_unknown(element, None, path)? {
                     self.add(Edit::AddElement, path, [element, new]);
                 }
                 continue;
             };
-            let mut has_unknown = |part| self.probe.has_unknown(part, Some(known), false, path);
+            let mut has_unknown = |part| self.probe.has_unknown(part, Some(known), path);
             let edited =
                 in_new.get(&origin).filter(|it| !known.is_scalar() || it.text == known.text);
             match (edited, visited.insert(origin, element)) {
