@@ -178,7 +178,6 @@ async fn duplicates_have_one_effect_across_nodes_and_crashes() {
 #[tokio::test]
 async fn unknown_outcome_is_retryable_only_if_every_write_is_deduplicated() {
     let cases = [("POST /", &["a"][..], true), ("POST /", &[], false), ("PUT /", &["b"], false)];
-    let barrier = Arc::new(Barrier::new(cases.len() + 1));
     async fn slow(barrier: Extension<Arc<Barrier>>, Once(once, ()): Once) -> Result<()> {
         once.transact("", async |tx| {
             barrier.wait().await;
@@ -192,19 +191,22 @@ async fn unknown_outcome_is_retryable_only_if_every_write_is_deduplicated() {
         store.add(SUM, 1).await?;
         slow(barrier, once).await
     }
-    let router = Router::new().route("/", post(slow).put(mixed)).layer(Extension(barrier.clone()));
-    let cluster = start(2, serving(router), &["--request-timeout=5s"]).await;
-    let leader = cluster.leader().await.unwrap();
-    let client = client(&cluster, leader);
-    let requests = join_all(cases.map(|(line, keys, _)| send(&client, line, keys, "")));
-    let outage = within_timeout(async {
-        barrier.wait().await;
-        cluster.partition(&[leader]);
-        barrier.wait().await;
-    });
-    for (reply, case) in tokio::join!(requests, outage).0.iter().zip(cases) {
+    // Each has its own cluster. Behind another's batch, a write might never be proposed.
+    for case @ (line, keys, is_retryable) in cases {
+        let barrier = Arc::new(Barrier::new(2));
+        let router =
+            Router::new().route("/", post(slow).put(mixed)).layer(Extension(barrier.clone()));
+        let cluster = start(2, serving(router), &["--request-timeout=5s"]).await;
+        let leader = cluster.leader().await.unwrap();
+        let client = client(&cluster, leader);
+        let outage = within_timeout(async {
+            barrier.wait().await;
+            cluster.partition(&[leader]);
+            barrier.wait().await;
+        });
+        let (reply, ()) = tokio::join!(send(&client, line, keys, ""), outage);
         assert!(reply.has_code("outcome_unknown"), "{case:?}: {}", reply.text());
-        assert_eq!(reply.json().unwrap()["retryable"], case.2, "{case:?}");
+        assert_eq!(reply.json().unwrap()["retryable"], is_retryable, "{case:?}");
     }
 }
 
