@@ -60,8 +60,10 @@ class Testbed(contextlib.ExitStack):
 
     def __exit__(self, kind, error, traceback):
         if isinstance(error, Exception):
-            log = (self.directory / "log").read_text(errors="replace")
-            print(f"The servers' log ends with:\n{log[-4000:]}", file=sys.stderr)
+            # The servers must stop even if the output is a closed pipe.
+            with contextlib.suppress(OSError):
+                log = (self.directory / "log").read_text(errors="replace")
+                print(f"The servers' log ends with:\n{log[-4000:]}", file=sys.stderr)
         return super().__exit__(kind, error, traceback)
 
     def delay_flushes(self, delay_ms):
