@@ -51,7 +51,7 @@ fn combines_a_prefix_with_bounds_only_if_its_successor_is_not_text() {
 async fn concurrent_reads_share_a_revision_whose_compaction_is_a_conflict() {
     let server = MockServer::start(vec![missing(), rejection(410, "compacted")]).await;
     let attempt = begin(server.client()).await;
-    let (a, b) = tokio::join!(attempt.get("a".into()), attempt.get("b".into()));
+    let (a, b) = tokio::join!(attempt.get("a"), attempt.get("b"));
     assert!(a.unwrap().is_none() && b.unwrap_err().is_conflict());
     assert_eq!(
         server.request_lines(),
@@ -65,7 +65,7 @@ async fn a_read_checks_the_fence() {
     for (fence, expected) in [("a%20b/5", None), ("a%20b/4", Some(Code::LockLost))] {
         let server = MockServer::start(vec![missing(), json(lock)]).await;
         let attempt = begin(server.client().fenced(fence.parse().unwrap())).await;
-        assert_eq!(attempt.get("a".into()).await.err().map(|it| it.code()), expected);
+        assert_eq!(attempt.get("a").await.err().map(|it| it.code()), expected);
         assert_eq!(server.request_lines()[1], "GET /v1/locks/a%20b");
     }
 }
@@ -76,7 +76,7 @@ async fn keeps_a_ttl_on_the_previous_release() {
     let committed = json(r#"{"succeeded":true,"revision":8,"results":[]}"#);
     let server = MockServer::start(vec![missing(), unknown_field(), expiring, committed]).await;
     let attempt = begin(server.client()).await;
-    attempt.get("a".into()).await.unwrap();
+    attempt.get("a").await.unwrap();
     let put =
         |key: &str| Operation::Put { key: key.into(), value: "1".into(), expiry: Expiry::Keep };
     let (keys, operations) = (vec![("a".into(), None)], vec![put("a"), put("b")]);
@@ -152,11 +152,11 @@ async fn a_query_carries_every_earlier_read_and_advances_the_revision() {
     let server =
         MockServer::start(vec![missing(), missing(), page(9, 3), missing(), changed]).await;
     let attempt = begin(server.client()).await;
-    attempt.get("a".into()).await.unwrap();
-    let mut suspended = attempt.get("b".into());
+    attempt.get("a").await.unwrap();
+    let mut suspended = attempt.get("b");
     assert!((&mut suspended).now_or_never().is_none());
     let beyond_the_end = PageRequest { offset: 5, ..index_query() };
-    tokio::try_join!(attempt.list(beyond_the_end), attempt.get("c".into())).unwrap();
+    tokio::try_join!(attempt.list(beyond_the_end), attempt.get("c")).unwrap();
     assert!(attempt.list(index_query()).await.unwrap_err().is_conflict());
 
     assert_eq!(
