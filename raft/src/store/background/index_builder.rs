@@ -24,10 +24,6 @@ use crate::store::leader_router::LeaderRouter;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum pause after a step. A step that takes longer has mostly waited.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// A step gets one row for each such part of its predecessor's latency. A row takes a few
-/// microseconds to apply, so a step delays requests by a fraction of the time of a write.
-const LATENCY_PER_ROW_US: u128 = 50;
-const STEP_ROWS_MIN: usize = 96;
 /// Interval between log messages about the progress.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// A large build leaves the memory quota divided by this to other writes.
@@ -43,16 +39,14 @@ pub(crate) struct IndexBuilder {
 impl IndexBuilder {
     /// Gives each unfinished index one step in turn, so that a small table waits for no large one.
     pub(crate) async fn run(self) {
-        let (mut log_at, mut rows) = (Instant::now(), STEP_ROWS_MIN);
+        let mut log_at = Instant::now();
         loop {
             let mut has_advanced = false;
             let indexes = Arc::clone(&self.state.indexes());
             for index in indexes.iter() {
                 let (started, is_leader) =
                     (Instant::now(), self.router.leadership.borrow().is_leader);
-                if is_leader && self.advance(index, rows).await {
-                    rows = usize::try_from(started.elapsed().as_micros() / LATENCY_PER_ROW_US)
-                        .map_or(usize::MAX, |rows| rows.max(STEP_ROWS_MIN));
+                if is_leader && self.advance(index).await {
                     has_advanced = true;
                     self.log_status(index.definition.name(), &mut log_at);
                     // The pause leaves about half of the time to requests alone.
@@ -66,8 +60,8 @@ impl IndexBuilder {
     }
 
     /// Proposes the next step of `index`, and returns whether one was committed.
-    async fn advance(&self, index: &Index, rows_max: usize) -> bool {
-        let Some(step) = self.next_step(index, rows_max).await else { return false };
+    async fn advance(&self, index: &Index) -> bool {
+        let Some(step) = self.next_step(index).await else { return false };
         let op = Op::AdvanceIndex { name: index.definition.to_string(), step };
         let context = WriteContext { bulk: true, ..WriteContext::default() };
         match Command::encode_with_context(&context, &op) {
@@ -81,11 +75,11 @@ impl IndexBuilder {
         false
     }
 
-    async fn next_step(&self, index: &Index, rows_max: usize) -> Option<IndexStep> {
+    async fn next_step(&self, index: &Index) -> Option<IndexStep> {
         match index.phase {
             Phase::Building { .. } => {
                 let name = index.definition.name();
-                let batch = self.state.with_state(|state| state.next_row_batch(name, rows_max))?;
+                let batch = self.state.with_state(|state| state.next_row_batch(name))?;
                 Some(self.read(batch).await.map_or_else(IndexStep::Fail, IndexStep::Backfill))
             }
             Phase::Dropping => Some(IndexStep::Strip),

@@ -49,16 +49,15 @@ impl RowBatch {
 }
 
 impl State {
-    /// Returns up to `rows_max` rows at the cursor of the index `name`, if it is being built.
-    pub fn next_row_batch(&self, name: &str, rows_max: usize) -> Option<RowBatch> {
+    /// Returns the rows at the cursor of the index `name`, if it is being built.
+    pub fn next_row_batch(&self, name: &str) -> Option<RowBatch> {
         let index = Arc::clone(self.indexes.get(name)?);
         let Phase::Building { cursor, .. } = &index.phase else { return None };
         let range = KeyRange { start: cursor.clone(), ..index.table() };
         let mut rest = self.keys.range(&range);
         let rows_left = rest.len() as u64;
         let (mut keys, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let rows_max = rows_max.min(step_rows_max());
-        for (key, record) in rest.by_ref().take(rows_max).filter(|(key, _)| is_row(key)) {
+        for (key, record) in rest.by_ref().take(step_rows_max()).filter(|(key, _)| is_row(key)) {
             keys.push(key.clone());
             records.push(self.pin_record(key, record));
             bytes += key.len() + record.value_bytes();

@@ -47,7 +47,7 @@ pub(super) fn index_unchanged(name: &str, range: KeyRange, revision: u64, count:
 
 /// Returns what the leader would propose.
 fn next_step(state: &State, name: &str) -> Op {
-    let step = state.next_row_batch(name, usize::MAX).map_or(IndexStep::Strip, |batch| {
+    let step = state.next_row_batch(name).map_or(IndexStep::Strip, |batch| {
         let values = Vec::from_iter(batch.records.iter().map(|it| it.read_uncached().unwrap()));
         IndexStep::Backfill(batch.into_backfill(&values).0)
     });
