@@ -1,8 +1,5 @@
 //! Unsigned LEB128 (DWARF 5, section 7.6): seven bits for each byte, the lowest first.
 
-/// Maximum size of an encoded number.
-pub(super) const BYTES_MAX: usize = 10;
-
 pub(super) fn append(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number.to_le_bytes()[0] | 0x80);

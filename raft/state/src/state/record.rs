@@ -1,6 +1,6 @@
 //! The record stored under a key.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Deref;
@@ -227,10 +227,9 @@ impl Record {
 
     /// Creates a record with the encoded `terms`.
     pub(crate) fn indexed(metadata: Metadata, value: ValueV1<'_>, terms: &[u8]) -> Self {
+        thread_local!(static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
         let Metadata { content_type, revision, address, .. } = metadata;
-        let inline_bytes = if let ValueV1::Inline(bytes) = value { bytes.len() } else { 0 };
-        let other_bytes_max = PACKED_START + 4 * leb128::BYTES_MAX + VALUE_REF_BYTES;
-        let mut slice = Vec::with_capacity(other_bytes_max + inline_bytes + terms.len());
+        let mut slice = BUFFER.take();
         slice.extend_from_slice(&[INLINE, 0]);
         leb128::append(&mut slice, metadata.expires_at_ms.map_or(0, NonZeroU64::get));
         leb128::append(&mut slice, revision.wrapping_sub(metadata.created_revision));
@@ -256,10 +255,12 @@ impl Record {
             }
         }
         slice.extend_from_slice(terms);
-        Self(ThinArc::from_header_and_slice(
-            RecordHeader { content_type, revision, address },
-            &slice,
-        ))
+        let header = RecordHeader { content_type, revision, address };
+        let record = Self(ThinArc::from_header_and_slice(header, &slice));
+        slice.clear();
+        slice.shrink_to(2 * INLINE_VALUE_BYTES_MAX);
+        BUFFER.set(slice);
+        record
     }
 
     fn packed(&self, field: Packed) -> u64 {

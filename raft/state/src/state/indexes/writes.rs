@@ -55,6 +55,9 @@ impl Indexes {
 
     /// Returns the terms of a row with this `value`, and adds the row to `written`.
     pub(crate) fn terms(&self, key: &Key, value: &[u8], written: &mut IndexedRows) -> Terms {
+        if self.0.is_empty() {
+            return Terms::default();
+        }
         let terms = self.maintained(key).filter_map(|index| {
             let term = index.definition.term(value);
             let error = term.as_ref().err().copied();
@@ -71,6 +74,9 @@ impl State {
     /// # Errors
     /// Fails if a row violates a ready index. The caller must then revert the command.
     pub(crate) fn check_indexes(&mut self, changes: &mut Changes) -> Result<(), IndexViolation> {
+        if changes.indexed_rows.is_empty() {
+            return Ok(());
+        }
         let mut failures = BTreeMap::new();
         for ((id, key), (index, error)) in std::mem::take(&mut changes.indexed_rows) {
             let conflict = match error {
