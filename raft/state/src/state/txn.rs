@@ -50,22 +50,17 @@ impl State {
         if let Err(failure) = checked {
             return failed(changes, failure);
         }
-        let mut apply = |state: &mut Self, changes: &mut Changes| -> Result<Reply, Reply> {
-            let mut results = Vec::with_capacity(path.ops.len());
-            for &(index, op) in &path.ops {
-                let result = state.apply_txn_op(changes, op, &mut budget);
-                results.push(result.map_err(|failure| failed(changes, (index, failure)))?);
+        let mut results = Vec::with_capacity(path.ops.len());
+        for &(index, op) in &path.ops {
+            match self.apply_txn_op(changes, op, &mut budget) {
+                Ok(result) => results.push(result),
+                Err(failure) => {
+                    self.revert(changes);
+                    return failed(changes, (index, failure));
+                }
             }
-            Ok(Reply::Txn(Box::new(path.reply(txn, results))))
-        };
-        // A copy for a rollback makes each write copy its path through the tree. An operation that
-        // fails changes nothing itself, so the copy is needed only if one can fail after a write.
-        let from_first_write = path.ops.iter().skip_while(|(_, op)| !op.is_write());
-        if from_first_write.skip(1).any(|(_, op)| can_fail(op)) {
-            self.atomically(changes, apply)
-        } else {
-            apply(self, changes).unwrap_or_else(|reply| reply)
         }
+        Reply::Txn(Box::new(path.reply(txn, results)))
     }
 
     /// Returns the reply to a read-only transaction. Blocks on disk and network I/O if `budget`
@@ -408,22 +403,6 @@ impl State {
             self.put_size_delta(key, INTEGER_BYTES_MAX, COUNTER_CONTENT_TYPE)
         }
     }
-}
-
-/// Returns whether `op` can fail after [`State::check_path`] has passed.
-fn can_fail(op: &TxnOp) -> bool {
-    !matches!(
-        op,
-        TxnOp::Delete { .. }
-            | TxnOp::Put { session: None, .. }
-            | TxnOp::PutKeepingExpiry { .. }
-            | TxnOp::Set {
-                value: Some(_),
-                session: Attachment::Detached,
-                return_previous: false,
-                ..
-            }
-    )
 }
 
 fn parse_integer(value: &[u8]) -> Option<i64> {
