@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hearth_raft::{Condition, Key, KeyRange, LEVEL_10, Predicate, State, Txn};
+use hearth_raft::{Condition, Key, KeyRange, LEVEL_10, Predicate, QUEUE_PREFIX, State, Txn};
 use hearth_store::backend::{Commit, Operation};
 
 use crate::request::local_store::convert::{has_revision, to_range, to_txn_op};
@@ -78,10 +78,47 @@ pub(super) fn keys_read(commit: &Commit) -> Result<Vec<KeyRange>, Problem> {
     commit.keys.iter().map(|(key, _)| Ok(KeyRange::single(key))).chain(ranges).collect()
 }
 
+/// A worker's batch is never bulk for its number of rows. Ordinary writes add the jobs, so a worker
+/// that gave way to them would fall behind for as long as they last.
 pub(super) fn cost(commit: &Commit) -> Cost {
+    let is_move = |key: &String| key.starts_with(QUEUE_PREFIX) && !commit.enqueued.contains(key);
     let costs = commit.operations.iter().map(|operation| match operation {
+        Operation::Put { key, value, .. } if is_move(key) => {
+            Cost::of_bytes(value.len()).0.saturating_sub(1)
+        }
+        Operation::Delete { key } if is_move(key) => 0,
         Operation::Put { value, .. } => Cost::of_bytes(value.len()).0,
         _ => 1,
     });
     Cost(costs.sum())
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_store::backend::Expiry;
+
+    use super::*;
+
+    #[test]
+    fn claims_of_small_jobs_are_not_paced() {
+        for (prefix, is_new, value_bytes, is_bulk) in [
+            (QUEUE_PREFIX, false, 100, false),
+            (QUEUE_PREFIX, false, 5000, true),
+            (QUEUE_PREFIX, true, 100, true),
+            ("rows/", false, 100, true),
+        ] {
+            let mut commit = Commit::default();
+            for job in 0..256 {
+                let (key, value) = (format!("{prefix}new/{job}"), vec![0; value_bytes].into());
+                commit.enqueued.extend(is_new.then(|| key.clone()));
+                commit.operations.push(Operation::Delete { key: format!("{prefix}old/{job}") });
+                commit.operations.push(Operation::Put { key, value, expiry: Expiry::Never });
+            }
+            assert_eq!(
+                cost(&commit) > Cost::ORDINARY_MAX,
+                is_bulk,
+                "{prefix} {is_new} {value_bytes}"
+            );
+        }
+    }
 }
