@@ -24,11 +24,12 @@ pub struct Authorization {
     pub action: Action,
     /// The keys that the whole request reads, and those that it writes, with their fields.
     scopes: [OnceLock<(&'static str, KeyRange)>; 2],
+    is_application: bool,
 }
 
 impl Authorization {
     pub(super) fn new(identity: Arc<Identity>, action: Action) -> Self {
-        Self { identity, action, scopes: Default::default() }
+        Self { identity, action, scopes: Default::default(), is_application: false }
     }
 
     /// Returns the authorization of the application itself, which may read and write every key.
@@ -36,7 +37,13 @@ impl Authorization {
     pub(crate) fn application(name: &str) -> Self {
         let (name, role) = (name.to_owned(), "write".to_owned());
         let principal = Principal::Configured(Grant { name, role, prefixes: Vec::new() });
-        Self::new(Arc::new(Identity { principal, credential: Credential::None }), Action::Write)
+        let identity = Arc::new(Identity { principal, credential: Credential::None });
+        Self { is_application: true, ..Self::new(identity, Action::Write) }
+    }
+
+    /// Returns whether this is an [`Authorization::application`], which no policy restricts.
+    pub(crate) fn is_application(&self) -> bool {
+        self.is_application
     }
 
     /// Returns the name of the principal, unless it is anonymous.

@@ -101,9 +101,11 @@ impl LocalAttempt {
     }
 
     async fn get(&self, key: &str) -> Result<Option<UnnamedEntry>, Problem> {
-        let range = KeyRange::single(key);
-        self.authorize_read(&range).await?;
+        if !self.caller.authorization.is_application() {
+            self.authorize_read(&KeyRange::single(key)).await?;
+        }
         if let Some(slot) = &self.slot {
+            let range = KeyRange::single(key);
             if slot.pending.is_unknown(&range) {
                 return Err(slot.defer());
             }
