@@ -9,9 +9,9 @@ use crate::command::key::Key;
 pub const INDEXES_MAX: u16 = 256;
 /// Maximum number of indexes whose prefixes match one key.
 pub const ROW_INDEXES_MAX: usize = 8;
-/// Maximum number of rows that one [`IndexStep`] changes, which takes a few milliseconds to apply.
+/// Maximum number of rows that one [`IndexStep`] changes, and thus the time that requests wait.
 /// It decides the result of a drop, so a change needs a feature level.
-pub const STEP_ROWS_MAX: usize = 512;
+pub const STEP_ROWS_MAX: usize = 64;
 
 /// A bounded part of the work on an index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
