@@ -88,11 +88,13 @@ pub use hearth_state::command::query::{
 pub use hearth_state::command::reply::{
     Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
 };
+pub use hearth_state::mvcc::key_history::{KeyChange, KeyOutcome};
 pub use hearth_state::mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
 pub use hearth_state::state::ages::AgeList;
 pub use hearth_state::state::auth::StoredToken;
 pub use hearth_state::state::contents::{State, View};
 pub use hearth_state::state::event::{Change, Event, EventId};
+pub use hearth_state::state::history::Removal;
 pub use hearth_state::state::indexes::query::{IndexState, IndexStatus};
 pub use hearth_state::state::jobs::QUEUE_PREFIX;
 pub use hearth_state::state::key_index::{KeyIndex, KeyIter};
@@ -133,6 +135,7 @@ pub use recovery::rejoin::{rejoin, rejoin_if_removed};
 pub use recovery::restore::restore;
 pub use recovery::survivor::{SurvivingNode, SurvivingState};
 pub use store::RaftStore;
+pub use store::api::history::HistoryClock;
 pub use store::errors::{CloseError, OpenError, ReadError, WatchError, WriteError};
 pub use store::leadership_transfer::TRANSFER_TIMEOUT;
 pub use store::options::StoreOptions;

@@ -105,6 +105,7 @@ impl StateMetrics {
 #[derive(Clone)]
 pub(crate) struct HistoryGauges {
     compacted_revision: IntGauge,
+    age_seconds: IntGauge,
     bytes: IntGauge,
     tombstone_bytes: IntGauge,
     files: IntGauge,
@@ -123,6 +124,11 @@ impl HistoryGauges {
                 registry,
                 "hearth_history_compacted_revision",
                 "The oldest revision that can be read, and that a watch can resume after.",
+            )?,
+            age_seconds: gauge(
+                registry,
+                "hearth_history_age_seconds",
+                "Age of the oldest time that can be read, in seconds.",
             )?,
             bytes: gauge(
                 registry,
@@ -174,10 +180,11 @@ impl HistoryGauges {
         })
     }
 
-    pub(crate) fn observe(&self, history: &History, directory: &ValueDirectory) {
+    pub(crate) fn observe(&self, history: &History, age_ms: u64, directory: &ValueDirectory) {
         let files = history.log.files();
         let file_bytes = files.iter().map(|file| file.descriptor().bytes).sum();
         set(&self.compacted_revision, history.compacted_revision);
+        set(&self.age_seconds, age_ms / 1000);
         set(&self.bytes, history.bytes());
         set(&self.tombstone_bytes, history.tombstone_bytes);
         set(&self.files, files.len() as u64);

@@ -2,6 +2,8 @@
 
 mod access;
 mod admin;
+mod backup_download;
+pub(crate) mod history;
 mod idempotent_write;
 #[cfg(test)]
 pub(crate) mod introspection;

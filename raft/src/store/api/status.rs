@@ -128,9 +128,13 @@ impl RaftStore {
         let (applied_index, state_hash) =
             self.state.with_state(|state| (state.applied_index(), state.hash));
         self.gauges.observe(&metrics, applied_index, state_hash);
-        let history = self.state.with_state(|state| state.history.clone());
+        let (history, oldest_ms) = self
+            .state
+            .with_state(|state| (state.history.clone(), state.timeline().oldest_clock_ms()));
+        // The clock of a new cluster is 0 until its first command.
+        let age_ms = if oldest_ms == 0 { 0 } else { self.now_ms().saturating_sub(oldest_ms) };
         let directory = self.checkpoints.value_directory();
-        self.gauges.history.observe(&history, directory);
+        self.gauges.history.observe(&history, age_ms, directory);
         self.gauges.log.observe(self.log.disk_bytes());
         self.gauges.disk.observe(self.disk_free_bytes());
         self.sessions.refresh_metrics();

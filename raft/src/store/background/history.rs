@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearth_state::command::Command;
+use hearth_state::command::key::KeyRange;
 use hearth_state::command::op::Op;
 use hearth_state::state::contents::State;
 use hearth_state::state::deletion_summary::DeletionSummaryV1;
-use hearth_state::state::history::History;
+use hearth_state::state::history::{DeletionCost, History};
 use hearth_state::state::memory::history_allowance_bytes;
 use hearth_state::sys::is_disk_full_error;
 use hearth_state::threads::background::{Priority, run_with_priority};
@@ -35,6 +36,10 @@ use crate::store::leader_router::Leadership;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of compactions by age per retention period. History is kept up to this fraction longer.
 const COMPACTIONS_PER_RETENTION: u32 = 10;
+/// Maximum time after a start without compaction by age. Nodes that restart daily must compact too.
+const STARTUP_GRACE_MAX: Duration = Duration::from_secs(60 * 60);
+/// Minimum retention within which a person can undo a delete.
+const UNDO_RETENTION_MIN: Duration = Duration::from_secs(60);
 /// Retention while a majority is short of disk space, so that deleting data frees space.
 const LOW_DISK_RETENTION: Duration = Duration::from_secs(2);
 /// Pause before a collection that could not finish is repeated.
@@ -65,7 +70,7 @@ pub(crate) async fn compact(
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let started_at = Instant::now();
-    let mut age_checked_at = started_at;
+    let mut age_checked_at = None::<Instant>;
     loop {
         tick.tick().await;
         let is_leader = leadership.borrow().is_leader;
@@ -89,18 +94,20 @@ pub(crate) async fn compact(
             revision = current;
         }
         // The downtime before this start may be an error of the wall clock, and no watcher could
-        // catch up during it, so it does not age the history.
-        if started_at.elapsed() >= retention
-            && age_checked_at.elapsed() >= retention / COMPACTIONS_PER_RETENTION
+        // catch up during it, so it does not age the history at once.
+        if started_at.elapsed() >= retention.min(STARTUP_GRACE_MAX)
+            && age_checked_at.is_none_or(|at| at.elapsed() >= retention / COMPACTIONS_PER_RETENTION)
         {
-            age_checked_at = Instant::now();
+            age_checked_at = Some(Instant::now());
             let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
             let cutoff_ms = now_ms.saturating_sub(retention_ms);
-            // Keep the latest revision's changes, however old: a client may start a watch there.
-            let revision_max = current.saturating_sub(u64::from(!is_disk_low));
-            revision = revision.max(history.log.revision_at_time(cutoff_ms).min(revision_max));
+            // Keep the last changes before the cutoff, however old. A client may start a watch
+            // there, and only their time tells which revision was current in the idle period after.
+            let expired = history.log.revision_at_time(cutoff_ms).min(current);
+            revision = revision.max(expired.saturating_sub(u64::from(!is_disk_low)));
         }
-        let deletions_max = deletion_limit(&history, memory_bytes_max);
+        let deletions_max =
+            deletion_limit(history.deletions.len(), history.tombstone_bytes, memory_bytes_max);
         if history.deletions.len() > deletions_max {
             let found = blocking(move || revision_by_deletions(&history, deletions_max));
             match found.await {
@@ -149,6 +156,30 @@ fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
     Ok(Command::encode(&Op::Compact { revision, deletions })?)
 }
 
+/// Returns whether [`compact`] would keep the deletion of `range` while the disks have space. The
+/// deletion must leave a quarter of each limit for the writes that follow it.
+pub(crate) fn retains_deletion(
+    state: &State,
+    range: &KeyRange,
+    limits: HistoryLimits,
+    memory_quota: u64,
+) -> bool {
+    let mut cost = DeletionCost::default();
+    state.client_keys(range).take(DELETIONS_MAX).for_each(|(key, record)| cost.add(key, record));
+    let (history, memory_bytes_max) = (&state.history, history_allowance_bytes(memory_quota));
+    let list_bytes_max = memory_bytes_max.saturating_sub(cost.replaced_list_bytes);
+    let bytes_max = size_limit(history, list_bytes_max).min(limits.bytes_max);
+    let tombstone_bytes = history.tombstone_bytes + cost.tombstone_bytes;
+    let deletions_max =
+        deletion_limit(history.deletions.len() + cost.keys, tombstone_bytes, memory_bytes_max);
+    let usage = [
+        (cost.log_bytes, bytes_max),
+        (cost.tombstone_bytes, memory_bytes_max),
+        (cost.keys as u64, deletions_max as u64),
+    ];
+    limits.retention >= UNDO_RETENTION_MIN && usage.iter().all(|&(used, max)| used <= max - max / 4)
+}
+
 /// Returns half the size of the history if its lists of replaced values take more than
 /// `memory_bytes_max`, and otherwise no limit.
 fn size_limit(history: &History, memory_bytes_max: u64) -> u64 {
@@ -157,10 +188,9 @@ fn size_limit(history: &History, memory_bytes_max: u64) -> u64 {
     if lists.sum::<u64>() > memory_bytes_max { history.bytes() / 2 } else { u64::MAX }
 }
 
-/// Returns how many tombstones of the current average size fit in `memory_bytes_max`.
-fn deletion_limit(history: &History, memory_bytes_max: u64) -> usize {
-    let count = history.deletions.len().max(1) as u64;
-    let fitting = memory_bytes_max / history.tombstone_bytes.div_ceil(count).max(1);
+/// Returns how many tombstones fit in `memory_bytes_max`, if `count` of them take `bytes`.
+fn deletion_limit(count: usize, bytes: u64, memory_bytes_max: u64) -> usize {
+    let fitting = memory_bytes_max / bytes.div_ceil(count.max(1) as u64).max(1);
     usize::try_from(fitting).map_or(DELETIONS_MAX, |fitting| fitting.min(DELETIONS_MAX))
 }
 
@@ -175,14 +205,19 @@ fn revision_by_size(history: &History, bytes_max: u64) -> u64 {
 }
 
 /// Returns the revision that leaves half of `deletions_max`, or 0 if the limit is not exceeded.
+/// A bulk delete that straddles the half is kept if it fits the limit, so that it can be undone.
 fn revision_by_deletions(history: &History, deletions_max: usize) -> u64 {
     let revisions = history.deletions.keys().map(|(_, revision)| *revision);
     let mut retained: Vec<u64> =
         revisions.filter(|revision| *revision > history.compacted_revision).collect();
-    match retained.len() {
-        count if count <= deletions_max => 0,
-        count => *retained.select_nth_unstable(count - deletions_max / 2 - 1).1,
+    let count = retained.len();
+    if count <= deletions_max {
+        return 0;
     }
+    let middle = *retained.select_nth_unstable(count - deletions_max / 2 - 1).1;
+    let from_middle = retained.iter().filter(|revision| **revision >= middle).count();
+    let older = retained.into_iter().filter(|revision| *revision < middle).max();
+    older.filter(|_| from_middle <= deletions_max).unwrap_or(middle)
 }
 
 /// The callers that wait for a thorough collection. Each is told whether it was complete.
@@ -373,7 +408,7 @@ impl GarbageCollector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::fixtures::{put, state_after};
+    use crate::testing::fixtures::{apply_next, put, state_after};
 
     #[test]
     fn compaction_by_size_returns_below_the_limit() {
@@ -394,8 +429,8 @@ mod tests {
         let mut history = state_after((0..10).flat_map(churn)).history;
         assert_eq!(size_limit(&history, 320), u64::MAX);
         assert_eq!(size_limit(&history, 319), history.bytes() / 2);
-        assert_eq!(deletion_limit(&history, 5000), 4);
-        assert_eq!(deletion_limit(&history, u64::MAX), DELETIONS_MAX);
+        assert_eq!(deletion_limit(10, history.tombstone_bytes, 5000), 4);
+        assert_eq!(deletion_limit(10, history.tombstone_bytes, u64::MAX), DELETIONS_MAX);
         for id in history.deletions.clone().keys() {
             history.remove_deletion(id);
         }
@@ -403,11 +438,37 @@ mod tests {
     }
 
     #[test]
+    fn bulk_delete_is_kept_while_it_fits() {
+        let puts = ["a", "b", "p1", "p2", "p3", "p4"].map(|key| put(key, b"v"));
+        let deletes = [Op::delete("a"), Op::DeletePrefix { prefix: "p".into() }, Op::delete("b")];
+        let history = state_after(puts.into_iter().chain(deletes)).history;
+        assert_eq!([6, 5, 4].map(|max| revision_by_deletions(&history, max)), [0, 7, 8]);
+    }
+
+    #[test]
+    fn estimate_of_a_deletion_agrees_with_compaction() {
+        let mut state = state_after((0..300).map(|n| put(&format!("p{n:016000}"), b"v")));
+        let before = state.clone();
+        apply_next(&mut state, Op::DeletePrefix { prefix: "p".into() });
+        let history = &state.history;
+        for (bytes_max, quota, is_kept) in
+            [(7 << 20, 64 << 20, true), (4 << 20, 64 << 20, false), (7 << 20, 32 << 20, false)]
+        {
+            let limits = HistoryLimits { retention: UNDO_RETENTION_MIN, bytes_max };
+            assert_eq!(retains_deletion(&before, &KeyRange::prefix("p"), limits, quota), is_kept);
+            let max = deletion_limit(300, history.tombstone_bytes, history_allowance_bytes(quota));
+            let oldest =
+                revision_by_size(history, bytes_max).max(revision_by_deletions(history, max));
+            assert_eq!(oldest <= before.revision(), is_kept);
+        }
+    }
+
+    #[test]
     fn compaction_by_deletions_keeps_half_of_the_limit() {
         let put_and_delete = |_| [put("k", b"v"), Op::delete("k")];
         let mut history = state_after((0..10).flat_map(put_and_delete)).history;
         assert_eq!(revision_by_deletions(&history, 10), 0);
-        assert_eq!(revision_by_deletions(&history, 8), 12);
+        assert_eq!(revision_by_deletions(&history, 8), 10);
         history.compacted_revision = 12;
         assert_eq!(revision_by_deletions(&history, 4), 0);
     }

@@ -6,7 +6,7 @@ use crate::codec;
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 use crate::mvcc::prefix_index::PrefixIndex;
 use crate::state::event::{Change, Event, EventId};
-use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1};
+use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1, Removal};
 use crate::state::record::{PinnedRecord, Record, RecordV1, ValueV1};
 use crate::value_log::ValueLog;
 use crate::value_log::reader::{FrameReader, corruption_error};
@@ -159,6 +159,14 @@ impl<'a> ChangeReader<'a> {
             }
         }
         Ok(address)
+    }
+
+    /// Returns why the change at `address` removed its key.
+    pub(super) fn removal_at(&mut self, address: u64) -> io::Result<Removal> {
+        match read_change(&mut self.lookups, address)?.0.outcome {
+            OutcomeV1::Removed(removal) => Ok(removal),
+            OutcomeV1::Put(_) => Err(broken_chain(self.log, address)),
+        }
     }
 
     /// Returns the record that `key` had at `revision`, starting from its later change at

@@ -12,6 +12,7 @@ use crate::command::Command;
 use crate::command::key::{Key, KeyRange};
 use crate::command::op::{Op, TxnOp};
 use crate::mvcc::changes::ChangeReader;
+use crate::mvcc::key_history::{KeyOutcome, key_history};
 use crate::mvcc::range::{RangeRequest, read_page};
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
@@ -99,6 +100,8 @@ struct Model {
     /// The keys at each revision, starting at 0.
     revisions: Vec<BTreeMap<Key, Version>>,
     events: Vec<ModelEvent>,
+    /// The time of each revision that changed a key.
+    times_ms: BTreeMap<u64, u64>,
 }
 
 impl Model {
@@ -184,6 +187,7 @@ impl Model {
             Err(_) => self.keys.remove(&key),
         };
         let revision = self.next_revision();
+        self.times_ms.insert(revision, self.clock_ms);
         let newest_first = self.events.iter().rev();
         let earlier = newest_first.take_while(|event| event.id.revision() == revision);
         let position = u32::try_from(earlier.count() + 1).unwrap();
@@ -199,6 +203,7 @@ impl Model {
     fn truncate(&mut self, revision: u64) {
         self.keys = self.keys_at(revision).clone();
         self.revisions.truncate(usize::try_from(revision).unwrap() + 1);
+        self.times_ms.retain(|changed, _| *changed <= revision);
         self.events.retain(|event| event.id.revision() <= revision);
     }
 
@@ -246,6 +251,50 @@ impl Model {
             }
             request.after = records.last().map(|(key, _)| key.clone());
             expected = rest;
+        }
+    }
+
+    /// Looks up a random time near the retained history of `view`.
+    fn check_times(&self, rng: &mut StdRng, view: &State) {
+        let (timeline, oldest) = (view.timeline(), view.compacted_revision());
+        let times_ms = |from: u64| {
+            let later = self.times_ms.range(from..);
+            later.take_while(|(revision, _)| **revision <= view.revision()).map(|(_, ms)| *ms)
+        };
+        let oldest_ms = timeline.oldest_clock_ms();
+        assert!(times_ms(oldest + 1).next().is_none_or(|first_ms| oldest_ms < first_ms + 1000));
+        let at_ms = rng.random_range(oldest_ms.saturating_sub(2000)..view.clock_ms + 100);
+        let Some(revision) = timeline.revision_at(at_ms) else {
+            return assert!(at_ms < oldest_ms);
+        };
+        assert!((oldest..=view.revision()).contains(&revision));
+        assert!(self.times_ms.range(..=revision).next_back().is_none_or(|(_, ms)| *ms <= at_ms));
+        assert!(times_ms(revision + 1).next().is_none_or(|omitted_ms| omitted_ms + 1000 > at_ms));
+    }
+
+    /// Lists a few changes of a random key of `view`.
+    fn check_key_history(&self, rng: &mut StdRng, view: &State) {
+        let key = if rng.random_ratio(1, 4) { HOT_KEY.into() } else { random_key(rng) };
+        let (oldest, before) = (view.compacted_revision(), random_revision(rng, view) + 1);
+        let change_at = |revision: u64| match self.keys_at(revision).get(&key) {
+            Some(it) if it.revision == revision || revision == oldest => {
+                Some((it.revision, KeyOutcome::Put { version: it.version, bytes: it.value.len() }))
+            }
+            None if revision > oldest && self.keys_at(revision - 1).contains_key(&key) => {
+                let [after, last] = [revision - 1, revision].map(EventId::end_of);
+                let event = self.events(&KeyRange::single(&key), after, last).pop().unwrap();
+                Some((revision, KeyOutcome::Removed(event.outcome.unwrap_err())))
+            }
+            _ => None,
+        };
+        let changes = key_history(view, &key, before, 5).unwrap();
+        assert_eq!(
+            Vec::from_iter(changes.iter().map(|it| (it.revision, it.outcome))),
+            Vec::from_iter((oldest..before).rev().filter_map(change_at).take(5))
+        );
+        for change in changes {
+            let is_close = |ms: u64| (ms..ms + 1000).contains(&self.times_ms[&change.revision]);
+            assert!(change.clock_ms.map_or(change.revision <= oldest, is_close), "{change:?}");
         }
     }
 
@@ -361,6 +410,8 @@ fn history_matches_model() {
     for _ in 0..4000 {
         let (op, before) = (random_op(rng, &state), EventId::end_of(state.revision()));
         model.clock_ms += rng.random_range(0..100);
+        // An idle period separates a change from the next mark.
+        model.clock_ms += 2000 * u64::from(rng.random_ratio(1, 50));
         model.apply(&op);
         let command = Command::encode(&op).unwrap().with_clock(model.clock_ms);
         let events = try_apply(&mut state, &command).unwrap();
@@ -403,6 +454,8 @@ fn history_matches_model() {
                 let view = views.choose(rng).filter(|_| rng.random());
                 model.check_pages(rng, view.unwrap_or(&state));
                 model.check_events(rng, view.unwrap_or(&state));
+                model.check_times(rng, view.unwrap_or(&state));
+                model.check_key_history(rng, view.unwrap_or(&state));
             }
             _ => {}
         }

@@ -21,6 +21,7 @@ use crate::state::record::{INLINE_VALUE_BYTES_MAX, inline_bytes_max};
 use crate::state::usage::SessionIndex;
 use crate::types::member_change::cluster_feature_level;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
+use crate::value_log::timeline::Timeline;
 
 /// The internal key that holds the [deletion summary](crate::state::deletion_summary).
 pub(super) const SUMMARY_KEY: &str = "\u{0}hearth/deletions";
@@ -103,6 +104,16 @@ impl State {
             0 => 0,
             compacted => (compacted + 1).min(self.revision),
         }
+    }
+
+    /// Returns the compacted revision, or a later one if this node has lost a part of its history.
+    pub fn oldest_readable_revision(&self) -> u64 {
+        self.compacted_revision().max(self.history.log.lost_revision())
+    }
+
+    /// Returns the times of the readable revisions.
+    pub fn timeline(&self) -> Timeline<'_> {
+        self.history.log.timeline(self.oldest_readable_revision()..=self.revision, self.clock_ms)
     }
 
     /// Returns the feature level of the last membership that was applied.

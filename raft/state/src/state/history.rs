@@ -27,6 +27,8 @@ use crate::value_log::{Deletion, ValueLog, ValueRef};
 /// Capacity of the buffers in [`Changes`] that is retained after a large command.
 const RETAINED_BYTES: usize = 2 << 20;
 const RETAINED_CHANGES: usize = 8192;
+/// Maximum size of an encoded removal without its key, content type and value.
+const REMOVAL_OVERHEAD_BYTES: usize = 96;
 /// Size of the encoded changes at which a removal starts a new chunk. It is just below one of the
 /// allocator's size classes.
 fn chunk_bytes() -> usize {
@@ -55,6 +57,31 @@ pub struct Tombstone {
     pub created_revision: u64,
     /// The address of the change that deleted the key.
     pub address: u64,
+}
+
+/// Upper bounds on what the deletion of some keys adds to the history.
+#[derive(Debug, Default)]
+pub struct DeletionCost {
+    pub keys: usize,
+    /// The size of the changes in the value log.
+    pub log_bytes: u64,
+    pub tombstone_bytes: u64,
+    /// The memory that lists the stored values of the keys.
+    pub replaced_list_bytes: u64,
+}
+
+impl DeletionCost {
+    /// Adds the deletion of `key`.
+    pub fn add(&mut self, key: &Key, record: &Record) {
+        let value_bytes = record.inline_value().map_or(size_of::<ValueRef>(), <[u8]>::len);
+        let text_bytes = key.len() + record.content_type.len();
+        self.keys += 1;
+        self.log_bytes += (REMOVAL_OVERHEAD_BYTES + text_bytes + value_bytes) as u64;
+        self.tombstone_bytes += memory::tombstone_bytes(key);
+        if record.stored_value().is_some() {
+            self.replaced_list_bytes += size_of::<(u64, ValueRef)>() as u64;
+        }
+    }
 }
 
 impl History {

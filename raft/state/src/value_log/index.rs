@@ -15,8 +15,9 @@ fn mark_interval_bytes() -> u64 {
     if crate::simulation::has_small_sizes() { 4 << 10 } else { 64 << 10 }
 }
 
-/// Maximum distance between marks, in milliseconds. This is the precision of compaction by age.
-const MARK_INTERVAL_MS: u64 = 1000;
+/// Maximum distance between marks, in milliseconds. This is the precision of reads by time, which
+/// rely on it for existing files too.
+pub(super) const MARK_INTERVAL_MS: u64 = 1000;
 
 /// The location and checksum of a value in the value log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

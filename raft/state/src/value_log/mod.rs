@@ -38,6 +38,7 @@ mod rebuild;
 mod repair;
 pub mod replicas;
 pub mod segment;
+pub mod timeline;
 pub mod writer;
 
 use std::borrow::Cow;

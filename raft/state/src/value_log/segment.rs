@@ -14,7 +14,9 @@ use parking_lot::RwLock;
 use crate::storage_error::corruption;
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::file::{DATA_OFFSET, FileWriter, SCAN_READS_MIN, ValueFile};
-use crate::value_log::index::{ChangeSummary, Extent, Mark, SegmentIndex, ValueRef};
+use crate::value_log::index::{
+    ChangeSummary, Extent, MARK_INTERVAL_MS, Mark, SegmentIndex, ValueRef,
+};
 
 /// Size of the blocks in which appended bytes are buffered and written.
 pub(super) fn block_bytes() -> usize {
@@ -167,6 +169,25 @@ impl Segment {
         index.last_change.filter(&is_early).or_else(|| {
             let next = index.marks.partition_point(&is_early);
             index.marks.get(next.checked_sub(1)?).copied()
+        })
+    }
+
+    /// Returns the time of the first change, unless the segment holds only values.
+    pub(super) fn first_clock_ms(&self) -> Option<u64> {
+        self.contents.read().index.marks.first().map(|mark| mark.clock_ms)
+    }
+
+    /// Returns the last revision in this segment that certainly has no change after `clock_ms`.
+    pub(super) fn revision_at(&self, clock_ms: u64) -> Option<u64> {
+        let index = &self.contents.read().index;
+        let next = index.marks.partition_point(|mark| mark.clock_ms <= clock_ms);
+        let mark = index.marks[..next].last()?;
+        Some(match (index.marks.get(next), index.last_change) {
+            (Some(next), _) if clock_ms - mark.clock_ms >= MARK_INTERVAL_MS - 1 => {
+                next.revision - 1
+            }
+            (None, Some(last)) if last.clock_ms <= clock_ms => last.revision,
+            _ => mark.revision,
         })
     }
 

@@ -31,6 +31,8 @@ pub const IDENTITY_FILE: &str = "identity.json";
 /// The checksum and a copy of [`IDENTITY_FILE`], which has no checksum itself. It is inside the log
 /// directory so that every version, when it replaces the node's data, replaces it too.
 pub(crate) const IDENTITY_COPY_FILE: &str = "log/.identity";
+/// The time of the last download of a backup. It is inside the log directory for the same reason.
+pub const BACKUP_DOWNLOAD_FILE: &str = "log/.backup-download";
 
 /// Returns whether an entry with this name is created by the file system or desktop environment, as
 /// opposed to being user data.

@@ -52,9 +52,9 @@ pub use crate::disk::data_dir::identity::{
     ADDED_MEMBER_ID_MIN, Identity, read_identity, stored_name,
 };
 pub use crate::disk::data_dir::layout::{
-    BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE, CONFIRMED_FILE, IDENTITY_FILE, LOCK_FILE, LOG_DIR,
-    LOG_REGRESSION_FILE, QUARANTINE_FILE, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE,
-    is_system_entry,
+    BACKUP_DOWNLOAD_FILE, BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE, CONFIRMED_FILE,
+    IDENTITY_FILE, LOCK_FILE, LOG_DIR, LOG_REGRESSION_FILE, QUARANTINE_FILE, STATE_COPY_DIR,
+    STATE_DIR, SUPERSEDED_FILE, is_system_entry,
 };
 pub(crate) use crate::disk::data_dir::layout::{IDENTITY_COPY_FILE, SPARE_DIR};
 pub use crate::disk::data_dir::operator::{confirm_cluster, request_bootstrap};
