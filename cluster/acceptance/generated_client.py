@@ -113,6 +113,8 @@ def check_keys(api):
         ensure_equal(name, json.loads(response.content), response.parsed.to_dict())
 
     api.kv_delete("plain")
+    ensure_equal("the last change", "delete", api.kv_history("plain").items[0].event)
+    ensure_equal("the keys to delete", 1, api.kv_range_history(prefix="a/").keys)
     deleted = api.kv_delete_prefix(prefix="a/")
     ensure_equal("deleted keys", 1, deleted.deleted)
     api.kv_compact(body=api.models.CompactRequest(revision=deleted.revision))

@@ -2,7 +2,7 @@
 //!
 //! A backup starts with two lines of text, the format version and a JSON [`Header`]. Its last line
 //! is a checksum of everything before it. This framing is the same in every format version, so
-//! [`BackupVerifier`] can verify a file without parsing its body. Only the server reads the body.
+//! [`BackupVerifier`] can verify a file without parsing its body.
 
 use std::fmt;
 use std::time::Duration;

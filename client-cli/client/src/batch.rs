@@ -134,6 +134,13 @@ impl Operation {
     }
 }
 
+/// The server rejects the operations and fields that only a transaction supports.
+impl From<Op> for Operation {
+    fn from(op: Op) -> Self {
+        Self::new(Body::Key(op))
+    }
+}
+
 /// Combines an earlier result with the result of a retry.
 fn merge_retry(previous: BatchOpResult, retried: BatchOpResult) -> BatchOpResult {
     let is_unknown = matches!(&previous, BatchOpResult::Failed { outcome: Outcome::Unknown, .. });

@@ -1,6 +1,8 @@
 //! Cluster status as seen by one node: `GET /v1/cluster`.
 
-pub use hearth_api::cluster::{ClusterStatus, Member, MemberState, QueueStatus, SingletonStatus};
+pub use hearth_api::cluster::{
+    BackupState, BackupStatus, ClusterStatus, Member, MemberState, QueueStatus, SingletonStatus,
+};
 pub use hearth_api::membership::MemberRole as Role;
 
 use crate::client::Client;

@@ -60,6 +60,7 @@ mod endpoint_set;
 pub mod error;
 pub mod fence;
 pub mod health;
+pub mod history;
 pub mod idempotency;
 pub mod indexes;
 pub mod kv;

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import datetime
 import http.server
 import itertools
 import json
@@ -116,6 +117,12 @@ class Data(Case):
         with self.fails(hearth.Rejected, "precondition_failed"):
             client.delete("cas", if_revision=revision)
         self.assertEqual(client.get("cas", revision=revision).value, b"a")
+
+    def test_reads_refuse_a_future_time(self):
+        future = datetime.datetime.now() + datetime.timedelta(days=1)
+        for read in client.get, client.list:
+            with self.fails(hearth.Rejected, "invalid_parameter"):
+                read("past", at=future)
 
     def test_list_reads_all_pages_at_one_revision(self):
         # A page ends at 4 MiB.

@@ -109,7 +109,7 @@ pub enum Command {
     Cpu(cpu::Cpu),
     /// Run a node's local program and print its exit code
     LocalProgram(local_program::LocalProgram),
-    /// Save, inspect and restore backups
+    /// Save, inspect and restore backups, and export data from them
     #[command(subcommand)]
     Backup(backup::Backup),
     /// Copy the data of another store into the cluster
@@ -202,6 +202,7 @@ impl Command {
                         | kv::Kv::Delete(_)
                         | kv::Kv::Txn(_)
                         | kv::Kv::Import(_)
+                        | kv::Kv::Revert(_)
                         | kv::Kv::Compact(_)
                 )
             }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hearth_client::client::Client;
-use hearth_client::cluster::{ClusterStatus, Member, MemberState, Role};
+use hearth_client::cluster::{BackupState, BackupStatus, ClusterStatus, Member, MemberState, Role};
 
 use super::health::ensure_same_cluster;
 use crate::support::failure::Failure;
@@ -125,6 +125,18 @@ impl Status {
             let memory = format_usage(quota.memory_bytes, quota.memory_bytes_max);
             output.line(&format!("quota: data {data}; memory {memory}"))?;
         }
+        if let Some(history) = &cluster.history {
+            let time = history.oldest_time.as_ref().map(|time| format!("{time}, "));
+            output.line(&escape_control_chars(&format!(
+                "history: back to {}revision {}; retention {}",
+                time.unwrap_or_default(),
+                history.oldest_revision,
+                format_ms(history.retention_ms)
+            )))?;
+        }
+        if let Some(backup) = &cluster.backup {
+            print_backup(backup, output)?;
+        }
         for index in &cluster.unready_indexes {
             output.line(&super::index::list::describe(index))?;
         }
@@ -133,6 +145,35 @@ impl Status {
         }
         print_jobs(cluster, output)
     }
+}
+
+fn print_backup(backup: &BackupStatus, output: &mut Output<'_>) -> Result<(), Failure> {
+    let last = match (&backup.last_time, &backup.node) {
+        (Some(time), Some(node)) => format!("last at {time}, in backup.directory of {node}"),
+        (Some(time), None) => format!("last downloaded at {time}"),
+        (None, _) if backup.state == BackupState::Pending => "awaiting the first".to_owned(),
+        (None, _) => "no reachable member knows of one".to_owned(),
+    };
+    let schedule = backup.interval_ms.map(|ms| format!("; scheduled every {}", format_ms(ms)));
+    let text = escape_control_chars(&(last + &schedule.unwrap_or_default()));
+    match backup.state {
+        BackupState::Disabled => {}
+        BackupState::Stale | BackupState::None => {
+            let heading = output.paint(Colour::Yellow, "NO RECENT BACKUP: ");
+            let or = backup.interval_ms.map_or(", or set backup.interval", |_| "");
+            output.line(&format!("{heading}{text}. Run `hearth backup save`{or}"))?;
+        }
+        _ => output.line(&format!("backup: {text}"))?,
+    }
+    for node in &backup.failing {
+        let heading = format!("{} CANNOT WRITE BACKUPS: ", escape_control_chars(node));
+        output.line(&(output.paint(Colour::Yellow, &heading) + "its log has the cause"))?;
+    }
+    Ok(())
+}
+
+fn format_ms(ms: u64) -> String {
+    humantime::format_duration(Duration::from_millis(ms)).to_string()
 }
 
 fn print_jobs(cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Failure> {

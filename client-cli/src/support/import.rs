@@ -125,22 +125,22 @@ pub(crate) fn progress_bar(total: u64, unit: &'static str) -> ProgressBar {
     ProgressBar::new(total).with_message(unit).with_style(style)
 }
 
-/// Sends a batch, and retries it on other nodes if necessary. Returns the result of each operation.
+/// Sends a batch, and retries it on other nodes if necessary. Returns the revision of each operation.
 pub(crate) async fn write_batch(
     client: &Client,
     operations: &[Operation],
-) -> Result<Vec<Result<(), Box<Problem>>>, Failure> {
+) -> Result<Vec<Result<u64, Box<Problem>>>, Failure> {
     let key = IdempotencyKey::random();
-    match client.batch(operations, Some(&key)).await {
-        Ok(results) => Ok(results.into_iter().map(to_result).collect()),
-        Err(mut error) => {
-            // The hint would suggest reusing the key, which the user cannot do.
-            if let Error::OutcomeUnknown { idempotency_key, .. } = &mut error {
-                *idempotency_key = None;
-            }
-            Err(error.into())
-        }
+    let results = client.batch(operations, Some(&key)).await.map_err(without_idempotency_key)?;
+    Ok(results.into_iter().map(to_result).collect())
+}
+
+/// Converts the error of a write whose idempotency key the user cannot reuse, as its hint suggests.
+pub(crate) fn without_idempotency_key(mut error: Error) -> Failure {
+    if let Error::OutcomeUnknown { idempotency_key, .. } = &mut error {
+        *idempotency_key = None;
     }
+    error.into()
 }
 
 /// Returns whether an import that stopped with `failure` may succeed if it is repeated unchanged.
@@ -165,9 +165,19 @@ pub(crate) fn write_failure(target: &str, mut problem: Box<Problem>) -> Failure 
     Error::Api(problem).into()
 }
 
-fn to_result(result: BatchOpResult) -> Result<(), Box<Problem>> {
-    let BatchOpResult::Failed { status, code, detail, retryable, outcome, index } = result else {
-        return Ok(());
-    };
-    Err(Box::new(Problem { detail, retryable, outcome, index, ..Problem::new(status, &code) }))
+fn to_result(result: BatchOpResult) -> Result<u64, Box<Problem>> {
+    match result {
+        BatchOpResult::Written { revision, .. } | BatchOpResult::Read { revision, .. } => {
+            Ok(revision)
+        }
+        BatchOpResult::Failed { status, code, detail, retryable, outcome, index } => {
+            Err(Box::new(Problem {
+                detail,
+                retryable,
+                outcome,
+                index,
+                ..Problem::new(status, &code)
+            }))
+        }
+    }
 }

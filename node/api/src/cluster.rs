@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::history::HistoryStatus;
 use crate::indexes::IndexInfo;
 use crate::membership::MemberRole;
 use crate::open_enum::open_enum;
@@ -32,6 +33,10 @@ pub struct ClusterStatus {
     /// Number of additional voter failures that the cluster can tolerate before writes become
     /// unavailable. Voters that this node cannot reach count as failed.
     pub failures_left: usize,
+    /// The time since which the responding node has observed the same faults, or none, in RFC 3339
+    /// format. It observes every 10 seconds while it runs. Absent in version 0.4.0 and earlier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_since: Option<String>,
     /// Whether a change to the set of voters is in progress.
     pub changing: bool,
     /// The reason why the responding node is no longer a member, or null if it still is. If set,
@@ -43,6 +48,12 @@ pub struct ClusterStatus {
     /// The responding node's quotas and their usage. Absent in version 0.2.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<QuotaUsage>,
+    /// How far back the responding node's history reaches. Absent in version 0.4.0 and earlier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<HistoryStatus>,
+    /// The newest backup that a reachable member knows of. Absent in version 0.4.0 and earlier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
     /// The indexes that are not ready, of the tables that the principal may read. Absent if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unready_indexes: Vec<IndexInfo>,
@@ -55,6 +66,44 @@ pub struct ClusterStatus {
     /// the first 64 that have jobs. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub queues: Vec<QueueStatus>,
+}
+
+/// The backups of the cluster, both scheduled and downloaded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BackupStatus {
+    /// Whether the cluster has a recent backup.
+    pub state: BackupState,
+    /// Time of the newest backup, in RFC 3339 format. Absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_time: Option<String>,
+    /// A node whose `backup.directory` has the newest backup. Absent if it was downloaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// The responding node's `backup.interval`. Absent if it has no schedule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval_ms: Option<u64>,
+    /// The nodes whose last scheduled backup failed or was skipped. Absent if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failing: Vec<String>,
+}
+
+open_enum! {
+    /// `recent` or `stale`: the newest backup is younger or older than `backup.age_max`. `none`:
+    /// there is no backup. `pending`: the first scheduled backup is not overdue yet. `disabled`:
+    /// no backup is expected.
+    pub enum BackupState {
+        /// The newest backup is within `backup.age_max`.
+        Recent,
+        /// The newest backup is older than `backup.age_max`.
+        Stale,
+        /// No backup is known.
+        None,
+        /// The node has just started, and awaits the first scheduled backup.
+        Pending,
+        /// No backup is expected, as in a development cluster.
+        Disabled,
+    }
 }
 
 /// A job that runs on one node at a time.

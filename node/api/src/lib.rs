@@ -15,6 +15,7 @@ pub mod diagnosis;
 pub mod encoding;
 pub mod error;
 pub mod headers;
+pub mod history;
 pub mod indexes;
 pub mod kv;
 pub mod limits;

@@ -4,12 +4,14 @@
 //! This is the hot path, so it allocates little: metric handles and header values are cached, IDs
 //! come from a thread-local generator, and there are no tower layers unless CORS is enabled.
 
+use std::sync::{Arc, OnceLock};
+
 use axum::body::HttpBody;
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, ETAG};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use hearth_api::headers::HEARTH_CLUSTER_ID;
+use hearth_api::headers::{HEARTH_CLUSTER_ID, HEARTH_REVISION};
 use hearth_monitoring::traces::{self, Span};
 use hearth_node::request::access::authentication::Secret;
 use hearth_node::request::problem::{Code, Problem};
@@ -20,7 +22,7 @@ use hearth_node::server::request_id::{HEARTH_REQUEST_ID, request_id};
 use hearth_raft::Action;
 use prometheus::IntGauge;
 
-use crate::extract::EarliestSendTime;
+use crate::extract::{EarliestSendTime, Input, path};
 use crate::permissions::{KeySource, Permission};
 use crate::response::AuditObject;
 use crate::route::{Route, RouteTable};
@@ -41,6 +43,22 @@ impl<'a> InFlightGuard<'a> {
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
+    }
+}
+
+/// A request extension through which a handler starts an audit line once it has read the body.
+#[derive(Clone, Default)]
+pub(crate) struct AuditSlot(pub(crate) Arc<OnceLock<String>>);
+
+/// Passes the contents of the slot to the record on drop, even if the client disconnects.
+struct AuditGuard<'a, 'r>(AuditSlot, &'a RequestRecord<'r>);
+
+impl Drop for AuditGuard<'_, '_> {
+    fn drop(&mut self) {
+        let Self(AuditSlot(slot), record) = self;
+        if let Some(object) = slot.get() {
+            record.audit(object.clone());
+        }
     }
 }
 
@@ -87,6 +105,11 @@ pub(super) async fn handle_request(route_index: usize, mut request: Request) -> 
         record.audit(object);
     }
     let (status, problem) = (response.status(), response.extensions().get::<Problem>());
+    if status.is_success() {
+        record.audit_revision(|| {
+            response.headers().get(HEARTH_REVISION)?.to_str().ok()?.parse().ok()
+        });
+    }
     let completion = Completion {
         status,
         code: problem.map(Problem::code),
@@ -160,8 +183,16 @@ async fn authorize_and_handle(
                 record.audit(format!("prefix {}", prefix.unwrap_or_default().escape_debug()));
             }
         }
+        Permission::Keys(Action::Write, KeySource::Name) if method == Method::DELETE => {
+            if let Ok(name) = path::name(uri) {
+                record.audit(format!("age list {}", name.escape_debug()));
+            }
+        }
         _ => {}
     }
+    let _audit = requirements.takes(Input::AuditedBody).then(|| {
+        AuditGuard(request.extensions_mut().get_or_insert_default::<AuditSlot>().clone(), record)
+    });
     request.extensions_mut().insert(authorization.clone());
     requirements.check_and_run(request, node).await.map(|body| match body.size_hint().exact() {
         // It is fully buffered.

@@ -69,13 +69,17 @@ impl Requirements {
         Self { handler, permission: endpoint.permission, inputs: endpoint.inputs }
     }
 
+    pub(super) fn takes(&self, input: Input) -> bool {
+        self.inputs.contains(&input)
+    }
+
     /// Checks the body and the preconditions of an authorized request, then runs the handler.
     pub(super) async fn check_and_run(
         &self,
         mut request: Request,
         node: &Arc<NodeState>,
     ) -> Response {
-        let takes = |input| self.inputs.contains(&input);
+        let takes = |input| self.takes(input);
         if !takes(Input::RawBody)
             && !takes(Input::JsonBody)
             && !request.body().is_end_stream()

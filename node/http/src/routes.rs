@@ -9,8 +9,8 @@ use hearth_raft::Action::{Administer, IssueToken, Lease, Monitor, Public, Read, 
 
 use crate::api::logs::rpc;
 use crate::api::{
-    backup, batch, cluster, compact, diagnose, docs, health, indexes, kv, list, locks, logs,
-    metrics, sessions, tokens, txn, watch,
+    backup, batch, cluster, compact, diagnose, docs, health, history, indexes, kv, list, locks,
+    logs, metrics, sessions, tokens, txn, watch,
 };
 use crate::endpoint::{Endpoint, erase};
 use crate::extract::Input;
@@ -37,11 +37,13 @@ pub fn all() -> Vec<Endpoint> {
     let mut all = endpoints! {
         GET "/v1/kv" => list::list, Keys(Read, Range);
         DELETE "/v1/kv" => list::delete, Keys(Write, Prefix), WriteHeaders;
-        POST "/v1/txn" => txn::apply, Only(Write), JsonBody, WriteHeaders;
+        POST "/v1/txn" => txn::apply, Only(Write), JsonBody, AuditedBody, WriteHeaders;
         POST "/v1/batch" => batch::apply, Only(Write), JsonBody, WriteHeaders;
         GET "/v1/kv/{*key}" => kv::get, Keys(Read, Key), EntityTags;
         PUT "/v1/kv/{*key}" => kv::put, Keys(Write, Key), RawBody, EntityTags, WriteHeaders;
         DELETE "/v1/kv/{*key}" => kv::delete, Keys(Write, Key), EntityTags, WriteHeaders;
+        GET "/v1/history" => history::of_range, Keys(Read, Range);
+        GET "/v1/history/{*key}" => history::of_key, Keys(Read, Key);
         GET "/v1/watch" => watch::watch, Keys(Read, Range);
         POST "/v1/compact" => compact::compact, Operator(Administer), JsonBody, WriteHeaders;
         GET "/v1/indexes" => indexes::list, Only(Read);

@@ -202,7 +202,7 @@ impl<T: DeserializeOwned + Send + 'static, K: Name> List<T, K> {
     /// It continues after an entry that cannot be decoded, whose error has its
     /// [`key`](crate::Error::key). Any other error is its last item. It fails with
     /// [`Code::Compacted`](crate::Code::Compacted) if it is not read to the end within
-    /// `history.retention`, which is 15 minutes by default.
+    /// `history.retention`, which is 24 hours by default.
     pub fn stream(self) -> impl Stream<Item = Result<Entry<T, K>>> + Send + Unpin {
         let entries = self.request.map(|request| {
             let prefix_bytes = request.range.prefix.len();

@@ -162,6 +162,21 @@ impl Watch {
         }
     }
 
+    /// Like [`Watch::next_event`], but returns `None` once all events up to `revision` have been
+    /// returned. The last events may be later ones. A node of release 0.4.0 reveals the end only
+    /// with its next heartbeat.
+    pub async fn next_event_through(&mut self, revision: u64) -> Result<Option<Event>, Error> {
+        while !stream::completes(self.last_event_id(), revision) {
+            if let Some(stream) = &mut self.stream {
+                stream.end_revision = Some(revision);
+            }
+            if let WatchUpdate::Event(event) = self.next().await? {
+                return Ok(Some(event));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns the value to pass as [`WatchOptions::after`] to resume from this position in a new
     /// watch, or `None` before the first stream is opened.
     pub fn last_event_id(&self) -> Option<&str> {

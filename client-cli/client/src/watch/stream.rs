@@ -17,6 +17,11 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Default time allowed for replacing a broken stream.
 pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Returns whether no event of `revision` follows `id`. An ID within a revision is not an integer.
+pub(super) fn completes(id: Option<&str>, revision: u64) -> bool {
+    id.is_some_and(|id| id.parse().is_ok_and(|id: u64| id >= revision))
+}
+
 /// An open event stream.
 ///
 /// Invariant: event revisions never decrease.
@@ -30,6 +35,8 @@ pub(super) struct EventStream {
     event_bytes_max: NonZeroUsize,
     /// Revision of the last event.
     last_revision: Option<u64>,
+    /// A revision at which to end the stream instead of waiting for more.
+    pub(super) end_revision: Option<u64>,
 }
 
 impl EventStream {
@@ -45,6 +52,7 @@ impl EventStream {
             buffer: Bytes::new(),
             event_bytes_max,
             last_revision: None,
+            end_revision: None,
         }
     }
 
@@ -63,6 +71,12 @@ impl EventStream {
                         "event exceeds the limit of {} bytes",
                         self.event_bytes_max
                     ));
+                }
+                None if self
+                    .end_revision
+                    .is_some_and(|end| completes(self.last_event_id().as_deref(), end)) =>
+                {
+                    return ReadOutcome::End("the requested revision was reached".to_owned());
                 }
                 None => match self.body.next_chunk(idle_timeout).await {
                     Ok(Some(bytes)) => self.buffer = bytes,

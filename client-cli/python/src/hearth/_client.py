@@ -7,6 +7,7 @@ import random
 import ssl
 import time
 from collections.abc import Generator, Iterator, Sequence
+from datetime import datetime
 from typing import Any
 
 import httpx
@@ -17,7 +18,7 @@ from ._session import Lock, Session
 from ._transport import Transport, log
 from ._types import (
     Entry, Event, Json, Listing, OpResult, TxnResult, duration, parse_entry, parse_key, present,
-    segment,
+    segment, timestamp,
 )
 
 # The nodes of `hearthd dev`.
@@ -73,9 +74,10 @@ class Client(contextlib.AbstractContextManager["Client"]):
         """Closes the connections. Close sessions and locks first. Watches end at a heartbeat."""
         self._transport.close()
 
-    def get(self, key: str, *, revision: int | None = None) -> Entry | None:
-        """Returns the key, now or as of a past revision, or None if it does not exist."""
-        params = present(revision=revision)
+    def get(self, key: str, *, revision: int | None = None,
+            at: datetime | None = None) -> Entry | None:
+        """Returns the key, now or as of a past revision or time, or None if it does not exist."""
+        params = present(revision=revision, at=timestamp(at))
         try:
             response = self._transport.send("GET", f"/v1/kv/{segment(key)}", params=params)
         except Rejected as error:
@@ -141,9 +143,11 @@ class Client(contextlib.AbstractContextManager["Client"]):
                     idempotency_key: str | None = None) -> None:
         self._write("DELETE", f"/age/{segment(name)}", fence, idempotency_key)
 
-    def list(self, prefix: str = "", *, revision: int | None = None) -> Listing:
-        """Returns all keys under the prefix at one revision, by default the current one."""
-        params = present(prefix=prefix, values=True, limit=1000, revision=revision)
+    def list(self, prefix: str = "", *, revision: int | None = None,
+             at: datetime | None = None) -> Listing:
+        """Returns all keys under the prefix at one revision or time, by default the current one."""
+        params = present(prefix=prefix, values=True, limit=1000, revision=revision,
+                         at=timestamp(at))
         entries = []
         while True:
             page = self._transport.send("GET", "/v1/kv", params=params).json()
@@ -152,6 +156,7 @@ class Client(contextlib.AbstractContextManager["Client"]):
             if page["next"] is None:
                 return Listing(params["revision"], entries)
             params["after"] = page["next"]
+            params.pop("at", None)
 
     def watch(self, prefix: str = "", *, exact: bool = False,
               after: int | str | None = None) -> Generator[Event, None, None]:

@@ -1,6 +1,7 @@
 import base64
 import math
 from dataclasses import dataclass
+from datetime import datetime, timezone
 from typing import Any, Literal
 from urllib.parse import quote
 
@@ -69,6 +70,11 @@ def parse_entry(item: Json) -> Entry:
     ttl = item.get("expires_in_ms")
     return Entry(parse_key(item), base64.b64decode(item["value"]), item["revision"],
                  item["version"], None if ttl is None else ttl / 1000)
+
+
+def timestamp(time: datetime | None) -> str | None:
+    """Formats a time in RFC 3339. A time without a zone is local."""
+    return None if time is None else f"{time.astimezone(timezone.utc):%Y-%m-%dT%H:%M:%S.%fZ}"
 
 
 def duration(seconds: float | None) -> str | None:

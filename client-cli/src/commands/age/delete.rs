@@ -10,7 +10,9 @@ use crate::support::output::Output;
 /// Deletes all ages stored under a name. Succeeds even if there are none.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Succeeds even if the name has no ages. With -o json: {\"name\",\"deleted\":true}."
+    after_help = "Age lists have no history: only a backup can bring one back, with `hearth backup \
+        export`. Succeeds even if the name has no ages.\n\
+        With -o json: {\"name\",\"deleted\":true}."
 )]
 pub struct Delete {
     /// Name of the age list

@@ -8,6 +8,8 @@ use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::text::format_count;
 
+/// The first row of an export.
+pub(crate) const HEADER_ROW: &[u8] = b"name,age\n";
 /// Number of lists that are read concurrently.
 const READS_IN_FLIGHT: usize = 32;
 
@@ -33,14 +35,15 @@ impl Export {
         loop {
             let page = client.list_names(&self.prefix, after.as_deref()).await?;
             if after.is_none() {
-                output.bytes(b"name,age\n")?;
+                output.bytes(HEADER_ROW)?;
             }
             let mut lists = stream::iter(&page.items)
                 .map(|item| client.list_ages(&item.name, Consistency::Linearizable))
                 .buffered(READS_IN_FLIGHT);
             while let Some(list) = lists.try_next().await? {
                 ages += list.len() as u64;
-                output.bytes(list.iter().map(row).collect::<String>().as_bytes())?;
+                let rows: String = list.iter().map(|(name, age)| row(name, *age)).collect();
+                output.bytes(rows.as_bytes())?;
             }
             drop(lists);
             after = page.next;
@@ -54,6 +57,6 @@ impl Export {
 }
 
 /// Quotes every name, so that no reader takes one for a marker, such as PostgreSQL's `\.`.
-fn row((name, age): &(String, u8)) -> String {
+pub(crate) fn row(name: &str, age: u8) -> String {
     format!("\"{}\",{age}\n", name.replace('"', "\"\""))
 }

@@ -7,7 +7,6 @@ use std::process::Command;
 
 use hearth_client::backup::{BackupVerifier, Header};
 use hearth_etcd_api::snapshot::{SnapshotReader, is_snapshot};
-use hearth_s3::Location;
 use hearth_s3::listing::resolve_path;
 
 use super::s3_object;
@@ -50,19 +49,7 @@ impl Inspect {
                 "{file} is not an etcd snapshot. Omit --skip-hash-check"
             )));
         }
-        let header = if let Some(object) = s3_object(&self.file)? {
-            verify_object(&object).await
-        } else if self.file.as_os_str() == "-" {
-            verify_reader(io::stdin(), Path::new("stdin"))
-        } else {
-            let path = resolve_path(&self.file)
-                .map_err(|error| Failure::file("read", &self.file, error))?;
-            verify_reader(
-                File::open(&path).map_err(|error| Failure::file("read", &path, error))?,
-                &path,
-            )
-        };
-        print_header(&header?, output)
+        print_header(&read_verified(&self.file, |_| Ok(())).await?, output)
     }
 
     /// Only the server knows the limits of the store.
@@ -106,23 +93,47 @@ fn summarize_snapshot(path: &Path, output: &mut Output<'_>) -> Result<(), Failur
     }
 }
 
-async fn verify_object(object: &Location) -> Result<Header, Failure> {
-    let (mut download, mut verifier) = (object.download_backup().await?, BackupVerifier::default());
-    while let Some(chunk) = download.next_part().await? {
-        verifier.update(&chunk);
-    }
-    verifier.finish().map_err(|error| Failure::Failed(format!("{} {error}", download.url())))
+/// Passes each chunk of the backup that the argument `file` selects to `visit`, and then verifies
+/// the checksum.
+pub(super) async fn read_verified(
+    file: &Path,
+    mut visit: impl FnMut(&[u8]) -> Result<(), Failure>,
+) -> Result<Header, Failure> {
+    let mut verifier = BackupVerifier::default();
+    let mut consume = |chunk: &[u8]| {
+        verifier.update(chunk);
+        visit(chunk)
+    };
+    let name = if let Some(object) = s3_object(file)? {
+        let mut download = object.download_backup().await?;
+        while let Some(chunk) = download.next_part().await? {
+            consume(&chunk)?;
+        }
+        download.url().to_string()
+    } else if file.as_os_str() == "-" {
+        read_chunks(io::stdin(), Path::new("stdin"), consume)?;
+        "stdin".to_owned()
+    } else {
+        let path = resolve_path(file).map_err(|error| Failure::file("read", file, error))?;
+        let input = File::open(&path).map_err(|error| Failure::file("read", &path, error))?;
+        read_chunks(input, &path, consume)?;
+        path.display().to_string()
+    };
+    verifier.finish().map_err(|invalid| Failure::Failed(format!("{name} {invalid}")))
 }
 
-fn verify_reader(mut input: impl Read, name: &Path) -> Result<Header, Failure> {
-    let (mut verifier, mut buffer) = (BackupVerifier::default(), vec![0; 1 << 18]);
+fn read_chunks(
+    mut input: impl Read,
+    name: &Path,
+    mut consume: impl FnMut(&[u8]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut buffer = vec![0; 1 << 18];
     loop {
         match input.read(&mut buffer) {
-            Ok(0) => break,
-            Ok(len) => verifier.update(&buffer[..len]),
+            Ok(0) => return Ok(()),
+            Ok(len) => consume(&buffer[..len])?,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(Failure::file("read", name, error)),
         }
     }
-    verifier.finish().map_err(|invalid| Failure::Failed(format!("{} {invalid}", name.display())))
 }

@@ -8,7 +8,9 @@ use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
+pub mod export;
 pub mod inspect;
+mod items;
 pub mod restore;
 pub mod save;
 mod summary;
@@ -20,6 +22,8 @@ pub enum Backup {
     Save(save::Save),
     /// Verify a backup and print a summary of its contents
     Inspect(inspect::Inspect),
+    /// Print the keys under a prefix, or an age list, from a backup
+    Export(export::Export),
     /// Restore a backup as the first node of a new cluster
     Restore(restore::Restore),
 }
@@ -34,6 +38,7 @@ impl Backup {
         match self {
             Self::Save(command) => command.run(&connection.client(output)?, output).await,
             Self::Inspect(command) => command.run(output).await,
+            Self::Export(command) => command.run(output).await,
             Self::Restore(command) => Err(command.run()),
         }
     }

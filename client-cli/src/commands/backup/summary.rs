@@ -13,13 +13,11 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
     if output.format == Format::Json {
         return output.json(header);
     }
-    let taken_at = UNIX_EPOCH.checked_add(Duration::from_millis(header.clock_ms));
-    let taken_at = taken_at.map(|time| humantime::format_rfc3339_seconds(time).to_string());
     let fields = [
         ("cluster", header.cluster_id.clone()),
         ("node", header.node.clone()),
         ("version", header.hearth.clone()),
-        ("taken", taken_at.unwrap_or_else(|| "-".to_owned())),
+        ("taken", format_taken(header)),
         ("revision", header.revision.to_string()),
         ("term", header.term.to_string()),
         ("keys", header.keys.to_string()),
@@ -31,6 +29,12 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
         output.line(&format!("{name}: {}", escape_control_chars(value)))
     })?;
     omitted_lines(header).iter().try_for_each(|line| output.line(line))
+}
+
+/// Formats the time at which the backup was taken.
+pub(super) fn format_taken(header: &Header) -> String {
+    let time = UNIX_EPOCH.checked_add(Duration::from_millis(header.clock_ms));
+    time.map_or_else(|| "-".to_owned(), |it| humantime::format_rfc3339_seconds(it).to_string())
 }
 
 /// Returns one line for each omitted key that the header names, and one for the others.

@@ -6,8 +6,9 @@ use std::path::Path;
 
 use hearth_client::mock_server::{MockServer, response, sample_backup};
 
+use super::items::{Item, ItemDecoder};
 use crate::commands;
-use crate::commands::tests::{Run, Transcript, parse_line, run};
+use crate::commands::tests::{Run, Transcript, hearth, parse_line, run};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
@@ -123,4 +124,68 @@ async fn save_does_not_inherit_mode_of_leftover_partial_file() {
     save(&sample_backup(1), &file, "").await.result.unwrap();
     assert!(!leftover.exists());
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../raft/tests/fixtures");
+
+/// The decoder repeats the server's layout, so it is compared with each release's own responses.
+#[test]
+fn decodes_the_backup_of_every_release_in_any_chunks() {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+    use serde_json::{Value, json};
+
+    let paths = fs::read_dir(FIXTURES).unwrap().map(|entry| entry.unwrap().path());
+    for release in paths.filter(|path| path.is_dir()) {
+        let responses = fs::read_to_string(release.join("backup.jsonl")).unwrap();
+        let list = responses.lines().find(|line| line.contains("GET /v1/kv?values=true"));
+        let list: Value = serde_json::from_str(list.unwrap()).unwrap();
+        let expected = list["response"]["items"].as_array().unwrap().iter();
+        let expected = expected.map(|it| json!([it["key"], it["value"]]));
+        for chunk_bytes in [1, 100, 1 << 18] {
+            let (mut decoder, mut keys, mut base) = (ItemDecoder::default(), vec![], vec![]);
+            for chunk in fs::read(release.join("backup")).unwrap().chunks(chunk_bytes) {
+                decoder.push(chunk);
+                while let Some(item) = decoder.next_item() {
+                    match item {
+                        Item::Key { expiry: Some(super::items::SESSION_EXPIRY_MIN..), .. } => {}
+                        Item::Key { key, value, .. } => {
+                            let key = String::from_utf8_lossy(key);
+                            keys.push(json!([key, BASE64_STANDARD.encode(value)]));
+                        }
+                        Item::Ages { name: "base", ages } => base.extend_from_slice(ages),
+                        _ => {}
+                    }
+                }
+            }
+            assert!(decoder.is_complete(), "{release:?}");
+            assert_eq!(keys, Vec::from_iter(expected.clone()), "{release:?}");
+            assert_eq!(base, [150, 0], "{release:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn export_matches_transcript() {
+    let (transcript, dir) = Transcript::with_directory();
+    let good = fs::read(format!("{FIXTURES}/0.4.0/backup")).unwrap();
+    fs::write(dir.path().join("good"), &good).unwrap();
+    fs::write(dir.path().join("truncated"), &good[..good.len() - 1]).unwrap();
+    fs::write(dir.path().join("retired"), sample_backup(1)).unwrap();
+    transcript.replay("backup/export.txt").await;
+}
+
+#[tokio::test]
+async fn export_of_a_damaged_backup_is_incomplete() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let good = fs::read(format!("{FIXTURES}/0.4.0/backup")).unwrap();
+    for offset in (0..good.len()).rev().step_by(199) {
+        let mut damaged = good.clone();
+        damaged[offset] ^= 1;
+        fs::write(&file, damaged).unwrap();
+        for (flag, forbidden) in [("--prefix base/t", "end_export"), ("--age base", "base")] {
+            let line = format!("backup export {} {flag}", file.path().display());
+            let (stdout, result) = hearth(&line).await;
+            assert!(result.is_err() && !stdout.contains(forbidden), "{offset}: {stdout}");
+        }
+    }
 }

@@ -2,9 +2,11 @@
 
 use clap::ArgGroup;
 use hearth_client::client::Client;
+use hearth_client::error::Code;
 use hearth_client::kv;
 use hearth_client::kv::Condition;
 use hearth_client::list::ListOptions;
+use hearth_store::queue::layout;
 use serde::Serialize;
 
 use super::format::format_key_count;
@@ -12,6 +14,7 @@ use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::text::shell_quote;
 
 /// Deletes a key, or atomically deletes all keys with a prefix.
 #[derive(Debug, clap::Args)]
@@ -32,6 +35,9 @@ pub struct Delete {
     /// Skip the confirmation prompt
     #[arg(long)]
     pub yes: bool,
+    /// Delete the prefix even if the history cannot keep its keys for `hearth kv revert`
+    #[arg(long, conflicts_with = "key")]
+    pub no_undo: bool,
     /// Delete only if the key has this revision; `*` matches any existing key
     #[arg(long, value_name = "REVISION", value_parser = if_match, conflicts_with = "prefix")]
     pub if_match: Option<Condition>,
@@ -94,6 +100,7 @@ impl Delete {
         if prefix.is_empty() {
             return Err(Failure::Usage("the prefix must not be empty".to_owned()));
         }
+        let is_undoable = !self.no_undo && require_undoable(prefix, client, output).await?;
         if !self.yes {
             confirm(&delete_prompt(prefix, client).await?)?;
         }
@@ -102,7 +109,40 @@ impl Delete {
         output.json_or_line(
             &DeletePrefixOutput { prefix, deleted: result.deleted, revision: result.revision },
             &format!("deleted {}, revision {}", format_key_count(result.deleted), result.revision),
-        )
+        )?;
+        if is_undoable && result.deleted > 0 && !prefix.starts_with(layout::PREFIX) {
+            output.flush()?;
+            output.note(&format!(
+                "to undo this delete: hearth kv revert {} --to {} --until {}",
+                shell_quote(prefix),
+                result.revision.saturating_sub(1),
+                result.revision
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Fails if the history could not keep the keys. Warns and returns `false` if the node cannot tell.
+async fn require_undoable(
+    prefix: &str,
+    client: &Client,
+    output: &mut Output<'_>,
+) -> Result<bool, Failure> {
+    let keys = ListOptions { prefix: prefix.to_owned(), ..ListOptions::default() };
+    match client.kv_range_history(&keys).await {
+        Ok(history) if history.is_delete_undoable || history.keys == 0 => Ok(true),
+        Ok(history) => Err(Failure::Usage(format!(
+            "nothing was deleted: the history cannot keep the {} under {prefix:?}, so the delete \
+             could not be undone. Save a copy with `hearth kv export`, then pass --no-undo",
+            format_key_count(history.keys)
+        ))),
+        // Release 0.4.0 lacks the route, and a user may have only write permission.
+        Err(error) if error.has_code(Code::NotFound) || error.has_code(Code::Forbidden) => {
+            output.note(&format!("cannot check whether this delete can be undone: {error}"));
+            Ok(false)
+        }
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -7,6 +7,7 @@ use hearth_client::list::{Item, ListOptions, PAGE_KEYS_MAX};
 
 use super::export_format::{Begin, End, Entry, Line};
 use super::format::format_key_count;
+use super::moment::PastArgs;
 use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
@@ -25,9 +26,8 @@ use crate::support::output::Output;
 pub struct Export {
     #[command(flatten)]
     keys: KeyRangeArgs,
-    /// Read the keys as they were at this revision [default: the current revision]
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    pub revision: Option<u64>,
+    #[command(flatten)]
+    past: PastArgs,
     #[command(flatten)]
     read_args: ConsistencyArgs,
 }
@@ -35,16 +35,17 @@ pub struct Export {
 impl Export {
     /// Prints all matching keys, and a summary on stderr.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let mut paginator = client.kv_paginate(ListOptions {
+        let mut options = ListOptions {
             prefix: self.keys.prefix,
             start: self.keys.start,
             end: self.keys.end,
-            revision: self.revision,
             page_keys_max: Some(PAGE_KEYS_MAX),
             values: true,
             consistency: self.read_args.consistency(),
             ..ListOptions::default()
-        });
+        };
+        options.revision = self.past.resolve(&options, client, output).await?;
+        let mut paginator = client.kv_paginate(options);
         let (mut revision, mut keys, mut session_keys) = (None, 0, 0);
         while let Some(page) = paginator.next_page().await? {
             let now = SystemTime::now();
@@ -78,7 +79,7 @@ impl Export {
 }
 
 /// Converts an item that was received at `now`.
-fn to_line(item: Item, now: SystemTime) -> Result<Line, Failure> {
+pub(super) fn to_line(item: Item, now: SystemTime) -> Result<Line, Failure> {
     if let Some(key) = item.binary_key {
         return Err(Failure::Failed(format!(
             "the export is incomplete: the key \"{}\" is not UTF-8. Use `hearth backup save` to \

@@ -13,59 +13,59 @@ use crate::support::import::quote;
 
 /// A key to export or import.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Entry {
-    pub(super) key: String,
-    pub(super) value: Vec<u8>,
-    pub(super) content_type: Option<String>,
+pub(crate) struct Entry {
+    pub(crate) key: String,
+    pub(crate) value: Vec<u8>,
+    pub(crate) content_type: Option<String>,
     /// The deadline rather than the TTL, so that the TTL does not restart at the import.
-    pub(super) expires_at: Option<SystemTime>,
+    pub(crate) expires_at: Option<SystemTime>,
     /// Whether the key is attached to a session or lease.
-    pub(super) has_session: bool,
+    pub(crate) has_session: bool,
 }
 
 /// A line: `begin_export` alone, `end_export` alone, or the fields of a key. An untagged enum would
 /// report errors without naming the field.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Line {
+pub(crate) struct Line {
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) key: Option<String>,
+    pub(crate) key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) text: Option<String>,
+    pub(crate) text: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) value_base64: Option<String>,
+    pub(crate) value_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) content_type: Option<String>,
+    pub(crate) content_type: Option<String>,
     /// RFC 3339, in UTC.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) expires_at: Option<String>,
+    pub(crate) expires_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) session: Option<u64>,
+    pub(crate) session: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) begin_export: Option<Begin>,
+    pub(crate) begin_export: Option<Begin>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) end_export: Option<End>,
+    pub(crate) end_export: Option<End>,
 }
 
 /// The first line of an export.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Begin {
+pub(crate) struct Begin {
     /// The revision at which all keys were read.
-    pub(super) revision: u64,
+    pub(crate) revision: u64,
 }
 
 /// The last line of an export. Without it, the export is incomplete.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct End {
+pub(crate) struct End {
     /// Number of keys in the export.
-    pub(super) keys: u64,
+    pub(crate) keys: u64,
 }
 
 impl Line {
     /// Returns the line of a key, without its session.
-    pub(super) fn new(entry: Entry) -> Self {
+    pub(crate) fn new(entry: Entry) -> Self {
         let (text, value_base64) = match String::from_utf8(entry.value) {
             Ok(text) => (Some(text), None),
             Err(binary) => (None, Some(BASE64_STANDARD.encode(binary.as_bytes()))),
@@ -83,7 +83,7 @@ impl Line {
     }
 
     /// Decodes the line of a key.
-    pub(super) fn into_entry(self) -> Result<Entry, String> {
+    pub(crate) fn into_entry(self) -> Result<Entry, String> {
         let key = self.key.ok_or("missing field `key`")?;
         let value = match (self.text, self.value_base64) {
             (Some(text), None) => text.into_bytes(),

@@ -5,9 +5,11 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use hearth_client::client::Client;
 use hearth_client::kv::Value;
+use hearth_client::list::ListOptions;
 use serde::Serialize;
 
 use super::format::{ValueOutput, to_millis};
+use super::moment::PastArgs;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -15,7 +17,7 @@ use crate::support::output::{Format, Output};
 /// Prints the exact bytes of a value. On a terminal, adds a missing final newline and does not
 /// print binary values.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Exits with code 3 if the key does not exist, 5 if --revision has been \
+#[command(after_help = "Exits with code 3 if the key does not exist, 5 if the revision has been \
         compacted, and 6 if --revision does not exist yet.\n\
         With -o json: \
         {\"key\",\"revision\",\"version\",\"content_type\",\"size\",\"expires_in_ms\",\"value\"}. \
@@ -24,9 +26,8 @@ use crate::support::output::{Format, Output};
 pub struct Get {
     /// Key to read
     pub key: String,
-    /// Read the value that the key had at this revision [default: the current revision]
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    pub revision: Option<u64>,
+    #[command(flatten)]
+    past: PastArgs,
     #[command(flatten)]
     read_args: ConsistencyArgs,
     /// Write the value to this file, overwriting it; `-` writes to stdout even if the value is
@@ -52,7 +53,10 @@ impl Get {
     /// Fetches and prints the value.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let consistency = self.read_args.consistency();
-        let value = match self.revision {
+        // The range of just this key, which may be all that the client is allowed to read.
+        let (start, end) = (Some(self.key.clone()), Some(format!("{}\0", self.key)));
+        let keys = ListOptions { start, end, ..ListOptions::default() };
+        let value = match self.past.resolve(&keys, client, output).await? {
             Some(revision) => client.kv_get_at(&self.key, revision, consistency).await?,
             None => client.kv_get(&self.key, consistency).await?,
         };

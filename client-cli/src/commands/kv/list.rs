@@ -8,6 +8,7 @@ use hearth_client::list::{CommonPrefix, Item, PAGE_KEYS_MAX};
 use serde::Serialize;
 
 use super::format::{ValueOutput, format_key_count, preview_value, to_millis};
+use super::moment::PastArgs;
 use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
@@ -40,9 +41,8 @@ pub struct List {
         value_parser = clap::builder::NonEmptyStringValueParser::new()
     )]
     pub delimiter: Option<String>,
-    /// Read the keys as they were at this revision [default: the current revision]
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    pub revision: Option<u64>,
+    #[command(flatten)]
+    past: PastArgs,
     /// Start after this key or common prefix, in listing order
     #[arg(long, value_name = "KEY")]
     pub after: Option<String>,
@@ -129,13 +129,13 @@ impl List {
         }
         let mut remaining = if self.all { u64::MAX } else { self.limit.unwrap_or(LIMIT_DEFAULT) };
         let page_keys = u16::try_from(remaining).unwrap_or(PAGE_KEYS_MAX).min(PAGE_KEYS_MAX);
-        let options = list::ListOptions {
+        let mut options = list::ListOptions {
             offset: 0,
             prefix: self.keys.prefix,
             delimiter: self.delimiter,
             start: self.keys.start,
             end: self.keys.end,
-            revision: self.revision,
+            revision: None,
             count: self.count,
             after: self.after,
             page_keys_max: Some(if is_count_only { 1 } else { page_keys }),
@@ -143,6 +143,7 @@ impl List {
             reverse: self.reverse,
             consistency: self.read_args.consistency(),
         };
+        options.revision = self.past.resolve(&options, client, output).await?;
         if is_count_only {
             return write_count(&client.kv_list(&options).await?, output);
         }

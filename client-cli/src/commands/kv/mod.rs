@@ -8,13 +8,16 @@ use crate::support::output::Output;
 pub mod compact;
 pub mod delete;
 pub mod export;
-mod export_format;
+pub(super) mod export_format;
 mod format;
 pub mod get;
+pub mod history;
 pub mod import;
 mod input;
 pub mod list;
+mod moment;
 pub mod put;
+pub mod revert;
 pub mod txn;
 pub mod watch;
 
@@ -39,6 +42,10 @@ pub enum Kv {
     Import(import::Import),
     /// Stream changes to keys as they happen
     Watch(watch::Watch),
+    /// List the versions of a key, with their times
+    History(history::History),
+    /// Return the keys with a prefix to their state at an earlier time
+    Revert(revert::Revert),
     /// Discard the history before a revision
     Compact(compact::Compact),
 }
@@ -55,6 +62,8 @@ impl Kv {
             Self::Export(command) => command.run(client, output).await,
             Self::Import(command) => command.run(client, output).await,
             Self::Watch(command) => command.run(client, output).await,
+            Self::History(command) => command.run(client, output).await,
+            Self::Revert(command) => command.run(client, output).await,
             Self::Compact(command) => command.run(client, output).await,
         }
     }

@@ -106,11 +106,6 @@ async fn writes_match_transcript() {
         ("kv delete k", deleted()),
         ("kv delete k -o json", deleted()),
         ("kv delete k", rejection(404, "key_not_found")),
-        ("kv delete --prefix a/ --yes", deleted_prefix(1)),
-        ("kv delete --prefix a/ --yes", deleted_prefix(0)),
-        ("kv delete --prefix a/ --yes -o json", deleted_prefix(2)),
-        // Tests have no terminal.
-        ("kv delete --prefix a/", page(&[], json!({"count": 1500}))),
         ("kv compact 7", json(r#"{"oldest_revision":8}"#)),
         ("kv txn DIR/txn", json(applied)),
         ("kv txn DIR/txn -o json", json(applied)),
@@ -121,6 +116,38 @@ async fn writes_match_transcript() {
         transcript.add(line, vec![reply]).await;
     }
     transcript.assert_matches_golden("kv/transcripts/writes.txt");
+}
+
+#[tokio::test]
+async fn history_and_prefix_deletes_match_transcript() {
+    let range = |is_undoable: bool| {
+        let body = json!({"revision": 8, "oldest_revision": 1, "retention_ms": 1, "keys": 2,
+            "is_delete_undoable": is_undoable});
+        json(&body.to_string())
+    };
+    let changes = r#"{"revision":9,"oldest_revision":2,"next":5,"items":[
+        {"revision":7,"event":"delete"},{"revision":5,"event":"put","version":2,"bytes":3}]}"#;
+    let old_node = || rejection(404, "not_found");
+    let cases = [
+        ("kv delete --prefix a/ --yes", vec![range(true), deleted_prefix(1)]),
+        ("kv delete --prefix a/ --yes", vec![range(true), deleted_prefix(0)]),
+        ("kv delete --prefix a/ --yes", vec![range(false)]),
+        ("kv delete --prefix a/ --yes", vec![old_node(), deleted_prefix(2)]),
+        ("kv delete --prefix a/ --yes --no-undo -o json", vec![deleted_prefix(2)]),
+        // Tests have no terminal.
+        ("kv delete --prefix a/", vec![range(true), page(&[], json!({"count": 1500}))]),
+        ("kv history k --limit 2 --before 8", vec![json(changes)]),
+        ("kv history k", vec![json(r#"{"revision":9,"oldest_revision":2,"items":[]}"#)]),
+        ("kv history k", vec![old_node()]),
+        ("kv list a --at 2020-01-31T14:02:00+01:00", vec![last_page(&[]), last_page(&["a"])]),
+        ("kv export a --at 2020-01-31T14:02:00Z", vec![last_page(&[]), last_page(&["a"])]),
+        (
+            "kv get a --at 2020-01-31T14:02:00Z",
+            vec![last_page(&[]), rejection(404, "key_not_found")],
+        ),
+        ("kv get a --at 2020-01-31T14:02:00Z", vec![rejection(410, "compacted")]),
+    ];
+    Transcript::check("kv/transcripts/history.txt", cases).await;
 }
 
 #[tokio::test]
@@ -210,7 +237,7 @@ async fn every_write_sends_given_or_random_idempotency_key() {
     for (line, reply) in [
         ("kv put k v", created()),
         ("kv delete k", deleted()),
-        ("kv delete --prefix k --yes", deleted_prefix(1)),
+        ("kv delete --prefix k --yes --no-undo", deleted_prefix(1)),
         (
             &format!("kv txn {}", file.path().display()),
             json(r#"{"succeeded":true,"revision":7,"results":[]}"#),

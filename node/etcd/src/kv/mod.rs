@@ -119,6 +119,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     }
     call.pace(txn_cost(call, &summary).await?).await?;
     let (reply, revision) = execute(call, txn, &summary).await?;
+    call.record.audit_revision(|| Some(revision));
     let has_changed = has_changes(&reply);
     let mut cursor = Cursor {
         revision: revision - u64::from(has_changed),

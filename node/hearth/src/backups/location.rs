@@ -16,6 +16,9 @@ use hearth_s3::{Location, Url};
 #[cfg(feature = "s3")]
 use crate::backups::s3::{self, DownloadReader};
 
+/// Estimated size of the framing and metadata of one item in a backup.
+const ITEM_OVERHEAD_BYTES: u64 = 64;
+
 /// A path or an `s3://` URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackupLocation {
@@ -120,8 +123,7 @@ impl BackupDirectory {
         Ok(entries)
     }
 
-    /// Writes `backup` under `name` and verifies it. Fails if this would leave fewer than
-    /// `disk_free_min` bytes free on a local disk.
+    /// Writes `backup` under `name` and verifies it. Fails if this would leave a local disk low.
     pub(super) async fn save(
         &self,
         name: &str,
@@ -135,12 +137,16 @@ impl BackupDirectory {
         };
         std::fs::create_dir_all(directory).with_context(|| format!("backup.directory {self}"))?;
         let disk = rustix::fs::statvfs(directory)?;
-        let (free_bytes, data_bytes) =
-            (disk.f_bavail.saturating_mul(disk.f_frsize), backup.header.data_bytes);
+        let (free, header) = (disk.f_bavail.saturating_mul(disk.f_frsize), &backup.header);
+        let size =
+            header.data_bytes + ITEM_OVERHEAD_BYTES * (header.keys + header.names + header.answers);
+        // The store may share the disk. It must still be able to rewrite its files, and to grow.
+        let reserve = disk_free_min.saturating_mul(2).saturating_add(header.data_bytes);
         ensure!(
-            free_bytes >= data_bytes.saturating_add(disk_free_min),
-            "backup.directory {self}: only {free_bytes} bytes are free, but the backup needs \
-             {data_bytes} bytes plus storage.disk_free_min. Free disk space or lower backup.keep"
+            free >= size.saturating_add(reserve),
+            "skipped, because backup.directory {self} has {free} bytes free, but the backup needs \
+             about {size} and must leave {reserve}. Free disk space, or delete older backups and \
+             lower backup.keep"
         );
         Ok(backup.save(directory.join(name)).await?)
     }

@@ -2,9 +2,9 @@
 //! the oldest.
 //!
 //! **Writer selection.** Every node runs the same schedule and determines the writer: the
-//! reachable, in-service follower with the lowest ID. The leader is the busiest node, so it writes
-//! only if no follower can. If nodes briefly disagree, they write an extra backup to a separate
-//! file.
+//! reachable, in-service follower with a schedule and the lowest ID. The leader is the busiest
+//! node, so it writes only if no follower can. If nodes briefly disagree, they write an extra
+//! backup to a separate file.
 //!
 //! **Names.** Files are named `hearth-CLUSTER-TIME-NODE.backup`, so a directory can be shared. A
 //! node deletes only its own cluster's backups, and only after verifying a new one.
@@ -18,13 +18,13 @@ mod s3;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use bytes::Bytes;
 use hearth_monitoring::metrics::gauge;
 use hearth_node::audit;
+use hearth_node::request::backups::{BackupTracker, unix_seconds};
 use hearth_raft::RaftStore;
 use hearth_s3::listing::{PREFIX, SUFFIX};
 use prometheus::{IntGauge, PullingGauge, Registry};
@@ -47,46 +47,56 @@ pub(crate) struct BackupSchedule {
     pub(crate) directory: BackupLocation,
     /// Number of backups to keep.
     pub(crate) keep: usize,
-    /// Minimum free bytes to leave on the destination disk, which may also hold the data directory.
+    /// `storage.disk_free_min`. The destination disk may also hold the data directory.
     pub(crate) disk_free_min: u64,
 }
 
-/// Metrics for the backups in this node's backup directory.
+/// The metrics and the status of this node's backups.
 pub(crate) struct BackupMetrics {
-    /// Unix time of the newest backup in seconds, or of the node's start if there is no backup yet.
-    written_unix_seconds: Arc<AtomicU64>,
+    tracker: Arc<BackupTracker>,
     bytes: IntGauge,
-    failing: IntGauge,
 }
 
 impl BackupMetrics {
-    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let written_unix_seconds = Arc::new(AtomicU64::new(unix_seconds(SystemTime::now())));
-        let written = Arc::clone(&written_unix_seconds);
-        let age =
-            move || unix_seconds(SystemTime::now()).saturating_sub(written.load(Ordering::Relaxed));
-        let age = PullingGauge::new(
+    pub(crate) fn register(
+        registry: &Registry,
+        tracker: &Arc<BackupTracker>,
+    ) -> Result<Self, prometheus::Error> {
+        let pull = |name: &str, help: &str, read: fn(&BackupTracker) -> u64| {
+            let tracker = Arc::clone(tracker);
+            let gauge = PullingGauge::new(name, help, Box::new(move || read(&tracker) as f64))?;
+            registry.register(Box::new(gauge))
+        };
+        pull(
             "hearth_backup_age_seconds",
             "Time since the newest scheduled backup in this node's backup directory was written, \
              or since the node started if there is none.",
-            Box::new(move || age() as f64),
+            BackupTracker::scheduled_age_seconds,
+        )?;
+        pull(
+            "hearth_backup_failing",
+            "1 if this node's last scheduled backup failed, or was skipped for lack of disk space. \
+             The cause is in its log.",
+            |tracker| tracker.report.lock().is_failing.into(),
+        )?;
+        pull(
+            "hearth_backup_overdue",
+            "1 if this node knows of no backup within backup.age_max. The cluster has none if \
+             every node reports 1.",
+            |tracker| tracker.is_overdue().into(),
         )?;
         let bytes =
             gauge(registry, "hearth_backup_bytes", "Size of this node's newest scheduled backup.")?;
-        let failing = gauge(
-            registry,
-            "hearth_backup_failing",
-            "1 if this node's last scheduled backup attempt failed. The cause is in its log.",
-        )?;
-        registry.register(Box::new(age))?;
-        Ok(Self { written_unix_seconds, bytes, failing })
+        Ok(Self { tracker: Arc::clone(tracker), bytes })
     }
 
-    fn record(&self, newest: &BackupFile) {
-        if let Some(modified) = newest.modified {
-            self.written_unix_seconds.store(unix_seconds(modified), Ordering::Relaxed);
-        }
-        self.bytes.set(i64::try_from(newest.bytes).unwrap_or(i64::MAX));
+    fn record(&self, newest: Option<&BackupFile>) {
+        self.tracker.report.lock().scheduled = newest.and_then(|it| it.modified).map(unix_seconds);
+        self.bytes.set(newest.map_or(0, |it| i64::try_from(it.bytes).unwrap_or(i64::MAX)));
+    }
+
+    fn set_failing(&self, is_failing: bool) {
+        self.tracker.report.lock().is_failing = is_failing;
     }
 }
 
@@ -121,7 +131,7 @@ pub(crate) async fn run_schedule(
         tick.tick().await;
         let listed = schedule.list_backups(&directory, &prefix).await;
         let newest = listed.as_ref().ok().and_then(|backups| backups.last());
-        if let Some(newest) = newest {
+        if listed.is_ok() {
             metrics.record(newest);
         }
         let is_own = newest.is_some_and(|newest| newest.name.ends_with(&own_suffix));
@@ -129,12 +139,12 @@ pub(crate) async fn run_schedule(
         if written_at.is_some_and(|time| time.elapsed().unwrap_or_default() < schedule.interval) {
             // This node's own backup may exist even though verification or pruning failed.
             if !is_own {
-                metrics.failing.set(0);
+                metrics.set_failing(false);
             }
             continue;
         }
         if !is_backup_writer(&store).await {
-            metrics.failing.set(0);
+            metrics.set_failing(false);
             continue;
         }
         let written = match listed {
@@ -145,12 +155,12 @@ pub(crate) async fn run_schedule(
         audit::record_internal("scheduled backup", &directory.to_string(), written.is_ok());
         match written {
             Ok(newest) => {
-                metrics.record(&newest);
-                metrics.failing.set(0);
+                metrics.record(Some(&newest));
+                metrics.set_failing(false);
                 tracing::info!(file = newest.name, bytes = newest.bytes, "wrote a backup");
             }
             Err(error) => {
-                metrics.failing.set(1);
+                metrics.set_failing(true);
                 tracing::error!("the scheduled backup failed: {error:#}");
             }
         }
@@ -258,10 +268,6 @@ fn remove_unfinished(directory: &Path, prefix: &str, node: &str) {
             tracing::warn!(%error, file = name, "cannot remove an unfinished backup");
         }
     }
-}
-
-fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]

@@ -455,6 +455,8 @@ fn printed_config_round_trips() {
         "--insecure",
         "--idempotency-keys-max=5",
         "--backup-interval=1h",
+        "--backup-default-directory=/tmp/d",
+        "--backup-age-max=3h",
         "--backup-directory=/tmp/b",
         "--http-admin-listen=127.0.0.1:9",
         "--etcd-listen=127.0.0.1:10",

@@ -19,6 +19,10 @@ use crate::config::program::ApplicationSettings;
 use crate::config::settings::Settings;
 use crate::config::values::Bootstrap;
 
+/// The interval at which a cluster without a schedule is expected to be backed up.
+const MANUAL_BACKUP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The interval that `backup.default_directory` implies.
+const DEFAULT_BACKUP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// Minimum backup interval, because backup names have a resolution of one second.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -67,6 +71,8 @@ pub struct NodeOptions {
     pub(crate) metrics_listen: Option<String>,
     pub(crate) security: SecurityFiles,
     pub(crate) backups: Option<BackupSchedule>,
+    /// Zero if no backup is expected.
+    pub(crate) backup_age_max: Duration,
     pub(crate) bootstrap_backup: Option<BackupLocation>,
     /// If set, damaged data is replaced by rejoining the cluster.
     pub(crate) rejoin: bool,
@@ -192,6 +198,9 @@ impl NodeOptions {
                 txn_operations_max: s.etcd_txn_operations_max,
             },
             backups: backup_schedule(s)?,
+            backup_age_max: s.backup_age_max.unwrap_or_else(|| {
+                backup_interval(s).unwrap_or(MANUAL_BACKUP_INTERVAL).saturating_mul(2)
+            }),
             bootstrap_backup: s.bootstrap_backup.clone(),
             rejoin: s.rejoin,
             rejoin_if_removed: s.cluster_rejoin_if_removed,
@@ -313,13 +322,19 @@ fn security_files(s: &Settings, http_address: &str) -> SecurityFiles {
     }
 }
 
+fn backup_interval(s: &Settings) -> Option<Duration> {
+    let has_default = s.backup_default_directory.is_some() && !s.compute_only;
+    s.backup_interval.or(has_default.then_some(DEFAULT_BACKUP_INTERVAL))
+}
+
 /// Returns the backup schedule, if one is configured.
 fn backup_schedule(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSetting> {
-    let Some(interval) = s.backup_interval else {
+    let Some(interval) = backup_interval(s) else {
         return Ok(None);
     };
 
-    let Some(directory) = s.backup_directory.clone() else {
+    let Some(directory) = s.backup_directory.clone().or_else(|| s.backup_default_directory.clone())
+    else {
         return reject("backup.directory", "is required when backup.interval is set");
     };
     if interval < BACKUP_INTERVAL_MIN {

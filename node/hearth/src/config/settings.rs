@@ -452,7 +452,7 @@ keys! {
 
         /// Time for which past revisions stay readable and watches can resume from them. The
         /// leader compacts older history. Use the same value on every node
-        #[arg(default_value = "15m", value_name = "TIME", value_parser = parse_duration)]
+        #[arg(default_value = "24h", value_name = "TIME", value_parser = parse_duration)]
         pub history_retention: Duration,
         /// Maximum disk space for history. Above it, the leader compacts revisions that are younger
         /// than history.retention. Use the same value on every node
@@ -516,10 +516,19 @@ keys! {
         /// environment variables
         #[arg(value_name = "DIR|URL")]
         pub backup_directory: Option<BackupLocation>,
+        /// Default for backup.directory, which also makes backup.interval default to 6h. Lets a
+        /// package enable backups without overriding the configuration file. Has no effect on a
+        /// compute-only node
+        #[arg(value_name = "DIR|URL")]
+        pub backup_default_directory: Option<BackupLocation>,
         /// Number of scheduled backups to keep. The oldest is deleted after a new backup has been
         /// written and verified
         #[arg(default_value_t = 7, value_name = "N")]
         pub backup_keep: usize,
+        /// Maximum age of the newest scheduled or downloaded backup before the status and an alert
+        /// warn of it. 0s disables the warning [default: twice backup.interval, or else 2 days]
+        #[arg(value_name = "TIME", value_parser = parse_duration)]
+        pub backup_age_max: Option<Duration>,
 
         /// Serve only the routes that do not use the store. The node has no data directory and no peer
         /// port, and is not a member. Requires join and the members' security settings, to follow the

@@ -163,6 +163,9 @@ impl Node {
         for name in PER_NODE_VARIABLES {
             command.env_remove(name);
         }
+        // A development cluster needs no warning about backups.
+        let age_max = "HEARTH_BACKUP_AGE_MAX";
+        command.env(age_max, std::env::var_os(age_max).unwrap_or_else(|| "0s".into()));
         command
     }
 }

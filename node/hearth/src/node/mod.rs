@@ -23,6 +23,8 @@ use hearth_http::routes;
 use hearth_monitoring::logs::recent::RecentLogs;
 use hearth_monitoring::registry;
 use hearth_node::request::access::AccessControl;
+use hearth_node::request::backups::BackupTracker;
+use hearth_node::request::cluster_state;
 use hearth_node::request::diagnostics::Diagnostics;
 use hearth_node::request::node_state::{Hosting, NodeState, Telemetry, Timeouts};
 use hearth_node::request::streams::Streams;
@@ -109,17 +111,12 @@ pub(crate) async fn serve(
         tracing::warn!("{warning}");
     }
     config::metrics::register_limit_metrics(&options, &host.registry)?;
-    // Alerts take the youngest backup of any node, so one without a store must report none.
-    let unused = Registry::new();
-    let backup_metrics =
-        BackupMetrics::register(if options.is_compute_only { &unused } else { &host.registry })?;
     let security = Security::load(&options.security)
         .map(Arc::new)
         .map_err(|error| NodeError::new(Kind::Config, error))?;
     let security_metrics = SecurityMetrics::register(&host.registry)?;
-    let backups = check::backup_directory(&options)
-        .map_err(|error| NodeError::new(Kind::Config, error))?
-        .map(|directory| (directory, backup_metrics));
+    let backups =
+        check::backup_directory(&options).map_err(|error| NodeError::new(Kind::Config, error))?;
 
     let (client_listeners, peer_listener) =
         bind_listeners(&options).await.map_err(|error| NodeError::new(Kind::Bind, error))?;
@@ -129,6 +126,9 @@ pub(crate) async fn serve(
         .map_err(|error| NodeError::new(Kind::Bind, error))?;
     let app_address = application.socket.as_ref().map_or(Ok(http_address), |it| it.local_addr())?;
     let state = new_state(&options, &security, &host)?;
+    // Alerts take the youngest backup of any node, so one without a store must report none.
+    let registry = if options.is_compute_only { &Registry::new() } else { &host.registry };
+    let backups = backups.zip(Some(BackupMetrics::register(registry, &state.backups)?));
     let settings = std::mem::replace(&mut options.application_settings, Box::new(()));
     let (program, mut endpoints) = (app.program, routes::all());
     if let Some(start) = app.endpoints.take() {
@@ -205,6 +205,8 @@ impl Serving {
                 Some(opened) = opening.next() => {
                     let store = store.insert(Arc::new(opened.map_err(NodeError::of_open)?));
                     publish_store(state, store, options, notify)?;
+                    let run = cluster_state::run(Arc::clone(state), Arc::clone(store), stop.subscribe());
+                    self.tasks.push(tokio::spawn(run));
                     if let Some((schedule, (to, metrics))) = schedule.take().zip(backups.take()) {
                         let task = backups::run_schedule(schedule, to, Arc::clone(store), metrics);
                         self.backup_task = Some(tokio::spawn(task));
@@ -325,7 +327,9 @@ fn new_state(
         Some(traces) => Some(crate::otlp::tracer(traces, &registry)?),
         _ => None,
     };
-    let telemetry = Telemetry { registry, tracer };
+    let interval = options.backups.as_ref().map(|schedule| schedule.interval);
+    let backups = Arc::new(BackupTracker::new(interval, options.backup_age_max));
+    let telemetry = Telemetry { registry, tracer, backups };
     let name = options.name.clone();
     Ok(NodeState::new(name, access, hosting, streams, diagnostics, telemetry, timeouts)?)
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::http::HeaderValue;
 use hearth_http::routes;
 use hearth_node::request::admission::AdmissionGate;
+use hearth_node::request::backups::{DOWNLOAD_TOPIC, REPORT_TOPIC};
 use hearth_node::request::local_store::contention;
 use hearth_node::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
 use hearth_node::security::Security;
@@ -68,10 +69,12 @@ pub(super) fn publish_store(
     node.registry.register(Box::new(info))?;
     // Leak the ID: every response clones the header value, which is free only if it is static.
     node.cluster_id.get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
+    node.backups.load(store);
     node.store.set(AdmissionGate::new(Arc::clone(store), options.admission))?;
     // Use a weak reference, so that the store does not keep itself alive.
     let weak_node = Arc::downgrade(node);
     let etcd_limits = options.etcd_limits;
+    let has_schedule = node.backups.interval.is_some();
     store.set_query_handler(move |topic, request| {
         let node = weak_node.upgrade();
         async move {
@@ -80,9 +83,19 @@ pub(super) fn publish_store(
                 ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
                 quorum_guard::TOPIC => Ok(quorum_guard::local_state(&node).await.into()),
                 contention::TOPIC => node.contention.handle(&request).await,
+                backups::TOPIC if !has_schedule => Ok("it has no backup schedule".into()),
                 backups::TOPIC => {
                     let store = node.store.get().ok_or("the node is starting")?;
                     Ok(backups::unavailable_reason(store).into())
+                }
+                REPORT_TOPIC => {
+                    let report = *node.backups.report.lock();
+                    Ok(serde_json::json!(report).to_string().into())
+                }
+                DOWNLOAD_TOPIC => {
+                    let store = node.store.get().ok_or("the node is starting")?;
+                    node.backups.record_download(store).await;
+                    Ok(bytes::Bytes::new())
                 }
                 _ => routes::handle_member_request(&node, &topic, &request).await,
             }

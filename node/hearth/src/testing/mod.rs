@@ -106,7 +106,10 @@ impl Cluster {
         let ports = (0..nodes).map(|n| Ok((node_name(n), Port::reserve()?, Relay::reserve()?)));
         let ports: Vec<_> = ports.collect::<std::io::Result<_>>().map_err(NodeError::other)?;
         let peers = ports.iter().map(|(name, _, relay)| (name, relay.advertised.address));
-        let config = config.initial_cluster(peers);
+        let mut config = config.initial_cluster(peers);
+        if !config.contains("backup_age_max") {
+            config = config.set("backup.age_max", "0s");
+        }
         let members = ports.into_iter().map(|(name, http, relay)| {
             let config = config.clone().data_dir(directory.path().join(&name)).name(name);
             let config = config.http_listen(http.address).peer_listen(relay.target.address);

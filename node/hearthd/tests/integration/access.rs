@@ -44,6 +44,8 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("DELETE /v1/kv/{app/none}", "", WRITE, 404),
     ("POST /v1/txn", r#"{"then":[{"op":"get","key":"app/k"}]}"#, WRITE, 200),
     ("POST /v1/batch", r#"{"operations":[{"op":"delete","key":"app/none"}]}"#, WRITE, 200),
+    ("GET /v1/history?prefix=app/", "", READ, 200),
+    ("GET /v1/history/{app/k}", "", READ, 200),
     ("GET /v1/watch?prefix=app/", "", READ, 200),
     ("POST /v1/compact", "{}", ADMIN, 400),
     ("GET /v1/indexes", "", READ, 200),

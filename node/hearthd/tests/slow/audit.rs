@@ -10,7 +10,14 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
     let app = admin.create_token(json!({ "name": "app", "role": "write" })).await;
     let secret = app.token().unwrap();
     app.send_ok("PUT /v1/kv/a/1", "confidential").await;
-    app.send_ok("DELETE /v1/kv?prefix=a/", "").await;
+    let revision = app.send_ok("DELETE /v1/kv?prefix=a/", "").await["revision"].as_u64().unwrap();
+    app.send_ok("POST /v1/txn", r#"{"then":[{"op":"put","key":"b/1","text":""}]}"#).await;
+    let delete =
+        r#"{"if":[{"key":"b/1","exists":true}],"then":[{"op":"delete_range","prefix":"b/"}]}"#;
+    app.send_ok("POST /v1/txn", delete).await;
+    app.send_ok("POST /v1/txn", delete).await;
+    app.send_ok("PUT /age", r#"{"name":"Ada","age":36}"#).await;
+    app.send_ok("DELETE /age/Ada", "").await;
     assert_eq!(app.status("GET /v1/backup").await, 403);
     assert_eq!(admin.status("GET /v1/backup").await, 200);
     assert_eq!(admin.status(&format!("DELETE /v1/tokens/{secret}")).await, 404);
@@ -20,6 +27,9 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
     let expected = [
         "admin POST /v1/tokens: token app, role write: success",
         "app DELETE /v1/kv: prefix a/: success",
+        "app POST /v1/txn: [b/, b0): success",
+        "app POST /v1/txn: [b/, b0), not applied: success",
+        "app DELETE /age/{*name}: age list Ada: success",
         "app GET /v1/backup: : denied",
         "admin GET /v1/backup: cluster: success",
         "admin DELETE /v1/tokens/{token}: cluster: failure",
@@ -34,5 +44,10 @@ async fn administration_and_denials_are_logged_without_secrets_or_values() {
         },
     )
     .await;
+    for (object, later) in [("prefix a/", 0), ("[b/, b0)", 2), ("age list Ada", 4)] {
+        let line = log.lines().find(|line| line.contains(object)).unwrap();
+        let line: serde_json::Value = serde_json::from_str(line).unwrap();
+        assert_eq!(line["revision"], revision + later, "{line}");
+    }
     assert!(!log.contains(&secret[24..]) && !log.contains("confidential"), "{log}");
 }

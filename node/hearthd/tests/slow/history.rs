@@ -1,11 +1,36 @@
 //! Historical reads and watches survive restarts and crashes, until the history is compacted.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use hearth_testing::Options;
 use hearth_testing::overwrites::Overwrites;
 
-use crate::fixture::{assert_error, start_cluster, wait_until};
+use crate::fixture::{assert_error, start_cluster, start_single_node, wait_until};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn times_select_revisions_until_they_are_compacted() {
+    let (_cluster, api) = start_single_node(&[]).await;
+    let put = api.send_ok("PUT /v1/kv/k", "1").await["revision"].as_u64().unwrap();
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    api.send_ok("DELETE /v1/kv/k", "").await;
+    assert_eq!(api.send_ok(&format!("GET /v1/kv/k?at={time}"), "").await, 1);
+    assert_eq!(api.send_ok(&format!("GET /v1/kv?at={time}"), "").await["revision"], put);
+
+    let page = api.send_ok("GET /v1/history/k?limit=1", "").await;
+    assert!(page["items"][0]["event"] == "delete" && page["next"] == put + 1, "{page}");
+    let page = api.send_ok(&format!("GET /v1/history/k?before={}", put + 1), "").await;
+    assert!(page["items"][0]["time"].as_str().unwrap() < time.as_str(), "{page}");
+    assert!(page["items"][0]["bytes"] == 1 && page["next"].is_null(), "{page}");
+
+    for query in ["14:02", "9999-01-01T00:00:00Z", "@&revision=1", "@&consistency=local"] {
+        let reply = api.get(&format!("v1/kv?at={}", query.replace('@', &time))).await.unwrap();
+        assert_error(&reply, 400, "invalid_parameter");
+    }
+    api.compact().await.unwrap();
+    assert_error(&api.get(&format!("v1/kv/k?at={time}")).await.unwrap(), 410, "compacted");
+    assert_eq!(api.send_ok("GET /v1/history", "").await["oldest_revision"], put + 1);
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_survives_rolling_restart_and_crash() {

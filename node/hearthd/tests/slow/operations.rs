@@ -1,6 +1,7 @@
 //! Runs every `sh` block of the operations guides and runbooks against real nodes with TLS and
 //! tokens. Each section starts from the cluster that "Create a cluster" builds, and must leave its
-//! data intact.
+//! data intact. Sections that need the details of an incident, such as `${prefix:?}`, are left to
+//! `cluster/acceptance/drill.py`.
 //!
 //! `# on host4` and `# on every node` select the machines for the lines that follow. The simulation
 //! differs from real machines as follows:
@@ -82,7 +83,7 @@ struct GuideCommand {
 /// Returns the sections that contain `sh` blocks.
 fn parse_sections(document: &str) -> Vec<Section> {
     let mut sections: Vec<Section> = Vec::new();
-    let joined = document.replace("\\\n", " ");
+    let joined = document.replace("\\\n", " ").replace("# Only to rehearse: ", "");
     let mut lines = joined.lines();
     while let Some(line) = lines.next() {
         if line.starts_with('#') {
@@ -327,6 +328,7 @@ async fn run_section(setup: &Section, section: &Section) -> Result<()> {
 async fn all_commands_in_operations_guide_work() {
     let (setup, sections): (Vec<_>, Vec<_>) = parse_sections(GUIDES)
         .into_iter()
+        .filter(|section| !section.commands.iter().any(|command| command.line.contains(":?}")))
         .partition(|section| section.title == SETUP_SECTION_TITLE);
     assert!(sections.len() >= 15, "the guides have too few sections with commands");
     for section in &sections {

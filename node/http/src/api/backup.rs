@@ -1,6 +1,7 @@
 //! `/v1/backup`: a copy of the entire store, streamed at the pace at which the client reads it.
 
 use std::future::ready;
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Uri;
@@ -9,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use hearth_node::chunk_writer::ChunkWriter;
 use hearth_node::request::admission::Work;
+use hearth_node::request::backups::announce_download;
 use hearth_node::request::caller::{Caller, Consistency};
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::Parameters;
@@ -50,10 +52,14 @@ pub async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let (writer, mut chunks) = ChunkWriter::new();
     let backup = store.backup(view).omitting_damaged(omits_damaged);
     let write_task = backup.write(writer);
+    let node = Arc::clone(&caller.node);
     // If writing the backup fails, the body is aborted instead of being ended normally.
     let failure = stream::once(async move {
         let _permit = permit;
-        let error = write_task.await.err()?;
+        let Err(error) = write_task.await else {
+            announce_download(node.store.get()?).await;
+            return None;
+        };
         tracing::error!(%error, "failed to write a backup");
         Some(Err(error))
     });

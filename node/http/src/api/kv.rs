@@ -23,7 +23,7 @@ use crate::extract::body::{ReceivedBody, receive};
 use crate::extract::consistency::read_view;
 use crate::extract::preconditions::{PreconditionResult, ReadPreconditions, etag};
 use crate::extract::write::WriteOptions;
-use crate::extract::{RequestHead, path, preconditions, session};
+use crate::extract::{RequestHead, path, preconditions, session, time};
 use crate::openapi::errors;
 
 #[cfg(test)]
@@ -60,10 +60,22 @@ errors!(DeleteErrors: InvalidKey, InvalidParameter, InvalidHeader, KeyNotFound, 
 #[cfg(test)]
 #[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Path)]
-struct KeyPath {
+pub(super) struct KeyPath {
     /// 1 to 16,384 bytes of UTF-8, percent-encoded in at most 24 KiB. Slashes need not be encoded
     #[param(min_length = 1)]
     key: String,
+}
+
+/// The query parameters of a get, in addition to the shared ones.
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct GetQuery {
+    /// Read the key as it was at this RFC 3339 time: with every change up to a second earlier, and
+    /// none later. `Hearth-Revision` names the revision that was read. Needs a linearizable read, and
+    /// cannot be combined with `revision`.
+    #[param(pattern = "^[0-9-]{10}[Tt][0-9:.]{8,}([Zz]|[+-][0-9:]{5})$")]
+    at: Option<String>,
 }
 
 /// The query parameters of a put.
@@ -90,7 +102,7 @@ pub(crate) struct PutQuery {
 /// Returns the value with its stored Content-Type. The ETag is the key's revision.
 #[cfg_attr(test, utoipa::path(
     get, path = "/v1/kv/{key}", tag = "keys", operation_id = "kv_get",
-    params(KeyPath, RevisionQuery, ReadQuery, ReadConditions),
+    params(KeyPath, GetQuery, RevisionQuery, ReadQuery, ReadConditions),
     responses(
         (
             status = 200, description = "The value",
@@ -136,9 +148,12 @@ pub async fn get(
     RequestHead { uri, headers, .. }: RequestHead,
 ) -> Result<Response, Problem> {
     let key = path::key(&uri)?;
-    let params = Parameters::parse(&uri, &["revision", "consistency", "max_staleness"])?;
+    let params = Parameters::parse(&uri, &["revision", "at", "consistency", "max_staleness"])?;
     let consistency = Consistency::from_parameters(&params)?;
-    let revision = params.number("revision", 1, u64::MAX)?;
+    let revision = match params.get("at") {
+        Some(at) => Some(Box::pin(time::revision_at(&caller, &params, at)).await?),
+        None => params.number("revision", 1, u64::MAX)?,
+    };
     let conditions = ReadPreconditions::new(&headers)?;
     let store = caller.store().await?;
     // The slow path is boxed, so that it does not enlarge the future of every read.

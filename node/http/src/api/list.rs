@@ -25,7 +25,7 @@ use crate::extract::consistency::read_view;
 use crate::extract::encoding::ValueEncoding;
 use crate::extract::range::Selection;
 use crate::extract::write::WriteOptions;
-use crate::extract::{RequestHead, path};
+use crate::extract::{RequestHead, path, time};
 use crate::openapi::errors;
 use crate::response::{PAGE_BYTES_MAX, content_type, data_headers, json_string_bytes};
 
@@ -82,9 +82,14 @@ pub(crate) struct ListQuery {
     /// common prefix.
     #[param(default = false)]
     count: Option<bool>,
-    /// Minimum revision that the response must reflect. Unlike `revision`, it permits newer data
-    /// and is not affected by compaction.
-    at: Option<u64>,
+    /// An RFC 3339 time lists the keys as they were then: with every change up to a second earlier,
+    /// and none later. It needs a linearizable read, and cannot be combined with `revision`, which
+    /// should replace it on later pages.
+    ///
+    /// An integer is the minimum revision that the response must reflect. Unlike `revision`, it
+    /// permits newer data and is not affected by compaction.
+    #[param(pattern = "^([0-9]+|[0-9-]{10}[Tt][0-9:.]{8,}([Zz]|[+-][0-9:]{5}))$")]
+    at: Option<String>,
 }
 
 /// The query parameters of a prefix delete.
@@ -115,12 +120,16 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let known = [&PAGE_PARAMETERS[..], &own, &Consistency::PARAMETERS].concat();
     let params = Parameters::parse(&uri, &known)?;
     let (request, encoding) = parse_page(&params, Selection::from_query(&uri)?.range)?;
-    let request = &RangeRequest {
-        rollup: parse_rollup(&params)?,
-        revision: params.number("revision", 1, u64::MAX)?,
-        ..request
+    let (revision, min_revision) = match params.get("at") {
+        Some(at) if !at.bytes().all(|byte| byte.is_ascii_digit()) => {
+            (Some(time::revision_at(&caller, &params, at).await?), 0)
+        }
+        _ => (
+            params.number("revision", 1, u64::MAX)?,
+            params.number("at", 0, u64::MAX)?.unwrap_or(0),
+        ),
     };
-    let min_revision = params.number("at", 0, u64::MAX)?.unwrap_or(0);
+    let request = &RangeRequest { rollup: parse_rollup(&params)?, revision, ..request };
     let consistency = Consistency::from_parameters(&params)?;
     let store = caller.store().await?;
     let scan_permit = caller.admit_scan(request).await?;

@@ -9,6 +9,7 @@ pub(crate) mod console;
 pub(crate) mod diagnose;
 pub(crate) mod docs;
 pub(crate) mod health;
+pub(crate) mod history;
 pub(crate) mod indexes;
 pub(crate) mod kv;
 pub(crate) mod list;

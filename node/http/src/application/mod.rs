@@ -30,7 +30,7 @@ use hearth_monitoring::logs::with_request_id;
 use hearth_monitoring::traces::{self, Span};
 use hearth_node::request::local_store::LocalStore;
 use hearth_node::request::problem::Problem;
-use hearth_node::request::record::ACCESS_LOG_TARGET;
+use hearth_node::request::record::{ACCESS_LOG_TARGET, to_logged_ms};
 use hearth_node::server::connection::Connection;
 use hearth_node::server::request_id::request_id;
 use hearth_store::{Code, Error};
@@ -157,7 +157,7 @@ impl Exchange {
         tracing::debug!(
             target: ACCESS_LOG_TARGET,
             request_id = self.request_id(), client = %self.client, method = %self.method, route,
-            status = status.as_u16(), duration_ms = elapsed.as_secs_f64() * 1000.0,
+            status = status.as_u16(), duration_ms = to_logged_ms(elapsed),
             "request"
         );
         if let (Some(tracer), Some(span)) = (&node.tracer, span) {

@@ -9,6 +9,7 @@ pub mod path;
 pub mod preconditions;
 pub(crate) mod range;
 pub(crate) mod session;
+pub(crate) mod time;
 pub mod write;
 
 use std::convert::Infallible;
@@ -24,6 +25,8 @@ pub enum Input {
     /// A body of any media type.
     RawBody,
     JsonBody,
+    /// The body decides whether the request is audited.
+    AuditedBody,
     /// `If-Match` and `If-None-Match`.
     EntityTags,
     /// `If-Fence` and the idempotency key.

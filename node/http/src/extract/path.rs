@@ -12,7 +12,7 @@ use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::percent_decode;
 use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, NAME_BYTES_MAX};
 
-/// Returns the key in `/v1/kv/{*key}`.
+/// Returns the key in `/v1/kv/{*key}` or `/v1/history/{*key}`.
 pub fn key(uri: &Uri) -> Result<Cow<'_, str>, Problem> {
     let key = decode("key", Code::InvalidKey, skip_segments(uri, 2))?;
     check_key("key", Code::InvalidKey, &key).map(|()| key)

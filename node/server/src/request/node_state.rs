@@ -19,13 +19,16 @@ use crate::request::access::AccessControl;
 use crate::request::access::authorization::Authorization;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
+use crate::request::backups::BackupTracker;
 use crate::request::buffers::Buffers;
+use crate::request::cluster_state::ClusterState;
 use crate::request::declared_indexes::DeclaredIndexes;
 use crate::request::denials::{DenialCounter, DenialLimiter};
 use crate::request::diagnostics::Diagnostics;
 use crate::request::jobs::Jobs;
 use crate::request::local_store::chain::Chain;
 use crate::request::local_store::contention::Contention;
+use crate::request::log_readers::LogReaders;
 use crate::request::metrics::HttpMetrics;
 use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
@@ -61,6 +64,8 @@ pub struct Telemetry {
     pub registry: Registry,
     /// The tracer for request spans, or `None` if tracing is disabled.
     pub tracer: Option<Arc<Tracer>>,
+    /// The source of the status and metrics of backups.
+    pub backups: Arc<BackupTracker>,
 }
 
 /// The part that the application has in a node.
@@ -81,6 +86,8 @@ pub struct NodeState {
     pub cluster_id: OnceLock<HeaderValue>,
     /// The advertised URL of the etcd API, set at startup if it is enabled.
     pub etcd_url: OnceLock<String>,
+    pub cluster_state: ClusterState,
+    pub(crate) log_readers: LogReaders,
     pub(crate) denial_limiter: DenialLimiter,
     pub(crate) denial_counter: DenialCounter,
     token_expiry: IntGaugeVec,
@@ -122,6 +129,7 @@ pub struct NodeState {
     /// See [`Telemetry`].
     pub registry: Registry,
     pub tracer: Option<Arc<Tracer>>,
+    pub backups: Arc<BackupTracker>,
     pub http_metrics: HttpMetrics,
     pub timeouts: Timeouts,
 }
@@ -133,7 +141,7 @@ impl NodeState {
         hosting: Hosting,
         streams: Streams,
         diagnostics: Diagnostics,
-        Telemetry { registry, tracer }: Telemetry,
+        Telemetry { registry, tracer, backups }: Telemetry,
         timeouts: Timeouts,
     ) -> Result<Arc<Self>, prometheus::Error> {
         let http_metrics = HttpMetrics::register(&registry)?;
@@ -148,6 +156,8 @@ impl NodeState {
             diagnostic_buffers: Buffers::new(DIAGNOSTIC_BUFFER_BYTES, timeouts.request_timeout),
             cluster_id: OnceLock::new(),
             etcd_url: OnceLock::new(),
+            cluster_state: ClusterState::default(),
+            log_readers: LogReaders::default(),
             denial_limiter: DenialLimiter::default(),
             denial_counter: DenialCounter::register(&registry)?,
             token_expiry,
@@ -175,6 +185,7 @@ impl NodeState {
             diagnostics,
             registry,
             tracer,
+            backups,
             http_metrics,
             timeouts,
         }))

@@ -165,7 +165,7 @@ impl Problem {
     }
 
     /// Reports the range of readable revisions.
-    fn with_revisions(mut self, oldest: u64, newest: u64) -> Self {
+    pub fn with_revisions(mut self, oldest: u64, newest: u64) -> Self {
         self.revisions = Some((oldest, newest));
         self
     }

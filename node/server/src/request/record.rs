@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use crate::audit;
 use crate::request::access::Identity;
+use crate::request::log_readers;
 use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, RequestedWait};
 use crate::request::rejections::Limit;
@@ -19,6 +20,11 @@ use crate::request::throttle::Throttle;
 /// The log target of the access log. Operators name it in `log.level`, so it must not follow the
 /// module's path.
 pub const ACCESS_LOG_TARGET: &str = "hearth_node::http";
+
+/// Returns a duration in milliseconds, with at most three decimals.
+pub fn to_logged_ms(duration: Duration) -> f64 {
+    (duration.as_secs_f64() * 1e6).round() / 1e3
+}
 
 /// The fields of a request for the audit log and the access log.
 pub struct RequestRecord<'a> {
@@ -36,6 +42,8 @@ pub struct RequestRecord<'a> {
     /// The object of the audit line, until that line is logged. Only an audited request has the
     /// lock.
     audit_object: OnceLock<Mutex<Option<String>>>,
+    /// The revision of the store after an audited write.
+    audit_revision: OnceLock<Option<u64>>,
 }
 
 /// How a request ended.
@@ -64,6 +72,7 @@ impl<'a> RequestRecord<'a> {
             claimed_name: OnceLock::new(),
             started: Instant::now(),
             audit_object: OnceLock::new(),
+            audit_revision: OnceLock::new(),
         }
     }
 
@@ -72,6 +81,13 @@ impl<'a> RequestRecord<'a> {
     pub fn audit(&self, object: String) {
         let slot = self.audit_object.get_or_init(Mutex::default);
         *slot.lock() = Some(redact(&object));
+    }
+
+    /// Adds the revision of the request's write to its audit line, if it has one.
+    pub fn audit_revision(&self, revision: impl FnOnce() -> Option<u64>) {
+        if self.audit_object.get().is_some() {
+            self.audit_revision.get_or_init(revision);
+        }
     }
 
     /// Logs and counts the outcome, and delays an overload rejection that closely follows another.
@@ -91,7 +107,7 @@ impl<'a> RequestRecord<'a> {
         }
         let elapsed = self.started.elapsed().saturating_sub(completion.requested_wait.0);
         let Self { request_id, address: client, method, route, .. } = *self;
-        let (status, duration_ms) = (completion.status.as_u16(), elapsed.as_secs_f64() * 1000.0);
+        let (status, duration_ms) = (completion.status.as_u16(), to_logged_ms(elapsed));
         // A throttled response is slow on purpose.
         if elapsed > node.timeouts.slow_request_threshold && !is_throttled {
             tracing::warn!(
@@ -116,6 +132,9 @@ impl<'a> RequestRecord<'a> {
         node.denial_counter.record(code, reason);
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         if let Some(object) = self.take_audit_object() {
+            if status.is_success() && self.is_repeated_log_read(node) {
+                return;
+            }
             let result = match status {
                 _ if status.as_u16() < 400 => "success",
                 _ if is_denied => "denied",
@@ -129,6 +148,13 @@ impl<'a> RequestRecord<'a> {
             let suppressed = Some(suppressed).filter(|count| *count > 0);
             self.log_audit(None, "denied", Some(status), Some(reason), suppressed);
         }
+    }
+
+    fn is_repeated_log_read(&self, node: &NodeState) -> bool {
+        let identity = self.identity.lock().clone();
+        let name = identity.as_ref().and_then(|identity| identity.principal.name());
+        (self.method, self.route) == ("GET", log_readers::ROUTE)
+            && node.log_readers.is_repeat(name.unwrap_or_default(), self.address, Instant::now())
     }
 
     fn take_audit_object(&self) -> Option<String> {
@@ -154,6 +180,7 @@ impl<'a> RequestRecord<'a> {
             action = format!("{} {}", self.method, self.route),
             object,
             result,
+            revision = self.audit_revision.get().copied().flatten(),
             status = status.map(|status| status.as_u16()),
             reason,
             request_id = self.request_id,

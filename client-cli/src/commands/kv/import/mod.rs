@@ -113,7 +113,7 @@ impl Import {
         let mut batch = PendingBatch::default();
         for entry in bar.wrap_iter(staged.into_entries()) {
             let (line, entry) = entry.map_err(Failure::Failed)?;
-            let bytes = operation_bytes_max(&entry);
+            let bytes = operation_bytes_max(entry.key.len(), entry.value.len());
             if batch.keys.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {
                 std::mem::take(&mut batch).send(client, counts).await?;
             }
@@ -146,10 +146,10 @@ impl Import {
     }
 }
 
-/// Returns an upper bound of the size of the put for `entry` in a request. JSON needs up to six bytes
+/// Returns an upper bound of the size of a put in a request. JSON needs up to six bytes
 /// for each byte of the key, and the value is in Base64.
-fn operation_bytes_max(entry: &Entry) -> usize {
-    OPERATION_OVERHEAD_BYTES + 6 * entry.key.len() + 4 * entry.value.len().div_ceil(3)
+pub(super) fn operation_bytes_max(key_bytes: usize, value_bytes: usize) -> usize {
+    OPERATION_OVERHEAD_BYTES + 6 * key_bytes + 4 * value_bytes.div_ceil(3)
 }
 
 impl PendingBatch {
@@ -160,7 +160,7 @@ impl PendingBatch {
         let results = write_batch(client, &self.operations).await?;
         for (result, (line, key)) in results.into_iter().zip(self.keys) {
             match result {
-                Ok(()) => counts.set += 1,
+                Ok(_) => counts.set += 1,
                 Err(problem) if problem.has_code(Code::PreconditionFailed) => counts.kept += 1,
                 Err(mut problem) => {
                     problem.detail = format!("line {line}: {}", problem.detail);

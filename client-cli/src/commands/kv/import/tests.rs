@@ -93,7 +93,7 @@ fn ttl_continues_instead_of_restarting() {
 #[test]
 fn operation_fits_its_estimated_size() {
     let entry = entry(&"\u{1}".repeat(1000), &[0xff; 1000]);
-    let bytes_max = super::operation_bytes_max(&entry);
+    let bytes_max = super::operation_bytes_max(entry.key.len(), entry.value.len());
     let operation = Operation::put(entry.key, entry.value)
         .content_type("\"".repeat(256))
         .ttl(Duration::from_secs(100 * 365 * 24 * 3600))

@@ -201,6 +201,51 @@ async fn scheduled_backups_are_written_by_one_node_and_rotate() {
     wait_for_new_backups(shared.path(), &mut backup_names(shared.path()), 2).await;
 }
 
+/// Waits until every node reports `expected` in the `field` of the backup status.
+async fn wait_for_backup_status(cluster: &Cluster, field: &str, expected: Value) {
+    wait_for("the backup status", async || {
+        for client in cluster.clients() {
+            let status = client.get("v1/cluster").await?.json()?;
+            ensure!(status["backup"][field] == expected, "{}", status["backup"]);
+        }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_reports_downloaded_and_scheduled_backups() {
+    let mut cluster = start_cluster(Options::new(3)).await;
+    assert_contains(&hearth(&cluster, "status").expect_code(0), ["NO RECENT BACKUP", "history: "]);
+    assert_eq!(cluster.node(2).client.metric("hearth_backup_overdue").await.unwrap(), 1);
+    // A slow member may miss an announcement.
+    wait_until("the download is announced", async || {
+        save_backup(&cluster);
+        std::fs::remove_file(cluster.directory().join("b")).unwrap();
+        cluster.node(2).client.metric("hearth_backup_overdue").await.unwrap() == 0
+    })
+    .await;
+    (0..3).for_each(|i| cluster.kill(i).unwrap());
+    cluster.restart_all().await.unwrap();
+    wait_for_backup_status(&cluster, "state", "recent".into()).await;
+
+    // Only the member that is last in line has a schedule.
+    let directory = cluster.directory().join("backups");
+    cluster.add_flag(2, format!("--backup-default-directory={}", directory.display()));
+    cluster.add_flag(2, "--backup-interval=1s".to_owned());
+    cluster.kill_and_restart(2).await.unwrap();
+    wait_for_backup_status(&cluster, "node", "n3".into()).await;
+
+    // A lack of space deletes nothing.
+    cluster.kill(2).unwrap();
+    let before = backup_names(&directory);
+    cluster.add_flag(2, "--storage-disk-free-min=1000TB".to_owned());
+    cluster.add_flag(2, "--backup-keep=1".to_owned());
+    cluster.spawn(2).unwrap();
+    wait_for_backup_status(&cluster, "failing", vec!["n3"].into()).await;
+    assert_eq!(backup_names(&directory), before);
+}
+
 /// A quarantined follower still reports its status, but cannot read the state to back it up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/PID/mem")]

@@ -139,7 +139,7 @@ async fn check_lists(hearth: &CliRunner) {
         json!({"prefix": "list/", "count": 5})
     );
     assert_eq!(
-        hearth.expect_success("kv delete --prefix list/ --yes").await,
+        hearth.run("kv delete --prefix list/ --yes").await.stdout,
         format!("deleted 5 keys, revision {}\n", revision + 1)
     );
     assert_eq!(hearth.expect_success("kv list list/ -o json").await, "");

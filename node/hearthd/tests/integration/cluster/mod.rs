@@ -15,5 +15,6 @@ mod linearizable;
 mod plain_sled;
 mod readme;
 mod reads;
+mod revert;
 mod rolling_restart;
 mod secure_cluster;

@@ -19,7 +19,7 @@ use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::reject_query;
 use hearth_raft::{MemberStatus, quorum};
 
-use crate::api::indexes;
+use crate::api::{history, indexes};
 use crate::openapi::errors;
 
 errors!(StatusErrors: InvalidParameter, NoLeader);
@@ -45,12 +45,14 @@ pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Pro
 /// Returns the status without the indexes, whose failures name keys.
 pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Problem> {
     let store = node.store().await?;
+    let ((observed, since), backup) =
+        tokio::join!(node.cluster_state.observe(store), node.backups.cluster_status(store));
     let hearth_raft::ClusterStatus {
         node: local,
         feature_level: level,
         is_change_in_progress: is_changing,
         members: reports,
-    } = store.cluster_status().await;
+    } = observed;
     let voters = reports.iter().filter(|member| member.is_voter);
     let reachable = voters.clone().filter(|member| member.report.is_ok()).count();
     let quorum = quorum(voters.count());
@@ -72,6 +74,7 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
         level,
         quorum,
         failures_left: reachable.saturating_sub(quorum),
+        state_since: Some(humantime::format_rfc3339_seconds(since).to_string()),
         changing: is_changing,
         removed: local.removal_reason,
         etcd_url: node.etcd_url.get().cloned(),
@@ -81,6 +84,8 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
             memory_bytes: quota.memory_bytes,
             memory_bytes_max: quota.memory_bytes_max,
         }),
+        backup: Some(backup),
+        history: Some(history::status(store, &store.unchecked_view())),
         singletons: node.jobs.singletons(store),
         queues: node.jobs.queues(store),
         unready_indexes: Vec::new(),

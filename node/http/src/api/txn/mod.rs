@@ -6,9 +6,11 @@ pub(crate) mod operation;
 mod range;
 pub(crate) mod request;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use hearth_api::txn::{KeyValue, TxnOpResult, TxnResponse};
+use hearth_node::audit::deleted_ranges;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::pacer::Cost;
 use hearth_node::request::problem::{Code, Problem};
@@ -17,11 +19,13 @@ use hearth_raft::{
     TxnError, TxnOp, TxnResult,
 };
 
+use crate::exchange::AuditSlot;
 use crate::extract::body::{ReceivedBody, receive};
 use crate::extract::encoding::ValueEncoding;
 use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, session};
 use crate::openapi::errors;
+use crate::response::AuditObject;
 
 #[cfg(test)]
 use {crate::extract::write::WriteHeaders, request::TxnRequest};
@@ -55,6 +59,7 @@ errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger,
 ))]
 pub(crate) async fn apply(
     caller: Caller,
+    Extension(AuditSlot(audit)): Extension<AuditSlot>,
     head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
@@ -67,6 +72,9 @@ pub(crate) async fn apply(
     let mut options = WriteOptions::new(&head)?;
 
     let operations = || txn.then.iter().chain(&txn.or_else);
+    if let Some(ranges) = deleted_ranges(operations()) {
+        audit.get_or_init(|| ranges);
+    }
     let gets: Vec<&[u8]> = operations()
         .filter_map(|op| if let TxnOp::Get { key } = op { Some(&**key) } else { None })
         .collect();
@@ -116,6 +124,9 @@ pub(crate) async fn apply(
     drop((bytes, op));
     match written.reply {
         Reply::Txn(reply) => {
+            let is_range = |result: &TxnResult| matches!(result, TxnResult::RangeDeleted { .. });
+            let skipped = audit.get().filter(|_| !reply.results.iter().any(is_range));
+            let skipped = skipped.map(|it| Extension(AuditObject(format!("{it}, not applied"))));
             let keys = if reply.succeeded { keys.then } else { keys.or_else };
             let results = keys
                 .into_iter()
@@ -124,7 +135,7 @@ pub(crate) async fn apply(
                 .collect::<Result<_, _>>()?;
             let (succeeded, revision) = (reply.succeeded, written.revision);
             let response = TxnResponse { succeeded, revision, results };
-            Ok((headers, reservation.into_response(&response)?).into_response())
+            Ok((headers, skipped, reservation.into_response(&response)?).into_response())
         }
         Reply::TxnFailed { succeeded, operation, reason } => {
             let branch = if succeeded { "then" } else { "else" };

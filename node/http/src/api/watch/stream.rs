@@ -81,6 +81,9 @@ pub(super) struct EventStream {
     /// A read of the first fragment's value from disk.
     read: Option<BoxFuture<'static, Result<Bytes, Problem>>>,
     heartbeat: Pin<Box<Sleep>>,
+    /// The store's revision at the start, until the client has an ID that reaches it. A heartbeat is
+    /// sent early for it, so that a client that replays the history learns that it has seen all.
+    replay_end: Option<u64>,
     _permit: StreamPermit,
 }
 
@@ -92,7 +95,9 @@ impl EventStream {
         contents: EventContents,
         permit: StreamPermit,
     ) -> Self {
+        let revision = caller.node.store.get().map(|store| store.revision());
         Self {
+            replay_end: revision.filter(|revision| *revision > after.last_complete_revision()),
             heartbeat: Box::pin(tokio::time::sleep(caller.node.streams.heartbeat_interval())),
             caller: Arc::new(caller),
             watcher,
@@ -106,6 +111,7 @@ impl EventStream {
 
     fn queue_event(&mut self, event: Event) {
         let (id, key) = (event.id, &event.key);
+        self.replay_end.take_if(|end| *end <= id.last_complete_revision());
         let deletion = |key: &Key| {
             open_object(&DeleteEventData {
                 key: key.to_string_lossy(),
@@ -289,7 +295,10 @@ impl EventStream {
                 Poll::Ready(WatchOutcome::Events) => {}
                 Poll::Ready(final_outcome) => self.phase = Phase::Closing(final_outcome),
                 Poll::Pending => {
-                    ready!(self.heartbeat.as_mut().poll(cx));
+                    let reached = self.watcher.position().last_complete_revision();
+                    if self.replay_end.take_if(|end| *end <= reached).is_none() {
+                        ready!(self.heartbeat.as_mut().poll(cx));
+                    }
                     write_comment(&mut out, "heartbeat", self.watcher.position());
                 }
             }

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use hearth_raft::{CommittedWrite, IdempotencyKey, Op, WriteContext};
+use hearth_raft::{CommittedWrite, IdempotencyKey, Op, Reply, TxnResult, WriteContext};
 use hearth_store::backend::{SequencedKey, Write, Written};
 
+use crate::audit;
 use crate::request::caller::{Caller, Idempotency};
 use crate::request::local_store::chain::SLOT_TIME_MAX;
 use crate::request::local_store::convert::{to_op, to_written};
@@ -75,9 +76,29 @@ impl LocalStore {
         let fences = Vec::from_iter(self.fence.clone());
         let mut context = WriteContext { fences, are_fences_implicit: true, ..Default::default() };
         Box::pin(async move {
-            let written = write_in_sequence(&caller, &op, &mut context).await?;
+            let written = write_in_sequence(&caller, &op, &mut context).await;
+            audit_range_deletes(&caller, &op, &written);
+            let written = written?;
             to_written(written.reply, written.revision)
         })
+    }
+}
+
+/// Audits a transaction whose range deletes have removed keys, or may have.
+fn audit_range_deletes(caller: &Caller, op: &Op, written: &Result<CommittedWrite, Problem>) {
+    let Op::Txn(txn) = op else { return };
+    let has_deleted = |it: &TxnResult| matches!(it, TxnResult::RangeDeleted { keys: 1.., .. });
+    let revision = match written {
+        Ok(CommittedWrite { reply: Reply::Txn(reply), revision, .. })
+            if reply.results.iter().any(has_deleted) =>
+        {
+            Some(*revision)
+        }
+        Err(problem) if problem.outcome() == Outcome::Unknown => None,
+        _ => return,
+    };
+    if let Some(ranges) = audit::deleted_ranges(&txn.then) {
+        audit::record_range_delete(caller.principal_name(), &ranges, revision);
     }
 }
 

@@ -1,0 +1,118 @@
+//! Decodes the keys and age lists of a backup, so that an export needs no server program.
+//!
+//! The layout is frozen, and defined in `raft/state/src/snapshot/items.rs`. The checksums of the
+//! frames are not checked, because that of the file covers them.
+
+use bincode::Options;
+use hearth_client::backup::Header;
+
+/// The bytes between the header and the first frame.
+const MAGIC: &[u8] = b"HEARTHK\x02";
+/// A frame begins with the length and the checksum of its item.
+const FRAME_HEADER_BYTES: usize = 8;
+/// The server's limit on an item.
+const FRAME_BYTES_MAX: usize = FRAME_HEADER_BYTES + (32 << 20);
+/// The first byte of an item. The second is its kind.
+const ENCODING: u8 = 2;
+const KEY: u8 = 1;
+const AGES: u8 = 2;
+const END: u8 = 8;
+/// Tokens, sessions, locks and similar records have keys with this prefix.
+const INTERNAL_KEY_PREFIX: &[u8] = b"\0hearth/";
+/// An expiry from this value on is not a time, but identifies a session.
+pub(super) const SESSION_EXPIRY_MIN: u64 = 1 << 46;
+
+/// A part of a backup.
+pub(super) enum Item<'a> {
+    /// The first item.
+    Header { revision: u64 },
+    /// A key that clients can read. The expiry is in milliseconds since the Unix epoch.
+    Key { key: &'a [u8], expiry: Option<u64>, content_type: &'a str, value: &'a [u8] },
+    /// The next ages of a list.
+    Ages { name: &'a str, ages: &'a [u8] },
+    /// Anything that is not exported.
+    Other,
+}
+
+#[derive(Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Header,
+    Frames,
+    Complete,
+    /// The rest is discarded. The file's checksum then explains the failure better.
+    Invalid,
+}
+
+/// Splits chunks of a backup into items. Holds at most one item and one chunk.
+#[derive(Default)]
+pub(super) struct ItemDecoder {
+    buffer: Vec<u8>,
+    consumed: usize,
+    stage: Stage,
+}
+
+impl ItemDecoder {
+    /// Adds a chunk. Call [`Self::next_item`] until it returns `None` before adding another.
+    pub(super) fn push(&mut self, chunk: &[u8]) {
+        self.buffer.drain(..std::mem::take(&mut self.consumed));
+        if self.buffer.len() > FRAME_BYTES_MAX {
+            self.stage = Stage::Invalid;
+        } else {
+            self.buffer.extend_from_slice(chunk);
+        }
+    }
+
+    /// Returns whether all items were decoded.
+    pub(super) fn is_complete(&self) -> bool {
+        self.stage == Stage::Complete
+    }
+
+    /// Returns the next item of the chunks so far.
+    pub(super) fn next_item(&mut self) -> Option<Item<'_>> {
+        let rest = &self.buffer[self.consumed..];
+        let item = match self.stage {
+            Stage::Complete | Stage::Invalid => return None,
+            Stage::Header => {
+                let mut lines = rest.splitn(3, |byte| *byte == b'\n');
+                let (header, frames) = (lines.nth(1)?, lines.next()?.strip_prefix(MAGIC)?);
+                self.consumed += rest.len() - frames.len();
+                self.stage = Stage::Frames;
+                let header = serde_json::from_slice::<Header>(header);
+                header.map(|it| Item::Header { revision: it.revision }).ok()
+            }
+            Stage::Frames => {
+                let length = u32::from_le_bytes(*rest.first_chunk()?) as usize;
+                let body = rest.get(FRAME_HEADER_BYTES..)?.get(..length)?;
+                self.consumed += FRAME_HEADER_BYTES + length;
+                if body.starts_with(&[ENCODING, END]) {
+                    self.stage = Stage::Complete;
+                }
+                decode(body).ok()
+            }
+        };
+        if item.is_none() {
+            self.stage = Stage::Invalid;
+        }
+        item
+    }
+}
+
+fn decode(body: &[u8]) -> bincode::Result<Item<'_>> {
+    let options = bincode::DefaultOptions::new();
+    Ok(match body {
+        [ENCODING, KEY, fields @ ..] => {
+            let (key, _revisions, expiry, content_type, value): (&[u8], [u64; 3], _, _, _) =
+                options.deserialize(fields)?;
+            if key.starts_with(INTERNAL_KEY_PREFIX) {
+                return Ok(Item::Other);
+            }
+            Item::Key { key, expiry, content_type, value }
+        }
+        [ENCODING, AGES, fields @ ..] => {
+            let (name, _revisions, ages): (_, [u64; 2], _) = options.deserialize(fields)?;
+            Item::Ages { name, ages }
+        }
+        _ => Item::Other,
+    })
+}

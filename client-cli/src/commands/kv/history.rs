@@ -1,0 +1,72 @@
+//! `hearth kv history`
+
+use chrono::{DateTime, Local};
+use hearth_client::client::Client;
+use hearth_client::error::Code;
+use hearth_client::history::KeyChange;
+
+use crate::support::failure::Failure;
+use crate::support::output::{Format, Output};
+use crate::support::text::format_size;
+
+/// Lists the changes of a key, newest first.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "TIME is local, and precise to one second: the change was made at that time \
+        or less than a second later. To read a version, pass its revision to `hearth kv get \
+        --revision`. Exits with code 3 if the key is not in the history.\n\
+        With -o json: the response of GET /v1/history/{key}."
+)]
+pub struct History {
+    /// Key whose changes to list
+    pub key: String,
+    /// Maximum number of changes to list, up to 1000 [default: 100]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    pub limit: Option<u16>,
+    /// List only the changes before this revision
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
+    pub before: Option<u64>,
+}
+
+impl History {
+    /// Prints one page of changes.
+    pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let history = match client.kv_history(&self.key, self.limit, self.before).await {
+            Err(error) if error.has_code(Code::NotFound) => {
+                let message = "the node is too old to list a key's history. Upgrade it, or use \
+                    `hearth kv watch KEY --exact --after REVISION`";
+                return Err(Failure::Failed(message.to_owned()));
+            }
+            result => result?,
+        };
+        if history.items.is_empty() && history.next.is_none() && self.before.is_none() {
+            return Err(Failure::KeyNotFound(self.key));
+        }
+        if output.format == Format::Json {
+            return output.json(&history);
+        }
+        let rows = history.items.iter().map(row).collect();
+        output.table(["REVISION", "TIME", "EVENT", "VERSION", "SIZE"], rows)?;
+        output.flush()?;
+        output.note(&format!(
+            "times are up to 1 s early. The oldest readable revision is {}",
+            history.oldest_revision
+        ));
+        if let Some(next) = history.next {
+            output.note(&format!("more changes are available: continue with --before {next}"));
+        }
+        Ok(())
+    }
+}
+
+fn row(change: &KeyChange) -> [String; 5] {
+    let time = change.time.as_deref().unwrap_or("unknown");
+    let local = time.parse::<DateTime<Local>>();
+    [
+        change.revision.to_string(),
+        local.map_or_else(|_| time.to_owned(), |time| time.format("%FT%T%.3f%:z").to_string()),
+        change.event.to_string(),
+        change.version.map(|version| version.to_string()).unwrap_or_default(),
+        change.bytes.map(format_size).unwrap_or_default(),
+    ]
+}

@@ -1,0 +1,164 @@
+//! Points in the history on the command line: times and revisions.
+
+use std::str::FromStr;
+
+use chrono::{DateTime, FixedOffset, Local, NaiveDateTime, NaiveTime, TimeDelta, TimeZone};
+use hearth_client::client::Client;
+use hearth_client::error::Code;
+use hearth_client::list::ListOptions;
+
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+
+/// Maximum age of a time of day that is taken to mean yesterday. A time that is only a little ahead
+/// is more likely in the wrong time zone, and must not revert a whole day.
+const YESTERDAY_AGE_MAX: TimeDelta = TimeDelta::hours(12);
+
+const EXPECTED: &str = "expected a revision, or a time such as 14:02, '2030-01-31 14:02:30', \
+    2030-01-31T14:02:30Z or '10m ago'";
+
+/// A time or a revision.
+#[derive(Debug, Clone)]
+pub(super) struct Moment {
+    /// The argument as it was given.
+    pub(super) text: String,
+    position: Position,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Position {
+    Revision(u64),
+    Time(DateTime<FixedOffset>),
+}
+
+/// Selects the revision of a read.
+#[derive(Debug, clap::Args)]
+pub(super) struct PastArgs {
+    /// Read the data as it was at this revision [default: the current revision]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    revision: Option<u64>,
+    /// Read the data as it was at this time: 14:02 or '2030-01-31 14:02:30' in local time, RFC 3339,
+    /// or '10m ago'. Includes every change up to a second before it, and none after it
+    #[arg(long, value_name = "TIME", conflicts_with = "revision")]
+    at: Option<Moment>,
+}
+
+impl PastArgs {
+    /// Returns the revision at which to read `keys`, or `None` for the current one.
+    pub(super) async fn resolve(
+        &self,
+        keys: &ListOptions,
+        client: &Client,
+        output: &mut Output<'_>,
+    ) -> Result<Option<u64>, Failure> {
+        match &self.at {
+            Some(moment) => moment.resolve(keys, client, output).await.map(Some),
+            None => Ok(self.revision),
+        }
+    }
+}
+
+impl Moment {
+    /// Returns the revision, and prints how a time was understood. The client must be allowed to
+    /// read `keys`.
+    pub(super) async fn resolve(
+        &self,
+        keys: &ListOptions,
+        client: &Client,
+        output: &mut Output<'_>,
+    ) -> Result<u64, Failure> {
+        let time = match self.position {
+            Position::Revision(revision) => return Ok(revision),
+            Position::Time(time) => time,
+        };
+        let result = client.kv_revision_at(keys, time.into()).await;
+        let meaning = format!("{} is {}", self.text, time.format("%F %T %:z"));
+        output.note(&match &result {
+            Ok(revision) => format!("{meaning}, revision {revision}"),
+            Err(error) if error.has_code(Code::InvalidParameter) => {
+                format!("{meaning}. It must be in the past, and the nodes newer than 0.4.0")
+            }
+            Err(_) => meaning,
+        });
+        Ok(result?)
+    }
+}
+
+impl FromStr for Moment {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let position = match text.parse() {
+            Ok(revision) if revision > 0 => Position::Revision(revision),
+            _ => Position::Time(parse_time(text, &Local::now())?),
+        };
+        Ok(Self { text: text.to_owned(), position })
+    }
+}
+
+/// Parses a time. Without an offset, it is in the time zone of `now`.
+fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<DateTime<FixedOffset>, String> {
+    if let Some(age) = text.strip_suffix(" ago") {
+        let age = humantime::parse_duration(age).map_err(|_| EXPECTED)?;
+        let age = TimeDelta::from_std(age).map_err(|_| EXPECTED)?;
+        return Ok(now.clone().checked_sub_signed(age).ok_or(EXPECTED)?.fixed_offset());
+    }
+    if let Ok(time) = text.parse() {
+        return Ok(time);
+    }
+    let local = match text.split_once([' ', 'T']) {
+        Some((date, time)) => NaiveDateTime::new(
+            date.parse().map_err(|_| EXPECTED)?,
+            time.parse().map_err(|_| EXPECTED)?,
+        ),
+        None => last_occurrence(text.parse().map_err(|_| EXPECTED)?, now.naive_local())?,
+    };
+    let time = now.timezone().from_local_datetime(&local).single().ok_or_else(|| {
+        format!(
+            "a clock change skips or repeats {local}. Add the UTC offset, as in {}{}",
+            local.format("%FT%T"),
+            now.fixed_offset().offset()
+        )
+    })?;
+    Ok(time.fixed_offset())
+}
+
+fn last_occurrence(time: NaiveTime, now: NaiveDateTime) -> Result<NaiveDateTime, String> {
+    let today = now.date().and_time(time);
+    let yesterday = today - TimeDelta::days(1);
+    if today <= now {
+        Ok(today)
+    } else if now - yesterday <= YESTERDAY_AGE_MAX {
+        Ok(yesterday)
+    } else {
+        let now = now.format("%T");
+        Err(format!("the local time is only {now}. For yesterday, pass '{yesterday}'"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_local_absolute_and_relative_times() {
+        let now = DateTime::parse_from_rfc3339("2030-01-31T09:00:00+02:00").unwrap();
+        for (text, expected) in [
+            ("08:02", "2030-01-31T08:02:00+02:00"),
+            ("08:02:30.5", "2030-01-31T08:02:30.500+02:00"),
+            ("23:58", "2030-01-30T23:58:00+02:00"),
+            ("09:01", "the local time is only 09:00:00. For yesterday, pass '2030-01-30 09:01:00'"),
+            ("2030-01-30 09:01", "2030-01-30T09:01:00+02:00"),
+            ("2030-01-30T09:01:02Z", "2030-01-30T09:01:02+00:00"),
+            ("2030-01-30 09:01:02 -05:00", "2030-01-30T09:01:02-05:00"),
+            ("1h 10m ago", "2030-01-31T07:50:00+02:00"),
+            ("9999999years ago", EXPECTED),
+            ("10m", EXPECTED),
+            ("25:00", EXPECTED),
+            ("0", EXPECTED),
+        ] {
+            let parsed = parse_time(text, &now).map(|time| time.to_rfc3339());
+            assert_eq!(parsed.unwrap_or_else(|error| error), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! `/v1/history`: the changes of a key, and how far back the history reaches.
+
+use axum::Json;
+use axum::http::Uri;
+use axum::response::{IntoResponse, Response};
+use hearth_api::history::{HistoryStatus, KeyChange, KeyEvent, KeyHistory, RangeHistory};
+use hearth_api::kv::PAGE_KEYS_MAX;
+use hearth_node::request::admission::Work;
+use hearth_node::request::caller::{Caller, Consistency};
+use hearth_node::request::pacer::Cost;
+use hearth_node::request::problem::Problem;
+use hearth_node::server::parameters::Parameters;
+use hearth_raft::{HistoryClock, Key, KeyOutcome, RaftStore, Removal, State};
+
+use crate::extract::consistency::read_view;
+use crate::extract::path;
+use crate::extract::range::Selection;
+use crate::extract::time::format_time;
+use crate::openapi::errors;
+
+#[cfg(test)]
+use {crate::api::kv::KeyPath, crate::extract::range::RangeQuery};
+
+const LIMIT_DEFAULT: u64 = 100;
+/// Upper bound on the JSON size of a change, and of a page without its changes.
+const CHANGE_JSON_BYTES: usize = 160;
+
+errors!(KeyErrors: InvalidKey, InvalidParameter, KeyTooLong, Overloaded, NoLeader, ReadFailed);
+errors!(RangeErrors: InvalidParameter, KeyTooLong, Overloaded, NoLeader);
+
+/// The query parameters of a key's history.
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct HistoryQuery {
+    /// Maximum number of changes to return.
+    #[param(minimum = 1, maximum = 1000, default = 100)]
+    limit: Option<u64>,
+    /// List only the changes before this revision. Pass the previous page's `next`.
+    #[param(minimum = 1)]
+    before: Option<u64>,
+}
+
+/// List the changes of a key
+///
+/// Returns the retained changes with their times, newest first, including those from before the key
+/// was deleted. The list is empty if the history does not have the key.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/v1/history/{key}", tag = "keys", operation_id = "kv_history",
+    params(KeyPath, HistoryQuery),
+    responses((status = 200, description = "A page of changes", body = KeyHistory), KeyErrors),
+))]
+pub(crate) async fn of_key(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    let key = Key::from(&*path::key(&uri)?);
+    let params = Parameters::parse(&uri, &["limit", "before"])?;
+    let limit = params.limit(LIMIT_DEFAULT, PAGE_KEYS_MAX.into())?;
+    let before = params.number("before", 1, u64::MAX)?.unwrap_or(u64::MAX);
+    let store = caller.store().await?;
+    let reservation = caller.reserve((limit + 1) * CHANGE_JSON_BYTES).await?;
+    caller.pace(Cost(limit)).await?;
+    let _permit = caller.admit(Work::Scan).await?;
+    let (view, headers) = read_view(&caller, Consistency::Linearizable, None).await?;
+    let (revision, oldest_revision) = (view.revision(), view.oldest_readable_revision().max(1));
+    let changes = store.key_history(view, key, before, limit + 1).await?;
+    let clock = store.history_clock();
+    let items = Vec::from_iter(changes.iter().take(limit).map(|change| to_item(change, clock)));
+    let next = items.last().filter(|_| changes.len() > limit).map(|item| item.revision);
+    let page = KeyHistory { revision, oldest_revision, items, next };
+    Ok((headers, reservation.into_response(&page)?).into_response())
+}
+
+fn to_item(change: &hearth_raft::KeyChange, clock: Option<HistoryClock>) -> KeyChange {
+    let (event, version, bytes) = match change.outcome {
+        KeyOutcome::Put { version, bytes } => (KeyEvent::Put, Some(version), Some(bytes as u64)),
+        KeyOutcome::Removed(Removal::Deleted) => (KeyEvent::Delete, None, None),
+        KeyOutcome::Removed(Removal::Expired) => (KeyEvent::Expire, None, None),
+    };
+    let time = clock.zip(change.clock_ms).map(|(clock, ms)| format_time(clock.time_of(ms)));
+    KeyChange { revision: change.revision, time, event, version, bytes }
+}
+
+/// Get the extent of the history
+///
+/// Returns how far back the history reaches, and whether the selected keys would stay readable in it
+/// if they were deleted now.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/v1/history", tag = "keys", operation_id = "kv_range_history",
+    params(RangeQuery),
+    responses(
+        (status = 200, description = "The extent of the history", body = RangeHistory),
+        RangeErrors
+    ),
+))]
+pub(crate) async fn of_range(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    Parameters::parse(&uri, &["prefix", "start", "end"])?;
+    let range = Selection::from_query(&uri)?.range;
+    let store = caller.store().await?;
+    let _permit = caller.admit(Work::Scan).await?;
+    let (view, headers) = read_view(&caller, Consistency::Linearizable, None).await?;
+    let HistoryStatus { oldest_revision, oldest_time, retention_ms } = status(store, &view);
+    let (revision, keys) = (view.revision(), view.count_client_keys(&range));
+    let is_delete_undoable = keys == 0 || store.is_delete_undoable(view, range).await?;
+    let body = RangeHistory {
+        revision,
+        oldest_revision,
+        oldest_time,
+        retention_ms,
+        keys,
+        is_delete_undoable,
+    };
+    Ok((headers, Json(body)).into_response())
+}
+
+/// Returns how far back the history of `state` reaches.
+pub(super) fn status(store: &RaftStore, state: &State) -> HistoryStatus {
+    HistoryStatus {
+        oldest_revision: state.oldest_readable_revision().max(1),
+        oldest_time: store.history_clock().and_then(|it| it.oldest_time(state)).map(format_time),
+        retention_ms: u64::try_from(store.history_retention().as_millis()).unwrap_or(u64::MAX),
+    }
+}
