@@ -141,14 +141,16 @@ def narrow_window(node, page):
         overflow = "({ scrollWidth, clientWidth }) => scrollWidth - clientWidth"
         ensure_equal("overflow", 0, page.run(f"() => ({overflow})(document.documentElement)"))
 
-    views = {"Members": "Latency", "Ages": "lines", "Locks": "www", "Logs": "recent lines"}
+    views = {
+        "Members": "Latency", "Ages": "lines", "Locks": "www", "Logs": "recent lines",
+        "Indexes": "No indexes", "Queues": "No queues", "Runbook": "quorum",
+    }
     for view, text in views.items():
         page.click(view)
         page.shows(text, "main")
         fits()
     page.go("keys", prefix="w", key="w" * 300)
-    page.click("History")
-    page.shows("created at revision")
+    page.shows("Created at revision")
     fits()
     page.load(f"{node.url}docs")
     page.shows("/v1/kv", "#api")

@@ -193,23 +193,26 @@ def prompts(sandbox, node, page):
 
 
 def history(sandbox, node, page):
-    """the history shows bounded diffs back to the key's creation or to the compaction"""
+    """the history shows times and bounded diffs, across deletions and back to the compaction"""
     node.put("story", "an earlier key")
     node.call("DELETE", "/v1/kv/story")
-    revisions = [node.put("story", f"title\nline {number}\n") for number in range(12)]
     page.open_key("story")
-    page.click("History")
+    for shown in "Deleted at revision", " UTC", "- an earlier key":
+        page.shows(shown, ".history")
+    revisions = [node.put("story", f"title\nline {number}\n") for number in range(12)]
+    page.click("Reload")
     page.shows("- line 10\n+ line 11", ".history")
     page.click("Older versions")
-    page.shows(f"created at revision {revisions[0]}", ".history")
-    node.call("POST", "/v1/compact", {"revision": revisions[9]})
-    page.click("History")
-    page.shows(f"compacted. The oldest retained revision is {revisions[9]}", ".history")
+    page.shows(f"Created at revision {revisions[0]}", ".history")
+    page.shows("Deleted at revision", ".history")
 
+    node.call("POST", "/v1/compact", {"revision": revisions[9]})
     for value in "a\n" * 700_000, "b\n" * 700_000, "x" * 9000 + "old", "x" * 9000 + "new":
         node.put("story", value)
-    page.click("History")
-    for shown in "xnew", "Not shown: 1,399,800 more changed lines", "compacted":
+    page.click("Reload")
+    page.shows(f"The oldest retained revision is {revisions[9]}", ".history")
+    page.run("() => document.querySelectorAll('details').forEach(it => (it.open = true))")
+    for shown in "xnew", "Not shown: 1,399,800 more changed lines", "is not retained":
         page.shows(shown, ".history")
     ensure(len(page.text(".history")) < 10_000, "the diffs are not bounded")
 
@@ -219,7 +222,6 @@ def markup(sandbox, node, page):
     node.put(MARKUP.replace("/", ""), MARKUP, "text/html")
     node.call("PUT", f"/v1/elections/e?session={node.open_session(MARKUP)}", MARKUP)
     page.open_key(MARKUP.replace("/", ""))
-    page.click("History")
     page.shows(MARKUP, ".history")
     page.click("Locks")
     page.shows(f"{MARKUP}: {MARKUP}", ".locks")

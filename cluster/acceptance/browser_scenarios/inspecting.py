@@ -9,8 +9,6 @@ from .browsing import PAGE_ROWS, shows_rows
 from .client import Console
 from .outcomes import drop
 
-TXN_KEYS = 128
-
 
 def check(sandbox, browser):
     lock = f"VERY_IMPORTANT_LOCK={sandbox.write('program.lock', '')}"
@@ -18,7 +16,8 @@ def check(sandbox, browser):
     page = browser.open(f"{node.url}#keys")
     for step in (
         invalid_json, formatted_json, hex_view, binary_keys, search, folder_delete,
-        folder_conflicts, sessions, age_names, compute, charts,
+        folder_conflicts, permanent_delete, json_rows, indexes, queues, sessions, age_names,
+        compute, charts,
     ):
         step(node, page)
         ensure(not page.errors, f"{step.__name__}: {page.errors}")
@@ -100,7 +99,6 @@ def binary_keys(node, page):
     page.click("a")
     page.until("the value", lambda: page.value() == "new")
     ensure(not any(map(page.offers, ["Save…", "Delete…", "Delete folder…"])), "a write is offered")
-    page.click("History")
     page.shows(f"- {names[4].hex()}\n+ new", ".history")
     page.go("keys", key_base64=base64.b64encode(b"bin/\xfd"))
     page.shows("does not exist", ".summary")
@@ -128,35 +126,94 @@ def review_deletion(page, prefix, text):
 
 
 def folder_delete(node, page):
-    """a folder delete removes only the confirmed keys, even if a response is lost"""
-    review_deletion(page, "users/", "it has 10,001 keys; the console's limit is 10,000")
-    review_deletion(page, "bin/", "is not UTF-8")
-    node.put_many(["old", "older/a", *(f"old/{number:04}/a" for number in range(1100))])
+    """a folder delete is audited and shows how to undo it, even if its response is lost"""
+    node.put_many(["old", "older/a", *(f"old/{number:04}/a" for number in range(1099))])
+    before = node.put("old/last", "x")
     review_deletion(page, "old/", "1,100 keys")
     page.click("Cancel")
     review_deletion(page, "old/", "1,100 keys")
-    node.put("old/0500/late", "x")
     page.intercept("*/v1/txn", "Response")
     page.click("Delete 1,100 keys")
     drop(page)
     page.stop_intercepting()
-    page.says("Deleted 1,100 keys.")
-    ensure_equal("the remaining keys", ["old", "old/0500/late", "older/a"], keys(node, "old"))
+    page.says(f"Deleted 1,100 keys at revision {before + 1}.")
+    ensure_equal("the remaining keys", ["old", "older/a"], keys(node, "old"))
+    page.shows(f"hearth kv revert --to {before} --until {before + 1} -- old/", ".review")
+    page.go("logs", text="old/", follow="on")
+    page.shows(f"success at revision {before + 1}", ".logs")
 
 
 def folder_conflicts(node, page):
-    """a folder delete stops at a changed key, and its confirmation ends with the folder's list"""
+    """a changed folder is not deleted, and a confirmation ends with the folder's list"""
     names = [f"busy/{number:03}" for number in range(300)]
     node.put_many(names)
     review_deletion(page, "busy/", "300 keys")
     page.click("All keys")
     page.until("the confirmation to close", lambda: not page.text(".review"))
-    review_deletion(page, "busy/", "300 keys")
-    node.put(names[TXN_KEYS + 1], "changed")
-    page.click("Delete 300 keys")
-    page.says("Stopped: a key has changed")
-    page.shows(f"{TXN_KEYS} of 300 keys", ".review")
-    ensure_equal("the remaining keys", names[TXN_KEYS:], keys(node, "busy/"))
+    for key in names[-1], "busy/new":
+        review_deletion(page, "busy/", "300 keys")
+        node.put(key, "changed")
+        page.click("Delete 300 keys")
+        page.says("Not deleted: the folder has changed")
+    ensure_equal("the remaining keys", [*names, "busy/new"], keys(node, "busy/"))
+
+
+def permanent_delete(node, page):
+    """a folder delete needs a typed confirmation unless it is known that it can be undone"""
+    node.put("huge/a", "x")
+    for status, text in (503, "may be impossible to undo"), (200, "cannot be undone"):
+        page.intercept("*/v1/history?prefix=*", "Request")
+        review_deletion(page, "huge/", "Counting")
+        page.call(
+            "Fetch.fulfillRequest", requestId=page.next_paused()["requestId"], responseCode=status,
+            body=base64.b64encode(b'{"is_delete_undoable":false}').decode(),
+        )
+        page.shows(text, ".review")
+        for typed in "delete", " permanently":
+            ensure(not page.offers("Delete 1 key"), "the deletion needs no confirmation")
+            page.type("[name=confirmation]", typed)
+    page.stop_intercepting()
+    page.click("Delete 1 key")
+    page.says("Deleted 1 key ")
+    ensure("revert" not in page.text(".review"), "an undo is promised")
+
+
+def json_rows(node, page):
+    """JSON rows appear as a table with exact numbers, which follows their changes"""
+    node.put("rows/1", '{"id":9007199254740993,"city":"<b>"}')
+    node.put("rows/2", '{"city":"<b>","tags":[1.0]}')
+    node.put("rows/3", "{broken")
+    page.go("keys", prefix="rows/")
+    page.shows("city", ".keys")
+    cells = """() => [...document.querySelectorAll('.keys tr')]
+      .map(row => [...row.cells].slice(0, -3).map(cell => cell.textContent).join('|'))"""
+    expected = ["Key|id|city|tags", "1|9007199254740993|<b>|", "2||<b>|[1.0]", "3|||"]
+    ensure_equal("the table", expected, page.run(cells))
+    node.put("rows/2", "text")
+    page.until("a plain list", lambda: page.run(cells) == ["Key", "1", "2", "3"])
+
+
+def indexes(node, page):
+    """an index shows its rows, or the reason why its build failed"""
+    node.put_many(["twins/a", "twins/b"], text='{"city":"Oslo"}')
+    for kind in "by", "unique":
+        node.call("PUT", f"/v1/indexes/twins/:{kind}:city")
+    page.click("Indexes")
+    for shown in "ready\t2\t2 rows", "failed", "twins/b":
+        page.shows(shown, ".indexes")
+
+
+def queues(node, page):
+    """the first page leads to the failed jobs of a queue, and their errors"""
+    job = {"payload": {"to": "ada"}, "attempts": 5, "error": "no mailbox", "failed_at_ms": 10**12}
+    node.put("hearth/queues/mail/failed/1", json.dumps(job))
+    node.put("hearth/queues/mail/failed/2", "not a job")
+    page.click("Members")
+    page.shows("2 jobs failed.")
+    page.click("Show queues")
+    page.shows("mail\tnone\t0\t0\t2", ".queues")
+    for shown in "no mailbox", "2001-09-09 01:46:40 UTC", '{"to":"ada"}':
+        page.shows(shown, ".jobs")
 
 
 def sessions(node, page):
@@ -191,7 +248,7 @@ def age_names(node, page):
     page.shows("120", ".ages")
     ensure(page.offers("First page"), "opening a name left the page of names")
     page.type("[name=prefix]", "a&b 1")
-    page.shows("a&b 19", ".names")
+    page.shows("a&b 19\t1 entry", ".names")
     ensure("a&b 09" not in page.text(".names"), "the prefix is ignored")
 
 

@@ -1,13 +1,17 @@
 """The Members and Logs views describe the cluster, whichever node responds."""
 
 import json
+import pathlib
+import re
 import shutil
+import textwrap
 
 from etcd_scenarios.cluster import Cluster
 from etcd_scenarios.sandbox import ensure, ensure_equal
 
 from .client import CONSOLE_HOST, Client
 
+RUNBOOKS = pathlib.Path(__file__).parents[3] / "node/http/console/runbooks"
 # Replaces the responses for the paths in `window.fakes`. `refresh` ends the wait of every poll, so
 # that the scenarios need not wait for the interval.
 FAKES = """
@@ -18,7 +22,7 @@ FAKES = """
     return fakes[pathname]?.(searchParams) ?? realFetch(path, options);
   };
   window.refresh = () => void document.dispatchEvent(new Event('visibilitychange'));"""
-MESSAGES = """() => [...document.querySelectorAll('.logs td:nth-child(4)')]
+MESSAGES = """() => [...document.querySelectorAll('.logs summary')]
   .map(cell => cell.textContent.trim())"""
 
 
@@ -28,7 +32,7 @@ def check(sandbox, browser):
     page = browser.open(f"{node.url}livez")
     page.call("Page.addScriptToEvaluateOnNewDocument", source=FAKES)
     page.load(node.url)
-    for step in verdicts, logs, follow, log_errors, failures:
+    for step in verdicts, overview, runbook, logs, follow, log_lines, log_errors, failures:
         step(cluster, node, page)
         ensure(not page.errors, f"{step.__name__}: {page.errors}")
         page.run("() => { fakes = {} }")
@@ -93,11 +97,49 @@ def verdicts(cluster, node, page):
     ensure(not page.offers("n1"), "the banner offers a member's address behind a load balancer")
 
 
+def overview(cluster, node, page):
+    """the first page shows the start of the state, the backup, the history and the quotas"""
+    for text in "Observed for", "Last backup", "History goes back", "Memory quota":
+        soon(page, text, "main")
+    status, time = node.call("GET", "/v1/cluster"), "2020-01-02T14:02:00Z"
+    status["quota"] |= {"data_bytes": 900, "data_bytes_max": 1000}
+    for backup, text, is_missing in [
+        ({"state": "disabled"}, "Off", False),
+        ({"state": "none"}, "None", True),
+        ({"state": "stale", "last_time": time}, "2020-01-02 14:02:00 UTC", True),
+        ({"state": "recent", "last_time": time, "failing": ["n1"]}, "skipped on n1", False),
+    ]:
+        fake(page, "/v1/cluster", json.dumps(status | {"backup": backup}))
+        soon(page, text, "main")
+        ensure_equal(f"a warning for {backup}", is_missing, "no recent backup" in page.text())
+    page.shows("90%", ".stats .warn")
+
+
+def runbook(cluster, node, page):
+    """the node serves the runbooks, with their exact commands and working links"""
+    page.click("Open the runbook")
+    page.shows("Disaster recovery", "article h2")
+    select = "(selector, name) => [...document.querySelectorAll(selector)].map(it => it[name])"
+    links, targets = set(), set()
+    for path in sorted(RUNBOOKS.iterdir(), reverse=True):
+        source, link = path.read_text(), f"#runbook?page={path.stem}"
+        page.go("runbook", page=path.stem)
+        page.shows(source.splitlines()[0].removeprefix("# "), "article h2")
+        blocks = re.findall(r"```\w*\n(.*?)\n *```", source, re.DOTALL)
+        shown = page.run(select, "article pre", "textContent")
+        ensure_equal(f"the commands of {path.stem}", list(map(textwrap.dedent, blocks)), shown)
+        ensure("](" not in page.text("article"), f"{path.stem} has a link that is not rendered")
+        links |= set(page.run(select, "article a[href^='#']", "hash"))
+        sections = page.run(select, "article [id]", "id")
+        targets |= {link, *(f"{link}&{section.replace('-', '=', 1)}" for section in sections)}
+    ensure_equal("the broken links", set(), links - targets)
+
+
 def logs(cluster, node, page):
     """the logs of all members are merged, and their filters are part of the link"""
-    # Reading the logs is audited, so this makes each node log a line.
+    # Listing the tokens is audited, so this makes each node log a line.
     for index, address in enumerate(cluster.http):
-        Client(address).request("GET", "/v1/logs?limit=1", None, {"x-request-id": f"mark-{index}"})
+        Client(address).request("GET", "/v1/tokens", None, {"x-request-id": f"mark-{index}"})
     page.go("logs", text="MARK-", follow="on")
     soon(page, "Found 3 among")
     page.wait("() => refresh() ?? !!document.querySelector('option[value=n1]')")
@@ -107,13 +149,13 @@ def logs(cluster, node, page):
     page.click("mark-1")
     page.wait("() => document.querySelector('[name=request_id]').value === 'mark-1'")
     soon(page, "1 recent line.")
-    Client(cluster.http[2]).request("GET", "/v1/logs?limit=1", None, {"x-request-id": "mark-1"})
+    Client(cluster.http[2]).request("GET", "/v1/tokens", None, {"x-request-id": "mark-1"})
     soon(page, "2 recent lines.")
     page.choose("[name=level]", "error")
     soon(page, "No matching lines.")
     page.go("logs", follow="on")
     soon(page, "mark-2", ".logs")
-    ensure("console-logs-" not in page.text(), "the view shows its own reads")
+    ensure_equal("the audit lines of all these reads", 1, page.text().count("GET /v1/logs by"))
 
 
 def follow(cluster, node, page):
@@ -144,6 +186,28 @@ def follow(cluster, node, page):
     soon(page, "2,003 recent lines. Showing the newest 300.")
 
 
+def log_lines(cluster, node, page):
+    """an entry is one line that begins with its meaning"""
+    common = {"timestamp": "2030-01-01T12:00:00.000000Z", "node": "n0", "target": "hearth::module"}
+    lines = {
+        "DELETE /v1/kv prefix a/ by ada: success at revision 7": {
+            "target": "audit", "message": "audit", "principal": "ada", "action": "DELETE /v1/kv",
+            "object": "prefix a/", "result": "success", "revision": 7,
+        },
+        "slow request GET /cpu: 200 in 1235 ms": {
+            "message": "slow request", "method": "GET", "route": "/cpu", "status": 200,
+            "duration_ms": 1234.5678901234567, "request_id": "0123-" * 10,
+        },
+        f"{'long ' * 99} took=1.23s": {"message": "long " * 99, "took": "1.23456789s"},
+    }
+    fake(page, "/v1/logs", "\n".join(json.dumps(common | line) for line in lines.values()))
+    page.go("logs")
+    soon(page, "slow request GET /cpu", ".logs")
+    ensure_equal("the lines", list(lines)[::-1], page.run(MESSAGES))
+    heights = page.run("() => [...document.querySelectorAll('tr')].map(row => row.offsetHeight)")
+    ensure(max(heights) < 35, f"an entry wraps: {heights}")
+
+
 def log_errors(cluster, node, page):
     """the Logs view explains why it cannot read the logs"""
     for status, text in [
@@ -156,13 +220,20 @@ def log_errors(cluster, node, page):
 
 
 def failures(cluster, node, page):
-    """a stopped member and a lost quorum are reported"""
+    """a stopped member and a lost quorum are reported, with the time at which they began"""
+    stopped_at = page.run("() => new Date().toISOString().slice(0, 19)")
     cluster.kill(2)
     page.go("logs", follow="on")
     soon(page, "n2: logs are unavailable")
     page.click("Members")
     soon(page, "The cluster is available, but n2 is unreachable.", ".verdict")
     soon(page, "The request rate and latency exclude n2.")
+
+    def shows_later_time():
+        since = node.call("GET", "/v1/cluster")["state_since"]
+        return since >= stopped_at and f"{since[11:19]} UTC" in page.text(".since")
+
+    page.until("the time of the failure", lambda: shows_later_time() or page.run("refresh"))
     cluster.kill(1)
     soon(page, "The quorum is lost: 1 of 3 voters", ".verdict")
     ensure("tolerated" not in page.text(), "a lost quorum looks like one failure")

@@ -34,6 +34,22 @@ def add_sample_data(node):
         node.call("PUT", "/age", {"name": "Ada", "age": age})
 
 
+def add_application_data(node):
+    for number, name in enumerate(["Ada", "Grace", "Edsger", "Barbara", "Leslie", "Radia"]):
+        email = f"{name.lower()}@example.com"
+        user = {"name": name, "email": email, "plan": ["free", "team"][number % 2]}
+        user |= {"credits": 250 * number, "roles": ["member", "billing"][: 1 + number % 2]}
+        node.put(f"users/{1001 + number}", json.dumps(user), "application/json")
+        job, now_ms = {"payload": {"to": email}}, int(time.time() * 1000)
+        job_id = f"01a2d383-626c-7d41-9b2c-5d8e3f70a41{number}"
+        node.put(f"hearth/queues/invoices/waiting/{now_ms:020}/{job_id}", json.dumps(job))
+        job |= {"attempts": 5, "failed_at_ms": now_ms, "error": "smtp.internal: connection refused"}
+        if number < 3:
+            node.put(f"hearth/queues/welcome/failed/{job_id}", json.dumps(job))
+    for index in "unique:email", "by:credits", "unique:plan":
+        node.call("PUT", f"/v1/indexes/users/:{index}")
+
+
 def send_traffic(node, page):
     """Fills the charts with a varying load."""
     while (seconds := page.run("() => performance.now()") / 1000) < CHART_SECONDS:
@@ -51,6 +67,7 @@ def save(sandbox, browser, directory):
 
     def capture(name, text, height=720):
         page.shows(text)
+        page.call("Emulation.setScrollbarsHidden", hidden=True)
         for suffix, width, scheme in ("", 1180, "light"), ("-narrow-dark", 390, "dark"):
             page.resize(width, height if width > 390 else 1100)
             features = [{"name": "prefers-color-scheme", "value": scheme}]
@@ -60,7 +77,21 @@ def save(sandbox, browser, directory):
             (directory / f"console-{name}{suffix}.png").write_bytes(image)
 
     send_traffic(node, page)
-    capture("members", "requests/s in the cluster", 590)
+    capture("no-backup", "no recent backup")
+    node.request("GET", "/v1/backup")
+    page.shows(" ago", ".stats")
+    capture("members", "requests/s in the cluster", 660)
+    add_application_data(node)
+    page.click("Runbook")
+    capture("runbook", "quorum", 1100)
+    page.go("keys", prefix="users/")
+    capture("rows", "ada@", 470)
+    page.click("1002")
+    capture("row", "Download this version", 850)
+    page.click("Indexes")
+    capture("indexes", "failed", 400)
+    page.click("Queues")
+    capture("queues", "connection refused", 480)
     page.load(f"{node.url}docs")
     page.shows("/v1/kv")
     page.run("() => { document.querySelector('details').open = true }")
@@ -83,6 +114,11 @@ def save(sandbox, browser, directory):
     page.go("keys", prefix="services/")
     page.click("Delete folder…")
     capture("delete-folder", "subfolders")
+    page.intercept("*/v1/history?prefix=*", "Request")
+    page.click("Delete folder…")
+    drop(page)
+    page.stop_intercepting()
+    capture("delete-permanently", "to confirm")
     key = base64.b64encode(b"index/\x01\xfe").decode()
     Client(cluster.endpoints[0]).call("POST", "/v3/kv/put", {"key": key, "value": key})
     page.go("keys", key_base64=key)
@@ -90,8 +126,7 @@ def save(sandbox, browser, directory):
     page.open_key("config/logo.png")
     capture("binary", "Binary value")
     page.open_key("config/motto")
-    page.click("History")
-    capture("history", "created at revision", 1100)
+    capture("history", "Download this version", 850)
     page.open_key("config/checkout.json")
     edited = json.dumps(SETTINGS | {"retries": 5}, indent=2)
     page.type("textarea", edited.replace("5,", "5"), replace=True)
@@ -99,7 +134,7 @@ def save(sandbox, browser, directory):
     capture("invalid-json", "Invalid JSON", 900)
     page.type("textarea", edited, replace=True)
     page.click("Save…")
-    capture("keys", "Review the changes", 830)
+    capture("keys", "Review the changes", 790)
     page.intercept("*/v1/kv/*", "Request")
     page.click("Write this")
     for _ in range(ATTEMPTS):
@@ -108,8 +143,8 @@ def save(sandbox, browser, directory):
     page.shows("Stop retrying")
     capture("unknown-outcome", "may be stale", 780)
     page = browser.open(Client(cluster.http[1]).url)
-    capture("member-down", "latency exclude n0", 640)
+    capture("member-down", "latency exclude n0", 800)
     cluster.kill(2)
-    capture("quorum-lost", "The quorum is lost", 640)
+    capture("quorum-lost", "The quorum is lost", 800)
     cluster.kill(1)
     capture("cluster-down", "is unknown", 300)

@@ -25,12 +25,13 @@ const renderIntroduction = () => [
 
 /** Creates one page of names. `href` returns the current link with some parameters changed. */
 function createNames(signal, { prefix, after }, href) {
-  const table = createTable('Names', ['Name', 'Ages'], 'No matching names.');
+  const table = createTable('Names', ['Name', 'List length'], 'No matching names.');
   const pages = span('pages');
   poll(signal, async () => {
     const { items, next } = await getJson('/age', { prefix, after, limit: PAGE_NAMES });
     const nameLink = name => el('a', { className: 'name', href: href({ name }) }, formatName(name));
-    const toRow = ({ name, count }) => ({ id: name, cells: [nameLink(name), formatNumber(count)] });
+    const length = count => span('muted', `${formatNumber(count)} entr${count === 1 ? 'y' : 'ies'}`);
+    const toRow = ({ name, count }) => ({ id: name, cells: [nameLink(name), length(count)] });
     table.show(items.map(toRow));
     update(pages, pageLinks(after, next, after => href({ after })));
   });
@@ -78,7 +79,8 @@ export function agesView(signal) {
       const skipped = Math.max(0, ages.length - SHOWN_AGES_MAX);
       const total = formatCount(ages.length, 'age');
       update(note, skipped ? `The last ${SHOWN_AGES_MAX} of ${total}` : ages.length > 0 && total);
-      const toRow = ([, age], i) => ({ id: i, cells: [formatNumber(skipped + i + 1), age] });
+      const position = i => span('muted', `#${formatNumber(skipped + i + 1)}`);
+      const toRow = ([, age], i) => ({ id: i, cells: [position(i), age] });
       table.show(ages.slice(skipped).map(toRow));
     } catch (error) {
       update(note, span('bad', error.message));

@@ -34,18 +34,20 @@ for (const name of ['pointerup', 'pointercancel', 'pointermove', 'keydown', 'blu
 
 /**
  * Creates a table that is updated in place. `show` takes rows of `{id, cells, className}`, and a
- * row keeps its element for as long as its ID is present.
+ * row keeps its element for as long as its ID is present. It optionally takes other headings.
  */
 export function createTable(name, headings, emptyText) {
   const body = el('tbody');
-  const head = el('thead', {}, el('tr', {}, headings.map(text => el('th', {}, text))));
+  const renderHeadings = columns => el('tr', {}, columns.map(text => el('th', {}, text)));
+  const head = el('thead', {}, renderHeadings(headings));
   const note = el('p', { className: 'muted' }, 'Loading…');
   const table = el('table', { className: name.toLowerCase() }, head, body);
   const element = el('section', { className: 'scroll', ariaLabel: name, tabIndex: 0 }, table, note);
   let shown = new Map();
 
-  async function show(rows) {
+  async function show(rows, columns = headings) {
     await pointerReleased;
+    update(head, renderHeadings(columns));
     const hadFocus = body.contains(document.activeElement);
     const next = new Map(rows.map(({ id }) => [id, shown.get(id) ?? el('tr')]));
     for (const [id, tr] of shown) if (!next.has(id)) tr.remove();
@@ -53,6 +55,7 @@ export function createTable(name, headings, emptyText) {
     for (const { id, cells, className = '' } of rows) {
       const tr = Object.assign(next.get(id), { className });
       cells.forEach((cell, i) => update(tr.cells[i] ?? tr.insertCell(), cell));
+      while (tr.cells.length > cells.length) tr.deleteCell(-1);
       if (tr === cursor) cursor = cursor.nextSibling;
       else body.insertBefore(tr, cursor);
     }

@@ -112,8 +112,9 @@ export function createEditor(signal, key, onClose) {
   const controls = el('fieldset');
   const form = el('form', {}, controls);
   const writer = createWriter(signal, controls);
-  /** Holds the review of a write, or the history. */
+  /** Holds the review of a write. */
   const panel = el('div');
+  const changes = el('div');
   /** `{stored, fields}`, or null while the key has to be loaded. */
   let loaded = null;
   guard(signal, () => loaded?.fields.isEdited() && `Discard your edits to ${formatName(key)}?`);
@@ -172,7 +173,7 @@ export function createEditor(signal, key, onClose) {
   function show(stored) {
     const fields = createFields(key, stored, {
       onChange: () => {
-        panel.querySelector('.review')?.remove();
+        panel.replaceChildren();
         writer.say('');
       },
       onError: message => writer.say(message, 'bad'),
@@ -184,13 +185,13 @@ export function createEditor(signal, key, onClose) {
       : 'This key is not UTF-8. Use the etcd API to change it.';
     const actions = row(
       isWritable && el('button', { className: 'primary' }, 'Save…'),
-      isWritable && stored && button('Delete…', reviewDelete),
-      stored && button('History', () => panel.replaceChildren(renderHistory(key, stored))),
+      isWritable && stored && button('Delete…', reviewDelete, 'destructive'),
       button('Reload', reload),
       !isWritable && span('warn', readOnly),
     );
     controls.replaceChildren(fields.element, actions);
     controls.inert = false;
+    changes.replaceChildren(renderHistory(key));
   }
 
   form.onsubmit = event => {
@@ -222,5 +223,5 @@ export function createEditor(signal, key, onClose) {
   };
   const header = el('div', { className: 'title' }, heading, button('Close', onClose));
   const properties = { className: 'editor', ariaLabel: 'Key', onkeydown };
-  return el('section', properties, header, summary, form, writer.element, panel);
+  return el('section', properties, header, summary, form, writer.element, panel, changes);
 }

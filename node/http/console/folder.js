@@ -1,91 +1,105 @@
 // Deletes a folder, after the user has confirmed its keys.
 //
-// `DELETE /v1/kv?prefix=` would also delete the keys written after the count. Instead, transactions
-// name each counted key and require its counted revision. A large folder is therefore not deleted
-// atomically, and the deletion stops at the first transaction that fails.
+// `DELETE /v1/kv?prefix=` would also delete the keys written after the count. Instead, one
+// transaction deletes the range only if it is unchanged.
 
-import { button, el, row, span, update } from './dom.js';
-import { formatCount, formatName, formatNumber } from './format.js';
-import { PAGE_KEYS_MAX, listKeys } from './kv.js';
+import { getJson } from './api.js';
+import { button, el, field, row, span, update } from './dom.js';
+import { formatCount, formatName, formatNumber, quoteForShell } from './format.js';
+import { listKeys } from './kv.js';
 import { createWriter } from './writer.js';
 
-const FOLDER_KEYS_MAX = 10_000;
+/** The server's limit for the range deletes of a transaction. */
+const FOLDER_KEYS_MAX = 100_000;
 const SHOWN_KEYS_MAX = 8;
-const TXN_KEYS_MAX = 128;
-/** A key appears twice in the 4 MiB of a transaction, with up to six bytes per character. */
-const TXN_CHARACTERS_MAX = 300_000;
-const USE_CLI = 'Use "hearth kv delete --prefix".';
+const CONFIRMATION = 'delete permanently';
+const UNDOABLE =
+  'You can undo this while the history lasts, except for session keys, jobs and Once records.';
 
-/** Returns the folder's items at one revision. Throws if the console cannot delete them all. */
+/** Returns the first page of the folder, with its count. Throws if the console cannot delete it. */
 async function readFolder(prefix) {
-  let page = await listKeys(prefix, { limit: PAGE_KEYS_MAX, count: true });
-  const { items, count, revision } = page;
-  if (count > FOLDER_KEYS_MAX) {
-    const limit = `the console's limit is ${formatNumber(FOLDER_KEYS_MAX)}`;
-    throw new Error(`it has ${formatCount(count, 'key')}; ${limit}. ${USE_CLI}`);
+  const page = await listKeys(prefix, { limit: SHOWN_KEYS_MAX, count: true });
+  if (page.count > FOLDER_KEYS_MAX) {
+    const limit = `the limit is ${formatNumber(FOLDER_KEYS_MAX)}. Use "hearth kv delete --prefix".`;
+    throw new Error(`it has ${formatCount(page.count, 'key')}; ${limit}`);
   }
-  while (page.next !== null) {
-    page = await listKeys(prefix, { limit: PAGE_KEYS_MAX, after: page.next, revision });
-    items.push(...page.items);
-  }
-  const binary = items.find(({ key }) => !key.isWellFormed());
-  if (binary) throw new Error(`the key ${formatName(binary.key)} is not UTF-8. ${USE_CLI}`);
-  if (items.length === 0) throw new Error('it has no keys.');
-  return items;
+  if (page.count === 0) throw new Error('it has no keys.');
+  return page;
 }
 
-const deleteKeys = items => ({
+/** Returns a warning, unless the node confirms that the history can hold the deleted values. */
+const findUndoWarning = prefix =>
+  getJson('/v1/history', { prefix }).then(
+    history =>
+      !history.is_delete_undoable &&
+      'This cannot be undone: the history cannot hold these values. Take a backup first.',
+    error => `This may be impossible to undo. Cannot check the history: ${error.message}`,
+  );
+
+function renderUndo(prefix, revision) {
+  const period = `--to ${revision - 1} --until ${revision}`;
+  const command = `hearth kv revert ${period} -- ${quoteForShell(prefix)}`;
+  return ['To undo this while the history lasts, run ', el('code', {}, command)];
+}
+
+const deleteFolder = (prefix, { revision, count }) => ({
   method: 'POST',
   path: '/v1/txn',
   headers: { 'content-type': 'application/json' },
   body: JSON.stringify({
-    if: items.map(({ key, revision }) => ({ key, revision })),
-    then: items.map(({ key }) => ({ op: 'delete', key })),
+    if: [{ unchanged: { prefix, revision, count } }],
+    then: [{ op: 'delete_range', prefix }],
   }),
-  failure: 'Stopped',
+  failure: 'Not deleted',
 });
 
 /** Returns an element that counts the keys, asks for confirmation and reports the outcome. */
 export function createFolderDeletion(signal, prefix, onClose) {
   const details = el('div', {}, el('p', { className: 'muted' }, 'Counting…'));
+  const undo = el('p');
   const close = button('Cancel', onClose);
   const controls = el('fieldset', {}, row(close));
   const writer = createWriter(signal, controls);
 
-  async function deleteAll(items) {
+  async function deleteAll(page, warning) {
     controls.replaceChildren(row(button('Dismiss', onClose)));
-    const longest = Math.max(...items.map(({ key }) => key.length));
-    const step = Math.min(TXN_KEYS_MAX, Math.floor(TXN_CHARACTERS_MAX / longest));
-    const total = formatCount(items.length, 'key');
-    for (let done = 0; done < items.length; done += step) {
-      update(details, el('p', {}, `Confirmed as deleted: ${formatNumber(done)} of ${total}.`));
-      const response = await writer.send(deleteKeys(items.slice(done, done + step)));
-      if (!response) return;
-      if (!JSON.parse(response.text).succeeded) {
-        const advice = 'Delete the folder again to count the remaining keys.';
-        return writer.say(`Stopped: a key has changed since the count. ${advice}`, 'bad');
-      }
-    }
     update(details);
-    writer.say(`Deleted ${total}.`, 'good');
+    const response = await writer.send(deleteFolder(prefix, page));
+    if (!response) return;
+    const { succeeded, revision } = JSON.parse(response.text);
+    if (!succeeded) {
+      const advice = 'Delete it again to count its current keys.';
+      return writer.say(`Not deleted: the folder has changed since the count. ${advice}`, 'bad');
+    }
+    writer.say(`Deleted ${formatCount(page.count, 'key')} at revision ${revision}.`, 'good');
+    if (!warning) update(undo, renderUndo(prefix, revision));
   }
 
-  function review(items) {
-    const total = formatCount(items.length, 'key');
-    const names = items.slice(0, SHOWN_KEYS_MAX).map(({ key }) => formatName(key));
-    const more = items.length - names.length;
-    const scope = `This folder and its subfolders have ${total}. Newer keys will be kept. `
-      + 'If one of these keys changes or expires, the deletion stops partway.';
+  function review([page, warning]) {
+    const total = formatCount(page.count, 'key');
+    const names = page.items.map(({ key }) => formatName(key));
+    const more = page.count - names.length;
+    const scope = `This folder and its subfolders have ${total}. `
+      + 'If a key is added, changed or removed before you confirm, nothing is deleted.';
     const list = el('pre', {}, names.join('\n'), more > 0 && `\nand ${formatNumber(more)} more`);
-    update(details, el('p', {}, scope), list);
-    close.before(button(`Delete ${total}`, () => deleteAll(items), 'danger'));
+    const outlook = warning
+      ? el('p', { className: 'notice bad' }, el('b', {}, warning))
+      : el('p', {}, UNDOABLE);
+    update(details, el('p', {}, scope), list, outlook);
+    const submit = button(`Delete ${total}`, () => deleteAll(page, warning), 'danger');
+    close.before(submit);
+    if (!warning) return;
+    const typed = el('input', { name: 'confirmation', autocomplete: 'off' });
+    typed.oninput = () => (submit.disabled = typed.value.trim() !== CONFIRMATION);
+    typed.oninput();
+    submit.before(field(`Type “${CONFIRMATION}” to confirm`, typed));
   }
 
-  readFolder(prefix).then(review, error => {
+  Promise.all([readFolder(prefix), findUndoWarning(prefix)]).then(review, error => {
     update(details);
     writer.say(`Cannot delete the folder: ${error.message}`, 'bad');
   });
   const heading = el('h3', {}, 'Delete the folder ', span('name', formatName(prefix)));
   const properties = { className: 'review', ariaLabel: 'Delete the folder', tabIndex: -1 };
-  return el('section', properties, heading, details, writer.element, controls);
+  return el('section', properties, heading, details, writer.element, undo, controls);
 }

@@ -22,6 +22,21 @@ export function formatDuration(ms) {
   return `${formatNumber(Math.round(ms / 86_400_000))} d`;
 }
 
+/** Formats RFC 3339 or Unix milliseconds in UTC, like the logs. Any other value gives ''. */
+export const formatTime = time =>
+  new Date(time).toJSON()?.replace('T', ' ').replace(/\..*/, ' UTC') ?? '';
+
+/** Formats the time since `time`, by the browser's clock. Rounding up would promise lost history. */
+export function formatAge(time) {
+  const seconds = Math.max(0, Math.floor((Date.now() - Date.parse(time)) / 1000));
+  const [minutes, hours, days] = [60, 3600, 86_400].map(unit => Math.floor(seconds / unit));
+  if (days > 1) return `${formatNumber(days)} d`;
+  return hours > 1 ? `${hours} h` : minutes > 1 ? `${minutes} min` : `${seconds} s`;
+}
+
+export const quoteForShell = text =>
+  /^[\w./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+
 /** Describes when a listed key expires. */
 export function formatExpiry(item) {
   if (item.session) return `with session ${item.session}`;

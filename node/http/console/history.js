@@ -1,73 +1,95 @@
-// A key's past versions, newest first. The version before revision R is the key as it was at R - 1.
+// A key's changes, newest first. Values are read only for the changes that are expanded. The
+// version before revision R is the key as it was at R - 1.
 
+import { getJson, isAddressable } from './api.js';
 import { renderChange, renderDiff } from './diff.js';
 import { button, el, row, span, update } from './dom.js';
-import { formatContentType, formatExpiry } from './format.js';
+import { formatContentType, formatExpiry, formatTime } from './format.js';
 import { readKey } from './kv.js';
 import { downloadButton } from './value.js';
 
-/** Number of versions per page. Only one page is in memory. */
-const PAGE_VERSIONS = 10;
+/** Number of changes per page. Only one page is in memory. */
+const PAGE_CHANGES = 10;
+const EVENTS = { put: 'Changed', delete: 'Deleted', expire: 'Expired' };
 
 // The remaining time of a past TTL is measured from now, so it would mislead.
 const describeExpiry = item =>
   item.session || item.expires_in_ms === null ? formatExpiry(item) : 'after a TTL';
 
-function renderVersion(key, item, previous) {
-  const title = el('h4', {}, `Revision ${item.revision}`);
-  const isCompacted = !previous && item.revision !== item.created_revision;
-  const note = `version ${item.version}${isCompacted ? ', compared with an empty value' : ''}`;
-  const change = (name, describe) =>
-    renderChange(name, previous && describe(previous), describe(item));
-  return el(
-    'article',
-    {},
-    row(title, span('muted', note), downloadButton(key, () => item.bytes)),
-    change('Content type', version => formatContentType(version.content_type)),
-    change('Expires', describeExpiry),
-    renderDiff(previous?.bytes, item.bytes),
-  );
-}
-
-/** Returns the version before `item` as `previous`, or the reason why there is none as `end`. */
-async function readPrevious(key, item) {
-  if (item.revision === item.created_revision)
-    return { end: `The key was created at revision ${item.revision}.` };
+/** Returns a page of `GET /v1/history/{key}`. */
+async function readChanges(key, before) {
+  if (isAddressable(key))
+    return getJson(`/v1/history/${encodeURIComponent(key)}`, { before, limit: PAGE_CHANGES });
+  // No path can name this key. Lists find its versions since its creation, without their times.
+  const page = { items: [], next: before, oldest_revision: 0 };
   try {
-    const previous = await readKey(key, { values: true, revision: item.revision - 1 });
-    return previous ? { previous } : { end: 'The key has no earlier version.' };
+    do {
+      const item = await readKey(key, { revision: page.next && page.next - 1 });
+      if (item) page.items.push({ ...item, event: 'put' });
+      page.next = item?.version > 1 ? item.revision : null;
+    } while (page.next && page.items.length < PAGE_CHANGES);
+    return page;
   } catch (error) {
     if (error.problem?.code !== 'compacted') throw error;
-    const oldest = error.problem.oldest_revision;
-    return { end: `Earlier versions are compacted. The oldest retained revision is ${oldest}.` };
+    return { items: page.items, oldest_revision: error.problem.oldest_revision };
   }
 }
 
-/** Returns an element that loads the history. It starts at `stored` if the key was deleted. */
-export function renderHistory(key, stored) {
-  const heading = el('h3', { tabIndex: -1 }, 'History');
-  const [versions, footer] = [el('div'), el('p')];
-  const element = el('section', { className: 'history' }, heading, versions, footer);
+async function renderValues(key, { revision, event, version }, oldest) {
+  const read = revision => readKey(key, { values: true, revision });
+  const previous = version !== 1 && revision > oldest ? await read(revision - 1) : null;
+  const item = event === 'put' ? await read(Math.max(revision, oldest)) : null;
+  const download = (label, { bytes }) => row(downloadButton(key, () => bytes, label));
+  const note = !previous && version !== 1 && el('p', {}, 'The previous value is not retained.');
+  if (!item && !previous) return note;
+  if (!item)
+    return [renderDiff(previous.bytes, new Uint8Array()), download('Download last value', previous)];
+  const change = (name, describe) =>
+    renderChange(name, previous && describe(previous), describe(item));
+  return [
+    note,
+    change('Content type', it => formatContentType(it.content_type)),
+    change('Expires', describeExpiry),
+    renderDiff(previous?.bytes, item.bytes),
+    download('Download this version', item),
+  ];
+}
 
-  async function showPage(item) {
-    versions.replaceChildren();
+function renderEntry(key, change, oldest) {
+  const { revision, event, version, time } = change;
+  const verb = version === 1 ? 'Created' : (EVENTS[event] ?? event);
+  const title = el('b', { className: event === 'put' ? '' : 'bad' }, verb);
+  const summary = el('summary', {}, title, ` at revision ${revision} `);
+  summary.append(span('muted', formatTime(time)));
+  const values = el('div', {}, 'Loading…');
+  const failure = error => span('bad', `Cannot read this version: ${error.message}`);
+  const ontoggle = async ({ target }) =>
+    target.open && update(values, await renderValues(key, change, oldest).catch(failure));
+  return el('details', { ontoggle }, summary, values);
+}
+
+/** Returns an element that loads the history, also of a key that no longer exists. */
+export function renderHistory(key) {
+  const heading = el('h3', { tabIndex: -1 }, 'History');
+  const [entries, footer] = [el('div'), el('p', { className: 'muted' })];
+
+  async function showPage(before) {
+    if (footer.contains(document.activeElement)) heading.focus();
     update(footer, 'Loading…');
     try {
-      item ??= (await readKey(key, { values: true })) ?? stored;
-      for (let count = 0; count < PAGE_VERSIONS; count++) {
-        const { previous, end } = await readPrevious(key, item);
-        if (!element.isConnected) return;
-        if (count === 0) heading.focus();
-        versions.append(renderVersion(key, item, previous));
-        if (end) return update(footer, end);
-        item = previous;
-      }
-      footer.replaceChildren(button('Older versions', () => showPage(item)));
+      const { items, next, oldest_revision: oldest } = await readChanges(key, before);
+      entries.replaceChildren(...items.map(change => renderEntry(key, change, oldest)));
+      if (items.length > 0) entries.firstChild.open = true;
+      const end = [
+        items.length === 0 && 'No changes. ',
+        oldest > 1 && `The oldest retained revision is ${oldest}.`,
+      ];
+      update(footer, next ? button('Older versions', () => showPage(next)) : end);
     } catch (error) {
       const message = span('bad', `Cannot read the history: ${error.message} `);
-      footer.replaceChildren(message, button('Try again', () => showPage(item)));
+      footer.replaceChildren(message, button('Try again', () => showPage(before)));
     }
   }
   showPage(null);
-  return element;
+  return el('section', { className: 'history' }, heading, entries, footer);
 }

@@ -3,7 +3,7 @@
 import { encodeQuery, getJson } from './api.js';
 import { decodeBase64, textPrefix, toBase64, toByteString, toName } from './names.js';
 
-export const PAGE_KEYS_MAX = 1000;
+const PAGE_KEYS_MAX = 1000;
 /** Maximum number of requests for one page of search results. */
 const SEARCH_PAGES_MAX = 50;
 const INTERNAL_PREFIX = '\0hearth/';

@@ -90,7 +90,7 @@ export function locksView(signal) {
   }
 
   function sessionRow({ session: id, name, ttl_ms, keys, locks }, locksByName) {
-    const action = button('Close…', () => close(id, name));
+    const action = button('Close…', () => close(id, name), 'destructive');
     action.ariaLabel = `Close session ${id}`;
     const cells = [
       el('a', { href: href('session')(id) }, name ? `${id} (${formatName(name)})` : id),

@@ -6,13 +6,14 @@ import { encodeQuery, request } from './api.js';
 import { button, createTable, el, field, row, span, update } from './dom.js';
 import { escapeInvisible, formatCount, formatNumber } from './format.js';
 import { childController, link, poll } from './page.js';
+import { parseRow } from './rows.js';
 
 /** Maximum number of lines per request, and in memory per member. */
 const LINES_MAX = 2000;
 const SHOWN_LINES_MAX = 300;
 /** A line gets its timestamp before it enters the log, so each read overlaps the previous one. */
 const OVERLAP_MS = 1000;
-/** Every read is audited. This ID marks the view's own reads, which would bury the other lines. */
+/** Marks the view's own reads in the access log, where they would bury the other lines. */
 const OWN_REQUEST_ID = `console-logs-${crypto.getRandomValues(new Uint32Array(1))}`;
 const LEVELS = ['error', 'warn', 'info', 'debug'];
 /** The errors that a retry cannot resolve, by status. */
@@ -23,16 +24,39 @@ const PERMANENT_ERRORS = {
   404: 'This address does not serve the logs. Open the console at a node’s http.admin_listen.',
 };
 
-function parseLine(json) {
-  // A JavaScript number would round the IDs above 2^53.
-  const exact = (_, value, context) => (typeof value === 'number' && context?.source) || value;
-  const { timestamp, level, node, message, request_id: id, ...fields } = JSON.parse(json, exact);
-  const format = value => (typeof value === 'string' ? value : JSON.stringify(value));
-  const details = Object.entries(fields).map(([name, value]) => `${name}=${format(value)}`);
-  return { json, timestamp, level, node, message, id, fields, details: details.join(' ') };
+/** Shortens the fractions of durations, such as `duration_ms=0.123456` or `took=1.234567s`. */
+function roundDuration(name, text) {
+  const [, number, unit] = /^(\d+\.\d+)([nµm]?s)?$/.exec(text) ?? [];
+  if (!number || !(unit || /(^|_)(ms|seconds)$/.test(name))) return text;
+  return `${number < 100 ? Number(Number(number).toPrecision(3)) : Math.round(number)}${unit ?? ''}`;
 }
 
-const isOwnRead = line => line.id === OWN_REQUEST_ID && line.fields.action === 'GET /v1/logs';
+/** Returns what happened, and the remaining facts. Some messages only name the kind of line. */
+function summarize({ message = '', target, ...fields }) {
+  if (target === 'audit') {
+    const { action, object, result, principal, revision, ...facts } = fields;
+    // A transaction is audited only for its range deletes.
+    const verb = action === 'POST /v1/txn' && object ? 'delete_range' : action;
+    const subject = object && object !== 'cluster' ? `${verb} ${object}` : verb;
+    const outcome = revision ? `${result} at revision ${revision}` : result;
+    return [`${subject} by ${principal}: ${outcome}`, facts];
+  }
+  const { method, route, status, duration_ms: ms, ...facts } = fields;
+  if (!(method && route && status && ms)) return [message, fields];
+  return [`${message} ${method} ${route}: ${status} in ${roundDuration('ms', ms)} ms`, facts];
+}
+
+function parseLine(json) {
+  const all = parseRow(json);
+  if (!all.has('timestamp')) throw new Error('The response is not a log.');
+  const { timestamp, level, node, request_id: id, ...fields } = Object.fromEntries(all);
+  const [message, facts] = summarize(fields);
+  const details = Object.entries(facts).map(fact => `${fact[0]}=${roundDuration(...fact)}`);
+  const full = [...all].map(field => escapeInvisible(field.join('='))).join('\n');
+  return { json, timestamp, level, node, message, id, fields, full, details: details.join(' ') };
+}
+
+const isOwnRead = line => line.id === OWN_REQUEST_ID && line.fields.route === '/v1/logs';
 
 /** One member's lines. The position is a time on that member's clock, so clock skew is harmless. */
 class MemberLog {
@@ -63,15 +87,18 @@ class MemberLog {
   }
 }
 
-function lineRow({ json, timestamp, level, node, message, id, details }, filters) {
+function lineRow(line, filters) {
+  const { json, timestamp, level, node, message, id, details, full, open = false } = line;
+  const text = [escapeInvisible(`${message} `), span('muted', escapeInvisible(details))];
+  const ontoggle = ({ target }) => (line.open = target.open);
   // A request's lines may be on any node and at any level.
   const href = link('logs', { request_id: id, follow: filters.follow });
   const cells = [
     el('time', { title: timestamp }, timestamp.slice(5, 23).replace('T', ' ')),
     node,
     span({ ERROR: 'bad', WARN: 'warn' }[level] ?? '', level),
-    [escapeInvisible(`${message ?? ''} `), span('muted', escapeInvisible(details))],
-    id && el('a', { href }, escapeInvisible(id)),
+    el('details', { open, ontoggle }, el('summary', {}, text), el('pre', {}, full)),
+    id && el('a', { href, title: id }, escapeInvisible(id)),
   ];
   return { id: json, cells };
 }
@@ -101,8 +128,8 @@ export function logsView(signal) {
     if (!logs) return;
     const lines = [...logs.values()].flatMap(log => log.lines);
     const needle = (filters.text ?? '').toLowerCase();
-    const matches = ({ timestamp, node, level, message, details, id }) =>
-      [timestamp, node, level, message, details, id].join(' ').toLowerCase().includes(needle);
+    const matches = ({ message, details, full }) =>
+      [message, details, full].join(' ').toLowerCase().includes(needle);
     const found = lines.filter(matches);
     found.sort((a, b) => (a.timestamp > b.timestamp) - (a.timestamp < b.timestamp));
     const shown = new Map(found.slice(-SHOWN_LINES_MAX).map(line => [line.json, line]));
@@ -134,6 +161,8 @@ export function logsView(signal) {
     const { signal: loading } = (controller = childController(signal));
     const [target, query] = [new Map(), { level: filters.level, request_id: filters.request_id }];
     logs = null;
+    table.show([]);
+    render();
     update(failure);
     poll(loading, async () => {
       if (logs && !filters.follow) return;

@@ -11,19 +11,25 @@
 import { agesView } from './ages.js';
 import { getAuthorization, getJson, setCredentials } from './api.js';
 import { update } from './dom.js';
+import { indexesView } from './indexes.js';
 import { keysView } from './keys.js';
 import { locksView } from './locks.js';
 import { logsView } from './logs.js';
 import { findLeader, membersView } from './members.js';
 import { confirmDiscard, findWarning, poll, refreshNow, setOtherNodes } from './page.js';
+import { queuesView } from './queues.js';
+import { runbookView } from './runbook.js';
 import { STATUS_TIMEOUT_MS, takeSample } from './samples.js';
 
 const VIEWS = {
   members: membersView,
   keys: keysView,
+  indexes: indexesView,
+  queues: queuesView,
   ages: agesView,
   locks: locksView,
   logs: logsView,
+  runbook: runbookView,
 };
 
 // Only hearthd has the age lists and the compute endpoints.

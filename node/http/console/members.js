@@ -1,11 +1,12 @@
 // The Members view: the cluster's state, members and traffic.
 //
 // Behind a load balancer, each response may come from another node. The view therefore shows
-// nothing that only the responding node knows.
+// only what the nodes normally agree on.
 
 import { renderChart } from './chart.js';
 import { createTable, el, span, update } from './dom.js';
-import { formatBytes, formatCount, formatNumber } from './format.js';
+import { formatAge, formatBytes, formatCount, formatNumber, formatTime } from './format.js';
+import { renderDataStats, renderWarnings, stat } from './overview.js';
 import { samples } from './samples.js';
 
 const UNKNOWN = 'The state of the cluster is unknown.';
@@ -16,8 +17,6 @@ const STATE_FAULTS = {
 };
 
 const formatList = items => new Intl.ListFormat('en-GB').format(items);
-const stat = (value, name, className = '') =>
-  el('div', {}, el('b', { className }, value), span('muted', name));
 
 const votersOf = ({ members }) => members.filter(member => member.role === 'voter');
 const countReachable = cluster => votersOf(cluster).filter(it => it.state !== 'unreachable').length;
@@ -72,15 +71,14 @@ function assess(cluster) {
 
 function renderStats(cluster) {
   const { members, failures_left: tolerated } = cluster;
-  const failures = tolerated === 1 ? 'failure' : 'failures';
   const latest = members.find(member => member.lag === 0);
   const reachable = `${countReachable(cluster)} of ${votersOf(cluster).length}`;
   return [
     hasQuorum(cluster)
-      ? stat(tolerated, `voter ${failures} tolerated`, tolerated ? '' : 'warn')
-      : stat(reachable, 'voters reachable', 'bad'),
-    stat(formatNumber(latest?.keys), 'keys'),
-    stat(formatBytes(latest?.data_bytes), 'data'),
+      ? stat('Failures tolerated', tolerated, tolerated ? '' : 'warn', reachable, ' voters reachable')
+      : stat('Voters reachable', reachable, 'bad'),
+    stat('Keys', formatNumber(latest?.keys), '', `at revision ${cluster.revision}`),
+    ...renderDataStats(cluster),
   ];
 }
 
@@ -128,16 +126,31 @@ export function membersView() {
   const headings = ['Member', 'State', 'Lag', 'Keys', 'Disk free', 'Version', 'Client address'];
   const table = createTable('Members', headings, 'No members.');
   const [charts, note] = [el('div', { className: 'charts' }), el('p', { className: 'warn' })];
-  const [known, content] = [[stats, table.element, charts, note], el('div', {}, 'Loading…')];
+  const [warnings, content] = [el('div'), el('div', {}, 'Loading…')];
+  const known = [warnings, stats, table.element, charts, note];
+  const [finding, since] = [span(''), span('')];
+  const runbook = el('a', { href: '#runbook' }, 'Open the runbook');
+  verdict.append(finding, span('since muted', since, runbook));
+  /** Since when each node has seen this verdict. A node knows nothing from before its start. */
+  const observed = new Map();
 
   function showVerdict(className, sentence, details) {
+    if (!finding.textContent.startsWith(sentence)) observed.clear();
     verdict.className = `verdict ${className}`;
-    update(verdict, el('b', {}, sentence), details && ` ${details}`);
+    update(finding, el('b', {}, sentence), details && ` ${details}`);
+  }
+
+  function showSince({ node, state_since: time }) {
+    // If a node saw a change between two refreshes, the times of the others are out of date.
+    if ((observed.get(node) ?? time) !== time) observed.clear();
+    const [first] = [...observed.set(node, time).values()].sort();
+    update(since, first && `Observed for ${formatAge(first)}, since ${formatTime(first)}. `);
   }
 
   function showUnknown(details) {
     showVerdict('bad', UNKNOWN, details);
     content.replaceChildren();
+    update(since);
     update(charts);
     update(note);
   }
@@ -147,6 +160,8 @@ export function membersView() {
     if (removed)
       return showUnknown(`${node} responded, but was removed, so its information is stale.`);
     showVerdict(...assess(cluster));
+    showSince(cluster);
+    update(warnings, renderWarnings(cluster));
     update(stats, renderStats(cluster));
     table.show(members.map(member => memberRow(member, findLeader(cluster))));
     if (!stats.parentNode) content.replaceChildren(...known);

@@ -96,8 +96,8 @@ function toEditable(bytes) {
 }
 
 /** Returns a button that saves `bytes` in a file named after `key`. */
-export const downloadButton = (key, getBytes) =>
-  button('Download', () => {
+export const downloadButton = (key, getBytes, label = 'Download') =>
+  button(label, () => {
     // A blob has the console's origin, so it must not get a type that a browser would render.
     const href = URL.createObjectURL(new Blob([getBytes()], { type: 'application/octet-stream' }));
     el('a', { href, download: key.split('/').findLast(Boolean) ?? 'value' }).click();

@@ -39,6 +39,7 @@ const FILES: &[(&str, &str)] = embed![
     "folder.js",
     "format.js",
     "history.js",
+    "indexes.js",
     "keys.js",
     "kv.js",
     "locks.js",
@@ -46,10 +47,23 @@ const FILES: &[(&str, &str)] = embed![
     "main.js",
     "members.js",
     "names.js",
+    "overview.js",
     "page.js",
+    "queues.js",
+    "rows.js",
+    "runbook.js",
     "samples.js",
     "value.js",
     "writer.js",
+];
+
+/// Links to pages of the manual, which an operator needs without internet access.
+const RUNBOOKS: &[(&str, &str)] = embed![
+    "runbooks/alerts.txt",
+    "runbooks/back-up-and-restore.txt",
+    "runbooks/compose.txt",
+    "runbooks/disaster-recovery.txt",
+    "runbooks/manage-members.txt",
 ];
 
 errors!(PageErrors: InvalidParameter);
@@ -57,7 +71,8 @@ errors!(FileErrors: InvalidParameter, NotFound);
 
 /// Open the web console
 ///
-/// A page that shows members, keys, age lists, locks, sessions and logs. It loads no external resources.
+/// A page that shows members, keys, indexes, queues, age lists, locks, sessions and logs. It
+/// loads no external resources.
 #[cfg_attr(test, utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
     responses(
@@ -84,8 +99,8 @@ pub async fn page(uri: Uri) -> Result<Response, Problem> {
     responses(
         (
             status = 200,
-            description = "A JavaScript module or a style sheet",
-            content((String = "text/javascript"), (String = "text/css"))
+            description = "A JavaScript module, a style sheet or a runbook",
+            content((String = "text/javascript"), (String = "text/css"), (String = "text/plain"))
         ),
         FileErrors,
     ),
@@ -97,12 +112,14 @@ pub async fn file(uri: Uri) -> Result<Response, Problem> {
     if requested == Some("index.html") {
         return page(uri).await;
     }
-    let Some((name, content)) = FILES.iter().find(|(name, _)| Some(*name) == requested) else {
+    let mut files = FILES.iter().chain(RUNBOOKS);
+    let Some((name, content)) = files.find(|(name, _)| name.rsplit('/').next() == requested) else {
         let detail = format!("no console file at {}", uri.path());
         return Err(Problem::new(Code::NotFound, detail));
     };
     let content_type = match name.rsplit_once('.') {
         Some((_, "css")) => "text/css; charset=utf-8",
+        Some((_, "txt")) => "text/plain; charset=utf-8",
         _ => "text/javascript; charset=utf-8",
     };
     Ok(build_response(content_type, content))

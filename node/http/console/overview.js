@@ -1,0 +1,62 @@
+// The part of the first page that concerns the data: backups, history and quotas.
+
+import { el, span } from './dom.js';
+import { formatAge, formatBytes, formatCount, formatDuration, formatTime } from './format.js';
+import { link } from './page.js';
+
+/** The share of a quota from which it is shown as a warning. */
+const QUOTA_WARNING = 0.8;
+const WITHOUT_BACKUP = { pending: 'Not yet', disabled: 'Off' };
+
+export const stat = (name, value, className, ...details) =>
+  el('div', {}, span('muted', name), el('b', { className }, value), span('muted', ...details));
+
+const isBackupMissing = backup => ['none', 'stale'].includes(backup?.state);
+
+function renderBackup(backup) {
+  const { state, last_time: time } = backup;
+  const value = time ? `${formatAge(time)} ago` : (WITHOUT_BACKUP[state] ?? 'None');
+  return stat('Last backup', value, isBackupMissing(backup) ? 'bad' : '', time && formatTime(time));
+}
+
+function renderReach({ oldest_time: time, oldest_revision: revision, retention_ms: retentionMs }) {
+  const details = [
+    time && el('div', {}, formatTime(time)),
+    retentionMs > 0 && `retention: ${formatDuration(retentionMs)}`,
+  ];
+  return stat('History goes back', time ? formatAge(time) : `to revision ${revision}`, '', details);
+}
+
+function renderQuota(name, used, max) {
+  const value = used / max;
+  const className = value >= 1 ? 'bad' : value >= QUOTA_WARNING ? 'warn' : '';
+  const bar = el('progress', { value: value || 0, className, ariaLabel: name });
+  const usage = `${formatBytes(used)} of ${formatBytes(max)}`;
+  return stat(name, `${Math.floor(100 * value)}%`, className, usage, bar);
+}
+
+/** Nodes of earlier releases omit some of these fields. */
+export const renderDataStats = ({ backup, history, quota }) => [
+  backup && renderBackup(backup),
+  history && renderReach(history),
+  quota && renderQuota('Data quota', quota.data_bytes, quota.data_bytes_max),
+  quota && renderQuota('Memory quota', quota.memory_bytes, quota.memory_bytes_max),
+];
+
+/** Returns the problems that need an operator even if every member is healthy. */
+export function renderWarnings({ backup, queues = [], unready_indexes: indexes = [] }) {
+  const warn = (text, label, href) =>
+    el('p', { className: 'notice warn' }, text, ' ', el('a', { href }, label));
+  const guide = ['How to back up', link('runbook', { page: 'back-up-and-restore' })];
+  const jobs = queues.reduce((sum, queue) => sum + queue.failed, 0);
+  const builds = indexes.filter(index => index.state === 'failed').length;
+  return [
+    isBackupMissing(backup) &&
+      warn('The cluster has no recent backup. Replication does not undo a mistake.', ...guide),
+    backup?.failing &&
+      warn(`The last backup failed or was skipped on ${backup.failing.join(', ')}.`, 'Show the log',
+        link('logs', { text: 'backup' })),
+    builds > 0 && warn(`${formatCount(builds, 'index build')} failed.`, 'Show indexes', '#indexes'),
+    jobs > 0 && warn(`${formatCount(jobs, 'job')} failed.`, 'Show queues', '#queues'),
+  ];
+}

@@ -1,0 +1,39 @@
+// Shows the JSON objects in a page of keys as the rows of a table.
+
+import { el } from './dom.js';
+import { escapeInvisible } from './format.js';
+
+/** Maximum size of the values that are read for one page. */
+export const PAGE_BYTES_MAX = 1024 * 1024;
+export const FIELDS_MAX = 12;
+const CELL_LENGTH_MAX = 600;
+
+/** Returns the fields of a JSON object as a Map of texts, which is empty for any other value. */
+export function parseRow(text = '') {
+  if (!/^\s*\{/.test(text)) return new Map();
+  // A JavaScript number would round the IDs above 2^53.
+  const exact = (_, value, context) =>
+    typeof value === 'number' && context ? JSON.rawJSON(context.source) : value;
+  const format = value => (typeof value === 'string' ? value : JSON.stringify(value));
+  try {
+    const fields = Object.entries(JSON.parse(text, exact));
+    return new Map(fields.map(([name, value]) => [name, format(value)]));
+  } catch {
+    return new Map();
+  }
+}
+
+/** Returns the names of all fields, or none unless most of the rows have a field in common. */
+export function findFields(rows) {
+  const counts = new Map();
+  for (const name of rows.flatMap(row => [...row.keys()]))
+    counts.set(name, (counts.get(name) ?? 0) + 1);
+  return [...counts.values()].some(count => count > rows.length / 2) ? [...counts.keys()] : [];
+}
+
+/** Renders untrusted text on one line of limited width. Its tooltip has more. */
+export function renderCell(text = '') {
+  const more = text.length > CELL_LENGTH_MAX ? '…' : '';
+  const title = escapeInvisible(text.slice(0, CELL_LENGTH_MAX)) + more;
+  return el('div', { className: 'cell', title }, title);
+}
