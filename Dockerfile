@@ -51,10 +51,11 @@ LABEL org.opencontainers.image.title="hearth" \
 # For S3 over HTTPS. Keep a RUN after this COPY: it is a no-op if the base image has the same file,
 # and the classic builder fails on a COPY that directly follows a no-op COPY.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-# The UID is fixed so that volume ownership stays valid across image versions.
+# The UID is fixed so that volume ownership stays valid across image versions. A new volume takes
+# the owner of its mount point.
 RUN useradd --system --uid 10001 --user-group --no-create-home --home-dir /data \
       --shell /usr/sbin/nologin hearth \
- && install -d -o hearth -g hearth -m 0700 /data
+ && install -d -o hearth -g hearth -m 0700 /data /backups
 COPY --from=build /programs/ /usr/local/bin/
 # The health check below uses HEARTH_ENDPOINTS. Override it on a node that uses TLS.
 ENV HEARTH_DATA_DIR=/data HEARTH_ENDPOINTS=127.0.0.1:8080

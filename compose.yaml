@@ -2,7 +2,7 @@
 # alerts, dashboards and logs. See docs/how-to/run-with-compose.md. For an application of your own,
 # cluster/application/compose.yaml publishes its routes instead of Hearth's API.
 #
-# The nodes get every HEARTH_* setting in cluster/settings.env from your environment or from .env.
+# The nodes get every variable in cluster/settings.env from your environment or from .env.
 #
 # Authentication is disabled, so only the load balancer (the service `edge`) and the monitoring UIs
 # are published, and only on loopback. To change the ports, set HEARTH_EDGE_ADDRESS,
@@ -33,6 +33,12 @@ x-healthcheck: &healthcheck
   timeout: 15s
   retries: 3
   start_period: 24h
+
+x-mounts:
+  # Shared, because any member may write the next backup. `docker compose down --volumes` deletes
+  # this volume too, unless HEARTH_BACKUPS_MOUNT names a directory of the host instead.
+  - &backups '${HEARTH_BACKUPS_MOUNT:-backups}:/backups'
+  - &lock './cluster/very-important.lock:/etc/hearth/very-important.lock:ro'
 
 x-node: &node
   <<: *service
@@ -69,6 +75,10 @@ x-node-environment: &node-environment
   HEARTH_HTTP_PROXIES: ${HEARTH_HTTP_PROXIES:-10.0.0.0/8,172.16.0.0/12,192.168.0.0/16}
   # Also caps the memory quota, which otherwise follows from mem_limit.
   HEARTH_STORAGE_DATA_BYTES_MAX: ${HEARTH_STORAGE_DATA_BYTES_MAX:-1GiB}
+  # Two days of backups, which is longer than the history. An empty interval disables them.
+  HEARTH_BACKUP_DIRECTORY: ${HEARTH_BACKUP_DIRECTORY-/backups}
+  HEARTH_BACKUP_INTERVAL: ${HEARTH_BACKUP_INTERVAL-2h}
+  HEARTH_BACKUP_KEEP: ${HEARTH_BACKUP_KEEP:-24}
   # Gives the load balancer time to detect the shutdown.
   HEARTH_SHUTDOWN_DELAY: ${HEARTH_SHUTDOWN_DELAY:-3s}
   HEARTH_LOG_FORMAT: ${HEARTH_LOG_FORMAT:-json}
@@ -87,7 +97,7 @@ services:
       HEARTH_NAME: n1
       HEARTH_PEER_ADVERTISE: n1:7080
       HEARTH_HTTP_ADVERTISE: n1:8080
-    volumes: ['n1-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['n1-data:/data', *backups, *lock]
   n2:
     <<: *node
     hostname: n2
@@ -96,7 +106,7 @@ services:
       HEARTH_NAME: n2
       HEARTH_PEER_ADVERTISE: n2:7080
       HEARTH_HTTP_ADVERTISE: n2:8080
-    volumes: ['n2-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['n2-data:/data', *backups, *lock]
   n3:
     <<: *node
     hostname: n3
@@ -105,7 +115,7 @@ services:
       HEARTH_NAME: n3
       HEARTH_PEER_ADVERTISE: n3:7080
       HEARTH_HTTP_ADVERTISE: n3:8080
-    volumes: ['n3-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['n3-data:/data', *backups, *lock]
   # The fourth and fifth nodes. They join, and become voters once both have.
   n4:
     <<: *node
@@ -116,7 +126,7 @@ services:
       HEARTH_NAME: n4
       HEARTH_PEER_ADVERTISE: n4:7080
       HEARTH_HTTP_ADVERTISE: n4:8080
-    volumes: ['n4-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['n4-data:/data', *backups, *lock]
   n5:
     <<: *node
     profiles: [n5]
@@ -126,7 +136,7 @@ services:
       HEARTH_NAME: n5
       HEARTH_PEER_ADVERTISE: n5:7080
       HEARTH_HTTP_ADVERTISE: n5:8080
-    volumes: ['n5-data:/data', './cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: ['n5-data:/data', *backups, *lock]
 
   # Joins as a learner, which serves all requests but does not vote. With HEARTH_MORE_ROLE=voter, it
   # is promoted once it has caught up. The node is named after its first container, and keeps its
@@ -140,7 +150,7 @@ services:
       HEARTH_INITIAL_CLUSTER: ''
       HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_CLUSTER_ROLE: ${HEARTH_MORE_ROLE:-learner}
-    volumes: ['./cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
+    volumes: [*backups, *lock]
 
   # Nodes without data or membership. While any is running, the load balancer sends them all compute
   # requests.
@@ -158,7 +168,9 @@ services:
       # Only to follow the cluster's users and API tokens.
       HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_ETCD_LISTEN: ''
-    volumes: ['./cluster/very-important.lock:/etc/hearth/very-important.lock:ro']
+      HEARTH_BACKUP_DIRECTORY: ''
+      HEARTH_BACKUP_INTERVAL: ''
+    volumes: [*lock]
 
   # Does not wait for healthy nodes: compute endpoints need no leader, and one failed node would
   # prevent the load balancer from starting.
@@ -294,6 +306,7 @@ secrets:
     file: ./cluster/local/grafana-password
 
 volumes:
+  backups:
   n1-data:
   n2-data:
   n3-data:

@@ -45,13 +45,13 @@ tear_down() {
     "${compose[@]}" ps >&2 || true
     "${compose[@]}" logs --no-color --tail 60 >&2 || true
   fi
-  cluster/down --volumes >/dev/null 2>&1 ||
+  cluster/down --volumes --backups >/dev/null 2>&1 ||
     echo 'compose: some containers may remain; check docker ps' >&2
   docker rm --force --volumes "${standalone-}" >/dev/null 2>&1 || true
   [ $status -eq 0 ] || echo "compose: FAILED: $reason" >&2
   exit $status
 }
-cluster/down --volumes >/dev/null 2>&1 || true
+cluster/down --volumes --backups >/dev/null 2>&1 || true
 trap tear_down EXIT
 trap 'fail interrupted' HUP INT TERM
 

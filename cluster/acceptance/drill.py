@@ -1,9 +1,10 @@
 """The fire drill: causes each event of docs/runbooks/compose.md in the Compose cluster.
 
 The expected alerts and messages come from the table on that page, and the recovery commands from its
-sections. With an argument, also saves a screenshot of the console for each event in that directory.
+sections. That is the scenario `events`. The others lose data and recover it; see drill_recovery.py.
 """
 
+import argparse
 import base64
 import json
 import os
@@ -15,41 +16,38 @@ import subprocess
 import sys
 import time
 import urllib.parse
+from unittest import mock
 
 from browser_scenarios.chromium import Browser
 from browser_scenarios.client import Client
+from drill_recovery import SCENARIOS, Recovery
+from drill_runbook import PROJECT, ROOT, RUNBOOK, commands, shell
 from etcd_scenarios import sandbox as sandbox_module
-from etcd_scenarios.sandbox import Sandbox, beside_hearthd, ensure, ensure_equal, run, wait_until
+from etcd_scenarios.sandbox import Sandbox, beside_hearthd, ensure, ensure_equal, wait_until
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-RUNBOOK = (ROOT / "docs/runbooks/compose.md").read_text()
 MONITORING = runpy.run_path(ROOT / "monitoring/check")
-PROJECT = os.environ["COMPOSE_PROJECT_NAME"]
 # These may fire at any time after the first events, as the page says.
 SUMMARY_ALERTS = {"HearthElections", "HearthAbortedResponses"}
 FIRING = 'ALERTS{alertstate="firing"}'
 # Some alerts take over a minute to fire.
-sandbox_module.TIMEOUT_SECONDS = COMMAND_TIMEOUT_SECONDS = 300
-# n2 gets a small disk. The bridge has a fixed name for the firewall, and a subnet that can change.
-OVERRIDE = """
+sandbox_module.TIMEOUT_SECONDS = 300
+# The bridge has a fixed name for the firewall, and a subnet that can change.
+NETWORK = """
 networks:
   default:
     driver_opts: {com.docker.network.bridge.name: $COMPOSE_PROJECT_NAME}
     ipam: {config: [subnet: $DRILL_SUBNET]}
+"""
+SMALL_DISK = """
 volumes:
   n2-data:
     driver_opts: {type: tmpfs, device: tmpfs, o: 'size=600m,uid=10001,gid=10001,mode=0700'}
 """
-
-
-def shell(script):
-    return run("bash", "-ec", script, cwd=ROOT, timeout=COMMAND_TIMEOUT_SECONDS)
+DISK_HOLDER = f"{PROJECT}-disk"
 
 
 def follow(heading):
-    """Runs the commands in a section of the page."""
-    section = RUNBOOK.split(f"\n## {heading}\n")[1]
-    shell(section.split("```sh\n")[1].split("```")[0].replace("hearth_", f"{PROJECT}_"))
+    shell(commands(heading))
 
 
 class Drill:
@@ -134,9 +132,9 @@ class Drill:
 
         wait_until(repr(status), says_status)
         self.page.shows(verdict, ".verdict")
-        if len(sys.argv) > 1:
+        if directory := self.sandbox.options.screenshots:
             image = base64.b64decode(self.page.call("Page.captureScreenshot")["data"])
-            pathlib.Path(sys.argv[1], f"{event}.png").write_bytes(image)
+            pathlib.Path(directory, f"{event}.png").write_bytes(image)
         self.sandbox.passed(f"{event}: {', '.join(sorted(fired)) or 'no alert'}")
 
     def transfer(self, node):
@@ -146,17 +144,9 @@ class Drill:
         return wait_until("a leader", lambda: self.edge.call("GET", "/v1/cluster")["leader"])
 
 
-def run_drill(sandbox):
-    image, holder = os.environ["HEARTH_IMAGE"], f"{PROJECT}-disk"
-    override = sandbox.write("override.yaml", OVERRIDE)
-    os.environ.update(
-        COMPOSE_FILE=f"compose.yaml:{override}", COMPOSE_PROFILES="alerts",
-        DRILL_SUBNET="10.213.1.0/24",
-    )
-    clean_up = f"docker rm --force {holder}; cluster/down --volumes"
-    shell(clean_up)
-    sandbox.callback(shell, clean_up)
-    sandbox.callback(lambda: sys.exc_info()[0] and print(shell("docker compose logs --tail 10")))
+def run_events(sandbox):
+    image, holder = os.environ["HEARTH_IMAGE"], DISK_HOLDER
+    sandbox.write("override.yaml", NETWORK + SMALL_DISK)
     shell("docker compose up --detach --wait")
     # A tmpfs volume keeps its contents only while a container uses it.
     shell(f"docker run --detach --name {holder} --network none --no-healthcheck"
@@ -216,10 +206,39 @@ def run_drill(sandbox):
     for line in shell("docker compose logs --no-log-prefix edge").splitlines():
         if line.startswith("{"):
             json.loads(line)
+    ensure("/backups/hearth-" in shell(commands("Find a backup")), "no backup by default")
     drill.page.close()
     sandbox.passed(f"every node has all {len(drill.written)} acknowledged writes")
 
 
+def run_drill(sandbox, scenarios):
+    override = sandbox.write("override.yaml", NETWORK)
+    os.environ.update(
+        COMPOSE_FILE=f"compose.yaml:{override}", COMPOSE_PROFILES="alerts",
+        DRILL_SUBNET="10.213.1.0/24",
+    )
+    clean_up = (f"docker rm --force {DISK_HOLDER}; docker compose kill || true;"
+                " cluster/down --volumes --backups")
+    shell(clean_up)
+    sandbox.callback(shell, clean_up)
+    sandbox.callback(lambda: sys.exc_info()[0] and print(shell("docker compose logs --tail 10")))
+    if losses := [SCENARIOS[name] for name in scenarios if name != "events"]:
+        with mock.patch.dict(os.environ, Recovery.SETTINGS):
+            recovery = Recovery(sandbox)
+            for scenario in losses:
+                scenario(recovery)
+        shell(clean_up)
+    if "events" in scenarios:
+        run_events(sandbox)
+
+
+names = [*SCENARIOS, "events"]
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("scenarios", nargs="*", help=f"default: {' '.join(names)}")
+parser.add_argument("--screenshots", metavar="DIR", help="save the console's page for each event")
+options = parser.parse_args()
+if unknown := set(options.scenarios).difference(names):
+    parser.error(f"unknown scenarios: {' '.join(unknown)}. Choose from: {' '.join(names)}")
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-with Sandbox("drill", None) as drill_sandbox:
-    run_drill(drill_sandbox)
+with Sandbox("drill", options) as drill_sandbox:
+    run_drill(drill_sandbox, options.scenarios or names)

@@ -188,6 +188,11 @@ docker restart --time 120 "$name-host2" >/dev/null
 await_node host2 'after a reboot'
 pass 'a node returns after kill -9 and after a reboot'
 
+eventually 'the default schedule' on admin \
+  'hearth --endpoints https://host1:8080 status | grep "^backup: .*every 6h"'
+check host2 'rm /etc/hearth/environment; dpkg --install /files/*.deb; [ ! -e /etc/hearth/environment ]'
+pass 'only a new installation enables backups'
+
 pid=$(main_pid host1)
 check host1 'sha256sum /etc/hearth/* >/tmp/sums; dpkg --install /files/*.deb
   needrestart -r a -l; sha256sum --check /tmp/sums'

@@ -284,14 +284,11 @@ groups:
           runbook: docs/runbooks/alerts.md#hearthbackupfailing
 
       - alert: HearthBackupOld
-        expr: |
-          min by (job) (hearth_backup_age_seconds)
-              > 2 * max by (job) (hearth_limit{key="backup.interval"})
-            and on (job) max by (job) (hearth_limit{key="backup.interval"}) > 0
-        for: 5m
+        expr: min by (job) (hearth_backup_overdue) == 1
+        for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The newest scheduled backup is {{ $value | humanizeDuration }} old.
+          summary: The cluster has no recent backup.
           runbook: docs/runbooks/alerts.md#hearthbackupold
 
   - name: hearth-application

@@ -55,10 +55,8 @@ tests:
       - {series: 'hearth_http_responses_total{job="hearth-a", class="ok"}', values: 0+9000x10}
       - {series: 'hearth_http_responses_total{job="hearth-a", class="5xx"}', values: 0x10}
       - {series: 'hearth_http_responses_total{job="hearth-b", class="5xx"}', values: 0+2x10}
-      - {series: 'hearth_backup_age_seconds{job="hearth-a"}', values: 60x10}
-      - {series: 'hearth_backup_age_seconds{job="hearth-b"}', values: 9000x10}
-      - {series: 'hearth_limit{job="hearth-a", key="backup.interval"}', values: 86400x10}
-      - {series: 'hearth_limit{job="hearth-b", key="backup.interval"}', values: 3600x10}
+      - {series: 'hearth_backup_overdue{job="hearth-a"}', values: 0x10}
+      - {series: 'hearth_backup_overdue{job="hearth-b"}', values: 1x10}
     promql_expr_test:
       - expr: group by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 10m

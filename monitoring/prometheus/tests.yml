@@ -37,9 +37,8 @@ tests:
       - {series: 'hearth_store_memory_bytes{node="n1"}', values: 9e8x400}
       - {series: 'hearth_limit{node="n1", key="storage.memory_bytes_max"}', values: 1073741824x400}
       - {series: 'hearth_limit{node="n1", key="idempotency.bytes_max"}', values: 1000000x400}
-      - {series: 'hearth_backup_age_seconds{node="n1"}', values: 0+15x400}
-      - {series: 'hearth_backup_age_seconds{node="n2"}', values: 0+15x200 0+15x199}
-      - {series: 'hearth_limit{node="n1", key="backup.interval"}', values: 3600x400}
+      - {series: 'hearth_backup_overdue{node="n1"}', values: 1x400}
+      - {series: 'hearth_backup_overdue{node="n2"}', values: 0x400}
       - {series: 'hearth_log_lines_dropped_total{node="n1", output="stdout"}', values: 3x400}
       - {series: 'hearth_http_responses_total{node="n1", class="ok"}', values: 0+1000x400}
       - {series: 'hearth_http_responses_total{node="n1", class="5xx"}', values: 0x400}
@@ -411,21 +410,20 @@ tests:
               summary: n1 is using 90% of its file descriptor limit.
               runbook: docs/runbooks/alerts.md#hearthfiledescriptorshigh
 
-  - name: an old backup raises an alert only while backups are enabled
+  - name: a new cluster has time for its first backup, and one node with a backup suffices
     interval: 1m
     input_series:
-      - {series: 'hearth_backup_age_seconds{node="n1"}', values: 0+60x300}
-      - {series: 'hearth_backup_age_seconds{node="n2"}', values: 600+60x300}
-      - {series: 'hearth_limit{node="n1", key="backup.interval"}', values: 0x130 3600x170}
-      - {series: 'hearth_limit{node="n2", key="backup.interval"}', values: 0x130 3600x170}
+      - {series: 'hearth_backup_overdue{node="n1"}', values: 1x140}
+      - {series: 'hearth_backup_overdue{node="n2"}', values: 1x5 0x119 1x14}
     alert_rule_test:
+      - {alertname: HearthBackupOld, eval_time: 5m}
       - {alertname: HearthBackupOld, eval_time: 130m}
       - alertname: HearthBackupOld
         eval_time: 140m
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: The newest scheduled backup is 2h 20m 0s old.
+              summary: The cluster has no recent backup.
               runbook: docs/runbooks/alerts.md#hearthbackupold
 
   # The test clock starts at Unix time 0.

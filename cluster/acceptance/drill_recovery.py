@@ -1,0 +1,203 @@
+"""The scenarios of the fire drill that lose data, and recover it with only the runbooks' commands."""
+
+import base64
+import concurrent.futures
+import contextlib
+import datetime
+import os
+import re
+import threading
+import time
+import uuid
+
+from browser_scenarios.client import Client
+from drill_runbook import PROJECT, ROOT, commands, run_in_terminal, shell
+from etcd_scenarios.sandbox import ensure, ensure_equal, wait_until
+
+
+def now():
+    return datetime.datetime.now(datetime.timezone.utc)
+
+
+class Recovery:
+    """A cluster without monitoring, and the data that it must have."""
+
+    SETTINGS = {
+        "HEARTH_BACKUP_INTERVAL": "2s", "HEARTH_BACKUP_KEEP": "1000", "HEARTH_SHUTDOWN_DELAY": "0s",
+    }
+
+    def __init__(self, sandbox):
+        self.sandbox, self.keys, self.ages = sandbox, {}, {}
+        self.edge = Client(os.environ["HEARTH_EDGE_ADDRESS"])
+        shell("docker compose up --detach n1 n2 n3 edge")
+        self.follow("Finish a recovery")
+
+    def follow(self, heading, block=0, answer="y", fails_with=None, **variables):
+        # The commands write files, so they run outside the repository.
+        files = {"COMPOSE_FILE": f"{ROOT}/{os.environ['COMPOSE_FILE']}"}
+        status, output = run_in_terminal(
+            commands("Prepare the shell") + commands(heading, block), answer,
+            cwd=self.sandbox.directory, env=os.environ | files | variables | {"NO_COLOR": "1"},
+        )
+        is_expected = status != 0 and fails_with in output if fails_with else status == 0
+        ensure(is_expected, f"{heading}: exit status {status}\n{output[-8000:]}")
+        return output
+
+    def call(self, method, path, body=None):
+        """Retries, because the load balancer may not have found the nodes yet."""
+        headers = {} if method == "GET" else {"Idempotency-Key": str(uuid.uuid4())}
+        return wait_until(path, lambda: [self.edge.call(method, path, body, headers)])[0]
+
+    def put(self, key, value):
+        self.call("PUT", f"/v1/kv/{key}", value)
+        self.keys[key] = value
+
+    def fill(self, prefix):
+        for number in range(30):
+            self.put(f"{prefix}{number}", f"original {number}")
+
+    def append(self, name, *ages):
+        for age in ages:
+            self.call("PUT", "/age", {"name": name, "age": age})
+            self.ages.setdefault(name, []).append([name, age])
+
+    @contextlib.contextmanager
+    def writer(self, prefix):
+        """Writes new keys from before the block until after it."""
+        stopped = threading.Event()
+
+        def write():
+            self.put(f"{prefix}{uuid.uuid4()}", "unrelated")
+
+        def repeat():
+            while not stopped.wait(0.02):
+                write()
+
+        write()
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            result = pool.submit(repeat)
+            try:
+                yield
+            finally:
+                stopped.set()
+            result.result()
+
+    def await_backup(self):
+        """Returns the path of a scheduled backup that has all writes so far."""
+        since = f"{now():%Y%m%dT%H%M%SZ}"
+
+        def find():
+            listed = shell("docker compose exec n1 ls /backups")
+            names = re.findall(r"^hearth-.*\.backup$", listed, re.M)
+            return [name for name in names if name.split("-")[2] > since]
+
+        return f"/backups/{wait_until('a scheduled backup', find)[0]}"
+
+    def verify(self):
+        stored, after = {}, ""
+        while after is not None:
+            page = self.call("GET", f"/v1/kv?values=true{after}")
+            stored |= {it["key"]: base64.b64decode(it["value"]).decode() for it in page["items"]}
+            after = page.get("next") and f"&after={page['next']}"
+        ensure_equal("the keys that differ", [], sorted(stored.items() ^ self.keys.items()))
+        for name, ages in self.ages.items():
+            ensure_equal(f"the ages of {name}", ages, self.call("GET", f"/age/{name}"))
+
+    def passed(self, text):
+        self.verify()
+        self.sandbox.passed(f"{text}, and all {len(self.keys)} keys are correct")
+
+
+def deleted_prefix(drill):
+    drill.fill("orders/")
+    with drill.writer("visits/"):
+        drill.call("DELETE", "/v1/kv?prefix=orders/")
+        drill.put("orders/1", "created again")
+        with drill.writer("orders/"):
+            found = drill.follow("Find the time", key="orders/0")
+            row = re.search(r"^ *(\d+) .* delete", found, re.M)
+            ensure(row, f"the history has no delete: {found}")
+            ensure(re.search(rf"audit.*revision\W+{row[1]}\b", found), f"no audit line: {found}")
+            drill.follow("Undo a delete", prefix="orders/", revision=row[1])
+    shell("docker compose exec n2 sh -c 'grep -q orders/0 /backups/*revert*'")
+    drill.passed("a deleted prefix is back")
+
+
+def bad_release(drill):
+    def quiet_moment():
+        # A time is only certain to include the changes up to a second before it.
+        time.sleep(1.1)
+        moment = now().isoformat()
+        time.sleep(0.01)
+        return moment
+
+    drill.fill("prices/")
+    with drill.writer("visits/"):
+        start = quiet_moment()
+        for number in range(20, 40):
+            drill.call("PUT", f"/v1/kv/prices/{number}", "bad")
+        drill.call("DELETE", "/v1/kv/prices/0")
+        end = quiet_moment()
+        for number in 1, 20, 39:
+            drill.put(f"prices/{number}", "a later update")
+        with drill.writer("prices/"):
+            drill.follow("Undo a bad release", prefix="prices/", start=start, end=end)
+    drill.passed("a bad release is undone")
+
+
+def backup_export(drill):
+    drill.fill("users/")
+    drill.append("Ada", 36, 7, 36)
+    drill.append("Adam", 1, 2)
+    backup = drill.await_backup()
+    for path in "/v1/kv?prefix=users/", "/age/Ada", "/age/Adam":
+        drill.call("DELETE", path)
+    drill.put("users/1", "created again")
+    drill.append("Ada", 50)
+    with drill.writer("users/"):
+        drill.follow("Recover keys from a backup", backup=backup, prefix="users/")
+        drill.follow("Recover an age list", backup=backup, name="Adam")
+        drill.follow("Recover an age list", 1, backup="typo", name="Ada", fails_with="typo")
+        drill.follow("Recover an age list", 1, backup=backup, name="Ada")
+    drill.passed("a prefix and two age lists are back from a backup")
+
+
+def two_volumes(drill):
+    drill.fill("two/")
+    # After a linearizable read, n3 has every write.
+    shell("docker compose exec n3 hearth kv get two/0")
+    # n1 is the harder loss, because it would bootstrap a cluster.
+    shell(f"""docker compose kill n1 n2; docker compose rm --force n1 n2
+        docker volume rm {PROJECT}_n1-data {PROJECT}_n2-data; docker compose up --detach n1 n2""")
+    # A wrong choice must not cost the last copy.
+    drill.follow("Recover the quorum", survivor="n2", fails_with="/data")
+    drill.follow("Recover the quorum", survivor="n3")
+    drill.follow("Finish a recovery")
+    drill.put("two/after", "x")
+    drill.passed("the quorum is recovered after two lost volumes")
+
+
+def three_volumes(drill):
+    drill.fill("three/")
+    drill.append("Grace", 85)
+    backup = drill.await_backup()
+    drill.put("three/0", "after the backup")
+    drill.follow("Restore a backup", backup="typo", fails_with="typo")
+    drill.follow("Restore a backup", backup=backup, answer="n", fails_with="[y/N]")
+    drill.verify()
+    backup = drill.await_backup()
+    # An empty cluster forms, and writes its own backups, before the operator notices the loss.
+    shell("docker compose kill; cluster/down --volumes; docker compose up --detach n1 n2 n3 edge")
+    drill.await_backup()
+    ensure_equal("the keys after the loss", [], drill.call("GET", "/v1/kv")["items"])
+    ensure(backup in drill.follow("Find a backup"), f"{backup} is not listed")
+    drill.follow("Restore a backup", backup=backup)
+    drill.follow("Finish a recovery")
+    drill.put("three/after", "x")
+    drill.passed("a backup is restored after three lost volumes")
+
+
+SCENARIOS = {
+    scenario.__name__: scenario
+    for scenario in (deleted_prefix, bad_release, backup_export, two_volumes, three_volumes)
+}
