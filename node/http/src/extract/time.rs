@@ -43,8 +43,8 @@ pub(crate) async fn revision_at(
     clock.revision_at(&view, time).ok_or_else(|| {
         let (oldest, newest) = (view.oldest_readable_revision(), view.revision());
         let detail = format!(
-            "at: the history has no revision for {at}. Use a time from {}, a revision from \
-             {oldest} to {newest}, or a backup",
+            "at: the history has no revision for {at}. Use a revision from {oldest} to {newest}, \
+             a time from {}, or a backup. Revision {oldest} may reach further back than that time",
             format_time(clock.oldest_time(&view).unwrap_or(now))
         );
         Problem::new(Code::Compacted, detail).with_revisions(oldest, newest)

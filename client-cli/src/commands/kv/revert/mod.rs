@@ -9,6 +9,7 @@
 //! after the last check of the history, the key is still restored.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use hearth_client::client::Client;
 use hearth_client::list::ListOptions;
@@ -30,6 +31,8 @@ mod write;
 
 /// The start of the default file name.
 const FILE_PREFIX: &str = "hearth-revert-";
+/// Time without progress after which a repeated command no longer resumes a file that it finds.
+const IDLE_MAX: Duration = Duration::from_hours(1);
 
 /// Returns keys to an earlier state.
 #[derive(Debug, clap::Args)]
@@ -112,12 +115,14 @@ impl Revert {
                 compare::keep_later_writes(&mut plan, checked, client, output).await?;
             }
             plan.save()?;
-            if let Some(path) = &self.undo {
-                // Otherwise, repeating the original command would resume it and skip the undone keys.
-                let mut undone = Plan::open(path, &plan.header.request.cluster_id)?;
-                let rest = undone.unfinished().into_iter().map(|index| (index, State::Cancelled));
-                undone.set_states(&Vec::from_iter(rest))?;
-            }
+        }
+        if let Some(path) = &self.undo {
+            // Otherwise, repeating the original command would resume it and skip the undone keys.
+            let mut undone = Plan::open(path, &plan.header.request.cluster_id)?;
+            let rest = undone.unfinished().into_iter().map(|index| (index, State::Cancelled));
+            undone.set_states(&Vec::from_iter(rest))?;
+        }
+        if keys > 0 {
             let file = quote_path(&plan.path);
             output.note(&format!("both versions are saved in {file}"));
             write::apply(&mut plan, client, output).await.inspect_err(|_| {
@@ -157,6 +162,7 @@ impl Revert {
             if name.to_string_lossy().starts_with(FILE_PREFIX)
                 && let Some(plan) = unfinished(Path::new(&name))?
             {
+                require_recent(&plan.path)?;
                 return Ok(Some(plan));
             }
         }
@@ -211,6 +217,20 @@ impl Revert {
         let default = if self.dry_run { std::env::temp_dir().join(name) } else { name.into() };
         Plan::create(self.save.clone().unwrap_or(default), header)
     }
+}
+
+/// Fails if the plan at `path` may be left over from an earlier mistake.
+fn require_recent(path: &Path) -> Result<(), Failure> {
+    let modified = path.metadata().and_then(|metadata| metadata.modified());
+    let modified = modified.map_err(|error| Failure::file("read", path, error))?;
+    if modified.elapsed().unwrap_or_default() <= IDLE_MAX {
+        return Ok(());
+    }
+    Err(Failure::Usage(format!(
+        "no key was changed: the same command was left unfinished more than an hour ago. To start \
+         a new revert, pass --save FILE. To finish the old one: hearth kv revert --resume {}",
+        quote_path(path)
+    )))
 }
 
 /// Sorts the prefixes, and drops each one that another includes.

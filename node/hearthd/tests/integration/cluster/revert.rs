@@ -87,6 +87,26 @@ async fn repeated_command_resumes_from_its_file() {
 }
 
 #[tokio::test]
+async fn abandoned_or_undone_revert_is_not_resumed() {
+    let (cluster, admin) = start_single_node(&[]).await;
+    let to = write(&admin, "a1=good a2=good").await;
+    write(&admin, "a1=bad").await;
+    let command = format!("kv revert a --to {to} --yes");
+    let stopped = hearth(&cluster, &format!("{command} --fence gone/1"));
+    let (_, rest) = stopped.stderr.split_once("--resume ").unwrap();
+    let name = rest.lines().next().unwrap();
+    let file = fs::File::open(cluster.directory().join(name)).unwrap();
+    file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    write(&admin, "a2=bad").await;
+    hearth(&cluster, &command).expect_error(["left unfinished", name]);
+
+    // The undo has nothing to write, but must still cancel the plan.
+    revert(&cluster, &format!("--undo {name}"), 0);
+    hearth(&cluster, &command).expect_code(0);
+    assert_eq!(contents(&admin).await, "a1=good a2=good");
+}
+
+#[tokio::test]
 async fn reverts_swapped_and_shifted_unique_values_and_reports_taken_ones() {
     let (cluster, admin) = start_single_node(&[]).await;
     admin.request_ok("PUT v1/indexes/t/:unique:n", "").await.unwrap();
