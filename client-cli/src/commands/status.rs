@@ -160,7 +160,8 @@ fn print_backup(backup: &BackupStatus, output: &mut Output<'_>) -> Result<(), Fa
         BackupState::Disabled => {}
         BackupState::Stale | BackupState::None => {
             let heading = output.paint(Colour::Yellow, "NO RECENT BACKUP: ");
-            let or = backup.interval_ms.map_or(", or set backup.interval", |_| "");
+            let or =
+                backup.interval_ms.map_or(", or set backup.directory and backup.interval", |_| "");
             output.line(&format!("{heading}{text}. Run `hearth backup save`{or}"))?;
         }
         _ => output.line(&format!("backup: {text}"))?,

@@ -98,6 +98,9 @@ impl FromStr for Moment {
 
 /// Parses a time. Without an offset, it is in the time zone of `now`.
 fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<DateTime<FixedOffset>, String> {
+    if text == "now" {
+        return Ok(now.fixed_offset());
+    }
     if let Some(age) = text.strip_suffix(" ago") {
         let age = humantime::parse_duration(age).map_err(|_| EXPECTED)?;
         let age = TimeDelta::from_std(age).map_err(|_| EXPECTED)?;

@@ -94,7 +94,7 @@ impl Revert {
             Some(mut plan) => {
                 output.note(&format!(
                     "resuming the revert in {}. To start a new one instead, pass --save with \
-                     another file",
+                     another file, without --resume",
                     plan.path.display()
                 ));
                 compare::resolve_unknown(&mut plan, client).await?;

@@ -96,6 +96,10 @@ fn print(
         output.json(&json!({"file": file, "counts": counts, "keys": keys}))?;
     } else if plan.rows.is_empty() {
         output.line("nothing to revert")?;
+        if plan.header.request.to.is_some() {
+            output.flush()?;
+            output.note("check the prefix, and that --to is before the mistake");
+        }
     } else {
         lines(plan, keys_max).iter().try_for_each(|line| output.line(line))?;
     }
