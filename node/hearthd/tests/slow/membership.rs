@@ -82,7 +82,7 @@ async fn status_reports_consistent_membership_during_change() {
             // Slow down over time, because on a busy host the requests starve the change.
             .then(|_| tokio::time::sleep(Duration::from_millis(5).max(started.elapsed() / 400)))
             .map(|()| async move { node.client.cluster_status().await.unwrap() })
-            .buffered(200)
+            .buffered(100)
     );
     while let Some(status) = statuses.next().await {
         assert!(started.elapsed() < WAIT_TIMEOUT, "n4 did not replace {old}: {status:?}");
