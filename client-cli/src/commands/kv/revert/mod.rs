@@ -1,7 +1,7 @@
 //! `hearth kv revert`
 //!
-//! A revert [compares](compare) listings, saves the differences as a [plan], and then
-//! [writes](mod@write) from that file alone, because its own writes can compact the history. Every
+//! A revert compares listings, saves the differences as a plan, and then
+//! writes from that file alone, because its own writes can compact the history. Every
 //! write is conditional on the revision that the plan saw. The file also records the outcomes, so
 //! that the revert can be resumed and undone.
 //!
