@@ -575,13 +575,13 @@ mod tests {
         set_level(&mut state, LEVEL_LATEST);
         let row = |a: usize| format!(r#"{{"a":{a},"b":0}}{}"#, " ".repeat(a)).into_bytes();
         // The first index is ready, the second is being built, and the third fails.
-        for (name, rows) in names.into_iter().zip([0..600, 600..602, 602..604]) {
+        for (name, rows) in names.into_iter().zip([480..600, 600..602, 602..604]) {
             apply_next(&mut state, Op::CreateIndex { name: name.into() });
             round_trip(&state);
             rows.for_each(|a| drop(apply_next(&mut state, put(&format!("t/{a}"), &row(a)))));
         }
         state.omit(&["t/600".into()]);
-        apply_when(&mut state, 5000, idempotent(&put("t/duplicate", &row(0)), "i", 60_000));
+        apply_when(&mut state, 5000, idempotent(&put("t/duplicate", &row(480)), "i", 60_000));
         // The first takes two steps. In the end, only the cached refusal needs the format.
         for name in names.into_iter().chain([names[0]]) {
             apply_next(&mut state, Op::DropIndex { name: name.into() });
