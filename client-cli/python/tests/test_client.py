@@ -3,15 +3,18 @@
 import concurrent.futures
 import contextlib
 import datetime
+import gc
 import http.server
 import itertools
 import json
 import multiprocessing
 import os
 import signal
+import socket
 import sys
 import threading
 import unittest
+from unittest import mock
 
 import httpx
 
@@ -51,6 +54,17 @@ def background(function):
     return future
 
 
+def sockets():
+    """Returns the sockets that this process has open."""
+    links = (os.path.realpath(entry) for entry in os.scandir("/proc/self/fd"))
+    return {link.rpartition("/")[2] for link in links if "socket:" in link}
+
+
+def connect(endpoints=None, **variables):
+    with mock.patch.dict(os.environ, variables):
+        return hearth.Client(endpoints or cluster.http, timeout=LONG, attempt_timeout=LONG)
+
+
 class Case(unittest.TestCase):
     @contextlib.contextmanager
     def fails(self, kind, code):
@@ -85,6 +99,12 @@ class Fork(Case):
         self.in_children(lambda: self.assertEqual(next(events).key, "forked/b"))
         client.put("forked/c", "")
         self.assertEqual(next(events).key, "forked/b")
+
+    def test_child_keeps_no_connection_open(self):
+        before, own = sockets(), connect()
+        own.get("fork")
+        opened = sockets() - before
+        self.in_children(lambda: self.assertFalse(opened & sockets()))
 
     def test_lock_stays_with_the_parent(self):
         with client.lock("fork", ttl=LONG) as lock:
@@ -161,6 +181,16 @@ class Data(Case):
         client.put("large", bytes(20_000))
         read = client.txn(op.get("large"), when=[op.check("t", value="true")])
         self.assertEqual(read.results[0].entry.value, bytes(20_000))
+
+    def test_truth_of_results(self):
+        operations = [op.get("r"), op.delete("r"), op.add("r", 0), op.get("r"), op.delete("r")]
+        failed = client.txn(when=[op.check("r", exists=True)], otherwise=operations)
+        self.assertFalse(failed)
+        self.assertEqual([*map(bool, failed.results)], [False, False, True, True, True])
+        self.assertFalse(client.list("truth"))
+        self.assertTrue(client.txn(op.put("truth", "")))
+        self.assertEqual([*client.list("truth")], [client.get("truth")])
+        self.assertRaises(TypeError, client.put, "truth", None)
 
     def test_bounded_add(self):
         client.txn(op.add("rate", ttl=LONG, min=0, max=2))
@@ -255,6 +285,14 @@ class Outcomes(Case):
         with self.fails(hearth.Unavailable, None):
             hearth.Client(sandbox.address(), timeout=0).put("o", "")
 
+    def test_last_attempt_does_not_hide_the_cause(self):
+        own = self.proxy("no_leader", "drop")
+        with mock.patch("hearth._transport.random") as random:
+            random.uniform.side_effect = 0, LONG  # The second pause would pass the deadline.
+            with self.fails(hearth.OutcomeUnknown, "no_leader") as caught:
+                own.put("o", "")
+        self.assertIn("no_leader", str(caught.exception))
+
 
 class Locks(Case):
     def test_taken_and_revoked(self):
@@ -301,6 +339,146 @@ class Locks(Case):
         with client.lock("paused", ttl=LONG, wait=TIMEOUT_SECONDS):
             child.send_signal(signal.SIGCONT)
             self.assertEqual(child.wait(TIMEOUT_SECONDS), 0, sandbox.log("paused"))
+
+
+class Settings(Case):
+    def test_precedence(self):
+        secret = str(sandbox.write("secret", "p\n"))
+        (sandbox.directory / "hearth").mkdir()
+        sandbox.write("hearth/contexts.toml", f"""current = "a"
+            context.a = {{ endpoints = ["a:1"], token_file = "{secret}" }}
+            context.b = {{ endpoints = ["b:1"], user = "u", password_file = "{secret}" }}""")
+        self.enterContext(mock.patch("ssl.SSLContext.load_default_certs"))  # It is slow.
+
+        def resolve(variables, **arguments):
+            variables = {f"HEARTH_{name}": value for name, value in variables.items()}
+            with mock.patch.dict(os.environ, variables, True,
+                                 XDG_CONFIG_HOME=str(sandbox.directory)):
+                return hearth.Client(**arguments)._transport
+
+        for variables, arguments, host, authorization in [
+            ({"TOKEN": ""}, {}, "a", "Bearer p"),
+            ({"ENDPOINTS": "e:1"}, {}, "e", None),
+            ({"TOKEN_FILE": secret}, {"endpoints": "e:1"}, "e", "Bearer p"),
+            ({"CONTEXT": "b"}, {}, "b", "Basic dTpw"),
+            ({"CONTEXT": "b", "TOKEN": "t", "TOKEN_FILE": secret}, {}, "b", "Bearer t"),
+            ({"ENDPOINTS": "e:1", "TOKEN": "t"}, {"context": "b"}, "b", "Basic dTpw"),
+            ({"TOKEN": "t", "USER": "u"}, {"token_file": secret}, "a", "Bearer p"),
+            ({"TOKEN": "t", "PASSWORD_FILE": secret}, {"user": "u"}, "a", "Basic dTpw"),
+            ({"USER": "u:p"}, {}, "a", "Basic dTpw"),
+        ]:
+            transport = resolve(variables, **arguments)
+            self.assertEqual((*transport._rank, transport._headers.get("Authorization")),
+                             (f"http://{host}:1", authorization), variables)
+        for text, seconds in ("3", 3), ("500ms", 0.5), ("1h 30min", 5400), ("1m30s", 90):
+            self.assertEqual(resolve({"TIMEOUT": text}).timeout, seconds)
+        for variables in [
+            {"ENDPOINTS": ""}, {"ENDPOINT": "e:1"}, {"ENDPOINTS": "e:1", "CONTEXT": "a"},
+            {"CONTEXT": "c"}, {"USER": "u:p", "TOKEN": "t"}, {"TOKEN_FILE": os.devnull},
+            {"CERT": secret}, {"CERT": secret, "KEY": secret}, {"TIMEOUT": "-1s"}, {"FENCE": "f"},
+        ]:
+            with self.subTest(variables):
+                self.assertRaises(ValueError, resolve, variables)
+
+    def test_variables_of_other_programs(self):
+        connect(TRACEPARENT="not\nvalid").get("traced")
+        for exempt in "other,*", sandbox.host, f"http://{sandbox.host}":
+            with mock.patch.dict(os.environ, http_proxy="proxy:1", no_proxy=exempt):
+                self.assertIsNone(hearth._connection._proxy(httpx.URL(f"http://{cluster.http[0]}")))
+
+    def test_inherited_fence(self):
+        with client.lock("inherited", ttl=LONG) as lock:
+            fenced = connect(HEARTH_FENCE=f"inherited/{lock.token}")
+            fenced.put("inherited", "")
+        with self.fails(hearth.Rejected, "lock_lost"):
+            fenced.put("inherited", "")
+
+
+class Resources(Case):
+    def test_dropped_owners(self):
+        # An idle process may never collect cycles.
+        gc.disable()
+        self.addCleanup(gc.enable)
+        before, own = sockets(), connect([sandbox.address(), *cluster.http])
+        events, lock = own.watch("dropped"), own.lock("dropped", ttl=LONG)
+        own.put("dropped", "", session=lock)
+        next(events)
+        with self.assertLogs("hearth"):
+            del own, events, lock
+            wait_until("the session's end", lambda: not connect().get("dropped"))
+        wait_until("closed sockets", lambda: sockets() <= before)
+
+    def test_closed_client(self):
+        with connect() as own:
+            events, lock = own.watch("idle"), own.lock("closed", ttl=LONG)
+            watcher = background(lambda: [*events])
+            own.get("idle")
+        self.assertRaises(hearth.Lost, lock.check)
+        lock.close()
+        client.lock("closed", ttl=LONG, wait=0).close()
+        self.assertEqual(watcher.result(TIMEOUT_SECONDS), [])
+
+    def test_closing_client_loses_all_locks_before_it_releases_one(self):
+        own, lost = connect(), []
+        locks = [own.lock(f"closing/{number}", ttl=LONG) for number in range(2)]
+        own._transport.write = lambda *_, **__: lost.extend(lock.lost for lock in locks)
+        own.close()
+        self.assertEqual(lost, [True] * 4)
+
+    def test_ended_threads(self):
+        def contend():
+            with self.fails(hearth.Rejected, "lock_taken"):
+                own.lock("burst", ttl=LONG, wait=0.5)
+
+        with client.lock("burst", ttl=LONG), connect(cluster.http[0]) as own:
+            before = sockets()
+            for thread in [background(contend) for _ in range(20)]:
+                thread.result(TIMEOUT_SECONDS)
+            self.assertLessEqual(len(sockets() - before), 8)
+
+
+class Silence(Case):
+    """The other timeouts are so long that only the detection of silence can end a wait."""
+
+    def setUp(self):
+        self.enterContext(
+            mock.patch.multiple(hearth._transport, PROBE_SECONDS=0.25, STREAM_IDLE_SECONDS=LONG))
+
+    def test_paused_node(self):
+        watcher, writer, waiter = connect(), connect(), connect()
+        events = watcher.watch("silent")
+        writer.txn(op.add("silent"))
+        next(events)
+        with connect().lock("silent", ttl=LONG):
+            lock = background(lambda: waiter.lock("silent", ttl=LONG))
+            wait_until("the waiter", lambda: admin("GET", "/v1/locks/silent").json()["waiting"])
+            cluster.processes[0].send_signal(signal.SIGSTOP)
+            self.addCleanup(cluster.processes[0].send_signal, signal.SIGCONT)
+            event = background(lambda: next(events))
+            background(lambda: writer.txn(op.add("silent"))).result(TIMEOUT_SECONDS)
+        lock.result(TIMEOUT_SECONDS).close()
+        self.assertEqual(event.result(TIMEOUT_SECONDS).entry.value, b"2")
+        cluster.processes[0].send_signal(signal.SIGCONT)
+        self.assertEqual(connect(cluster.http[0]).get("silent").value, b"2")
+
+    def test_stalled_handshake_and_body(self):
+        for scheme, raw in ("https", b""), ("http", b"HTTP/1.1 200 \r\nContent-Length: 2\r\n\r\n["):
+            server = self.enterContext(socket.create_server((sandbox.host, 0)))
+            url = f"{scheme}://{sandbox.host}:{server.getsockname()[1]}"
+            own = connect([url, *cluster.http])
+            ages = background(lambda: own.ages("nobody"))
+            self.enterContext(server.accept()[0]).sendall(raw)
+            self.assertEqual(ages.result(TIMEOUT_SECONDS), [])
+            rank = own._transport._rank
+            self.assertNotEqual(min(rank, key=rank.get), url)
+
+    def test_slow_node_is_kept_if_no_other_responds(self):
+        server = self.enterContext(socket.create_server((sandbox.host, 0)))
+        own = connect([f"{sandbox.host}:{server.getsockname()[1]}", sandbox.address()])
+        ages = background(lambda: own.ages("nobody"))
+        request, *_probes = (self.enterContext(server.accept()[0]) for _ in range(3))
+        request.sendall(b"HTTP/1.1 200 \r\nContent-Length: 2\r\n\r\n[]")
+        self.assertEqual(ages.result(TIMEOUT_SECONDS), [])
 
 
 class Failover(Case):

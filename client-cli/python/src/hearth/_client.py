@@ -1,10 +1,8 @@
-import base64
 import contextlib
 import json
 import math
 import os
 import random
-import ssl
 import time
 from collections.abc import Generator, Iterator, Sequence
 from datetime import datetime
@@ -12,66 +10,47 @@ from typing import Any
 
 import httpx
 
-from . import op
-from ._errors import HearthError, Rejected
+from . import _settings, op
+from ._connection import ERRORS
+from ._errors import HearthError, Rejected, Unavailable
 from ._session import Lock, Session
 from ._transport import Transport, log
 from ._types import (
     Entry, Event, Json, Listing, OpResult, TxnResult, duration, parse_entry, parse_key, present,
-    segment, timestamp,
+    segment, timestamp, to_bytes,
 )
 
-# The nodes of `hearthd dev`.
-DEFAULT_ENDPOINTS = "127.0.0.1:8080,127.0.0.1:8081,127.0.0.1:8082"
-# Maximum silence on a watch: three heartbeats at the server's default interval.
-IDLE_SECONDS = 45
+File = str | os.PathLike[str]
 
 
 class Client(contextlib.AbstractContextManager["Client"]):
     """A connection to a cluster, which any number of threads may share.
 
-    `endpoints`, `token`, `user`, `password` and `ca` (a file) default to HEARTH_ENDPOINTS and so
-    on. A request is retried on the nodes in turn, and no attempt starts after `timeout`.
+    The arguments are the CLI's flags, and default to its variables, such as HEARTH_ENDPOINTS, and
+    then to its context. A request is retried on the nodes in turn until `timeout`.
 
-    Every write accepts a lock as `fence`, and then fails with `lock_lost` unless the lock is held.
-    It also accepts an `idempotency_key` to use instead of a random one.
+    Every write accepts a lock as `fence`, by default HEARTH_FENCE, and then fails with `lock_lost`
+    unless the lock is held. It also accepts an `idempotency_key` to use instead of a random one.
     """
 
-    def __init__(self, endpoints: str | Sequence[str] | None = None, *, token: str | None = None,
-                 user: str | None = None, password: str | None = None,
-                 ca: str | os.PathLike[str] | None = None, timeout: float = 30,
-                 attempt_timeout: float = 5) -> None:
-        env = os.environ.get
-        if endpoints is None:
-            endpoints = env("HEARTH_ENDPOINTS") or DEFAULT_ENDPOINTS
-        if isinstance(endpoints, str):
-            endpoints = endpoints.split(",")
-        ca = ca or env("HEARTH_CA") or None
-        hosts = [endpoint.strip().rstrip("/") for endpoint in endpoints if endpoint.strip()]
-        urls = [host if "://" in host else f"http://{host}" for host in hosts]
-        if not urls:
-            raise ValueError("the list of endpoints is empty")
-        if token is None and user is None:
-            token, user = env("HEARTH_TOKEN"), env("HEARTH_USER")
-        if password is None:
-            password = env("HEARTH_PASSWORD")
-        headers = {"Authorization": f"Bearer {token.strip()}"} if token else {}
-        if user:
-            if token or password is None:
-                raise ValueError(f"user {user!r} requires a password, and no token")
-            credentials = base64.b64encode(f"{user}:{password}".encode()).decode()
-            headers["Authorization"] = f"Basic {credentials}"
-        try:
-            tls = ssl.create_default_context(cafile=ca)
-        except OSError as error:
-            raise ValueError(f"cannot load the CA file {ca}: {error}. Check HEARTH_CA") from error
-        self._transport = Transport(urls, headers, tls, timeout, attempt_timeout)
+    def __init__(self, endpoints: str | Sequence[str] | None = None, *, context: str | None = None,
+                 token: str | None = None, token_file: File | None = None, user: str | None = None,
+                 password: str | None = None, password_file: File | None = None,
+                 ca: File | None = None, cert: File | None = None, key: File | None = None,
+                 timeout: float | None = None, attempt_timeout: float = 6) -> None:
+        settings = _settings.resolve(present(
+            endpoints=endpoints, context=context, token=token, token_file=token_file, user=user,
+            password=password, password_file=password_file, ca=ca or None, cert=cert, key=key))
+        self._fence = _settings.fence()
+        self._transport = Transport(
+            _settings.urls(settings), _settings.headers(settings), _settings.tls(settings),
+            _settings.timeout() if timeout is None else timeout, attempt_timeout)
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
-        """Closes the connections. Close sessions and locks first. Watches end at a heartbeat."""
+        """Closes the client's sessions, locks and connections, and ends its watches."""
         self._transport.close()
 
     def get(self, key: str, *, revision: int | None = None,
@@ -97,7 +76,7 @@ class Client(contextlib.AbstractContextManager["Client"]):
         """Returns the new revision. `if_revision=0` requires that the key does not exist."""
         params = present(ttl=duration(ttl), session=session and session.id)
         response = self._write("PUT", f"/v1/kv/{segment(key)}", fence, idempotency_key,
-                               if_revision, params=params, content=value)
+                               if_revision, params=params, content=to_bytes(value))
         return int(response.json()["revision"])
 
     def delete(self, key: str, *, if_revision: int | None = None, fence: Lock | None = None,
@@ -114,8 +93,12 @@ class Client(contextlib.AbstractContextManager["Client"]):
     def txn(self, *then: op.Operation, when: Sequence[op.Condition] = (),
             otherwise: Sequence[op.Operation] = (), fence: Lock | None = None,
             idempotency_key: str | None = None) -> TxnResult:
-        """Atomically applies `then` if all conditions in `when` hold, or else `otherwise`."""
-        body = {"if": [*when], "then": then, "else": [*otherwise]}
+        """Atomically applies `then` if all conditions in `when` hold, or else `otherwise`.
+
+        The result is true if the conditions held.
+        """
+        otherwise = [*otherwise]
+        body = {"if": [*when], "then": then, "else": otherwise}
         writes = any(operation["op"] != "get" for operation in (*then, *otherwise))
         if writes or fence or idempotency_key is not None:
             response = self._write("POST", "/v1/txn", fence, idempotency_key, json=body)
@@ -124,10 +107,12 @@ class Client(contextlib.AbstractContextManager["Client"]):
             response = self._transport.send("POST", "/v1/txn", json=body)
         reply = response.json()
         results = [OpResult(item["key"], item.get("created"), item.get("deleted"),
-                            item.get("result"), parse_entry(item) if item.get("found") else None)
+                            item.get("result"), parse_entry(item) if item.get("found") else None,
+                            item.get("found"))
                    for item in reply["results"]]
-        return TxnResult(reply["succeeded"], reply["revision"], results,
-                         "Hearth-Idempotent-Replay" in response.headers)
+        # With a random key, only this call can have applied the transaction.
+        replayed = idempotency_key is not None and "Hearth-Idempotent-Replay" in response.headers
+        return TxnResult(reply["succeeded"], reply["revision"], results, replayed)
 
     def add_age(self, name: str, age: int, *, fence: Lock | None = None,
                 idempotency_key: str | None = None) -> int:
@@ -168,9 +153,8 @@ class Client(contextlib.AbstractContextManager["Client"]):
         params = {"key" if exact else "prefix": prefix}
         if after is None:
             # A generator starts only when it is first read, and would miss the changes until then.
-            with self._transport.borrow() as http:
-                response = self._transport.send("GET", "/v1/watch", params=params, stream=http)
-                response.close()
+            with contextlib.ExitStack() as stack:
+                response = self._transport.send("GET", "/v1/watch", params=params, stream=stack)
             after = response.headers["Hearth-Revision"]
         return _events(self._transport, params, str(after))
 
@@ -191,39 +175,44 @@ class Client(contextlib.AbstractContextManager["Client"]):
 
     def _write(self, method: str, path: str, fence: Lock | None, key: str | None,
                if_revision: int | None = None, **options: Any) -> httpx.Response:
-        headers = {"If-Fence": f"{segment(fence.name)}/{fence.token}"} if fence else {}
+        held = f"{segment(fence.name)}/{fence.token}" if fence else self._fence
+        headers = {"If-Fence": held} if held else {}
         if if_revision is not None:
             headers |= {"If-Match": f'"{if_revision}"'} if if_revision else {"If-None-Match": "*"}
         try:
             return self._transport.write(method, path, key, headers, **options)
         except HearthError as error:
             if fence and error.code == "lock_lost":
-                fence._lose(error, error.code)
+                fence._lease.lose(error, error.code)
             raise
 
 
 def _events(transport: Transport, params: Json, after: str) -> Generator[Event, None, None]:
     while not transport.closed:
         pid = os.getpid()
-        with transport.borrow() as http, contextlib.closing(transport.send(
-            "GET", "/v1/watch", {"Last-Event-ID": after}, params=params, stream=http,
-        )) as response:
-            # The headers had the short timeout of an attempt. The body may be idle for longer.
-            response.request.extensions["timeout"]["read"] = IDLE_SECONDS
-            for message in _messages(response):
-                kind: Any = message.get("event")
-                # If the cause is permanent, such as a compaction, the next request raises it.
-                if kind in ("error", "overflow") or transport.closed:
-                    log.debug("watch ended: %s", message)
-                    break
-                # Heartbeats count too, so that an idle watch stays ahead of compaction.
-                after = message.get("id", after)
-                if kind in ("put", "delete", "expire"):
-                    data = json.loads(message["data"])
-                    entry = parse_entry(data) if kind == "put" else None
-                    yield Event(after, kind, parse_key(data), data["revision"], entry)
-                    if pid != os.getpid():
-                        break  # The parent goes on reading this connection.
+        try:
+            with contextlib.ExitStack() as stack:
+                response = transport.send("GET", "/v1/watch", {"Last-Event-ID": after},
+                                          params=params, stream=stack)
+                for message in _messages(response):
+                    kind: Any = message.get("event")
+                    # If the cause is permanent, such as a compaction, the next request raises it.
+                    if kind in ("error", "overflow") or transport.closed:
+                        log.debug("watch ended: %s", message)
+                        break
+                    # Heartbeats count too, so that an idle watch stays ahead of compaction.
+                    after = message.get("id", after)
+                    if kind in ("put", "delete", "expire"):
+                        data = json.loads(message["data"])
+                        entry = parse_entry(data) if kind == "put" else None
+                        yield Event(after, kind, parse_key(data), data["revision"], entry)
+                        if pid != os.getpid():
+                            break  # The parent goes on reading this connection.
+        except ERRORS as error:
+            log.debug("watch interrupted: %r", error)
+        except (Unavailable, RuntimeError):
+            if not transport.closed:
+                raise
         time.sleep(random.uniform(0.05, 0.2))
 
 
@@ -231,11 +220,8 @@ def _messages(response: httpx.Response) -> Iterator[dict[str, str]]:
     """Yields the complete server-sent events that arrive before the connection ends."""
     # `iter_lines` also splits at characters such as U+2028, which a key may contain.
     pending = b""
-    try:
-        for chunk in response.iter_bytes():
-            *blocks, pending = (pending + chunk).split(b"\n\n")
-            for block in blocks:
-                fields = (line.partition(":") for line in block.decode().split("\n"))
-                yield {name: value.removeprefix(" ") for name, _, value in fields}
-    except httpx.RequestError as error:
-        log.debug("watch interrupted: %r", error)
+    for chunk in response.iter_bytes():
+        *blocks, pending = (pending + chunk).split(b"\n\n")
+        for block in blocks:
+            fields = (line.partition(":") for line in block.decode().split("\n"))
+            yield {name: value.removeprefix(" ") for name, _, value in fields}

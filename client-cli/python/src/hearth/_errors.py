@@ -26,7 +26,7 @@ class CertificateError(HearthError):
 
 
 class OutcomeUnknown(HearthError):
-    """The write may have been applied, or may still be. `code` describes only the last attempt."""
+    """The write may have been applied, or may still be. `code` describes only the last response."""
 
 
 class Lost(HearthError):

@@ -1,4 +1,5 @@
 import contextlib
+import itertools
 import logging
 import math
 import os
@@ -8,13 +9,25 @@ import ssl
 import time
 import uuid
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import httpcore
 import httpx
 
+from ._connection import ERRORS, Connection, Waits
 from ._errors import CertificateError, Compacted, HearthError, OutcomeUnknown, Rejected, Unavailable
 
+if TYPE_CHECKING:
+    from ._session import _Lease
+
 log = logging.getLogger("hearth")
+
+# Silence after which a node is probed, and the time that it has to respond to the probe.
+PROBE_SECONDS = 1.0
+# Maximum silence of a live node on a stream: three heartbeats at the server's default interval.
+STREAM_IDLE_SECONDS = 45
+# Per endpoint. Bounds what a burst of threads leaves behind.
+IDLE_CONNECTIONS_MAX = 8
 
 
 def now() -> float:
@@ -29,40 +42,85 @@ class Transport:
     def __init__(self, urls: list[str], headers: dict[str, str], tls: ssl.SSLContext,
                  timeout: float, attempt_timeout: float) -> None:
         self.timeout, self.attempt_timeout, self.closed = timeout, attempt_timeout, False
-        self._urls, self._headers, self._tls = urls, headers, tls
-        self._preferred = 0
-        # The idle clients and their process. A mutex could stay locked in the child of a fork.
-        self._pool: tuple[int, list[httpx.Client]] = os.getpid(), []
+        self.sessions: set["_Lease"] = set()
+        self._headers, self._tls = {"User-Agent": "hearth-python", **headers}, tls
+        # Whether each endpoint is unreachable, and when it failed. The least is tried first.
+        self._rank = dict.fromkeys(urls, (False, 0.0))
+        self._responded = dict.fromkeys(urls, -math.inf)
+        # The idle connections and their process. A mutex could stay locked in the child of a fork.
+        self._pool: tuple[int, dict[str, list[Connection]]] = os.getpid(), {}
 
     def close(self) -> None:
+        deadline, sessions = now() + self.attempt_timeout, self.sessions.copy()
+        # Otherwise, a waiting thread would get a lock that another thread is still using.
+        for session in sessions:
+            session.lose("its client was closed")
+        for session in sessions:
+            session.close(deadline - now())
         self.closed = True
+        for idle in self._pool[1].copy().values():
+            self._trim(idle)
+
+    def _trim(self, idle: list[Connection]) -> None:
         with contextlib.suppress(IndexError):
-            while True:
-                self._pool[1].pop().close()
+            while self.closed or len(idle) > IDLE_CONNECTIONS_MAX:
+                idle.pop(0).close()
 
     @contextlib.contextmanager
-    def borrow(self) -> Iterator[httpx.Client]:
-        """Lends an httpx client to one thread.
+    def _exchange(self, url: str, request: httpx.Request, send_timeout: float,
+                  waits: Waits) -> Iterator[httpx.Response]:
+        """Makes one attempt, on a connection that no other thread uses meanwhile.
 
-        A shared pool can close an idle connection just as another thread starts to use it, and
-        its connection limit would let watches and lock waits delay keepalives.
+        A shared httpcore pool can close an idle connection just as another thread starts to use
+        it, and its connection limit would let watches and lock waits delay keepalives.
         """
-        if self.closed:
-            raise RuntimeError("the client is closed")
-        # Processes that share a connection read each other's responses.
+        # Processes that share a connection read each other's responses. A server that forks in C,
+        # such as uWSGI, may not run Python's hooks.
         if self._pool[0] != os.getpid():
-            self._pool = os.getpid(), []
-        idle = self._pool[1]
+            self._pool = os.getpid(), {}
+        idle = self._pool[1].setdefault(url, [])
         try:
-            http = idle.pop()
+            connection = idle.pop()
         except IndexError:
-            http = httpx.Client(headers=self._headers, verify=self._tls)
+            connection = Connection(url, self._tls)
         try:
-            yield http
+            with connection.exchange(request, send_timeout, waits) as response:
+                self._responded[url] = now()
+                yield response
+        except ERRORS:
+            self._rank[url] = True, now()
+            raise
         finally:
-            idle.append(http)
-            if self.closed:
-                self.close()
+            idle.append(connection)
+            self._trim(idle)
+
+    def _is_live(self, url: str, timeout: float) -> bool:
+        if now() - self._responded[url] < timeout:
+            return True
+        try:
+            request = httpx.Request("GET", f"{url}/livez")
+            with self._exchange(url, request, timeout, lambda: [timeout]) as response:
+                response.read()
+        except ERRORS as error:
+            log.debug("liveness probe of %s failed: %r", url, error)
+            return False
+        return True
+
+    def _waits(self, url: str, limit: float, interval: float) -> Iterator[float]:
+        """Continues a read for `limit`, or until the node fails a probe that another one passes.
+
+        If all nodes fail, the network or this process is slow, and starting over would not help.
+        """
+        end = now() + limit
+        while now() < end:
+            yield min(interval, end - now())
+            others = sorted((other for other in self._rank if other != url),
+                            key=self._rank.__getitem__)
+            if others and now() + interval < end and not self._is_live(url, interval):
+                for other in others:
+                    yield 0  # The response may have arrived during the probe.
+                    if now() + interval < end and self._is_live(other, interval):
+                        return
 
     def write(self, method: str, path: str, key: str | None = None,
               headers: dict[str, str] | None = None, **options: Any) -> httpx.Response:
@@ -74,50 +132,79 @@ class Transport:
         return self.send(method, path, {**(headers or {}), "Idempotency-Key": key}, **options)
 
     def send(self, method: str, path: str, headers: dict[str, str] | None = None, *,
-             timeout: float | None = None, attempt_timeout: float | None = None,
-             stream: httpx.Client | None = None, **options: Any) -> httpx.Response:
+             timeout: float | None = None, attempt_timeout: float | None = None, wait: float = 0,
+             stream: contextlib.ExitStack | None = None, **options: Any) -> httpx.Response:
         """Returns the first successful response. The request must be safe to repeat.
 
-        With a borrowed client as `stream`, the caller reads and closes the response.
+        The node may hold the request for `wait`, which extends both timeouts. With `stream`, the
+        caller reads the body, and the response stays open until that stack exits.
         """
-        headers = dict(headers or {})
+        headers = self._headers | (headers or {})
         is_write, uncertain = "Idempotency-Key" in headers, False
-        started, index, backoff = now(), self._preferred, 0.02
-        deadline = started + (self.timeout if timeout is None else timeout)
+        timeout = self.timeout if timeout is None else timeout
+        started, backoff = now(), 0.02
+        deadline = started + wait + timeout
+        # A short timeout must leave time for other nodes too.
+        interval = min(PROBE_SECONDS, max(timeout / 8, 0.05))
+        # A node that timed out gets twice as long in the next round, because it may only be slow.
+        patience = dict.fromkeys(self._rank, 1.0)
+        untried: list[str] = []
         failures: dict[str, str] = {}
+        # A node's error names the cause, so a later attempt without a response must not hide it.
+        earlier: dict[str, str] = {}
+        code = None
         untrusted: set[str] = set()
         kind: type[HearthError] = Unavailable
+        streaming = False
+
+        def waits() -> Iterator[float]:
+            if streaming:
+                return itertools.takewhile(lambda _: not self.closed,
+                                           self._waits(url, STREAM_IDLE_SECONDS, PROBE_SECONDS))
+            return self._waits(url, limit, interval * patience[url])
+
+        if self.closed:
+            raise RuntimeError("the client is closed")
         while True:
-            url, code, retry_after = self._urls[index], None, 0
+            untried = untried or [*self._rank]
+            url, retry_after = min(untried, key=self._rank.__getitem__), 0
+            untried.remove(url)
+            limit = wait + (attempt_timeout or self.attempt_timeout) * patience[url]
+            if timeout:
+                # An attempt without any time would only make a write's outcome unknown.
+                limit = min(limit, max(deadline - now(), interval))
+            send_timeout = min(limit, 2 * interval * patience[url]) if len(patience) > 1 else limit
             if uncertain:
                 # The node refuses the retry if it may have forgotten the first attempt.
                 headers["Idempotency-Key-Age"] = str(math.ceil(now() - started))
+            request = httpx.Request(method, url + path, headers=headers, **options)
             try:
-                with contextlib.nullcontext(stream) if stream else self.borrow() as http:
-                    request = http.build_request(
-                        method, url + path, headers=headers,
-                        timeout=attempt_timeout or self.attempt_timeout, **options)
-                    response = http.send(request, stream=stream is not None)
-                    if response.is_success:
-                        self._preferred = index
-                        return response
-                    with contextlib.closing(response):
+                with contextlib.ExitStack() as stack:
+                    response = stack.enter_context(
+                        self._exchange(url, request, send_timeout, waits))
+                    if stream and response.is_success:
+                        streaming = True
+                        stream.push(stack.pop_all())
+                    else:
                         response.read()
-            except (httpx.LocalProtocolError, httpx.UnsupportedProtocol):
-                raise  # The request is malformed, so no other node can accept it.
-            except httpx.RequestError as error:
-                failures[url] = f"{type(error).__name__}: {error}"
-                unsent = isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
+            except ERRORS as error:
+                if isinstance(error, httpcore.TimeoutException):
+                    patience[url] *= 2
+                failures[url] = f"{earlier.get(url, '')}{type(error).__name__}: {error}"
+                unsent = isinstance(error, httpcore.ConnectError | httpcore.ConnectTimeout)
                 uncertain |= is_write and not unsent
-                # httpx has no exception class for certificate errors.
+                # httpcore has no exception class for certificate errors.
                 if "CERTIFICATE_VERIFY_FAILED" in str(error):
                     failures[url] += ". Check HEARTH_CA and the node's certificate"
                     untrusted.add(url)
-                    if untrusted == set(self._urls):
+                    if untrusted == set(self._rank):
                         kind = CertificateError
                         break
                     log.warning("%s: %s", url, failures[url])
             else:
+                self._rank[url] = False, 0
+                if response.is_success:
+                    return response
                 if response.headers.get("Content-Type", "").startswith("application/problem+json"):
                     problem = response.json()
                     code, unknown = problem["code"], problem["outcome"] == "unknown"
@@ -129,6 +216,7 @@ class Transport:
                     # The response is from a proxy, whose server errors may hide a node's response.
                     failures[url] = f"status {response.status_code}: {response.text[:200]}"
                     retry = unknown = response.is_server_error
+                    code = None
                 # Only a replay describes the earlier attempts too.
                 uncertain &= "Hearth-Idempotent-Replay" not in response.headers
                 uncertain |= is_write and unknown
@@ -139,10 +227,10 @@ class Transport:
                     kind = Compacted if code == "compacted" else Rejected
                     failures = {url: failures[url]}
                     break
+                self._rank[url], earlier[url] = (False, now()), f"{failures[url]}, then "
             pause = retry_after + random.uniform(backoff / 2, backoff)
-            index, backoff = (index + 1) % len(self._urls), min(backoff * 2, 0.5)
-            self._preferred = index
-            if now() + pause >= deadline:
+            backoff = min(backoff * 2, 0.5)
+            if now() + pause >= deadline or self.closed:
                 break
             log.debug("retrying %s %s: %s: %s", method, path, url, failures[url])
             time.sleep(pause)

@@ -1,5 +1,6 @@
 import base64
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import Any, Literal
@@ -21,10 +22,16 @@ class Entry:
 
 @dataclass(frozen=True)
 class Listing:
-    """The keys under a prefix as of `revision`, in byte order."""
+    """The keys under a prefix as of `revision`, in byte order. False if there are none."""
 
     revision: int
     entries: list[Entry]
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def __iter__(self) -> Iterator[Entry]:
+        return iter(self.entries)
 
 
 @dataclass(frozen=True)
@@ -40,23 +47,44 @@ class Event:
 
 @dataclass(frozen=True)
 class OpResult:
-    """The result of a transaction's operation. Other operations' fields are None."""
+    """The result of a transaction's operation. Other operations' fields are None.
+
+    False for a get or a delete of a key that does not exist.
+    """
 
     key: str
     created: bool | None
     deleted: bool | None
     count: int | None  # The value after an add.
     entry: Entry | None  # The result of a get, if the key exists.
+    found: bool | None = None
+
+    def __bool__(self) -> bool:
+        return self.found is not False and self.deleted is not False
 
 
 @dataclass(frozen=True)
 class TxnResult:
-    """`replayed` is true if an earlier attempt with the same idempotency key was applied."""
+    """True if the conditions held. Otherwise, `results` are those of `otherwise`.
+
+    `replayed` is true if the cluster had already seen the caller's `idempotency_key`: in an earlier
+    call, or in an attempt of this call whose response was lost.
+    """
 
     succeeded: bool
     revision: int
     results: list[OpResult]
     replayed: bool
+
+    def __bool__(self) -> bool:
+        return self.succeeded
+
+
+def to_bytes(value: bytes | str) -> bytes:
+    # httpx would send None, or an iterator that an earlier attempt consumed, as an empty value.
+    if not isinstance(value, str | bytes | bytearray | memoryview):
+        raise TypeError(f"a value must be bytes or str, not {type(value).__name__}")
+    return value.encode() if isinstance(value, str) else bytes(value)
 
 
 def parse_key(item: Json) -> str:

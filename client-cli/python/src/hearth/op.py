@@ -4,22 +4,21 @@ import base64
 from typing import NewType
 
 from ._session import Session
-from ._types import Json, duration, present
+from ._types import Json, duration, present, to_bytes
 
 Condition = NewType("Condition", Json)
 Operation = NewType("Operation", Json)
 
 
-def _base64(value: bytes | str | None) -> str | None:
-    data = value.encode() if isinstance(value, str) else value
-    return None if data is None else base64.b64encode(data).decode()
+def _base64(value: bytes | str) -> str:
+    return base64.b64encode(to_bytes(value)).decode()
 
 
 def check(key: str, *, exists: bool | None = None, revision: int | None = None,
           version: int | None = None, value: bytes | str | None = None) -> Condition:
     """Compares exactly one property of a key. A missing key has revision and version 0."""
     return Condition(present(key=key, exists=exists, revision=revision, version=version,
-                             value=_base64(value)))
+                             value=None if value is None else _base64(value)))
 
 
 def get(key: str) -> Operation:
