@@ -23,7 +23,6 @@ struct RemoteAttempt {
     /// The keys that were read and have no TTL or session, so that a put has nothing to keep.
     without_expiry: Mutex<HashSet<String>>,
     turn: Option<Turn>,
-    is_first: bool,
 }
 
 pub(super) async fn begin(store: Arc<RemoteStore>, progress: Progress) -> Box<dyn Attempt> {
@@ -33,7 +32,6 @@ pub(super) async fn begin(store: Arc<RemoteStore>, progress: Progress) -> Box<dy
         store,
         without_expiry: Mutex::default(),
         turn,
-        is_first: progress.conflicts == 0,
     })
 }
 
@@ -60,13 +58,11 @@ impl Attempt for RemoteAttempt {
         Box::pin(async move {
             let client = &self.store.0;
             let is_busy = |key: &str| client.retry_queues.is_busy(key);
-            if let Some(turn) = &self.turn {
-                turn.extend_for_commit();
-            } else if self.is_first
+            if self.turn.is_none()
                 && (commit.keys.iter().any(|it| is_busy(&it.0))
                     || commit.ranges.iter().any(|it| is_busy(&it.0.prefix)))
             {
-                // New transactions would otherwise starve those that wait.
+                // It would otherwise starve the transactions that wait.
                 return Ok(false);
             }
             let revision = self.snapshot.revision().await;

@@ -6,14 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_store::backend::Progress;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Maximum time for which the queue waits for a closure, including its reads.
-const RUN_MAX: Duration = Duration::from_millis(200);
-/// Maximum time for which it then waits for the commit.
-const COMMIT_MAX: Duration = Duration::from_secs(1);
+/// Maximum time for which the queue waits for an attempt. It allows for slow reads and commits,
+/// because overlapping attempts conflict, and their retries slow the node down further.
+const TURN_MAX: Duration = Duration::from_secs(2);
 /// Maximum time in a queue, after which an attempt begins without a turn.
 const WAIT_MAX: Duration = Duration::from_secs(8);
 
@@ -29,14 +28,7 @@ struct Queue {
 }
 
 /// Keeps the next transaction waiting until it is dropped or times out.
-pub(super) struct Turn(mpsc::Sender<()>);
-
-impl Turn {
-    pub(super) fn extend_for_commit(&self) {
-        // This fails if the turn has timed out.
-        let _ = self.0.try_send(());
-    }
-}
+pub(super) type Turn = oneshot::Receiver<()>;
 
 impl RetryQueues {
     pub(super) fn is_busy(&self, key: &str) -> bool {
@@ -46,7 +38,6 @@ impl RetryQueues {
     /// Waits until an attempt should begin.
     pub(super) async fn wait(self: &Arc<Self>, progress: &Progress) -> Option<Turn> {
         let key = progress.busy_key.as_ref().or(progress.key.as_ref());
-        let key = key.filter(|_| progress.run_time <= RUN_MAX);
         let waiters = key.and_then(|key| Some(self.lock().get(key)?.waiters.len()));
         match (progress.conflicts, waiters) {
             (0, None) => return None,
@@ -71,11 +62,9 @@ impl RetryQueues {
 
     async fn grant_turns(self: Arc<Self>, key: String) {
         while let Some(waiter) = self.pop(&key) {
-            let (sender, mut turn) = mpsc::channel(1);
-            drop(waiter.send(Turn(sender)));
-            if let Ok(Some(())) = timeout(RUN_MAX, turn.recv()).await {
-                let _ = timeout(COMMIT_MAX, turn.recv()).await;
-            }
+            let (mut sender, turn) = oneshot::channel();
+            drop(waiter.send(turn));
+            let _ = timeout(TURN_MAX, sender.closed()).await;
         }
     }
 

@@ -123,6 +123,9 @@ async fn no_writer_fails() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_writers_of_a_remote_client_take_turns() -> Result<()> {
+    // They commit one at a time, and a round must fit in the retry limit on a saturated machine.
+    const WRITERS: usize = 16;
+
     let cluster = start(1, empty_app, &[]).await;
     let (store, attempts) = (crate::backends::remote(&cluster, 0), AtomicU32::new(0));
     store.put(BUSY, &0).await?;
@@ -134,6 +137,24 @@ async fn the_writers_of_a_remote_client_take_turns() -> Result<()> {
     try_join_all((0..WRITERS).map(writer)).await?;
     println!("{attempts:?} attempts");
     assert_eq!(store.get(BUSY).await?.unwrap().value, 2 * WRITERS as i64);
+    Ok(())
+}
+
+/// A loaded or distant node makes every attempt slow.
+#[tokio::test]
+async fn slow_writers_of_a_remote_client_also_take_turns() -> Result<()> {
+    let cluster = start(1, empty_app, &[]).await;
+    let (store, attempts) = (crate::backends::remote(&cluster, 0), AtomicU32::new(0));
+    store.put(BUSY, &0).await?;
+    let add = async |tx: &Transaction| {
+        attempts.fetch_add(1, Ordering::Relaxed);
+        add_extra(tx).await?;
+        sleep(Duration::from_millis(250)).await;
+        Result::<_>::Ok(())
+    };
+    try_join_all((0..8).map(|_| store.transact(add))).await?;
+    // Turns need 15 attempts, and a race needs up to 36.
+    assert!(attempts.load(Ordering::Relaxed) <= 22, "{attempts:?} attempts");
     Ok(())
 }
 
