@@ -14,9 +14,9 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::attempts::FailedAttempts;
 use crate::client::{Call, Client};
-use crate::connection::StreamingBody;
 use crate::error::Error;
 use crate::kv::Consistency;
+use crate::liveness::ProbedBody;
 use crate::path::Query;
 use crate::retry::RequestKind;
 
@@ -32,6 +32,8 @@ const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 33;
 /// A download fails if no data arrives for this long. The node throttles backups with frequent but
 /// short pauses.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A download cannot resume on another node, so it waits longer for a silent one than a watch does.
+const MISSED_PROBES_MAX: u32 = 4;
 
 /// The metadata at the start of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -171,7 +173,7 @@ impl BackupVerifier {
 }
 
 /// A backup download in progress.
-pub struct BackupDownload(StreamingBody);
+pub struct BackupDownload(ProbedBody);
 
 impl fmt::Debug for BackupDownload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -184,7 +186,8 @@ impl BackupDownload {
     /// a premature end.
     ///
     /// # Errors
-    /// Returns a description of the failure if the connection breaks or times out.
+    /// Returns a description of the failure if the connection breaks or times out, or if the node
+    /// is silent. The next download then starts at another endpoint.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
         self.0.next_chunk(IDLE_TIMEOUT).await
     }
@@ -222,7 +225,11 @@ impl Client {
             let attempt_deadline =
                 call.kind.deadline_for_attempt(Instant::now(), deadline, pools.len() - attempted);
             match self.open_stream(pool, &call, attempt_deadline).await {
-                Ok((_, body)) => return Ok(BackupDownload(body)),
+                Ok((_, mut body)) => {
+                    self.endpoint_set().prefer(&pool.endpoint);
+                    body.missed_probes_max = MISSED_PROBES_MAX;
+                    return Ok(BackupDownload(body));
+                }
                 Err(failure) => failure.record(&mut attempts, &pool.endpoint, &call)?,
             }
         }

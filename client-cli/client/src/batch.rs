@@ -225,7 +225,6 @@ impl Client {
                         return known_results.ok_or(error);
                     }
                     is_response_lost = true;
-                    self.endpoint_set().prefer_next();
                 }
             }
             sleep(backoff).await;

@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
 use crate::endpoint::Endpoint;
+use crate::liveness::Liveness;
 use crate::options::Options;
 use crate::plaintext::{detect_tls, is_tls_expected};
 use crate::tls;
@@ -39,6 +40,7 @@ pub(crate) struct ConnectionPool {
     pub(crate) endpoint: Endpoint,
     /// TLS connector, or `None` for a plaintext endpoint.
     pub(crate) connector: Option<TlsConnector>,
+    pub(crate) liveness: Liveness,
     /// The cluster ID that each new connection must report. Set by member discovery.
     cluster_id: Mutex<Option<HeaderValue>>,
     /// Idle connections, most recently used last. The mutex is never held across an await.
@@ -92,9 +94,23 @@ pub(crate) enum TransportError {
     ResponseTooLarge(Endpoint, String),
 }
 
+impl TransportError {
+    pub(crate) fn into_reason(self) -> String {
+        let (Self::NotSent(reason) | Self::MaybeSent(reason) | Self::ResponseTooLarge(_, reason)) =
+            self;
+        reason
+    }
+}
+
 impl ConnectionPool {
     pub(crate) fn new(endpoint: Endpoint, connector: Option<TlsConnector>) -> Self {
-        Self { endpoint, connector, cluster_id: Mutex::new(None), idle: Mutex::new(Vec::new()) }
+        Self {
+            endpoint,
+            connector,
+            liveness: Liveness::default(),
+            cluster_id: Mutex::new(None),
+            idle: Mutex::new(Vec::new()),
+        }
     }
 
     /// Returns the cluster ID that each new connection must report, if any.
@@ -158,7 +174,10 @@ impl ConnectionPool {
                 Err(_) => {
                     return Err(TransportError::MaybeSent("the request timed out".to_owned()));
                 }
-                Ok(Ok(response)) => return Ok((connection, response)),
+                Ok(Ok(response)) => {
+                    self.liveness.record_response();
+                    return Ok((connection, response));
+                }
                 Ok(Err(mut send_error)) => match send_error.take_message() {
                     // hyper returns the request only if none of it was written. The server may have
                     // closed an idle connection, so retry on the next one. The loop terminates

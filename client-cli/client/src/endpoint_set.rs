@@ -69,10 +69,12 @@ impl EndpointSet {
         }
     }
 
-    /// Makes the endpoint after the preferred one the first to be tried.
-    pub(crate) fn prefer_next(&self) {
+    /// Prefers the next endpoint if `endpoint` is the preferred one.
+    pub(crate) fn avoid(&self, endpoint: &Endpoint) {
         let mut current = self.lock();
-        current.preferred_index = (current.preferred_index + 1) % current.pools.len();
+        if position(&current.pools, endpoint) == Some(current.preferred_index) {
+            current.preferred_index = (current.preferred_index + 1) % current.pools.len();
+        }
     }
 
     /// Replaces the endpoints in use, unless `pools` is empty. The preferred endpoint stays

@@ -4,7 +4,8 @@
 //! client guarantees the following:
 //!
 //! - It fails over to the next endpoint when one is down, and starts with the endpoint that last
-//!   worked.
+//!   worked. Calls and watches leave a silent node after two to three seconds, if another node
+//!   responds. Only a write that was already sent without an idempotency key waits for its timeout.
 //! - It discovers new members and forgets removed ones, so that it outlives the nodes that it was
 //!   given: see [`Options::discovery_interval`].
 //! - A write is retried only if the first attempt cannot have been applied (no connection was
@@ -65,6 +66,7 @@ pub mod idempotency;
 pub mod indexes;
 pub mod kv;
 pub mod list;
+mod liveness;
 pub mod locks;
 pub mod logs;
 pub mod membership;

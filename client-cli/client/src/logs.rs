@@ -13,9 +13,9 @@ use bytes::{Buf, BytesMut};
 use serde_json::{Map, Value};
 
 use crate::client::{Call, Client};
-use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
+use crate::liveness::ProbedBody;
 use crate::path::Query;
 use crate::retry::RequestKind;
 use crate::stream_opener::StreamOpener;
@@ -94,7 +94,7 @@ impl fmt::Debug for LogStream {
 
 struct Stream {
     endpoint: Endpoint,
-    body: StreamingBody,
+    body: ProbedBody,
     /// Received bytes that have not yet been returned as a line.
     buffer: BytesMut,
     has_delivered: bool,

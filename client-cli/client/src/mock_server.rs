@@ -1,8 +1,10 @@
-//! A mock HTTP server for unit tests that sends scripted replies and records requests.
+//! A mock HTTP server for unit tests that sends scripted replies and records requests. Liveness
+//! probes are neither scripted nor recorded.
 
 #![allow(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use hyper::StatusCode;
@@ -77,6 +79,7 @@ pub struct MockServer {
     /// The address on which the server listens.
     pub endpoint: Endpoint,
     requests: Arc<Mutex<Vec<RecordedRequest>>>,
+    is_frozen: Arc<AtomicBool>,
 }
 
 impl MockServer {
@@ -101,25 +104,32 @@ impl MockServer {
         let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap()).parse().unwrap();
         let requests = Arc::new(Mutex::new(Vec::new()));
         let replies = Arc::new(Mutex::new(VecDeque::from(replies)));
-        let log = requests.clone();
+        let is_frozen = Arc::new(AtomicBool::new(false));
+        let (log, frozen) = (requests.clone(), is_frozen.clone());
         tokio::spawn(async move {
             for connection in 0.. {
                 let (stream, _) = listener.accept().await.unwrap();
                 let (acceptor, replies, log) = (acceptor.clone(), replies.clone(), log.clone());
+                let frozen = frozen.clone();
                 tokio::spawn(async move {
                     match acceptor {
-                        None => serve(stream, connection, replies, log).await,
+                        None => serve(stream, connection, replies, log, &frozen).await,
                         // If the handshake fails, the client has already been notified.
                         Some(acceptor) => {
                             if let Ok(stream) = acceptor.accept(stream).await {
-                                serve(stream, connection, replies, log).await;
+                                serve(stream, connection, replies, log, &frozen).await;
                             }
                         }
                     }
                 });
             }
         });
-        Self { endpoint, requests }
+        Self { endpoint, requests, is_frozen }
+    }
+
+    /// Stops responding, even to liveness probes, but still accepts connections and requests.
+    pub fn freeze(&self) {
+        self.is_frozen.store(true, Ordering::Relaxed);
     }
 
     /// Returns the requests received so far.
@@ -241,11 +251,19 @@ async fn serve(
     connection: usize,
     replies: Arc<Mutex<VecDeque<Reply>>>,
     log: Arc<Mutex<Vec<RecordedRequest>>>,
+    is_frozen: &AtomicBool,
 ) {
     let mut stream = BufReader::new(stream);
     while let Some(request) = read_request(&mut stream, connection).await {
-        log.lock().unwrap().push(request);
-        let reply = replies.lock().unwrap().pop_front();
+        let reply = if request.line == "HEAD /livez" {
+            Some(response(200, ""))
+        } else {
+            log.lock().unwrap().push(request);
+            replies.lock().unwrap().pop_front()
+        };
+        if is_frozen.load(Ordering::Relaxed) {
+            return std::future::pending().await;
+        }
         match reply.unwrap_or_else(|| text_reply(500, "text/plain", "")) {
             Reply::Close => return,
             Reply::Hang => std::future::pending().await,

@@ -8,10 +8,10 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::attempts::FailedAttempts;
 use crate::client::{AttemptError, Call, Client};
-use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
 use crate::endpoint_set::Pools;
 use crate::error::{Code, Error, Problem};
+use crate::liveness::ProbedBody;
 use crate::retry::{EndpointBackoff, RequestKind, RetryDecision};
 
 /// Minimum lifetime after which a stream counts as healthy even if it delivered nothing.
@@ -78,7 +78,7 @@ impl StreamOpener {
     pub(crate) async fn open(
         &mut self,
         call: &Call,
-    ) -> Result<(Endpoint, HeaderMap, StreamingBody), Error> {
+    ) -> Result<(Endpoint, HeaderMap, ProbedBody), Error> {
         loop {
             // Members may have been discovered or removed since the previous attempt.
             if !Arc::ptr_eq(&self.pools, &self.client.endpoint_set().current().0) {

@@ -15,19 +15,18 @@ use hyper::header::{
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tokio_rustls::TlsConnector;
 
 use crate::attempts::FailedAttempts;
-use crate::connection::{
-    AGENT, ConnectionPool, HttpResponse, StreamResponse, StreamingBody, TransportError,
-};
+use crate::connection::{AGENT, ConnectionPool, HttpResponse, StreamResponse, TransportError};
 use crate::discovery::Discovery;
 use crate::endpoint::Endpoint;
 use crate::endpoint_set::EndpointSet;
 use crate::error::{EndpointFailure, Error, Outcome, Problem};
 use crate::fence::Fence;
 use crate::idempotency::{IdempotencyKey, WriteResult};
+use crate::liveness::{ProbedBody, SILENT};
 use crate::options::Options;
 use crate::retry::{EndpointBackoff, FailureKind, RequestKind, RetryDecision};
 use crate::store::queue::RetryQueues;
@@ -35,9 +34,8 @@ use crate::store::queue::RetryQueues;
 /// Maximum time for which a write is retried after an attempt with an unknown outcome. This is half
 /// of the cluster's default retention time for idempotency keys.
 pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
-/// Timeout of a liveness probe sent while a request is in flight, and the delay before each probe.
-/// A running node responds to the probe immediately, even if the request is blocked.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A request that cannot be repeated is sent only to a node that has responded this recently.
+const RESPONSE_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// An HTTP client for a cluster. Cheap to clone; clones share their connections.
 ///
@@ -221,6 +219,10 @@ impl Client {
                 }
                 Err(failure) => failure,
             };
+            if !matches!(&failure, AttemptError::Rejected(it) if it.outcome == Outcome::NotApplied)
+            {
+                shared.endpoints.avoid(&connections.endpoint);
+            }
             let decision = failure.retry_decision(call.kind);
             failure.record(&mut attempts, &connections.endpoint, &call)?;
             let now = Instant::now();
@@ -285,9 +287,7 @@ impl Client {
         let connections = self.pool_for(endpoint)?;
         let request = self.build_request(endpoint, call)?;
         connections.exchange(request, deadline, &shared.options).await.map_err(|failed| {
-            let (TransportError::NotSent(reason)
-            | TransportError::MaybeSent(reason)
-            | TransportError::ResponseTooLarge(_, reason)) = failed;
+            let reason = failed.into_reason();
             Error::Unreachable {
                 tried: vec![EndpointFailure { endpoint: endpoint.clone(), reason }],
             }
@@ -298,17 +298,17 @@ impl Client {
     /// only to the response headers.
     pub(crate) async fn open_stream(
         &self,
-        connections: &ConnectionPool,
+        connections: &Arc<ConnectionPool>,
         call: &Call,
         deadline: Instant,
-    ) -> Result<(HeaderMap, StreamingBody), AttemptError> {
+    ) -> Result<(HeaderMap, ProbedBody), AttemptError> {
         let request =
             self.build_request(&connections.endpoint, call).map_err(AttemptError::Fatal)?;
         let opening = connections.open_stream(request, deadline, &self.shared.options);
         match self.with_liveness_probe(connections, call.kind, opening).await? {
             StreamResponse::Stream(headers, body) => {
                 self.shared.observe(StatusCode::OK, &headers);
-                Ok((headers, body))
+                Ok((headers, ProbedBody::new(body, self.clone(), Arc::clone(connections))))
             }
             StreamResponse::Complete(response) => {
                 Err(AttemptError::from_response(response, call.kind))
@@ -352,12 +352,24 @@ impl Client {
     /// Sends the call to one endpoint, without retrying.
     async fn attempt(
         &self,
-        connections: &ConnectionPool,
+        connections: &Arc<ConnectionPool>,
         call: &Call,
         deadline: Instant,
     ) -> Result<HttpResponse, AttemptError> {
         let request =
             self.build_request(&connections.endpoint, call).map_err(AttemptError::Fatal)?;
+        let endpoints = self.endpoint_set().current().0.len();
+        if !call.kind.may_abandon_attempt()
+            && endpoints > 1
+            && !connections.liveness.has_responded_within(RESPONSE_AGE_MAX)
+        {
+            // The kernel of a frozen node would accept the request, and its outcome would be unknown.
+            let kind = RequestKind::Read;
+            let deadline = kind.deadline_for_attempt(Instant::now(), deadline, endpoints);
+            let probe =
+                self.with_liveness_probe(connections, kind, self.probe(connections, deadline));
+            probe.await.map_err(|error| AttemptError::NotSent(error.into_reason()))?;
+        }
         let exchange = connections.exchange(request, deadline, &self.shared.options);
         let response = self.with_liveness_probe(connections, call.kind, exchange).await?;
         self.shared.observe(response.status, &response.headers);
@@ -368,49 +380,24 @@ impl Client {
         }
     }
 
-    /// Awaits a request. If failover to another endpoint is possible, also probes the node and
-    /// gives up early once it is unresponsive.
+    /// Awaits a request, and gives up early if the node is silent and the request can be repeated.
     async fn with_liveness_probe<T>(
         &self,
-        connections: &ConnectionPool,
+        connections: &Arc<ConnectionPool>,
         kind: RequestKind,
         request: impl Future<Output = Result<T, TransportError>>,
     ) -> Result<T, TransportError> {
         // Boxed to keep the enclosing futures small.
-        let request = Box::pin(request);
-        if self.endpoint_set().current().0.len() <= 1 || !kind.may_abandon_attempt() {
-            return request.await;
-        }
+        let mut request = Box::pin(request);
         tokio::select! {
             biased;
-            result = request => result,
-            () = Box::pin(self.wait_until_unresponsive(connections)) => {
-                let reason = "the node stopped responding to liveness probes";
-                Err(TransportError::MaybeSent(reason.to_owned()))
-            }
+            result = &mut request => return result,
+            () = Box::pin(self.wait_until_silent(connections, 1)) => {}
         }
-    }
-
-    /// Completes when the node fails a liveness probe.
-    async fn wait_until_unresponsive(&self, connections: &ConnectionPool) {
-        let options = &self.shared.options;
-        loop {
-            // Wait at least the connect timeout, so that a request that cannot connect fails first
-            // and is reported as not sent.
-            sleep(LIVENESS_TIMEOUT.max(options.connect_timeout)).await;
-            let Ok(request) =
-                self.build_request(&connections.endpoint, &Call::get(RequestKind::Read, "/livez"))
-            else {
-                return std::future::pending().await;
-            };
-            if connections
-                .exchange(request, Instant::now() + LIVENESS_TIMEOUT, options)
-                .await
-                .is_err()
-            {
-                return;
-            }
+        if kind.may_abandon_attempt() {
+            return Err(TransportError::MaybeSent(SILENT.to_owned()));
         }
+        request.await
     }
 
     /// Builds the HTTP request for `endpoint`.

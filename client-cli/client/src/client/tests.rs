@@ -160,20 +160,38 @@ async fn read_fails_over_on_disconnect_hang_or_retryable_error() {
 /// A node that is still processing a request responds to liveness probes.
 #[tokio::test]
 async fn only_unresponsive_node_is_abandoned_early() {
-    let alive = || text_reply(200, "text/plain", "ok");
-    let cases = [
-        (vec![Reply::Hang, Reply::Hang], &["PUT /v1/kv/k", "GET /livez"][..]),
-        // The node is probed repeatedly until its share of the timeout is used up.
-        (vec![Reply::Hang, alive(), alive()], &["PUT /v1/kv/k", "GET /livez", "GET /livez"]),
-    ];
-    for (replies, expected) in cases {
-        let silent = MockServer::start(replies).await;
-        let other = MockServer::start(vec![json(WRITTEN)]).await;
-        let options = with_timeout(Duration::from_secs(5));
-        put_once(&[&silent.endpoint, &other.endpoint], options).await.unwrap();
-        assert_eq!(silent.request_lines(), expected);
-        assert_eq!(other.request_lines(), ["PUT /v1/kv/k"]);
-    }
+    let (frozen, other) = two_servers(Reply::Hang, json("5")).await;
+    let slow = MockServer::start(vec![Reply::Hang]).await;
+    let down = closed_endpoint().await;
+    frozen.freeze();
+    let cpu = async |endpoints: [&Endpoint; 2], timeout_s| {
+        client_with(&endpoints, with_timeout(Duration::from_secs(timeout_s))).cpu().await
+    };
+    let (moved, on_slow, without_alternative) = tokio::join!(
+        cpu([&frozen.endpoint, &other.endpoint], 30),
+        cpu([&slow.endpoint, &other.endpoint], 3),
+        cpu([&frozen.endpoint, &down], 3),
+    );
+    assert_eq!(moved.unwrap(), 5);
+    assert!(on_slow.is_err() && without_alternative.is_err());
+    assert_eq!(request_counts(&frozen, &other), (2, 1));
+}
+
+#[tokio::test]
+async fn write_without_key_is_not_sent_to_frozen_node() {
+    let (frozen, other) = two_servers(Reply::Hang, json(WRITTEN)).await;
+    frozen.freeze();
+    put(&client(&[&frozen.endpoint, &other.endpoint])).await.unwrap();
+    assert_eq!(request_counts(&frozen, &other), (0, 1));
+}
+
+#[tokio::test]
+async fn call_after_lost_response_starts_elsewhere() {
+    let (failing, other) = two_servers(Reply::Close, json(WRITTEN)).await;
+    let client = client(&[&failing.endpoint, &other.endpoint]);
+    assert_eq!(put(&client).await.unwrap_err().outcome(), Outcome::Unknown);
+    put(&client).await.unwrap();
+    assert_eq!(request_counts(&failing, &other), (1, 1));
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ pub struct WatchOptions {
     /// Whether events include the key as it was before the change. Defaults to `false`.
     pub previous: bool,
     /// Maximum time without data before a stream is considered broken. Defaults to 45 s, or three
-    /// heartbeat intervals.
+    /// heartbeat intervals. A node that also ignores liveness probes is left within seconds.
     pub idle_timeout: Duration,
     /// Maximum time to spend reconnecting after the stream breaks. The initial connection uses the
     /// client's request timeout instead. Defaults to 10 minutes.

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use sse_core::{SseDecoder, SseEvent};
 
 use super::event::{Event, ReadOutcome};
-use crate::connection::StreamingBody;
 use crate::endpoint::Endpoint;
+use crate::liveness::ProbedBody;
 
 /// Default maximum size of an event.
 pub(super) const EVENT_BYTES_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add((8 << 20) - 1);
@@ -28,7 +28,7 @@ pub(super) fn completes(id: Option<&str>, revision: u64) -> bool {
 pub(super) struct EventStream {
     /// Endpoint that serves the stream.
     pub(super) endpoint: Endpoint,
-    body: StreamingBody,
+    body: ProbedBody,
     decoder: SseDecoder,
     /// Received bytes that have not been decoded yet.
     buffer: Bytes,
@@ -40,11 +40,7 @@ pub(super) struct EventStream {
 }
 
 impl EventStream {
-    pub(super) fn new(
-        endpoint: Endpoint,
-        body: StreamingBody,
-        event_bytes_max: NonZeroUsize,
-    ) -> Self {
+    pub(super) fn new(endpoint: Endpoint, body: ProbedBody, event_bytes_max: NonZeroUsize) -> Self {
         Self {
             endpoint,
             body,

@@ -179,6 +179,24 @@ async fn abandons_idle_stream() {
 }
 
 #[tokio::test]
+async fn leaves_frozen_node_within_an_event_although_reads_are_cancelled() {
+    let frozen = serve(5, &[&put_event("6", "a"), "event: put\nid: 7\nda"]).await;
+    let other = serve(6, &[&put_event("7", "b")]).await;
+    let mut watch = watch_all(&[&frozen.endpoint, &other.endpoint]);
+    next_id(&mut watch).await;
+    frozen.freeze();
+    for reads in 0.. {
+        assert!(reads < 200, "the watch stays on the frozen node");
+        let read = assert_disconnected(&mut watch, &frozen, crate::liveness::SILENT);
+        if tokio::time::timeout(Duration::from_millis(100), read).await.is_ok() {
+            break;
+        }
+    }
+    assert_eq!(next_id(&mut watch).await, "7");
+    assert_eq!(other.header_values("last-event-id"), ["6"]);
+}
+
+#[tokio::test]
 async fn comments_keep_a_stream_alive() {
     let server = serve(5, &[":\n\n"; 2000]).await;
     let options =

@@ -20,6 +20,8 @@ use crate::sys::files::start_writeback;
 
 /// Number of bytes after which writeback starts, so that the disk works during the download.
 const WRITEBACK_BYTES: usize = 4 << 20;
+/// The start of the message for a failure that another node may not have.
+const INTERRUPTED: &str = "the backup download was interrupted";
 
 /// Writes the backup to a temporary file, verifies its checksum, and then renames it into place.
 ///
@@ -58,9 +60,21 @@ impl Save {
             }
             return require_stdout_write(output.flush());
         }
-        let (header, bytes) = match s3_object(&self.file)? {
-            Some(object) => self.upload(client, &object).await?,
-            None => self.write_file(client).await?,
+        let mut endpoints_left = client.endpoints().len();
+        let (header, bytes) = loop {
+            endpoints_left -= 1;
+            let saved = match s3_object(&self.file)? {
+                Some(object) => self.upload(client, &object).await,
+                None => self.write_file(client).await,
+            };
+            match saved {
+                Err(Failure::Failed(reason))
+                    if endpoints_left > 0 && reason.starts_with(INTERRUPTED) =>
+                {
+                    output.note(&format!("{reason}. Starting again at the next endpoint"));
+                }
+                saved => break saved?,
+            }
         };
         if output.format == Format::Table {
             output.line(&format!("wrote {}, {}", self.file.display(), format_size(bytes)))?;
@@ -134,8 +148,8 @@ impl Save {
             let chunk = download.next_chunk().await;
             let chunk = chunk.map_err(|reason| {
                 Failure::Failed(format!(
-                    "the backup download was interrupted: {reason}. If the node's log reports an \
-                     unreadable value, pass --omit-damaged"
+                    "{INTERRUPTED}: {reason}. If the node's log reports an unreadable value, \
+                     pass --omit-damaged"
                 ))
             })?;
             let Some(chunk) = chunk else { break };

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
-use hearth_client::mock_server::{MockServer, response, sample_backup};
+use hearth_client::mock_server::{MockServer, Reply, StreamEnd, response, sample_backup};
 
 use super::items::{Item, ItemDecoder};
 use crate::commands;
@@ -69,6 +69,18 @@ async fn save_overwrites_only_with_force_and_complete_backup() {
     );
     save(&good, &file, " --force").await.result.unwrap();
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn interrupted_save_starts_again_at_the_next_endpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, good) = (dir.path().join("b"), sample_backup(1));
+    let start = "Content-Length: 999\r\n\r\nhearth-backup".to_owned();
+    let broken = MockServer::start(vec![Reply::Stream(vec![start], StreamEnd::Close)]).await;
+    let other = MockServer::start(vec![response(200, &good)]).await;
+    let endpoints = format!("{},{}", broken.endpoint, other.endpoint);
+    hearth(&format!("backup save {} --endpoints {endpoints}", file.display())).await.1.unwrap();
+    assert_eq!(fs::read(&file).unwrap(), good);
 }
 
 /// A pipe whose reader exits after `bytes_max` bytes. Like stdout, it buffers writes and fails only
