@@ -7,8 +7,8 @@ use hearth_monitoring::metrics::{counter, counter_vec, gauge, gauge_vec};
 use hearth_state::types::raft::{LogId, TypeConfig};
 use hearth_storage::disk::metrics::DiskGauges;
 use hearth_storage::log::metrics::LogGauges;
+use openraft::Instant as _;
 use openraft::metrics::RaftMetrics;
-use openraft::{Instant as _, ServerState};
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 
 use crate::consensus::state_machine::metrics::HistoryGauges;
@@ -107,12 +107,12 @@ impl RaftGauges {
             is_leader: gauge(
                 registry,
                 "hearth_raft_is_leader",
-                "1 if this node is the leader, 0 otherwise.",
+                "1 if this node is the leader and reaches a quorum, 0 otherwise.",
             )?,
             has_leader: gauge(
                 registry,
                 "hearth_raft_has_leader",
-                "1 if this node knows the current leader, 0 otherwise.",
+                "1 if this node is or reaches a leader that has a quorum, 0 otherwise.",
             )?,
             last_log_index: gauge(
                 registry,
@@ -176,6 +176,7 @@ impl RaftGauges {
     pub(crate) fn observe(
         &self,
         metrics: &RaftMetrics<TypeConfig>,
+        leader_with_quorum: Option<u64>,
         applied_index: u64,
         state_hash: u64,
     ) {
@@ -183,8 +184,8 @@ impl RaftGauges {
             |gauge: &IntGauge, index: u64| gauge.set(i64::try_from(index).unwrap_or(i64::MAX));
         let index_of = |id: &Option<LogId>| id.map_or(0, |id| id.index);
         index(&self.term, metrics.current_term);
-        self.is_leader.set(i64::from(metrics.state == ServerState::Leader));
-        self.has_leader.set(i64::from(metrics.current_leader.is_some()));
+        self.is_leader.set(i64::from(leader_with_quorum == Some(metrics.id)));
+        self.has_leader.set(i64::from(leader_with_quorum.is_some()));
         let last = metrics.last_log_index.unwrap_or(0);
         index(&self.last_log_index, last);
         index(&self.commit_index, index_of(&metrics.local_committed));

@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+use hearth_state::types::raft::TypeConfig;
+use openraft::Instant as _;
+use openraft::metrics::RaftMetrics;
+
+use crate::consensus::read_index::is_quorum;
 use crate::store::RaftStore;
 use crate::store::errors::ReadError;
 
@@ -66,8 +71,8 @@ impl RaftStore {
     }
 
     /// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader
-    /// changes only with an election, which needs a quorum, so only a request can detect that the
-    /// quorum is lost.
+    /// changes only with an election, which needs a quorum, so it does not show that the quorum is
+    /// lost.
     pub async fn leader_contact_error(&self) -> Option<String> {
         match tokio::time::timeout(
             LEADER_TIMEOUT,
@@ -80,5 +85,22 @@ impl RaftStore {
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some(format!("no leader with a quorum responded within {LEADER_TIMEOUT:?}")),
         }
+    }
+
+    /// Returns the known leader if recent responses show that it has a quorum. Unlike
+    /// [`Self::leader_contact_error`], this sends no request.
+    pub(super) fn leader_with_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
+        let leader = metrics.current_leader?;
+        let mut reports = self.router.peers.connectivity.valid_reports();
+        let (reached, confirmation_age) = if metrics.state.is_leader() {
+            let age = metrics.last_quorum_acked.map(|at| at.into_inner().elapsed());
+            (reports.into_keys().chain([leader]).collect(), age)
+        } else {
+            let reached = reports.remove(&leader).unwrap_or_default().reached;
+            (reached, self.read_barrier.freshness.staleness_max().filter(|_| leader != metrics.id))
+        };
+        // An election can finish before the first connectivity reports arrive.
+        let is_confirmed = confirmation_age.is_some_and(|age| age <= LEADER_CONTACT_AGE_MAX);
+        (is_confirmed || is_quorum(&metrics.membership_config, &reached)).then_some(leader)
     }
 }

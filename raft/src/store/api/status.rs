@@ -127,7 +127,7 @@ impl RaftStore {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let (applied_index, state_hash) =
             self.state.with_state(|state| (state.applied_index(), state.hash));
-        self.gauges.observe(&metrics, applied_index, state_hash);
+        self.gauges.observe(&metrics, self.leader_with_quorum(&metrics), applied_index, state_hash);
         let (history, oldest_ms) = self
             .state
             .with_state(|state| (state.history.clone(), state.timeline().oldest_clock_ms()));

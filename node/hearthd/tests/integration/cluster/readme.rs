@@ -45,6 +45,11 @@ async fn nodes_with_the_settings_of_compose_report_one_leader() {
     cluster.kill(first).unwrap();
     let second = wait_for_one_leader(&cluster, &other_nodes(first)).await;
     cluster.client(second).patient().assert_value("greeting", "hello").await;
+
+    // Without a quorum, no election ends the leader's term.
+    let follower = (0..3).find(|node| ![first, second].contains(node)).unwrap();
+    cluster.kill(follower).unwrap();
+    cluster.client(second).wait_metric("hearth_raft_is_leader", |it| it == 0).await;
 }
 
 /// Returns the only one of `nodes` for which `hearth_raft_is_leader==1`.
