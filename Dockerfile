@@ -52,10 +52,11 @@ LABEL org.opencontainers.image.title="hearth" \
 # and the classic builder fails on a COPY that directly follows a no-op COPY.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # The UID is fixed so that volume ownership stays valid across image versions. A new volume takes
-# the owner of its mount point.
+# the owner of its mount point. Without its lock file, the local program waits for three seconds.
 RUN useradd --system --uid 10001 --user-group --no-create-home --home-dir /data \
       --shell /usr/sbin/nologin hearth \
- && install -d -o hearth -g hearth -m 0700 /data /backups
+ && install -d -o hearth -g hearth -m 0700 /data /backups \
+ && touch /tmp/very_important_value.lock
 COPY --from=build /programs/ /usr/local/bin/
 # The health check below uses HEARTH_ENDPOINTS. Override it on a node that uses TLS.
 ENV HEARTH_DATA_DIR=/data HEARTH_ENDPOINTS=127.0.0.1:8080

@@ -38,6 +38,7 @@ x-mounts:
   # Shared, because any member may write the next backup. `docker compose down --volumes` deletes
   # this volume too, unless HEARTH_BACKUPS_MOUNT names a directory of the host instead.
   - &backups '${HEARTH_BACKUPS_MOUNT:-backups}:/backups'
+  # The tmpfs on /tmp hides the image's lock file.
   - &lock './cluster/very-important.lock:/etc/hearth/very-important.lock:ro'
 
 x-node: &node

@@ -70,6 +70,17 @@ until_true 'the container is reachable with those flags' \
 docker rm --force --volumes "$standalone" >/dev/null
 pass 'docker run: an unreachable container logs the flags to add, and is reachable with them'
 
+# The README's command, on free ports.
+address=127.0.0.1:$(free_port)
+standalone=$(docker run --detach --network host "$HEARTH_IMAGE" \
+  --http-listen "$address" --peer-listen "127.0.0.1:$(free_port)")
+until_true "the node on the host's network is ready" curl -fsS "http://$address/readyz"
+if output=$(docker logs "$standalone" 2>&1 | grep -E 'not reachable|lock file'); then
+  fail "docker run --network host: $output"
+fi
+docker rm --force --volumes "$standalone" >/dev/null
+pass "docker run --network host: no warning about the address, and the local program has its lock file"
+
 output=$("${compose[@]}" up --detach 2>&1) || fail "docker compose up: $output"
 network=$(docker network inspect --format '{{.Id}}' "${COMPOSE_PROJECT_NAME}_default")
 allow_bridge_traffic "br-${network:0:12}"

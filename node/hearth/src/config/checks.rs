@@ -1,5 +1,6 @@
 //! Validation that spans several settings, and warnings about suspicious combinations.
 
+use std::fs::{self, DirEntry};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
@@ -490,17 +491,15 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
         );
         warn("peer_listen", reason);
     }
-    // PID 1 indicates that the node runs in a container.
     if let Some(listen) = &s.app_listen {
-        if std::process::id() == 1 && AddressScope::of(listen) == AddressScope::Loopback {
+        if is_confined_to_container(listen) {
             let remedy = "Use 0.0.0.0:8000, with app.tls_cert or app.insecure";
             warn(
                 "app.listen",
                 format!("{listen} is not reachable from outside this container. {remedy}"),
             );
         }
-    } else if std::process::id() == 1 && AddressScope::of(&s.http_listen) == AddressScope::Loopback
-    {
+    } else if is_confined_to_container(&s.http_listen) {
         let reason = format!(
             "{} is not reachable from outside this container. Run hearth security init for a \
              configuration that is. For a trial without credentials, publish the port only on \
@@ -511,6 +510,18 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
         warn("http_listen", reason);
     }
     warnings
+}
+
+/// Whether `listen` is the loopback address of a container that has its own network.
+///
+/// PID 1 indicates a container. It sees a hardware interface or a bridge only on the host's network.
+fn is_confined_to_container(listen: &str) -> bool {
+    let is_of_host = |interface: DirEntry| {
+        ["device", "bridge"].iter().any(|name| interface.path().join(name).exists())
+    };
+    std::process::id() == 1
+        && AddressScope::of(listen) == AddressScope::Loopback
+        && !fs::read_dir("/sys/class/net").is_ok_and(|all| all.flatten().any(is_of_host))
 }
 
 /// The scope of an address, determined from its text alone. Names are not resolved, because a
