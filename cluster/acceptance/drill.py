@@ -21,7 +21,7 @@ from unittest import mock
 from browser_scenarios.chromium import Browser
 from browser_scenarios.client import Client
 from drill_recovery import SCENARIOS, Recovery
-from drill_runbook import PROJECT, ROOT, RUNBOOK, commands, shell
+from drill_runbook import PROJECT, ROOT, RUNBOOK, follow, shell
 from etcd_scenarios import sandbox as sandbox_module
 from etcd_scenarios.sandbox import Sandbox, beside_hearthd, ensure, ensure_equal, wait_until
 
@@ -44,10 +44,6 @@ volumes:
     driver_opts: {type: tmpfs, device: tmpfs, o: 'size=600m,uid=10001,gid=10001,mode=0700'}
 """
 DISK_HOLDER = f"{PROJECT}-disk"
-
-
-def follow(heading):
-    shell(commands(heading))
 
 
 class Drill:
@@ -147,7 +143,7 @@ class Drill:
 def run_events(sandbox):
     image, holder = os.environ["HEARTH_IMAGE"], DISK_HOLDER
     sandbox.write("override.yaml", NETWORK + SMALL_DISK)
-    shell("docker compose up --detach --wait")
+    shell("docker compose up --detach --wait --scale compute=1")
     # A tmpfs volume keeps its contents only while a container uses it.
     shell(f"docker run --detach --name {holder} --network none --no-healthcheck"
           f" --volume {PROJECT}_n2-data:/data --entrypoint sleep {image} infinity")
@@ -158,7 +154,7 @@ def run_events(sandbox):
 
     shell("docker compose down")
     os.environ["DRILL_SUBNET"] = "10.213.2.0/24"
-    shell("docker compose up --detach --wait")
+    shell("docker compose up --detach --wait --scale compute=1")
     drill.expect("Restart with new addresses")
 
     follow("Restart one node at a time")
@@ -206,7 +202,7 @@ def run_events(sandbox):
     for line in shell("docker compose logs --no-log-prefix edge").splitlines():
         if line.startswith("{"):
             json.loads(line)
-    ensure("/backups/hearth-" in shell(commands("Find a backup")), "no backup by default")
+    ensure("/backups/hearth-" in follow("Find a backup"), "no backup by default")
     drill.page.close()
     sandbox.passed(f"every node has all {len(drill.written)} acknowledged writes")
 

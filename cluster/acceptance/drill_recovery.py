@@ -1,4 +1,4 @@
-"""The scenarios of the fire drill that lose data, and recover it with only the runbooks' commands."""
+"""The scenarios of the fire drill that make mistakes or lose data, and recover with the runbooks."""
 
 import base64
 import concurrent.futures
@@ -11,8 +11,10 @@ import time
 import uuid
 
 from browser_scenarios.client import Client
-from drill_runbook import PROJECT, ROOT, commands, run_in_terminal, shell
+from drill_runbook import PROJECT, follow, shell
 from etcd_scenarios.sandbox import ensure, ensure_equal, wait_until
+
+START = "docker compose up --detach --scale compute=1 n1 n2 n3 compute edge"
 
 
 def now():
@@ -29,19 +31,12 @@ class Recovery:
     def __init__(self, sandbox):
         self.sandbox, self.keys, self.ages = sandbox, {}, {}
         self.edge = Client(os.environ["HEARTH_EDGE_ADDRESS"])
-        shell("docker compose up --detach n1 n2 n3 edge")
+        shell(START)
         self.follow("Finish a recovery")
 
-    def follow(self, heading, block=0, answer="y", fails_with=None, **variables):
+    def follow(self, *block, **options):
         # The commands write files, so they run outside the repository.
-        files = {"COMPOSE_FILE": f"{ROOT}/{os.environ['COMPOSE_FILE']}"}
-        status, output = run_in_terminal(
-            commands("Prepare the shell") + commands(heading, block), answer,
-            cwd=self.sandbox.directory, env=os.environ | files | variables | {"NO_COLOR": "1"},
-        )
-        is_expected = status != 0 and fails_with in output if fails_with else status == 0
-        ensure(is_expected, f"{heading}: exit status {status}\n{output[-8000:]}")
-        return output
+        return follow(*block, cwd=self.sandbox.directory, **options)
 
     def call(self, method, path, body=None):
         """Retries, because the load balancer may not have found the nodes yet."""
@@ -106,6 +101,26 @@ class Recovery:
     def passed(self, text):
         self.verify()
         self.sandbox.passed(f"{text}, and all {len(self.keys)} keys are correct")
+
+
+def mistakes(drill):
+    def fails_without_restarting(nodes, heading, message, **variables):
+        states = ("docker inspect --format '{{.State.Status}} {{.State.StartedAt}}'"
+                  f" $(docker compose ps --all --quiet {nodes} | sort)")
+        before = shell(states)
+        drill.follow(heading, fails_with=message, **variables)
+        ensure_equal(f"{nodes} after {heading!r}", before, shell(states))
+        drill.put(f"mistakes/{len(drill.keys)}", "x")
+
+    restart = "Restart one node at a time"
+    for survivor in "", "n22":
+        fails_without_restarting("n1 n2 n3", "Recover the quorum", "survivor", survivor=survivor)
+    # The unit is missing.
+    fails_without_restarting("n2 n3", restart, f"{PROJECT}-n1", HEARTH_HISTORY_RETENTION="24")
+    shell("docker compose up --detach --wait n1; docker compose stop n3")
+    fails_without_restarting("n1 n2", restart, "n3")
+    drill.follow("Start stopped nodes")
+    drill.passed("mistakes stop at most one node")
 
 
 def deleted_prefix(drill):
@@ -173,6 +188,7 @@ def two_volumes(drill):
     drill.follow("Recover the quorum", survivor="n2", fails_with="/data")
     drill.follow("Recover the quorum", survivor="n3")
     drill.follow("Finish a recovery")
+    shell("docker compose restart compute; docker compose exec compute true")
     drill.put("two/after", "x")
     drill.passed("the quorum is recovered after two lost volumes")
 
@@ -187,7 +203,7 @@ def three_volumes(drill):
     drill.verify()
     backup = drill.await_backup()
     # An empty cluster forms, and writes its own backups, before the operator notices the loss.
-    shell("docker compose kill; cluster/down --volumes; docker compose up --detach n1 n2 n3 edge")
+    shell(f"docker compose kill; cluster/down --volumes; {START}")
     drill.await_backup()
     ensure_equal("the keys after the loss", [], drill.call("GET", "/v1/kv")["items"])
     ensure(backup in drill.follow("Find a backup"), f"{backup} is not listed")
@@ -199,5 +215,7 @@ def three_volumes(drill):
 
 SCENARIOS = {
     scenario.__name__: scenario
-    for scenario in (deleted_prefix, bad_release, backup_export, two_volumes, three_volumes)
+    for scenario in (
+        mistakes, deleted_prefix, bad_release, backup_export, two_volumes, three_volumes,
+    )
 }

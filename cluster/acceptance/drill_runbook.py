@@ -1,11 +1,11 @@
 """Reads and runs the commands of the runbooks, for the fire drill."""
 
-import contextlib
 import os
 import pathlib
 import re
 import select
 import subprocess
+import termios
 import time
 
 from etcd_scenarios.sandbox import ensure, kill, run
@@ -26,29 +26,57 @@ def commands(heading, block=0):
     return re.findall("```sh\n(.*?)```", section, re.S)[block].replace("hearth_", f"{PROJECT}_")
 
 
-def run_in_terminal(script, answer, **options):
-    """Runs as an operator's shell would: without `set -e`, and with prompts, which get `answer`.
+def compute_nodes():
+    return shell(f"docker ps --all --quiet --filter name=^{PROJECT}-compute-").split()
 
-    Returns the exit status and the output.
+
+def follow(heading, block=0, answer="y", fails_with=None, cwd=ROOT, **variables):
+    """Pastes a block of a runbook, checks its result, and returns its output."""
+    before = compute_nodes()
+    ensure(before, "the drill needs a compute-only node")
+    settings = {"COMPOSE_FILE": f"{ROOT}/{os.environ['COMPOSE_FILE']}", "NO_COLOR": "1"}
+    preparation = commands("Prepare the shell")
+    statuses, output = paste(
+        preparation + commands(heading, block), answer, cwd, os.environ | settings | variables
+    )
+    # The shell would run a second command even if the first had failed.
+    *earlier, status = statuses[preparation.count("\n"):]
+    ensure(not any(earlier), f"{heading}: the block must be one command; join its steps with &&")
+    is_expected = status != "0" and fails_with in output if fails_with else status == "0"
+    ensure(is_expected, f"{heading}: exit status {status}\n{output[-8000:]}")
+    ensure(compute_nodes() == before, f"{heading}: a compute-only node was removed")
+    return output
+
+
+def paste(script, answer, cwd, environment):
+    """Sends all lines at once to an interactive shell, and gives `answer` to each question.
+
+    Returns the exit status after each line, which is empty within a command, and the output.
     """
     terminal, device = os.openpty()
+    # An echo of the script could be mistaken for its output.
+    modes = termios.tcgetattr(device)
+    modes[3] &= ~termios.ECHO
+    termios.tcsetattr(device, termios.TCSANOW, modes)
     process = subprocess.Popen(
-        ["bash", "-c", script], stdin=device, stdout=device, stderr=device,
-        start_new_session=True, **options,
+        ["setsid", "--ctty", "bash", "--norc", "--noediting", "-i"],
+        stdin=device, stdout=device, stderr=device, cwd=cwd,
+        env=environment | {"PS1": "<prompt $?>\n", "PS2": "<prompt >\n", "HISTFILE": ""},
     )
-    os.close(device)
     output, answers, deadline = "", 0, time.monotonic() + COMMAND_TIMEOUT_SECONDS
     try:
-        # Reading fails once all processes have closed the terminal.
-        with contextlib.suppress(OSError):
-            while True:
-                ensure(time.monotonic() < deadline, f"timed out: {script}\n{output[-8000:]}")
-                if select.select([terminal], [], [], 1)[0]:
-                    output += os.read(terminal, 65536).decode(errors="replace")
-                if output.count("[y/N]") > answers:
-                    answers += 1
-                    os.write(terminal, f"{answer}\n".encode())
-        return process.wait(), output
+        os.write(terminal, script.encode())
+        while len(statuses := re.findall(r"<prompt (\d*)>", output)[1:]) < script.count("\n"):
+            context = f"{script}\n{output[-8000:]}"
+            ensure(process.poll() is None, f"the shell has exited: {context}")
+            ensure(time.monotonic() < deadline, f"a command hangs or consumed a line: {context}")
+            if select.select([terminal], [], [], 1)[0]:
+                output += os.read(terminal, 65536).decode(errors="replace")
+            if output.count("[y/N]") > answers:
+                answers += 1
+                os.write(terminal, f"{answer}\n".encode())
+        return statuses, output
     finally:
         kill(process)
+        os.close(device)
         os.close(terminal)

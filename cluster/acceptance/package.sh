@@ -144,6 +144,7 @@ follow() {
   local commands line machine machines=(admin)
   commands=$(blocks "$@")
   while read -r line; do
+    line=${line% &&}
     case $line in
       '# on every node'*) machines=("${hosts[@]}") ;;
       '# on the admin machine') machines=(admin) ;;
@@ -152,7 +153,7 @@ follow() {
       until*) check admin "$line" ;;
       *)
         for machine in "${machines[@]}"; do
-          if [[ $line = *'hearth-security/$NODE'* ]]; then
+          if [[ $line = *'hearth-security/${NODE'* ]]; then
             on admin "tar -c hearth-security/n${machine#host}" |
               docker exec --interactive "$name-$machine" tar -x
           fi

@@ -78,7 +78,9 @@ API_SERVER_FLAGS = f"""--etcd-cafile={PKI}/etcd/ca.crt
 
 
 def round_trip(sandbox):
-    blocks = re.findall(r"^```sh\n(.*?)^```", GUIDE.read_text(), re.M | re.S)
+    # Adjacent blocks are the parts of one step.
+    text = GUIDE.read_text().replace("```\n\n```sh\n", "")
+    blocks = re.findall(r"^```sh\n(.*?)^```", text, re.M | re.S)
     (variables, configure, check, start, migrate, stop_writers, repoint, jobs, renew, offline,
      go_back, repoint_back) = blocks
     hosts = Hosts(sandbox, variables)

@@ -3,7 +3,7 @@
 //! data intact. Sections that need the details of an incident, such as `${prefix:?}`, are left to
 //! `cluster/acceptance/drill.py`.
 //!
-//! `# on host4` and `# on every node` select the machines for the lines that follow. The simulation
+//! `# on host4` and `# on every node` select the machines for their block. The simulation
 //! differs from real machines as follows:
 //!
 //! - Each host is a loopback address, and its `/etc/hearth` and `/var/lib/hearth` are temporary
@@ -83,30 +83,32 @@ struct GuideCommand {
 /// Returns the sections that contain `sh` blocks.
 fn parse_sections(document: &str) -> Vec<Section> {
     let mut sections: Vec<Section> = Vec::new();
-    let joined = document.replace("\\\n", " ").replace("# Only to rehearse: ", "");
+    let joined = document
+        .replace("\\\n", " ")
+        .replace("# Only to rehearse: ", "")
+        .replace("${NODE:?}", "$NODE");
     let mut lines = joined.lines();
     while let Some(line) = lines.next() {
         if line.starts_with('#') {
             sections.push(Section { title: line.to_owned(), commands: Vec::new() });
         } else if line == "```sh" {
             let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-            for group in block.chunk_by(|_, next| !next.starts_with("# on ")) {
-                let machines = match group[0].strip_prefix("# on ") {
-                    None | Some("the admin machine") => vec![0],
-                    Some("every node" | "every node, one at a time") => {
-                        (1..=INITIAL_MACHINES).collect()
-                    }
-                    Some(hosts) => hosts
-                        .split(" and ")
-                        .map(|host| host["host".len()..].parse().unwrap())
-                        .collect(),
-                };
-                for machine in machines {
-                    let group_commands = group.iter().filter(|line| !line.starts_with('#'));
-                    let group_commands = group_commands
-                        .map(|line| GuideCommand { machine, line: (*line).to_owned() });
-                    sections.last_mut().unwrap().commands.extend(group_commands);
+            let machines = match block[0].strip_prefix("# on ") {
+                None | Some("the admin machine") => vec![0],
+                Some("every node" | "every node, one at a time") => {
+                    (1..=INITIAL_MACHINES).collect()
                 }
+                Some(hosts) => {
+                    hosts.split(" and ").map(|host| host["host".len()..].parse().unwrap()).collect()
+                }
+            };
+            for machine in machines {
+                let commands = block
+                    .iter()
+                    .filter(|line| !line.starts_with(['#', '{', '}']))
+                    .map(|line| line.trim().trim_end_matches(" &&").to_owned())
+                    .map(|line| GuideCommand { machine, line });
+                sections.last_mut().unwrap().commands.extend(commands);
             }
         }
     }
@@ -336,6 +338,23 @@ async fn all_commands_in_operations_guide_work() {
         // A leader change may fail a command or leave its outcome unknown, so retry the whole
         // section.
         retry(async |_| run_section(&setup[0], section).await).await;
+    }
+}
+
+/// An interactive shell runs the next pasted line after a failure, unless a prompt has consumed it.
+/// Braces are for steps that must all run.
+#[test]
+fn each_block_is_one_command_for_one_machine() {
+    for rest in GUIDES.split("```sh\n").skip(1) {
+        let (block, _) = rest.split_once("```").unwrap();
+        assert!(!block.contains("\n# on "), "give each machine its own block:\n{block}");
+        assert!(
+            !block.contains("$NODE") || block.contains("${NODE:?}"),
+            "NODE may be empty:\n{block}"
+        );
+        let joined = block.replace("\\\n", "").replace("&&\n", "");
+        let commands: Vec<_> = joined.lines().filter(|line| !line.starts_with('#')).collect();
+        assert!(matches!(commands[..], [_] | ["{", .., "}"]), "join the steps with &&:\n{block}");
     }
 }
 
