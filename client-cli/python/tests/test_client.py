@@ -7,6 +7,7 @@ import gc
 import http.server
 import itertools
 import json
+import math
 import multiprocessing
 import os
 import signal
@@ -379,6 +380,18 @@ class Settings(Case):
         ]:
             with self.subTest(variables):
                 self.assertRaises(ValueError, resolve, variables)
+
+    def test_malformed_endpoints(self):
+        for endpoint in "a..b:1", "a" * 64, "a b:1", "a:b", "a:65536", ":1", "[::1", "ftp://a":
+            self.assertRaisesRegex(ValueError, "invalid endpoint", hearth.Client, endpoint)
+        hearth.Client("[::1]:1,a_b.:1,https://bücher.example/prefix")
+
+    def test_extreme_timeouts(self):
+        with hearth.Client(cluster.http[0], timeout=math.inf, attempt_timeout=math.inf) as own:
+            own.put("patient", "", fence=own.lock("patient", ttl=LONG))
+        self.assertRaises(ValueError, client.put, "patient", "", ttl=math.inf)
+        for name, value in itertools.product(["timeout", "attempt_timeout"], [-1, math.nan]):
+            self.assertRaises(ValueError, hearth.Client, cluster.http, **{name: value})
 
     def test_variables_of_other_programs(self):
         connect(TRACEPARENT="not\nvalid").get("traced")

@@ -13,6 +13,8 @@ import httpx
 
 ERRORS = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.RemoteProtocolError,
           httpcore.ProxyError, httpx.DecodingError)
+# Sockets do not accept an infinite timeout.
+SEND_SECONDS_MAX = 86400
 
 # Yields the successive timeouts of one read, which fails after the last.
 Waits = Callable[[], Iterable[float]]
@@ -34,6 +36,7 @@ class Connection:
                  waits: Waits) -> Iterator[httpx.Response]:
         """Yields the response, whose body can be read until the block ends."""
         self._backend.waits = waits
+        send_timeout = min(send_timeout, SEND_SECONDS_MAX)
         try:
             with self._pool.stream(
                 request.method, str(request.url), headers=request.headers.raw,

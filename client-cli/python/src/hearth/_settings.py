@@ -1,11 +1,14 @@
 """The CLI's connection settings. In order of precedence: arguments, variables, the context."""
 
 import base64
+import contextlib
 import difflib
 import os
 import re
 import ssl
 import tomllib
+
+import httpx
 
 from ._types import Json, present
 
@@ -90,7 +93,18 @@ def urls(settings: Json) -> list[str]:
         raise ValueError("the list of endpoints is empty")
     if any("@" in host for host in hosts):
         raise ValueError("an endpoint must not contain credentials: pass the user separately")
-    return [host if "://" in host else f"http://{host}" for host in hosts]
+    return [_check_url(host if "://" in host else f"http://{host}") for host in hosts]
+
+
+def _check_url(text: str) -> str:
+    with contextlib.suppress(httpx.InvalidURL, ValueError):
+        url = httpx.URL(text)
+        # The resolver encodes the name in this way, which fails for an empty or overlong label.
+        is_name = re.fullmatch(rb"[\w.-]+", url.raw_host.decode().encode("idna"))
+        if (url.scheme in ("http", "https") and (":" in url.host or is_name)
+                and (url.port is None or 0 < url.port < 65536) and not re.search("[?#]", text)):
+            return text
+    raise ValueError(f"invalid endpoint {text!r}: use HOST:PORT or https://HOST:PORT")
 
 
 def headers(settings: Json) -> dict[str, str]:

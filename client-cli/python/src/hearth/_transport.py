@@ -41,6 +41,9 @@ class Transport:
 
     def __init__(self, urls: list[str], headers: dict[str, str], tls: ssl.SSLContext,
                  timeout: float, attempt_timeout: float) -> None:
+        if not (timeout >= 0 and attempt_timeout > 0):
+            raise ValueError(f"timeout ({timeout}) must be at least 0, "
+                             f"and attempt_timeout ({attempt_timeout}) more than 0")
         self.timeout, self.attempt_timeout, self.closed = timeout, attempt_timeout, False
         self.sessions: set["_Lease"] = set()
         self._headers, self._tls = {"User-Agent": "hearth-python", **headers}, tls

@@ -106,6 +106,8 @@ def timestamp(time: datetime | None) -> str | None:
 
 
 def duration(seconds: float | None) -> str | None:
+    if seconds is not None and not math.isfinite(seconds):
+        raise ValueError(f"invalid duration {seconds}: use a finite number of seconds")
     return None if seconds is None else f"{math.ceil(seconds * 1000)}ms"
 
 
