@@ -1,8 +1,8 @@
 """Tests cluster/haproxy.cfg with a real HAProxy in front of real nodes.
 
 Runs five nodes on loopback addresses and a DNS server that controls which nodes HAProxy discovers.
-Clients send requests while nodes are added, stopped and killed. Prints one PASS line per check and
-exits non-zero at the first failure.
+Clients send requests while nodes are added, stopped, frozen and killed. Prints one PASS line per check
+and exits non-zero at the first failure.
 
 HEARTHD is the server to test. HAPROXY is the load balancer command (default: haproxy).
 Needs etcdctl, but neither root nor fixed ports. To test the image from the Compose file:
@@ -27,15 +27,19 @@ import subprocess
 import sys
 import threading
 import time
+import types
 import uuid
 
 from etcd_scenarios.sandbox import Sandbox, beside_hearthd, ensure, run, wait_until
 from hearth_node import Node
+from proxy_scenarios.proxy import LossyRelay
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 NODES = 5
 COMPUTE_HOST = "127.0.1.100"
-# Replaces the 40 s inactivity timeout in haproxy.cfg. Must exceed a node's wait for a leader.
+RELAY_HOST = "127.0.1.101"
+# Replaces the 40 s client timeout in haproxy.cfg. The server timeout stays above that of this test's
+# clients, so it cannot be what frees them from a frozen node.
 IDLE_TIMEOUT_SECONDS = 7
 # The command for /local_program. Records the node's name, then blocks while the file `hold` exists.
 PROGRAM = "echo $0 >> runs; while [ -e hold ]; do sleep 0.05; done"
@@ -184,7 +188,7 @@ class Load:
 
 
 class LoadBalancer:
-    """HAProxy with the real configuration, except for ports, DNS server and idle timeouts."""
+    """HAProxy with the real configuration, except for ports, DNS server and client timeout."""
 
     def __init__(self, sandbox, dns, http_port, etcd_port):
         self.port = free_port("127.0.0.1")
@@ -197,7 +201,6 @@ class LoadBalancer:
             ("bind :8404", f"bind 127.0.0.1:{self.metrics_port}"),
             ("parse-resolv-conf", f"nameserver check 127.0.0.1:{dns.port}"),
             ("timeout client 40s", f"timeout client {IDLE_TIMEOUT_SECONDS}s"),
-            ("timeout server 40s", f"timeout server {IDLE_TIMEOUT_SECONDS}s"),
         ]:
             ensure(text.count(old) == 1, f"haproxy.cfg contains {old!r} {text.count(old)} times")
             text = text.replace(old, new)
@@ -324,6 +327,8 @@ class Watch(threading.Thread):
             while line := self.response.readline():
                 if line.startswith(b"data:"):
                     self.events[json.loads(line[5:]).get("key")] = time.monotonic()
+        except TimeoutError:
+            return
         except (OSError, http.client.HTTPException):
             # The node was killed.
             pass
@@ -343,20 +348,105 @@ def check_event_latency(sandbox, watch, client):
     sandbox.passed(f"watch events are not delayed: {max(0, min(latencies)) * 1000:.0f} ms")
 
 
-def check_etcd(sandbox, balancer):
-    wait_until("the etcd API", lambda: balancer.servers_up("etcd_ready") == 3)
+def open_etcd_watch(balancer):
     # This uses the JSON gateway, because etcdctl would hide a timeout by reconnecting.
     connection = http.client.HTTPConnection("127.0.0.1", balancer.etcd_port, timeout=30)
     connection.request("POST", "/v3/watch", '{"create_request":{"key":"ZXRjZA=="}}')
     stream = connection.getresponse()
     ensure(b"created" in stream.readline(), "the etcd watch was not created")
+    return stream
+
+
+def check_etcd(sandbox, balancer):
+    wait_until("the etcd API", lambda: balancer.servers_up("etcd_ready") == 3)
+    stream = open_etcd_watch(balancer)
     time.sleep(IDLE_TIMEOUT_SECONDS + 1)
     subprocess.check_output(balancer.etcdctl("put", "etcd", "hello"))
     ensure(b"events" in stream.readline(), "an idle etcd watch ended")
-    connection.close()
+    stream.close()
     sandbox.passed(
         "the etcd API serves gRPC and JSON, and its watches outlast the HTTP idle timeout"
     )
+
+
+def watch_on(balancer, node):
+    return wait_until(
+        f"a stream on {node.name}", lambda: (it := Watch(balancer.port)).node == node.name and it
+    )
+
+
+def check_frozen_node(sandbox, balancer, client, nodes):
+    leader = client.request("GET", "/age/Ada").headers["Hearth-Leader"]
+    frozen = next(node for node in nodes if node.name != leader)
+    watch = watch_on(balancer, frozen)
+    wait_until("the etcd API", lambda: balancer.servers_up("etcd_ready") == len(nodes))
+    etcd_watches = [open_etcd_watch(balancer) for _ in nodes * 2]
+    with Load(balancer.port) as load:
+        wait_until("the load to start", lambda: len(load.succeeded) == len(Load.KINDS))
+        frozen.process.send_signal(signal.SIGSTOP)
+        watch.join()
+        ensure(watch.duration, "a watch on a frozen node stayed open")
+    load.expect(sandbox, "follower frozen", may_fail=["non-idempotent writes"])
+    for failure in load.failures["non-idempotent writes"]:
+        ensure('"outcome":"unknown"' in failure, f"a write to a frozen node: {failure}")
+    wait_until(
+        "the frozen node's etcd connections to close",
+        lambda: balancer.metric("haproxy_backend_current_sessions", proxy="etcd_ready")
+        < len(etcd_watches),
+    )
+    frozen.process.send_signal(signal.SIGCONT)
+    wait_until(f"{frozen.name} to return", lambda: balancer.servers_up("ready") == len(nodes))
+    sandbox.passed("the streams of a frozen node end on both APIs")
+
+
+def stop_gracefully(balancer, node):
+    """Checks that the node itself ends its streams, although it fails the readiness check first."""
+    watch = watch_on(balancer, node)
+    node.stop()
+    [line] = wait_for_log_lines(balancer.log, watch.response.headers["Hearth-Request-Id"])
+    ensure(line["ended"] == "--", f"a stream of {node.name} was cut: {line}")
+
+
+def response_or_none(balancer, *request, **headers):
+    """If a reused connection to a node fails, HAProxy 3.0 closes the client's without a response."""
+    try:
+        return Client(balancer.port).request(*request, **headers)
+    except http.client.RemoteDisconnected:
+        return None
+
+
+def check_resent_writes(sandbox, balancer, dns, node):
+    """The first attempt gets no response. `node` has no quorum, so it rejects the second."""
+
+    class Relay(LossyRelay):
+        def closes_at(self, data):
+            found = re.search(rb"resent-\w+", data)
+            if not found or found[0] in lost:
+                return False
+            lost.add(found[0])
+            if found[0] == b"resent-last":
+                self.shutdown()
+                self.server_close()
+            return True
+
+    def expect_unknown(key, method, path, body):
+        response = response_or_none(balancer, method, path, body, Idempotency_Key=key)
+        ensure(key.encode() in lost, f"{key} did not reach the relay: {response}")
+        ensure(not response or problem(response)[2] == "unknown", f"{key}: {response}")
+
+    lost, members = set(), dns.nodes
+    relay = Relay(sandbox, node.http, f"{RELAY_HOST}:{node.http.split(':')[1]}")
+    dns.nodes = [types.SimpleNamespace(http=relay.address)]
+    wait_until(
+        "HAProxy to use only the relay",
+        lambda: balancer.servers_known("alive") == 1 == balancer.servers_up("alive")
+        and balancer.servers_up("ready") == 0,
+    )
+    expect_unknown("resent-put", "PUT", "/v1/kv/key", "1")
+    expect_unknown("resent-batch", "POST", "/v1/batch", '{"ops":[{"op":"delete","key":"key"}]}')
+    expect_unknown("resent-last", "PUT", "/v1/kv/key", "1")
+    dns.nodes = members
+    sandbox.passed("a write whose retry is rejected, or finds no node, has an unknown outcome")
 
 
 def check_program_runs_once(sandbox, balancer, nodes):
@@ -365,7 +455,7 @@ def check_program_runs_once(sandbox, balancer, nodes):
     runs.write_text("")
     responses = []
     requester = threading.Thread(
-        target=lambda: responses.append(Client(balancer.port).request("GET", "/local_program"))
+        target=lambda: responses.append(response_or_none(balancer, "GET", "/local_program"))
     )
     requester.start()
     wait_until("the program to run", lambda: runs.read_text().endswith("\n"))
@@ -373,11 +463,9 @@ def check_program_runs_once(sandbox, balancer, nodes):
     killed.kill()
     requester.join()
     hold.unlink()
-    ensure(
-        responses and problem(responses[0]) == (502, "outcome_unknown", "unknown"),
-        f"GET /local_program: {responses}",
-    )
-    ensure(json.loads(responses[0].body)["retryable"] is False, f"retryable: {responses}")
+    if response := responses[0]:
+        ensure(problem(response) == (502, "outcome_unknown", "unknown"), f"the program: {response}")
+        ensure(json.loads(response.body)["retryable"] is False, f"retryable: {response}")
     ensure(
         runs.read_text().split() == [killed.name], f"the program ran on {runs.read_text().split()}"
     )
@@ -420,6 +508,12 @@ def check_compute_only(sandbox, balancer, client, members):
     sandbox.passed("a compute-only node follows the cluster's policy, and keeps it without members")
 
 
+def leader_gauges(node):
+    connection = http.client.HTTPConnection(node.http, timeout=30)
+    connection.request("GET", "/metrics")
+    return re.findall(rb"\nhearth_raft_(?:has|is)_leader\S* (\d)", connection.getresponse().read())
+
+
 def problem(response):
     ensure(
         response.headers["Content-Type"] == "application/problem+json",
@@ -445,6 +539,10 @@ def check(sandbox):
         lambda: balancer.servers_up("ready") == 3 == balancer.servers_up("alive"),
     )
     client = Client(balancer.port)
+    wait_until(
+        "each node to report the leader",
+        lambda: sorted(map(leader_gauges, nodes)) == [[b"1", b"0"]] * 4 + [[b"1", b"1"]],
+    )
 
     check_endpoints(sandbox, client, nodes[:3])
     check_request_ids(sandbox, balancer, client, nodes)
@@ -478,7 +576,7 @@ def check(sandbox):
 
     with Load(balancer.port) as load:
         for node in nodes:
-            node.stop()
+            stop_gracefully(balancer, node)
             if node in nodes[::2]:
                 # As with containers, the address disappears with the node, and HAProxy assumes that
                 # it is up when it reappears.
@@ -495,6 +593,7 @@ def check(sandbox):
             )
     load.expect(sandbox, "rolling restart, with three nodes temporarily removed from DNS")
     check_program_runs_once(sandbox, balancer, nodes)
+    check_frozen_node(sandbox, balancer, client, nodes)
 
     leader = client.request("GET", "/age/Ada").headers["Hearth-Leader"]
     [killed] = [node for node in nodes if node.name == leader]
@@ -526,8 +625,9 @@ def check(sandbox):
         "HAProxy to count the aborted responses", lambda: sum(map(balancer.metric, families)) > 0
     )
 
-    # Leave two of five nodes running, which is not a quorum.
-    survivors = [node for node in nodes if node is not killed][:2]
+    # Leave the leader and one follower running, which is not a quorum.
+    leader = client.request("GET", "/age/Ada").headers["Hearth-Leader"]
+    survivors = sorted(set(nodes) - {killed}, key=lambda node: node.name == leader)[-2:]
     for node in nodes:
         if node is not killed and node not in survivors:
             node.kill()
@@ -543,6 +643,9 @@ def check(sandbox):
     sandbox.passed(
         "without a quorum, compute and local reads succeed, and other requests get no_leader"
     )
+    for node in survivors:
+        wait_until(f"{node.name} to report no leader", lambda: leader_gauges(node) == [b"0", b"0"])
+    check_resent_writes(sandbox, balancer, dns, survivors[0])
 
     for node in survivors:
         node.kill()

@@ -78,6 +78,12 @@ def write_and_read(proxy, number):
     ensure_equal("value", value, proxy.expect(200, "GET", f"/v1/kv/{key}").body)
 
 
+def runs_program(proxy):
+    connection = proxy.open("GET", "/local_program")
+    connection.sock.settimeout(2)
+    return connection.getresponse().status == 200
+
+
 def failover(sandbox, cluster, proxies):
     node = cluster.leader()
     cluster.kill(node)
@@ -101,6 +107,13 @@ def failover(sandbox, cluster, proxies):
         wait_until(f"{proxy.name} to avoid n{node}",
                    lambda: {proxy.serving_node() for _ in range(30)} == others)
     sandbox.passed("a restarted node is used, and Caddy and Traefik avoid an unready node")
+
+    for other in set(NODES) - {node}:
+        cluster.processes[other].send_signal(signal.SIGSTOP)
+    for proxy in (proxy for proxy in proxies if proxy.name != "nginx"):
+        wait_until(f"{proxy.name} to avoid frozen nodes",
+                   lambda: all(runs_program(proxy) for _ in range(20)))
+    sandbox.passed("Caddy and Traefik avoid frozen nodes")
 
     for other in set(NODES) - {node}:
         cluster.kill(other)

@@ -136,6 +136,10 @@ class LossyRelay(socketserver.ThreadingTCPServer):
         super().__init__(split(self.address), None)
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
+    def closes_at(self, data):
+        """Lets a subclass close the connection instead of forwarding `data`."""
+        return False
+
     def finish_request(self, proxy, _):
         lost = None
         try:
@@ -143,7 +147,7 @@ class LossyRelay(socketserver.ThreadingTCPServer):
                 while True:
                     source = select.select([proxy, node], [], [])[0][0]
                     data = source.recv(65536)
-                    if not data or (lost and source is node):
+                    if not data or (lost and source is node) or self.closes_at(data):
                         return
                     if source is proxy and (match := re.search(rb"lose-[\w-]+", data)):
                         lost = match[0].decode()
