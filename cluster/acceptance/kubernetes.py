@@ -51,12 +51,16 @@ def hearth(pod, arguments):
     return shell(f"kubectl exec hearth-{pod} -- hearth --no-discovery {arguments}")
 
 
-def follow(heading, replacements=()):
-    """Runs the first commands in a section of the guide."""
+def follow(heading, replacements=(), status=0):
+    """Runs the first commands in a section of the guide. As in a terminal, a failure ends nothing."""
     script = GUIDE.split(f"\n## {heading}\n")[1].split("```sh\n")[1].split("```")[0]
     for old, new in [("s3://backups/prod", "/backups"), *replacements]:
         script = script.replace(old, new)
-    shell(script)
+    shell(f"set +e\n{script}", status)
+
+
+def member_ids():
+    return {it["id"] for it in json.loads(hearth(0, "-o json cluster status"))["members"]}
 
 
 def writes(outcome="ok"):
@@ -85,16 +89,20 @@ class Release:
         pathlib.Path("test.json").write_text(json.dumps({
             "image": IMAGE,
             "nodeSelector": machine["metadata"]["labels"],
-            "resources": {"requests": {"cpu": "10m", "memory": "64Mi"}},
+            "resources": {"requests": {"memory": "64Mi"}, "limits": {"cpu": 2}},
+            "compute": {"resources": {"limits": {"cpu": 2}}},
+            "serviceAccount": {"create": True},
+            "podSecurityContext": {"runAsUser": 1000650000, "runAsGroup": None, "fsGroup": 1000650000},
             "storage": {"size": "1Gi"},
             "backups": {"existingClaim": "backups"},
             "env": {"HEARTH_COMPUTE_CPU_POOL": 0},
         }))
+        shell("kubectl create quota all --hard requests.cpu=99,limits.cpu=99,limits.memory=99Gi")
         follow("Install", [("--wait", "--wait --values test.json")])
         self.credentials = get("secret/hearth-credentials")["data"]
         pod = get("pod/hearth-test")["spec"]
         pod["containers"][0].update(command=["sh", "-c", WRITER], args=[])
-        create("Pod", "writer", {**pod, "terminationGracePeriodSeconds": 0})
+        create("Pod", "writer", {**pod, "activeDeadlineSeconds": None})
         follow("Schedule backups", [("interval=1h", "interval=10s")])
 
     def verify(self):
@@ -123,8 +131,18 @@ class Release:
         self.replicas = 5
 
     def scale_down(self):
-        follow("Scale down")
+        # The members must leave by themselves, as they do under `kubectl apply`.
+        follow("Scale down", [("--wait", "--wait --no-hooks")])
+        shell("kubectl wait pod/hearth-3 pod/hearth-4 --for=delete --timeout=5m")
         self.replicas = 3
+
+    def scale_to_one(self):
+        """Stops a majority, just after a lookup that a DNS cache may keep."""
+        shell("kubectl exec hearth-0 -- getent hosts hearth-leaving hearth-leaving-next", status=2)
+        shell(f"{UPGRADE} --wait --no-hooks --set replicas=1")
+        shell("kubectl wait pod/hearth-{1..4} --for=delete --timeout=5m")
+        ensure_equal("the members", 1, len(member_ids()))
+        shell(f"{UPGRADE} --wait --set replicas={self.replicas}")
 
     def change_setting(self):
         follow("Upgrade or change a setting")
@@ -134,6 +152,20 @@ class Release:
         for setting in "HEARTH_HISTORY_RETENTION=soon", "HEARTH_HISTORY_RETENTON=2h":
             shell(f"{UPGRADE} --set env.{setting}", status=1)
         ensure_equal("the template", revision, get("statefulset/hearth")["status"]["updateRevision"])
+
+    def refuse_upgrade(self):
+        before = member_ids()
+        revision = json.loads(shell("helm history hearth -o json"))
+        revision = next(it["revision"] for it in revision if it["status"] == "deployed")
+        shell(f"{UPGRADE} --set replicas=1,storage.size=2Gi", status=1)
+        shell(f"helm rollback hearth {revision} --wait")
+        ensure_equal("the member IDs", before, member_ids())
+
+    def mistype_procedures(self):
+        before = get("statefulset/hearth")["metadata"]["uid"]
+        follow("Restore from the newest backup", [("/backups", "/backups/absent")], status=1)
+        follow("Recover from quorum loss", [("cluster/kubernetes", "./absent")], status=1)
+        ensure_equal("the StatefulSet", before, get("statefulset/hearth")["metadata"]["uid"])
 
     def add_compute_nodes(self):
         follow("Add compute-only nodes")
@@ -168,6 +200,9 @@ class Release:
         others = [f"hearth-{i}" for i in range(1, self.replicas)]
         shell(f"kubectl delete pvc {' '.join('data-' + it for it in others)} --wait=false")
         shell(f"kubectl delete pod {' '.join(others)}")
+        shell("kubectl wait pod/hearth-0 --for=condition=Ready=false --timeout=5m")
+        health = "kubectl exec writer -- hearth --endpoints https://hearth-any:8080 health || true"
+        wait_until("the cause", lambda: "is unhealthy: " in shell(health))
         self.interrupt("Recover from quorum loss", kept)
 
     def restore(self):
@@ -179,7 +214,9 @@ class Release:
         wait_until("two backups", lambda: len(backups() - before) >= 2)
         # Those from before a recovery belong to another cluster.
         shell("kubectl exec hearth-0 -- rm -f " + " ".join(f"/backups/{it}" for it in before))
-        shell("kubectl exec hearth-0 -- hearth backup inspect /backups")
+        shell("kubectl delete pvc --selector app.kubernetes.io/name=hearth --wait=false")
+        shell("kubectl delete pod --selector app.kubernetes.io/name=hearth --now")
+        wait_until("the wait", lambda: "bootstrap is manual" in shell("kubectl logs hearth-0 || true"))
         self.interrupt("Restore from the newest backup", kept)
 
     def interrupt(self, heading, kept):
@@ -193,10 +230,10 @@ class Release:
 def main(seed):
     release = Release(random.Random(seed))
     procedures = [
-        release.scale_up, release.scale_down, release.scale_up, release.scale_down,
+        release.scale_up, release.scale_down, release.scale_up, release.scale_to_one,
         release.change_setting, release.mistype_setting, release.add_compute_nodes,
         release.replace_volume, release.restart_with_pods_down, release.renew_certificate,
-        release.recover_quorum, release.restore,
+        release.recover_quorum, release.restore, release.refuse_upgrade, release.mistype_procedures,
     ]
     release.rng.shuffle(procedures)
     started = time.monotonic()

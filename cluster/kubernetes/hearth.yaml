@@ -6,6 +6,10 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: hearth
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: hearth}
@@ -24,6 +28,10 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: hearth
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
 spec:
   maxUnavailable: 1
   selector:
@@ -33,6 +41,10 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: hearth-lock
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
 data:
   # The bundled local program returns immediately if this file exists.
   very-important.lock: ''
@@ -42,6 +54,10 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: hearth-members
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
 data:
   list: hearth-0=hearth-0.hearth-nodes:7080,hearth-1=hearth-1.hearth-nodes:7080,hearth-2=hearth-2.hearth-nodes:7080
 ---
@@ -49,19 +65,84 @@ apiVersion: v1
 kind: Service
 metadata:
   name: hearth
-  labels: {app.kubernetes.io/name: hearth}
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
 spec:
   selector: {app.kubernetes.io/name: hearth}
   ports:
     - {name: http, port: 8080, targetPort: http}
     - {name: etcd, port: 2379, targetPort: etcd}
 ---
+# Includes unready members. Without a quorum, they still serve compute, local reads and the cause.
+apiVersion: v1
+kind: Service
+metadata:
+  name: hearth-any
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
+spec:
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: hearth}
+  ports: [{name: http, port: 8080, targetPort: http}]
+---
+# Selects a pod beyond `replicas`, for the members' preStop command.
+apiVersion: v1
+kind: Service
+metadata:
+  name: hearth-leaving
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: hearth-3}
+  ports: [{name: peer, port: 7080, targetPort: peer}]
+---
+# Selects a pod beyond `replicas`, for the members' preStop command.
+apiVersion: v1
+kind: Service
+metadata:
+  name: hearth-leaving-next
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: hearth-4}
+  ports: [{name: peer, port: 7080, targetPort: peer}]
+---
+# Selects a pod beyond `replicas`, for the members' preStop command.
+apiVersion: v1
+kind: Service
+metadata:
+  name: hearth-staying
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
+spec:
+  clusterIP: None
+  selector: {statefulset.kubernetes.io/pod-name: hearth-3}
+  ports: [{name: peer, port: 7080, targetPort: peer}]
+---
 # Gives each node a stable DNS name for peer discovery, even before the node is ready.
 apiVersion: v1
 kind: Service
 metadata:
   name: hearth-nodes
-  labels: {app.kubernetes.io/name: hearth, hearth/scrape: hearth}
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
+    hearth/scrape: "hearth"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -75,7 +156,10 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: hearth
-  labels: {app.kubernetes.io/name: hearth}
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
 spec:
   serviceName: hearth-nodes
   replicas: 3
@@ -88,27 +172,40 @@ spec:
     matchLabels: {app.kubernetes.io/name: hearth}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: hearth}
+      labels:
+        app.kubernetes.io/instance: "hearth"
+        app.kubernetes.io/name: "hearth"
+        app.kubernetes.io/part-of: "hearth"
     spec:
       # Must exceed the maximum shutdown time.
-      terminationGracePeriodSeconds: 3650
+      terminationGracePeriodSeconds: 3690
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
-            - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app.kubernetes.io/name: hearth}}}
+          - labelSelector:
+              matchLabels:
+                app.kubernetes.io/name: hearth
+            topologyKey: kubernetes.io/hostname
+      topologySpreadConstraints:
+        - {"labelSelector":{"matchLabels":{"app.kubernetes.io/name":"hearth"}},"maxSkew":1,"topologyKey":"topology.kubernetes.io/zone","whenUnsatisfiable":"ScheduleAnyway"}
+      serviceAccountName: default
       automountServiceAccountToken: false
       enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      securityContext: {"fsGroup":10001,"fsGroupChangePolicy":"OnRootMismatch","runAsGroup":10001,"runAsNonRoot":true,"runAsUser":10001,"seccompProfile":{"type":"RuntimeDefault"}}
       volumes:
         - name: credentials
-          # 288 is mode 0440. The first hook runs before the secret and the ConfigMap exist.
-          secret: {secretName: hearth-credentials, defaultMode: 288, optional: true}
+          secret:
+            secretName: hearth-credentials
+            # 288 is mode 0440. The first hook runs before the secret exists.
+            defaultMode: 288
+            optional: true
+            items:
+              - {key: ca.crt, path: ca.crt}
+              - {key: admin.token, path: admin.token}
+              - {key: server.crt, path: server.crt}
+              - {key: server.key, path: server.key}
+              - {key: peer.secret, path: peer.secret}
+              - {key: tokens.toml, path: tokens.toml}
         - name: tmp
           emptyDir: {sizeLimit: 16Mi}
         - name: lock
@@ -117,10 +214,7 @@ spec:
         - name: hearthd
           image: hearth:local
           imagePullPolicy: IfNotPresent
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             - {name: lock, mountPath: /tmp/very_important_value.lock, subPath: very-important.lock, readOnly: true}
@@ -130,21 +224,19 @@ spec:
             - {name: http, containerPort: 8080}
             - {name: etcd, containerPort: 2379}
             - {name: peer, containerPort: 7080}
-          envFrom:
-            - secretRef: {name: hearth-backup, optional: true}
+          envFrom: [{secretRef: {name: hearth-backup, optional: true}}]
           env:
             - {name: HEARTH_ENDPOINTS, value: "https://localhost:8080"}
             - {name: HEARTH_CA, value: /etc/hearth-credentials/ca.crt}
-            - {name: HEARTH_TOKEN_FILE, value: /etc/hearth-credentials/admin.token}
             - {name: HEARTH_HTTP_LISTEN, value: '0.0.0.0:8080'}
             - {name: HEARTH_SECURITY_TLS_CERT, value: /etc/hearth-credentials/server.crt}
             - {name: HEARTH_SECURITY_TLS_KEY, value: /etc/hearth-credentials/server.key}
             - {name: HEARTH_SECURITY_CLIENT_CA, value: /etc/hearth-credentials/ca.crt}
             - {name: HEARTH_SECURITY_TOKENS, value: /etc/hearth-credentials/tokens.toml}
-            - {name: HEARTH_BOOTSTRAP, value: "manual"}
             - {name: HEARTH_LOG_FORMAT, value: "json"}
             - {name: HEARTH_SHUTDOWN_DELAY, value: "5s"}
             - {name: HEARTH_STORAGE_DATA_BYTES_MAX, value: "1GiB"}
+            - {name: HEARTH_TOKEN_FILE, value: /etc/hearth-credentials/admin.token}
             - name: HEARTH_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: HEARTH_INITIAL_CLUSTER
@@ -157,6 +249,8 @@ spec:
             - {name: HEARTH_ETCD_LISTEN, value: '0.0.0.0:2379'}
             - {name: HEARTH_PEER_LISTEN, value: '0.0.0.0:7080'}
             - {name: HEARTH_SECURITY_PEER_SECRET, value: /etc/hearth-credentials/peer.secret}
+            # Otherwise the loss of all volumes would give an empty cluster, whose backups would be the newest.
+            - {name: HEARTH_BOOTSTRAP, value: manual}
             # Scaling down keeps the volumes, which a later pod of the same name gets.
             - {name: HEARTH_CLUSTER_REJOIN_IF_REMOVED, value: 'true'}
             - {name: HEARTH_SHUTDOWN_QUORUM_TIMEOUT, value: 3600s}
@@ -172,6 +266,73 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 2
           resources: {"limits":{"memory":"4Gi"},"requests":{"cpu":"250m","memory":"1Gi"}}
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    # shellcheck shell=sh
+                    # Runs before a member stops, and removes it from the cluster if the StatefulSet is scaling down.
+                    # A terminating pod gets no update of a ConfigMap, so Services tell. NAME-leaving resolves to the first
+                    # surplus pod, and NAME-leaving-next to the second, in case the first is down. NAME-staying resolves to the
+                    # first only while it is ready, which shows that Kubernetes has refused the change.
+                    name=${HEARTH_NAME%-*} own=${HEARTH_NAME##*-}
+                    export HEARTH_NO_DISCOVERY=true HEARTH_OUTPUT=table
+                    address() { entry=$(getent hosts "$1") && echo "${entry%% *}"; }
+                    # Takes a Service and the position of its pod among the surplus ones. Sets `replicas`.
+                    is_surplus() {
+                      selected=$(address "$name-$1") || return
+                      for replicas in 1 3 5; do
+                        [ $replicas -le "$own" ] && [ "$(address "$name-$((replicas + $2)).$name-nodes")" = "$selected" ] && return
+                      done
+                    }
+                    # The pod stops anyway, so both risks are accepted. A change that loses the quorum is still refused.
+                    remove() { hearth cluster remove "$@" --force even-voters || hearth cluster remove "$@" --force quorum; }
+                    [ "$own" -gt 0 ] || exit 0
+                    # The Service has changed only just before the StatefulSet.
+                    sleep 5
+                    # CoreDNS may cache an earlier answer for 30 s. Scaling to 1 or 3 can stop a majority, so the first
+                    # surplus pod of those sizes outwaits the cache, and then removes the members that have missed the change.
+                    case $own in 1 | 3) seconds=30 ;; *) seconds=0 ;; esac
+                    until [ $seconds = 0 ] || is_surplus leaving 0; do
+                      sleep 1
+                      seconds=$((seconds - 1))
+                    done
+                    attempts=30
+                    while [ $attempts -gt 0 ] && { is_surplus leaving 0 || is_surplus leaving-next 1; }; do
+                      status=$(hearth --timeout 5s status)
+                      # The highest member leaves first, so that the pod behind the Service stays until the end.
+                      for last in 6 5 4 3 2 1 0; do
+                        case $status in *"$name-$last  "*) break ;; esac
+                      done
+                      down=
+                      for i in 1 2 3 4 5 6; do
+                        case $status in *"$name-$i is unreachable"*) [ $i -lt "$replicas" ] || down=$i ;; esac
+                      done
+                      case $status in
+                        *'NO LONGER A MEMBER'*) break ;;
+                        # The others may need this vote when they return. The grace period ends the wait.
+                        *'QUORUM LOST'*) ;;
+                        '') attempts=$((attempts - 1)) ;;
+                        *)
+                          [ "$last" -ge "$own" ] || break
+                          if address "$name-staying"; then
+                            # This is only a restart, unless DNS is behind.
+                            attempts=$((attempts - 1))
+                          elif [ "$down" ]; then
+                            # It cannot leave by itself, and the quorum would depend on it once others have left.
+                            remove "$name-$down" --yes
+                          elif [ "$last" = "$own" ]; then
+                            remove "$name-$last" --yes && break
+                          elif remove "$name-$last" --dry-run; then
+                            # A member that could leave but stays is not stopping: Kubernetes has refused the change.
+                            attempts=$((attempts - 1))
+                          fi ;;
+                      esac
+                      sleep 1
+                    done
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

@@ -1,12 +1,18 @@
-# See docs/how-to/deploy-on-kubernetes.md. The release's name is the name of every object.
+# See docs/how-to/deploy-on-kubernetes.md.
+
+# NAME, with which the name of every object starts, is the release's name. In a subchart it is
+# RELEASE-hearth, or RELEASE-ALIAS. Never change it after the installation: the volumes are named after it.
+fullnameOverride: ''
+# Makes it RELEASE-nameOverride.
+nameOverride: ''
 
 # hearthd, or an application that is built on the crate `hearth` and installed in that image.
 image: hearth:local
 imagePullPolicy: IfNotPresent
-# Names of secrets.
+# Names of secrets, in addition to global.imagePullSecrets.
 imagePullSecrets: []
 
-# An application's own listener, behind the Service RELEASE-app. Leave it disabled for hearthd, and for
+# An application's own listener, behind the Service NAME-app. Leave it disabled for hearthd, and for
 # an application with a single address.
 app:
   enabled: false
@@ -29,6 +35,8 @@ resources:
 storage:
   size: 20Gi
   className: ''
+  labels: {}
+  annotations: {}
 
 # Variables for every node; see docs/reference/configuration.md. null removes one. Names, addresses,
 # credentials and backups follow from the other values, and cannot be set here.
@@ -37,8 +45,8 @@ env:
   HEARTH_STORAGE_DATA_BYTES_MAX: 1GiB
   # Gives the Service time to stop routing requests to a pod. At most 10s.
   HEARTH_SHUTDOWN_DELAY: 5s
-# A secret with further variables, such as the credentials for S3. By default, it is RELEASE-backup
-# if that exists.
+# A secret with further variables for the members, such as the credentials for S3. By default, it is
+# NAME-backup if that exists.
 envSecret: ''
 
 credentials:
@@ -60,12 +68,20 @@ restore:
   # A backup, or a directory whose newest backup is used. It applies only if all volumes are empty.
   from: ''
 
-# Nodes without data, behind the Service RELEASE-compute.
+# Nodes without data, behind the Service NAME-compute.
 compute:
   replicas: 0
   resources:
     requests: {cpu: 250m, memory: 128Mi}
     limits: {memory: 1Gi}
+  # A secret with further variables.
+  envSecret: ''
+
+# The short-lived pods of Helm's hooks and of `helm test`. NAME-bootstrap has a member's resources.
+hooks:
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {cpu: 500m, memory: 512Mi}
 
 # These need the Prometheus Operator.
 monitoring:
@@ -77,7 +93,52 @@ monitoring:
 
 # Whether the members are `required` or `preferred` to run on different machines.
 spread: preferred
-nodeSelector: {}
-tolerations: []
+# Members and compute-only nodes are spread separately, unless a constraint has a labelSelector.
+topologySpreadConstraints:
+  - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
+# Added to `spread`. Pods other than members get only nodeAffinity.
+affinity: {}
 # Time for which a stopping member keeps running while the quorum depends on it.
 quorumTimeoutSeconds: 3600
+
+# For every pod.
+nodeSelector: {}
+tolerations: []
+priorityClassName: ''
+podLabels: {}
+podAnnotations: {}
+# Where the platform assigns the IDs, as OpenShift does, set all three to null.
+podSecurityContext:
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  runAsNonRoot: true
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+serviceAccount:
+  # By default, the chart creates the account only if it has annotations.
+  # create: true
+  # By default, NAME if the chart creates it, and otherwise the namespace's default account.
+  name: ''
+  annotations: {}
+  # Hearth itself does not use the Kubernetes API.
+  automount: false
+
+# For every node.
+extraVolumes: []
+extraVolumeMounts: []
+
+# For every object, except the claims that the StatefulSet creates; see `storage`.
+commonLabels: {}
+commonAnnotations: {}
+# The Service NAME.
+service:
+  annotations: {}
+networkPolicy:
+  enabled: true
+podDisruptionBudget:
+  enabled: true

@@ -1,10 +1,10 @@
 {{- define "hearth.secret" -}}
-{{ .Values.credentials.existingSecret | default (print .Release.Name "-credentials") }}
+{{ .Values.credentials.existingSecret | default (print (include "hearth.name" .) "-credentials") }}
 {{- end }}
 
 {{/* The value of initial_cluster. */}}
 {{- define "hearth.members" -}}
-{{- $name := .Release.Name }}
+{{- $name := include "hearth.name" . }}
 {{- range $i := until (int .Values.replicas) }}
 {{- if $i }},{{ end }}{{ $name }}-{{ $i }}={{ $name }}-{{ $i }}.{{ $name }}-nodes:7080
 {{- end }}
@@ -12,77 +12,162 @@
 
 {{/* The HTTP addresses of the members, separated by commas. */}}
 {{- define "hearth.endpoints" -}}
-{{- $name := .Release.Name }}
+{{- $name := include "hearth.name" . }}
 {{- range $i := until (int .Values.replicas) }}
 {{- if $i }},{{ end }}https://{{ $name }}-{{ $i }}.{{ $name }}-nodes:8080
 {{- end }}
 {{- end }}
 
-{{/* The fields that all pods share, which meet the `restricted` Pod Security Standard. */}}
+{{/* The labels and annotations of a pod. Takes (list ROOT SUFFIX ANNOTATIONS). */}}
+{{- define "hearth.podMetadata" -}}
+{{- $root := first . }}
+{{- $labels := dict "app.kubernetes.io/name" (print (include "hearth.name" $root) (index . 1)) }}
+{{- $annotations := merge (last .) ($root.Values.podAnnotations | default dict) }}
+{{- include "hearth.labelsAndAnnotations" (list $root (merge $labels ($root.Values.podLabels | default dict)) $annotations) }}
+{{- end }}
+
+{{- define "hearth.createsAccount" -}}
+{{ if dig "create" .Values.serviceAccount.annotations .Values.serviceAccount }}true{{ end }}
+{{- end }}
+
+{{- define "hearth.account" -}}
+{{ .Values.serviceAccount.name | default (empty (include "hearth.createsAccount" .) | ternary "default" (include "hearth.name" .)) }}
+{{- end }}
+
+{{/* Not empty if the release has yet to create the account, so that its first hooks need their own. */}}
+{{- define "hearth.lacksAccount" -}}
+{{- $isInRelease := or (include "hearth.createsAccount" .) (and .Values.serviceAccount.name (not .Chart.IsRoot)) }}
+{{- if and $isInRelease (not (lookup "v1" "ServiceAccount" .Release.Namespace (include "hearth.account" .))) }}true{{ end }}
+{{- end }}
+
+{{/* The fields that all pods share. */}}
 {{- define "hearth.pod" -}}
-automountServiceAccountToken: false
+automountServiceAccountToken: {{ .Values.serviceAccount.automount }}
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
-{{- with .Values.imagePullSecrets }}
+securityContext: {{ toJson .Values.podSecurityContext }}
+{{- with concat (.Values.imagePullSecrets | default list) ((.Values.global).imagePullSecrets | default list) }}
 imagePullSecrets:
   {{- range . }}
-  - name: {{ . }}
+  - {{ kindIs "string" . | ternary (dict "name" .) . | toJson }}
   {{- end }}
 {{- end }}
-{{- with .Values.nodeSelector }}
-nodeSelector: {{ toJson . }}
+{{- range $field, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" }}
+{{- if $value }}
+{{ $field }}: {{ toJson $value }}
 {{- end }}
-{{- with .Values.tolerations }}
-tolerations: {{ toJson . }}
 {{- end }}
-volumes:
-  - name: credentials
-    # 288 is mode 0440. The first hook runs before the secret and the ConfigMap exist.
-    secret: {secretName: {{ include "hearth.secret" . }}, defaultMode: 288, optional: true}
-  - name: tmp
-    emptyDir: {sizeLimit: 16Mi}
-  - name: lock
-    configMap: {name: {{ .Release.Name }}-lock, optional: true}
-  {{- with .Values.app.tlsSecret }}
-  - name: app-tls
-    secret: {secretName: {{ . }}, defaultMode: 288}
+{{- end }}
+
+{{/* Takes (list ROOT NAME). A constraint without a selector applies to the pods of that name. */}}
+{{- define "hearth.topologySpread" -}}
+{{- $defaults := dict "maxSkew" 1 "whenUnsatisfiable" "DoNotSchedule" "labelSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" (last .))) -}}
+topologySpreadConstraints:
+  {{- range (first .).Values.topologySpreadConstraints }}
+  - {{ merge (deepCopy .) (hasKey . "labelSelector" | ternary (omit $defaults "labelSelector") $defaults) | toJson }}
   {{- end }}
 {{- end }}
 
-{{/* The fields that all containers share. Mounts may follow. */}}
+{{/* The fields that all containers share. */}}
 {{- define "hearth.container" -}}
 image: {{ .Values.image }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+securityContext: {{ toJson .Values.securityContext }}
+{{- end }}
+
+{{/* The volume with ca.crt and the named files of the secret. Takes (list ROOT FILE...). */}}
+{{- define "hearth.credentials" -}}
+- name: credentials
+  secret:
+    secretName: {{ include "hearth.secret" (first .) }}
+    # 288 is mode 0440. The first hook runs before the secret exists.
+    defaultMode: 288
+    optional: true
+    items:
+      {{- range prepend (rest .) "ca.crt" }}
+      - {key: {{ . }}, path: {{ . }}}
+      {{- end }}
+{{- end }}
+
+{{/* The volumes of every node. Takes (list ROOT FILE...), with further files of the secret. */}}
+{{- define "hearth.nodeVolumes" -}}
+{{- $root := first . -}}
+volumes:
+  {{- include "hearth.credentials" (concat . (list "server.crt" "server.key" "peer.secret" "tokens.toml")) | nindent 2 }}
+  - name: tmp
+    emptyDir: {sizeLimit: 16Mi}
+  - name: lock
+    configMap: {name: {{ include "hearth.name" $root }}-lock, optional: true}
+  {{- with and $root.Values.app.enabled $root.Values.app.tls $root.Values.app.tlsSecret }}
+  - name: app-tls
+    secret: {secretName: {{ . }}, defaultMode: 288}
+  {{- end }}
+  {{- range $root.Values.extraVolumes }}
+  - {{ toJson . }}
+  {{- end }}
+{{- end }}
+
+{{- define "hearth.nodeMounts" -}}
 volumeMounts:
   - {name: tmp, mountPath: /tmp}
   - {name: lock, mountPath: /tmp/very_important_value.lock, subPath: very-important.lock, readOnly: true}
   - {name: credentials, mountPath: /etc/hearth-credentials, readOnly: true}
-  {{- if .Values.app.tlsSecret }}
+  {{- if and .Values.app.enabled .Values.app.tls .Values.app.tlsSecret }}
   - {name: app-tls, mountPath: /etc/hearth-app, readOnly: true}
+  {{- end }}
+  {{- range .Values.extraVolumeMounts }}
+  - {{ toJson . }}
   {{- end }}
 {{- end }}
 
-{{/* The variables with which the CLI needs no flags. Takes the endpoints. */}}
+{{/* The start of a hook's pod. Takes (list ROOT SUFFIX EVENTS WEIGHT). */}}
+{{- define "hearth.hook" -}}
+{{- $root := first . }}
+{{- $name := include "hearth.name" $root }}
+{{- $events := index . 2 }}
+{{- $annotations := dict "helm.sh/hook" $events "helm.sh/hook-weight" (last .) "helm.sh/hook-output-log-policy" "hook-failed" }}
+{{- /* `helm test --logs` needs the pod afterwards. */}}
+{{- $_ := set $annotations "helm.sh/hook-delete-policy" (eq $events "test" | ternary "before-hook-creation" "before-hook-creation,hook-succeeded") -}}
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ $name }}{{ index . 1 }}
+  {{- include "hearth.podMetadata" (list $root "-hook" $annotations) | nindent 2 }}
+spec:
+  restartPolicy: Never
+  terminationGracePeriodSeconds: 0
+  activeDeadlineSeconds: 240
+  {{- if and (hasPrefix "pre-" $events) (include "hearth.lacksAccount" $root) }}
+  serviceAccountName: {{ $name }}-hook
+  {{- else }}
+  serviceAccountName: {{ include "hearth.account" $root }}
+  {{- end }}
+  affinity: {{ pick ($root.Values.affinity | default dict) "nodeAffinity" | toJson }}
+  {{- include "hearth.pod" $root | nindent 2 }}
+{{- end }}
+
+{{/* The rest of a hook's pod that runs the CLI, up to its command. */}}
+{{- define "hearth.client" -}}
+volumes:
+  {{- include "hearth.credentials" (list . "admin.token") | nindent 2 }}
+containers:
+  - name: hearth
+    {{- include "hearth.container" . | nindent 4 }}
+    volumeMounts: [{name: credentials, mountPath: /etc/hearth-credentials, readOnly: true}]
+    env:
+      {{- include "hearth.cliEnv" (printf "https://%s.%s.svc:8080" (include "hearth.name" .) .Release.Namespace) | nindent 6 }}
+      - {name: HEARTH_TOKEN_FILE, value: /etc/hearth-credentials/admin.token}
+      - {name: HEARTH_NO_DISCOVERY, value: 'true'}
+    resources: {{ toJson .Values.hooks.resources }}
+{{- end }}
+
+{{/* The variables with which the CLI reaches a node. Takes the endpoints. */}}
 {{- define "hearth.cliEnv" -}}
 - {name: HEARTH_ENDPOINTS, value: {{ quote . }}}
 - {name: HEARTH_CA, value: /etc/hearth-credentials/ca.crt}
-- {name: HEARTH_TOKEN_FILE, value: /etc/hearth-credentials/admin.token}
 {{- end }}
 
 {{/* The variables of every node. Further ones may follow. */}}
 {{- define "hearth.nodeEnv" -}}
-envFrom:
-  - secretRef: {name: {{ .Values.envSecret | default (print .Release.Name "-backup") }}, optional: {{ not .Values.envSecret }}}
 env:
   {{- include "hearth.cliEnv" "https://localhost:8080" | nindent 2 }}
   - {name: HEARTH_HTTP_LISTEN, value: '0.0.0.0:8080'}
@@ -100,11 +185,9 @@ env:
   - {name: HEARTH_APP_INSECURE, value: 'true'}
   {{- end }}
   {{- end }}
-  {{- range $name, $value := .Values.env }}
-  {{- /* The integers of a values file are floats, which would be printed with an exponent. */}}
-  {{- if kindIs "float64" $value }}{{ $value = int64 $value }}{{ end }}
+  {{- range $name, $value := omit (.Values.env | default dict) "HEARTH_BOOTSTRAP" }}
   {{- if not (kindIs "invalid" $value) }}
-  - {name: {{ $name }}, value: {{ quote $value }}}
+  - {name: {{ $name }}, value: {{ include "hearth.string" $value }}}
   {{- end }}
   {{- end }}
 {{- end }}
@@ -113,16 +196,14 @@ env:
 {{- define "hearth.memberEnv" -}}
 - name: POD_NAMESPACE
   valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-- {name: HEARTH_PEER_ADVERTISE, value: '$(HEARTH_NAME).{{ .Release.Name }}-nodes:7080'}
-- {name: HEARTH_HTTP_ADVERTISE, value: '$(HEARTH_NAME).{{ .Release.Name }}-nodes.$(POD_NAMESPACE).svc:8080'}
-- {name: HEARTH_ETCD_ADVERTISE, value: '$(HEARTH_NAME).{{ .Release.Name }}-nodes.$(POD_NAMESPACE).svc:2379'}
+- {name: HEARTH_PEER_ADVERTISE, value: '$(HEARTH_NAME).{{ include "hearth.name" . }}-nodes:7080'}
+- {name: HEARTH_HTTP_ADVERTISE, value: '$(HEARTH_NAME).{{ include "hearth.name" . }}-nodes.$(POD_NAMESPACE).svc:8080'}
+- {name: HEARTH_ETCD_ADVERTISE, value: '$(HEARTH_NAME).{{ include "hearth.name" . }}-nodes.$(POD_NAMESPACE).svc:2379'}
 - {name: HEARTH_ETCD_LISTEN, value: '0.0.0.0:2379'}
 - {name: HEARTH_PEER_LISTEN, value: '0.0.0.0:7080'}
 - {name: HEARTH_SECURITY_PEER_SECRET, value: /etc/hearth-credentials/peer.secret}
-{{- if not .Values.env.HEARTH_BOOTSTRAP }}
-- name: HEARTH_BOOTSTRAP
-  valueFrom: {configMapKeyRef: {name: {{ .Release.Name }}-bootstrap, key: policy, optional: true}}
-{{- end }}
+# Otherwise the loss of all volumes would give an empty cluster, whose backups would be the newest.
+- {name: HEARTH_BOOTSTRAP, value: manual}
 # Scaling down keeps the volumes, which a later pod of the same name gets.
 - {name: HEARTH_CLUSTER_REJOIN_IF_REMOVED, value: 'true'}
 - {name: HEARTH_SHUTDOWN_QUORUM_TIMEOUT, value: {{ int .Values.quorumTimeoutSeconds }}s}
@@ -136,6 +217,10 @@ env:
 {{- with .Values.restore.from }}
 - {name: HEARTH_BOOTSTRAP_BACKUP, value: {{ quote . }}}
 {{- end }}
+{{- end }}
+
+{{- define "hearth.envSecret" -}}
+{{ .Values.envSecret | default (print (include "hearth.name" .) "-backup") }}
 {{- end }}
 
 {{- define "hearth.probes" -}}

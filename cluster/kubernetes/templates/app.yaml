@@ -2,12 +2,9 @@
 # Only the application's routes, so this Service may be exposed.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ .Release.Name }}-app
-  labels: {app.kubernetes.io/name: {{ .Release.Name }}}
-  annotations: {{ toJson .Values.app.annotations }}
+{{ include "hearth.metadata" (list . "-app" dict .Values.app.annotations) }}
 spec:
-  selector: {app.kubernetes.io/name: {{ .Release.Name }}}
+  selector: {app.kubernetes.io/name: {{ include "hearth.name" . }}}
   ports:
     - {name: app, port: {{ int .Values.app.port }}, targetPort: app}
   {{- with .Values.app.service }}

@@ -1,40 +1,45 @@
 {{- /*
-Empty pods create a cluster only until it has been healthy once. Otherwise the loss of all volumes would
-give an empty cluster, whose backups would then be the newest. As hooks, these escape a rollback.
+`helm install` runs `hearth cluster bootstrap` on the first member's volume, before any member starts. The
+permission is then a file on that volume, so nothing has to revoke it. Without these hooks, the pods wait.
 */}}
-{{- $name := print .Release.Name "-bootstrap" }}
-{{- $policy := dig "data" "policy" "" (lookup "v1" "ConfigMap" .Release.Namespace $name) }}
-{{- if and (not .Values.env.HEARTH_BOOTSTRAP) (or .Release.IsInstall (ne $policy "manual")) }}
+{{- $name := include "hearth.name" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $isNew := and (include "hearth.hasHooks" .) (not .Values.restore.from) (not (.Values.env).HEARTH_BOOTSTRAP) }}
+{{- $isNew = and $isNew (not (lookup "v1" "ConfigMap" $namespace (print $name "-members"))) }}
+{{- range untilStep 1 7 1 }}
+{{- $isNew = and $isNew (not (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name .))) }}
+{{- end }}
+{{- /* An upgrade counts only if it repeats an installation that failed in its hooks. */}}
+{{- if and $isNew .Release.IsUpgrade }}
+{{- range untilStep 1 (int .Release.Revision) 1 }}
+{{- $revision := lookup "v1" "Secret" $namespace (printf "sh.helm.release.v1.%s.v%d" $.Release.Name .) }}
+{{- $isNew = and $isNew (eq (dig "metadata" "labels" "status" "" $revision) "failed") }}
+{{- end }}
+{{- end }}
+{{- if $isNew }}
+{{- $hasClaim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) }}
+{{- if not $hasClaim }}
+# The StatefulSet uses this claim. Helm's default policy would delete an existing one.
 apiVersion: v1
-kind: ConfigMap
+kind: PersistentVolumeClaim
 metadata:
-  name: {{ $name }}
-  annotations: {helm.sh/hook: pre-install}
-data: {policy: auto}
+  name: data-{{ $name }}-0
+  {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-weight" "1" "helm.sh/hook-delete-policy" "hook-failed" }}
+  {{- include "hearth.labelsAndAnnotations" (list . .Values.storage.labels (merge $hook (.Values.storage.annotations | default dict))) | nindent 2 }}
+{{ include "hearth.claim" . }}
+{{- end }}
 ---
-apiVersion: v1
-kind: Pod
-metadata:
-  name: {{ $name }}
-  annotations:
-    helm.sh/hook: post-install,post-upgrade
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-spec:
-  restartPolicy: Never
-  terminationGracePeriodSeconds: 0
-  {{- include "hearth.pod" . | nindent 2 }}
+{{ include "hearth.hook" (list . "-bootstrap" "pre-install,pre-upgrade" "2") }}
+  volumes: [{name: data, persistentVolumeClaim: {claimName: data-{{ $name }}-0}}]
   containers:
-    - name: wait
+    - name: bootstrap
       {{- include "hearth.container" . | nindent 6 }}
-      env:
-        {{- include "hearth.cliEnv" (include "hearth.endpoints" .) | nindent 8 }}
-      resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 256Mi}}
-      command: [sh, -c, 'until hearth health; do sleep 1; done']
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: {{ $name }}
-  annotations: {helm.sh/hook: 'post-install,post-upgrade', helm.sh/hook-weight: '1'}
-data: {policy: manual}
+      volumeMounts: [{name: data, mountPath: /data}]
+      # This pod may decide where the volume is, so a member must fit there.
+      resources: {{ toJson .Values.resources }}
+      {{- with (.Values.env).HEARTH_DATA_DIR }}
+      env: [{name: HEARTH_DATA_DIR, value: {{ quote . }}}]
+      {{- end }}
+      # The command refuses a volume that has a cluster from an earlier installation.
+      command: [sh, -c, 'hearth cluster bootstrap{{ if $hasClaim }} || true{{ end }}']
 {{- end }}

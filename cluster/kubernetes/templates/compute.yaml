@@ -1,10 +1,8 @@
 {{- if .Values.compute.replicas }}
-{{- $name := print .Release.Name "-compute" }}
+{{- $name := print (include "hearth.name" .) "-compute" }}
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}
-  labels: {app.kubernetes.io/name: {{ $name }}, hearth/scrape: {{ .Release.Name }}}
+{{ include "hearth.metadata" (list . "-compute" (dict "app.kubernetes.io/name" $name "hearth/scrape" (include "hearth.name" .))) }}
 spec:
   selector: {app.kubernetes.io/name: {{ $name }}}
   ports:
@@ -15,22 +13,28 @@ spec:
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata:
-  name: {{ $name }}
-  labels: {app.kubernetes.io/name: {{ $name }}}
+{{ include "hearth.metadata" (list . "-compute" (dict "app.kubernetes.io/name" $name)) }}
 spec:
   replicas: {{ int .Values.compute.replicas }}
   selector:
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: {{ $name }}}
+      {{- include "hearth.podMetadata" (list . "-compute" dict) | nindent 6 }}
     spec:
       terminationGracePeriodSeconds: 50
       {{- include "hearth.pod" . | nindent 6 }}
+      serviceAccountName: {{ include "hearth.account" . }}
+      affinity: {{ pick (.Values.affinity | default dict) "nodeAffinity" | toJson }}
+      {{- include "hearth.topologySpread" (list . $name) | nindent 6 }}
+      {{- include "hearth.nodeVolumes" (list .) | nindent 6 }}
       containers:
         - name: hearthd
           {{- include "hearth.container" . | nindent 10 }}
+          {{- include "hearth.nodeMounts" . | nindent 10 }}
+          {{- with .Values.compute.envSecret }}
+          envFrom: [{secretRef: {name: {{ . }}}}]
+          {{- end }}
           ports:
             - {name: http, containerPort: 8080}
             {{- if .Values.app.enabled }}
@@ -42,7 +46,7 @@ spec:
             - {name: HEARTH_COMPUTE_ONLY, value: 'true'}
             # The node follows the cluster's users and API tokens. The list is fixed, so that scaling
             # restarts no pod.
-            - {name: HEARTH_JOIN, value: {{ printf "%[1]s-0.%[1]s-nodes:7080,%[1]s-1.%[1]s-nodes:7080,%[1]s-2.%[1]s-nodes:7080" .Release.Name | quote }}}
+            - {name: HEARTH_JOIN, value: {{ printf "%[1]s-0.%[1]s-nodes:7080,%[1]s-1.%[1]s-nodes:7080,%[1]s-2.%[1]s-nodes:7080" (include "hearth.name" .) | quote }}}
             - {name: HEARTH_SECURITY_PEER_SECRET, value: /etc/hearth-credentials/peer.secret}
           {{- include "hearth.probes" . | nindent 10 }}
           resources: {{ toJson .Values.compute.resources }}

@@ -15,7 +15,7 @@ hash = "{{ print (repeat 64 "\\") $bytes | sha256sum }}"
 {{ end }}
 
 {{- if not .Values.credentials.existingSecret }}
-{{- $name := .Release.Name }}
+{{- $name := include "hearth.name" . }}
 {{- $namespace := .Release.Namespace }}
 {{- $old := lookup "v1" "Secret" $namespace (include "hearth.secret" .) }}
 {{- $data := $old.data | default dict }}
@@ -44,7 +44,7 @@ hash = "{{ print (repeat 64 "\\") $bytes | sha256sum }}"
 {{- end }}
 
 {{- /* The names of all seven possible members, so that scaling needs no new certificate. */}}
-{{- $services := list $name (print $name "-compute") (print $name "-nodes") }}
+{{- $services := list $name (print $name "-any") (print $name "-compute") (print $name "-nodes") }}
 {{- if .Values.app.enabled }}
 {{- $services = append $services (print $name "-app") }}
 {{- end }}
@@ -68,20 +68,20 @@ hash = "{{ print (repeat 64 "\\") $bytes | sha256sum }}"
 # Both secrets outlive the release, as the volumes do.
 apiVersion: v1
 kind: Secret
-metadata:
-  name: {{ include "hearth.secret" . }}
-  annotations:
-    helm.sh/resource-policy: keep
-    hearth/issued: {{ quote $issued }}
-    hearth/names: {{ quote $digest }}
+{{ include "hearth.metadata" (list . "-credentials" dict (dict "helm.sh/resource-policy" "keep" "hearth/issued" $issued "hearth/names" $digest)) }}
+{{- if not (include "hearth.hasHooks" .) }}
+# Each rendering has new credentials, which must not replace those of a running cluster.
+immutable: true
+{{- end }}
 data: {{ toJson $data }}
 ---
 # No pod mounts this one.
 apiVersion: v1
 kind: Secret
-metadata:
-  name: {{ $name }}-ca
-  annotations: {helm.sh/resource-policy: keep}
+{{ include "hearth.metadata" (list . "-ca" dict (dict "helm.sh/resource-policy" "keep")) }}
+{{- if not (include "hearth.hasHooks" .) }}
+immutable: true
+{{- end }}
 data:
   ca.crt: {{ b64enc $ca.Cert }}
   ca.key: {{ b64enc $ca.Key }}

@@ -1,6 +1,12 @@
-{{- $name := .Release.Name }}
-{{- if gt (len $name) 40 }}
-{{- fail (printf "the release name has %d characters, but the limit is 40. Choose a shorter one" (len $name)) }}
+{{- $name := include "hearth.name" . }}
+{{- /* Only a StatefulSet from the chart of 0.4.0 lacks the label. */}}
+{{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- if and (eq (dig "spec" "serviceName" "" $old) (print .Release.Name "-nodes")) (not (dig "metadata" "labels" "app.kubernetes.io/instance" "" $old)) }}
+{{- if ne $name .Release.Name }}
+{{- fail (printf "the StatefulSet %[1]s would become %[2]s, with new volumes. Set this chart's fullnameOverride to %[1]s" .Release.Name $name) }}
+{{- else if gt (int $old.spec.replicas) (int .Values.replicas) }}
+{{- fail (printf "the pods of the previous chart cannot leave the cluster. Upgrade with replicas=%v, and then scale down" $old.spec.replicas) }}
+{{- end }}
 {{- end }}
 {{- range list .Values.backups.directory .Values.restore.from }}
 {{- if and (hasPrefix "/" .) (not $.Values.backups.existingClaim) }}
@@ -9,21 +15,40 @@
 {{- end }}
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}
-  labels: {app.kubernetes.io/name: {{ $name }}}
+{{ include "hearth.metadata" (list . "" dict .Values.service.annotations) }}
 spec:
   selector: {app.kubernetes.io/name: {{ $name }}}
   ports:
     - {name: http, port: 8080, targetPort: http}
     - {name: etcd, port: 2379, targetPort: etcd}
 ---
+# Includes unready members. Without a quorum, they still serve compute, local reads and the cause.
+apiVersion: v1
+kind: Service
+{{ include "hearth.metadata" (list . "-any") }}
+spec:
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: {{ $name }}}
+  ports: [{name: http, port: 8080, targetPort: http}]
+{{- range $suffix, $offset := dict "-leaving" 0 "-leaving-next" 1 "-staying" 0 }}
+---
+# Selects a pod beyond `replicas`, for the members' preStop command.
+apiVersion: v1
+kind: Service
+{{ include "hearth.metadata" (list $ $suffix) }}
+spec:
+  clusterIP: None
+  {{- if ne $suffix "-staying" }}
+  publishNotReadyAddresses: true
+  {{- end }}
+  selector: {statefulset.kubernetes.io/pod-name: {{ $name }}-{{ add $.Values.replicas $offset }}}
+  ports: [{name: peer, port: 7080, targetPort: peer}]
+{{- end }}
+---
 # Gives each node a stable DNS name for peer discovery, even before the node is ready.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}-nodes
-  labels: {app.kubernetes.io/name: {{ $name }}, hearth/scrape: {{ $name }}}
+{{ include "hearth.metadata" (list . "-nodes" (dict "hearth/scrape" $name)) }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -32,22 +57,31 @@ spec:
     - {name: http, port: 8080, targetPort: http}
     - {name: etcd, port: 2379, targetPort: etcd}
     - {name: peer, port: 7080, targetPort: peer}
+{{- if include "hearth.createsAccount" . }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ include "hearth.account" . }}
+  {{- include "hearth.labelsAndAnnotations" (list . dict .Values.serviceAccount.annotations) | nindent 2 }}
+{{- end }}
+{{- if .Values.podDisruptionBudget.enabled }}
 ---
 # Drains evict one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata:
-  name: {{ $name }}
+{{ include "hearth.metadata" (list . "") }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
+{{- end }}
+{{- if .Values.networkPolicy.enabled }}
 ---
 # Only members and compute-only nodes can reach the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata:
-  name: {{ $name }}
+{{ include "hearth.metadata" (list . "") }}
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
@@ -60,11 +94,11 @@ spec:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: {{ $name }}-compute}
       ports: [{port: peer}]
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ $name }}-lock
+{{ include "hearth.metadata" (list . "-lock") }}
 data:
   # The bundled local program returns immediately if this file exists.
   very-important.lock: ''
@@ -72,16 +106,13 @@ data:
 # Outside the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ $name }}-members
+{{ include "hearth.metadata" (list . "-members") }}
 data:
   list: {{ include "hearth.members" . }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ $name }}
-  labels: {app.kubernetes.io/name: {{ $name }}}
+{{ include "hearth.metadata" (list . "") }}
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ int .Values.replicas }}
@@ -94,16 +125,20 @@ spec:
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: {{ $name }}}
+      {{- include "hearth.podMetadata" (list . "" dict) | nindent 6 }}
     spec:
       # Must exceed the maximum shutdown time.
-      terminationGracePeriodSeconds: {{ add .Values.quorumTimeoutSeconds 50 }}
-      {{- $term := printf "{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app.kubernetes.io/name: %s}}}" $name }}
-      affinity:
-        podAntiAffinity:
-          {{ .Values.spread }}DuringSchedulingIgnoredDuringExecution:
-            - {{ eq .Values.spread "required" | ternary $term (printf "{weight: 100, podAffinityTerm: %s}" $term) }}
+      terminationGracePeriodSeconds: {{ add .Values.quorumTimeoutSeconds 90 }}
+      {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" $name)) }}
+      {{- $term = eq .Values.spread "required" | ternary $term (dict "weight" 100 "podAffinityTerm" $term) }}
+      {{- $rule := print .Values.spread "DuringSchedulingIgnoredDuringExecution" }}
+      {{- $affinity := .Values.affinity | default dict | deepCopy }}
+      {{- $terms := append (dig "podAntiAffinity" $rule list $affinity) $term }}
+      affinity: {{- mergeOverwrite $affinity (dict "podAntiAffinity" (dict $rule $terms)) | toYaml | nindent 8 }}
+      {{- include "hearth.topologySpread" (list . $name) | nindent 6 }}
+      serviceAccountName: {{ include "hearth.account" . }}
       {{- include "hearth.pod" . | nindent 6 }}
+      {{- include "hearth.nodeVolumes" (list . "admin.token") | nindent 6 }}
         {{- with .Values.backups.existingClaim }}
         - name: backups
           persistentVolumeClaim: {claimName: {{ . }}}
@@ -111,6 +146,7 @@ spec:
       containers:
         - name: hearthd
           {{- include "hearth.container" . | nindent 10 }}
+          {{- include "hearth.nodeMounts" . | nindent 10 }}
             - {name: data, mountPath: /data}
             {{- if .Values.backups.existingClaim }}
             - {name: backups, mountPath: /backups}
@@ -122,7 +158,9 @@ spec:
             {{- end }}
             - {name: etcd, containerPort: 2379}
             - {name: peer, containerPort: 7080}
+          envFrom: [{secretRef: {name: {{ include "hearth.envSecret" . }}, optional: {{ not .Values.envSecret }}}}]
           {{- include "hearth.nodeEnv" . | trim | nindent 10 }}
+            - {name: HEARTH_TOKEN_FILE, value: /etc/hearth-credentials/admin.token}
             - name: HEARTH_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: HEARTH_INITIAL_CLUSTER
@@ -130,16 +168,25 @@ spec:
             {{- include "hearth.memberEnv" . | nindent 12 }}
           {{- include "hearth.probes" . | nindent 10 }}
           resources: {{ toJson .Values.resources }}
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    {{- .Files.Get "leave.sh" | trim | nindent 20 }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
       metadata:
         name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
-        storageClassName: {{ . }}
+        {{- range $field, $value := pick .Values.storage "labels" "annotations" }}
+        {{- if $value }}
+        {{ $field }}:
+          {{- range $key, $text := $value }}
+          {{ $key }}: {{ include "hearth.string" $text }}
+          {{- end }}
         {{- end }}
-        resources:
-          requests:
-            storage: {{ .Values.storage.size }}
+        {{- end }}
+      {{- include "hearth.claim" . | nindent 6 }}

@@ -1,29 +1,40 @@
-{{- $name := .Release.Name }}
-# Runs before any change. A mistyped image or setting fails here, and so reaches no member. Members
-# beyond `replicas` are removed, because a deleted pod would still count as a voter.
+{{- $name := include "hearth.name" . }}
+{{- $events := "pre-install,pre-upgrade" }}
+{{- if include "hearth.hasHooks" . }}
+{{- if include "hearth.lacksAccount" . }}
 apiVersion: v1
-kind: Pod
-metadata:
-  name: {{ $name }}-prepare
-  annotations:
-    helm.sh/hook: pre-install,pre-upgrade,pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-output-log-policy: hook-failed
-spec:
-  restartPolicy: Never
-  activeDeadlineSeconds: 240
-  {{- include "hearth.pod" . | nindent 2 }}
-    - {name: scratch, emptyDir: {}}
+kind: ServiceAccount
+{{ include "hearth.metadata" (list . "-hook" dict (dict "helm.sh/hook" $events "helm.sh/hook-weight" "-1" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded")) }}
+{{- end }}
+{{- /* A parent chart creates its objects after this hook, which would wait for them in vain. */}}
+{{- $isComplete := true }}
+{{- $needs := list (list "Secret" .Values.envSecret) (list "Secret" .Values.app.tlsSecret) }}
+{{- range .Values.extraVolumes }}
+{{- $needs = concat $needs (list (list "Secret" (.secret).secretName) (list "ConfigMap" (.configMap).name) (list "PersistentVolumeClaim" (.persistentVolumeClaim).claimName)) }}
+{{- end }}
+{{- range $needs }}
+{{- if and (not $.Chart.IsRoot) (last .) (not (lookup "v1" (first .) $.Release.Namespace (last .))) }}
+{{- $isComplete = false }}
+{{- end }}
+{{- end }}
+{{- if $isComplete }}
+---
+# Changes nothing. A mistyped image or setting fails here, instead of stopping the first member.
+{{ include "hearth.hook" (list . "-prepare" $events "0") }}
+  {{- include "hearth.nodeVolumes" (list .) | nindent 2 }}
+    - {name: scratch, emptyDir: {sizeLimit: 16Mi}}
   containers:
     - name: prepare
       {{- include "hearth.container" . | nindent 6 }}
+      {{- include "hearth.nodeMounts" . | nindent 6 }}
         - {name: scratch, mountPath: /data, subPath: data}
         - {name: scratch, mountPath: /backups, subPath: backups}
+      envFrom: [{secretRef: {name: {{ include "hearth.envSecret" . }}, optional: {{ not .Values.envSecret }}}}]
       {{- include "hearth.nodeEnv" . | trim | nindent 6 }}
         - {name: HEARTH_NAME, value: {{ $name }}-0}
         - {name: HEARTH_INITIAL_CLUSTER, value: {{ include "hearth.members" . | quote }}}
         {{- include "hearth.memberEnv" . | nindent 8 }}
-      resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: {{ dig "limits" "memory" "4Gi" .Values.resources }}}}
+      resources: {{ toJson .Values.hooks.resources }}
       command: [sh, -c]
       args:
         - |
@@ -39,24 +50,8 @@ spec:
             {{- end }}
           fi
           report=$(hearthd --check-config 2>&1) || { echo "$report"; exit 1; }
-          for name in {{ keys .Values.env | sortAlpha | join " " }}; do
+          for name in {{ keys (.Values.env | default dict) | sortAlpha | join " " }}; do
             case $report in *"$name: unknown variable"*) echo "$report"; exit 1 ;; esac
           done
-          export HEARTH_ENDPOINTS={{ include "hearth.endpoints" . }}
-          for attempt in 1 2 3 4 5 6 7 8; do
-            members=$(hearth --output json --timeout 5s cluster status) left=
-            for i in {{ untilStep 6 (sub .Values.replicas 1 | int) -1 | join " " }}; do
-              case $members in
-                # The removal is refused if it would endanger the quorum.
-                *'"name":"{{ $name }}-'$i'"'*)
-                  hearth cluster remove {{ $name }}-$i --yes --force even-voters || left="$left {{ $name }}-$i" ;;
-                *'"members":'*) ;;
-                # A cluster that is down can be changed, but not scaled down.
-                *) ! getent hosts {{ $name }}-$i.{{ $name }}-nodes || left="$left {{ $name }}-$i" ;;
-              esac
-            done
-            [ -n "$left" ] || exit 0
-            sleep 2
-          done
-          echo "cannot remove$left. Repair the other members first, or keep the number of replicas" >&2
-          exit 1
+{{- end }}
+{{- end }}

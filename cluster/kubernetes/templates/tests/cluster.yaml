@@ -1,21 +1,7 @@
-{{- $name := .Release.Name }}
-apiVersion: v1
-kind: Pod
-metadata:
-  name: {{ $name }}-test
-  annotations:
-    helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation
-spec:
-  restartPolicy: Never
-  {{- include "hearth.pod" . | nindent 2 }}
-  containers:
-    - name: test
-      {{- include "hearth.container" . | nindent 6 }}
-      env:
-        {{- include "hearth.cliEnv" (printf "https://%s.%s.svc:8080" $name .Release.Namespace) | nindent 8 }}
-        - {name: HEARTH_NO_DISCOVERY, value: 'true'}
-      resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 256Mi}}
+{{- $name := include "hearth.name" . }}
+{{- if include "hearth.hasHooks" . }}
+{{ include "hearth.hook" (list . "-test" "test" "0") }}
+  {{- include "hearth.client" . | nindent 2 }}
       command: [sh, -exc]
       args:
         - |
@@ -34,3 +20,4 @@ spec:
           {{- end }}
           unset HEARTH_TOKEN_FILE
           case $(hearth kv get helm-test 2>&1) in *401*) ;; *) exit 1 ;; esac
+{{- end }}
