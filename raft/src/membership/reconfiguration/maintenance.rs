@@ -8,6 +8,7 @@ use std::time::Duration;
 use hearth_state::types::member::MemberRole;
 use hearth_state::types::member_change_error::ChangeError;
 use hearth_state::types::raft::Membership;
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use crate::consensus::election_gate::ElectionBlocker;
@@ -161,6 +162,8 @@ impl MembershipManager {
         tokio::spawn(async move {
             match manager.replicate_membership(change_guard, &view, next, deadline).await {
                 Ok(index) => tracing::info!(index, "{message}"),
+                // A stopping node does not retry, and a failure of Raft is reported elsewhere.
+                Err(_) if manager.raft.metrics().borrow_watched().running_state.is_err() => {}
                 Err(error) => tracing::warn!(%error, "{MAINTENANCE_FAILURE}"),
             }
         });
