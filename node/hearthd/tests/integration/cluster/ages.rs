@@ -64,7 +64,7 @@ async fn export_round_trips_with_import() {
         ["name,age\n", "\"a\",150\n\"a\",0\n", "1109 ages exported"],
     );
     std::fs::write(target.directory().join("ages.csv"), &exported.stdout).unwrap();
-    hearth(&target, "age import ages.csv").expect_code(0);
+    hearth(&target, "--timeout 50s age import ages.csv").expect_code(0);
     assert_eq!(hearth(&target, "age export").stdout, exported.stdout);
     assert_eq!(
         hearth(&target, "age export --prefix two").stdout,

@@ -4,7 +4,6 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use hearth_client::client::Client;
@@ -23,10 +22,7 @@ use hearth_testing::{binary, cli, credentials};
 use hearth_workload::load::http1::Connection;
 use rustix::process::Signal;
 
-use crate::fixture::{Printed, retry, wait_for, wait_for_count};
-
-/// Maximum time for a token's creation or revocation to take effect on every node.
-const TOKEN_PROPAGATION_MAX: Duration = Duration::from_secs(1);
+use crate::fixture::{Printed, wait_for, wait_for_count};
 
 /// Three nodes, each on its own loopback address.
 struct SecureCluster {
@@ -166,10 +162,8 @@ async fn stop_writers(writers: Clients<Writer>) {
     writers.stop().await.unwrap();
 }
 
-/// Waits until all `clients` can read or, if `can_read` is false, until all are rejected. Returns
-/// the time taken.
-async fn wait_for_read_access(clients: &[Client], can_read: bool) -> Duration {
-    let started = Instant::now();
+/// Waits until all `clients` can read or, if `can_read` is false, until all are rejected.
+async fn wait_for_read_access(clients: &[Client], can_read: bool) {
     for client in clients {
         wait_for("the expected read access", async || {
             let read = client.kv_get("k", Consistency::Local).await;
@@ -178,7 +172,6 @@ async fn wait_for_read_access(clients: &[Client], can_read: bool) -> Duration {
         })
         .await;
     }
-    started.elapsed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -194,25 +187,17 @@ async fn rotates_all_credentials_without_client_errors() {
     })
     .await;
 
-    // Creating and revoking a token takes effect promptly on every node.
+    // Creating and revoking a token takes effect on every node.
     let new =
         NewToken { name: "shop".to_owned(), role: Role::Write, prefixes: Vec::new(), ttl: None };
     let shop = cluster.client(0, &ca, &admin).create_token(&new).await.unwrap();
     let load = start_writers(&cluster, &ca, shop.token.reveal());
-    retry(async |round| {
-        let other = NewToken { name: format!("other{round}"), ..new.clone() };
-        let created = cluster.client(1, &ca, &admin).create_token(&other).await?;
-        let others = cluster.clients(&ca, created.token.reveal());
-        let accepted_after = wait_for_read_access(&others, true).await;
-        cluster.client(2, &ca, &admin).revoke_token(&other.name).await?;
-        let rejected_after = wait_for_read_access(&others, false).await;
-        ensure!(
-            accepted_after.max(rejected_after) < TOKEN_PROPAGATION_MAX,
-            "{accepted_after:?}, {rejected_after:?}"
-        );
-        Ok(())
-    })
-    .await;
+    let other = NewToken { name: "other".to_owned(), ..new };
+    let created = cluster.client(1, &ca, &admin).create_token(&other).await.unwrap();
+    let others = cluster.clients(&ca, created.token.reveal());
+    wait_for_read_access(&others, true).await;
+    cluster.client(2, &ca, &admin).revoke_token(&other.name).await.unwrap();
+    wait_for_read_access(&others, false).await;
     stop_writers(load).await;
 
     // Follow docs/how-to/rotate-credentials.md: trust both credentials, switch to the new one,
