@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 const LINKS: Table<String> = Table::new("links/");
-/// The clicks of each link. They expire with it.
+/// The clicks of each link. They expire just after it.
 const CLICKS: Table<i64> = Table::new("clicks/");
 /// The links that each client has tried to create in the current minute.
 const ATTEMPTS: Table<i64> = Table::new("attempts/");
@@ -76,7 +76,8 @@ async fn create(
         let is_free = tx.get(LINKS.key(&link.name)).await?.is_none();
         if is_free {
             tx.put(LINKS.key(&link.name), &link.url).ttl(ttl);
-            tx.put(CLICKS.key(&link.name), &0).ttl(ttl);
+            // If the counter expired first, a click would bring it back without a TTL.
+            tx.put(CLICKS.key(&link.name), &0).ttl(ttl.saturating_add(Duration::from_secs(1)));
         }
         Ok(is_free)
     });
@@ -91,9 +92,8 @@ async fn follow(store: Store, Path(name): Path<String>) -> Result<Redirect> {
     store
         .transact(async |tx| {
             let url = tx.get(LINKS.key(&name)).await?.ok_or_else(Error::not_found)?;
-            let clicks = tx.get(CLICKS.key(&name)).await?.ok_or_else(Error::not_found)?;
-            // The counter keeps its TTL.
-            tx.put(CLICKS.key(&name), &(clicks + 1));
+            // Unlike a get and a put, this does not conflict with other clicks. It keeps the TTL.
+            tx.add(CLICKS.key(&name), 1);
             Ok(Redirect::temporary(&url))
         })
         .await

@@ -35,8 +35,8 @@ async fn links_work_on_every_node_until_they_expire() -> Result<(), BoxError> {
     assert_eq!([create(&cluster, 0, "brief", "1"), create(&cluster, 0, "a/b", "1")], [201, 400]);
     assert_eq!([0, 1, 2].map(|node| click(&cluster, node, "a")), [307; 3]);
     wait_until(|| click(&cluster, 2, "brief") == 404).await;
-    let clicks = cluster.store(1).list(CLICKS).await?;
-    assert_eq!(Vec::from_iter(clicks.iter().map(|it| (&*it.name, it.value))), [("a", 3)]);
+    let top = || client().get(cluster.url(1) + "/top").call()?.body_mut().read_to_string();
+    wait_until(|| top().is_ok_and(|top| top == r#"[["a",3]]"#)).await;
     Ok(())
 }
 
