@@ -1,5 +1,7 @@
 //! The KV service. `chaos etcd-differential` compares it with etcd in detail.
 
+use std::time::Duration;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::{TryStreamExt, stream};
@@ -198,8 +200,12 @@ async fn one_revision_deletes_any_number_of_keys() {
     }
     let deleted = clients[0].delete_range(delete_range("0", "a")).await.unwrap();
     assert_eq!((deleted.deleted, deleted.header.unwrap().revision), (104_000, 28));
-    cluster.kill_and_restart(0).await.unwrap();
-    assert_eq!(wait_for("a read", async || clients[0].range(range("0", "a")).await).await.count, 0);
+    cluster.kill(0).unwrap();
+    cluster.spawn(0).unwrap();
+    // The replay takes seconds of one thread's CPU time, which is minutes on a saturated machine.
+    let read = async || clients[0].range(range("0", "a")).await;
+    let response = hearth_testing::wait::until(Duration::from_secs(300), "a read", read).await;
+    assert_eq!(response.unwrap().count, 0);
 }
 
 #[tokio::test]
