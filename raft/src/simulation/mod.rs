@@ -232,7 +232,12 @@ fn same_seed_produces_same_trace() {
     let without_times = |text: String| {
         text.lines().filter(|line| !line.contains("finished in")).collect::<Vec<_>>().join("\n")
     };
-    let traces = [seed, seed].map(|seed| without_times(simulate_in_child(seed).0));
+    let traces = [seed, seed].map(|seed| {
+        // A panic prints its thread's ID, which would look like nondeterminism.
+        let (trace, has_passed) = simulate_in_child(seed);
+        assert!(has_passed, "{trace}\nfailed with {SEED_VAR}={seed}");
+        without_times(trace)
+    });
     let first_difference =
         traces[0].lines().zip(traces[1].lines()).find(|(left, right)| left != right);
     assert!(traces[0] == traces[1], "the traces of {seed} first differ at {first_difference:?}");

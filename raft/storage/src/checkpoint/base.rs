@@ -442,7 +442,9 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
     // that opens the first one. Later opens keep the caller's priority, which matters when a
     // snapshot is loaded on a busy machine.
     static HAS_OPENED: AtomicBool = AtomicBool::new(false);
-    let opened = if HAS_OPENED.load(Ordering::Relaxed) {
+    // Each attempt creates a hash map, which changes the seeds of this thread's later maps and tokio
+    // runtimes. The number of attempts depends on real time, so a simulation uses another thread.
+    let opened = if HAS_OPENED.load(Ordering::Relaxed) && !hearth_state::simulation::is_active() {
         retry_while_locked(open)
     } else {
         background::with_low_priority(|| retry_while_locked(open))
