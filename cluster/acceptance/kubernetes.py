@@ -138,7 +138,7 @@ class Release:
 
     def scale_to_one(self):
         """Stops a majority, just after a lookup that a DNS cache may keep."""
-        shell("kubectl exec hearth-0 -- getent hosts hearth-leaving hearth-leaving-next", status=2)
+        shell("kubectl exec hearth-0 -- getent hosts hearth-leaving-{0..3}", status=2)
         shell(f"{UPGRADE} --wait --no-hooks --set replicas=1")
         shell("kubectl wait pod/hearth-{1..4} --for=delete --timeout=5m")
         ensure_equal("the members", 1, len(member_ids()))

@@ -93,7 +93,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: hearth-leaving
+  name: hearth-leaving-0
   labels:
     app.kubernetes.io/instance: "hearth"
     app.kubernetes.io/name: "hearth"
@@ -108,7 +108,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: hearth-leaving-next
+  name: hearth-leaving-1
   labels:
     app.kubernetes.io/instance: "hearth"
     app.kubernetes.io/name: "hearth"
@@ -117,6 +117,36 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: hearth-4}
+  ports: [{name: peer, port: 7080, targetPort: peer}]
+---
+# Selects a pod beyond `replicas`, for the members' preStop command.
+apiVersion: v1
+kind: Service
+metadata:
+  name: hearth-leaving-2
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: hearth-5}
+  ports: [{name: peer, port: 7080, targetPort: peer}]
+---
+# Selects a pod beyond `replicas`, for the members' preStop command.
+apiVersion: v1
+kind: Service
+metadata:
+  name: hearth-leaving-3
+  labels:
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/name: "hearth"
+    app.kubernetes.io/part-of: "hearth"
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: hearth-6}
   ports: [{name: peer, port: 7080, targetPort: peer}]
 ---
 # Selects a pod beyond `replicas`, for the members' preStop command.
@@ -275,18 +305,21 @@ spec:
                   - |
                     # shellcheck shell=sh
                     # Runs before a member stops, and removes it from the cluster if the StatefulSet is scaling down.
-                    # A terminating pod gets no update of a ConfigMap, so Services tell. NAME-leaving resolves to the first
-                    # surplus pod, and NAME-leaving-next to the second, in case the first is down. NAME-staying resolves to the
-                    # first only while it is ready, which shows that Kubernetes has refused the change.
+                    # A terminating pod gets no update of a ConfigMap, so Services tell. NAME-leaving-0 to -3 resolve to the
+                    # first four surplus pods, of which at most three are down while there is a quorum. NAME-staying resolves to
+                    # the first only while it is ready, which shows that Kubernetes has refused the change.
                     name=${HEARTH_NAME%-*} own=${HEARTH_NAME##*-}
                     export HEARTH_NO_DISCOVERY=true HEARTH_OUTPUT=table
                     address() { entry=$(getent hosts "$1") && echo "${entry%% *}"; }
-                    # Takes a Service and the position of its pod among the surplus ones. Sets `replicas`.
+                    # Takes the positions among the surplus pods to look up. Sets `replicas`.
                     is_surplus() {
-                      selected=$(address "$name-$1") || return
-                      for replicas in 1 3 5; do
-                        [ $replicas -le "$own" ] && [ "$(address "$name-$((replicas + $2)).$name-nodes")" = "$selected" ] && return
+                      for offset; do
+                        selected=$(address "$name-leaving-$offset") || continue
+                        for replicas in 1 3 5; do
+                          [ $replicas -le "$own" ] && [ "$(address "$name-$((replicas + offset)).$name-nodes")" = "$selected" ] && return
+                        done
                       done
+                      return 1
                     }
                     # The pod stops anyway, so both risks are accepted. A change that loses the quorum is still refused.
                     remove() { hearth cluster remove "$@" --force even-voters || hearth cluster remove "$@" --force quorum; }
@@ -296,12 +329,12 @@ spec:
                     # CoreDNS may cache an earlier answer for 30 s. Scaling to 1 or 3 can stop a majority, so the first
                     # surplus pod of those sizes outwaits the cache, and then removes the members that have missed the change.
                     case $own in 1 | 3) seconds=30 ;; *) seconds=0 ;; esac
-                    until [ $seconds = 0 ] || is_surplus leaving 0; do
+                    until [ $seconds = 0 ] || is_surplus 0; do
                       sleep 1
                       seconds=$((seconds - 1))
                     done
                     attempts=30
-                    while [ $attempts -gt 0 ] && { is_surplus leaving 0 || is_surplus leaving-next 1; }; do
+                    while [ $attempts -gt 0 ] && is_surplus 0 1 2 3; do
                       status=$(hearth --timeout 5s status)
                       # The highest member leaves first, so that the pod behind the Service stays until the end.
                       for last in 6 5 4 3 2 1 0; do

@@ -30,7 +30,7 @@ spec:
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: {{ $name }}}
   ports: [{name: http, port: 8080, targetPort: http}]
-{{- range $suffix, $offset := dict "-leaving" 0 "-leaving-next" 1 "-staying" 0 }}
+{{- range $suffix, $offset := dict "-leaving-0" 0 "-leaving-1" 1 "-leaving-2" 2 "-leaving-3" 3 "-staying" 0 }}
 ---
 # Selects a pod beyond `replicas`, for the members' preStop command.
 apiVersion: v1
