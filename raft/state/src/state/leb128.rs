@@ -9,6 +9,7 @@ pub(super) fn append(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Removes a number from the start of `bytes`.
+#[inline]
 pub(super) fn take(bytes: &mut &[u8]) -> Option<u64> {
     let (mut number, mut shift) = (0, 0);
     while let [byte, rest @ ..] = *bytes

@@ -263,6 +263,8 @@ impl Record {
         record
     }
 
+    // Lists in other crates call the accessors several times for each key, and builds have no LTO.
+    #[inline]
     fn packed(&self, field: Packed) -> u64 {
         let mut rest = &self.0.slice[PACKED_START..];
         for _ in 0..field as u8 {
@@ -272,16 +274,19 @@ impl Record {
     }
 
     /// Returns [`Metadata::expires_at_ms`], which is a time or a session.
+    #[inline]
     pub fn expiry(&self) -> Option<NonZeroU64> {
         NonZeroU64::new(self.packed(Packed::Expiry))
     }
 
     /// Returns the revision that created the key.
+    #[inline]
     pub fn created_revision(&self) -> u64 {
         self.revision.wrapping_sub(self.packed(Packed::Age))
     }
 
     /// Returns the number of times the key was written since it was created.
+    #[inline]
     pub fn version(&self) -> u64 {
         self.packed(Packed::Version)
     }
@@ -304,11 +309,13 @@ impl Record {
         RecordV1::from(self).to_indexed_record(encoded_terms)
     }
 
+    #[inline]
     fn is_stored(&self) -> bool {
         self.0.slice[0] >= STORED
     }
 
     /// Returns the value or its reference, and the encoded terms.
+    #[inline]
     fn parts(&self) -> (&[u8], &[u8]) {
         let slice = &self.0.slice;
         let mut rest = &slice[usize::from(slice[1])..];
@@ -321,6 +328,7 @@ impl Record {
         rest.split_at(payload_bytes)
     }
 
+    #[inline]
     fn payload(&self) -> &[u8] {
         self.parts().0
     }
@@ -371,8 +379,9 @@ impl Record {
     }
 
     /// Returns the length of the value.
+    #[inline]
     pub fn value_bytes(&self) -> usize {
-        self.stored_value().map_or(self.payload().len(), |value| value.bytes as usize)
+        self.stored_value().map_or_else(|| self.payload().len(), |value| value.bytes as usize)
     }
 
     /// Returns the value if it is in memory. Otherwise, use
@@ -387,6 +396,7 @@ impl Record {
     }
 
     /// Returns the reference to the value if the value is in the value log.
+    #[inline]
     pub fn stored_value(&self) -> Option<ValueRef> {
         let mut reference = self.is_stored().then(|| self.payload())?;
         Some(ValueRef {
