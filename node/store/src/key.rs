@@ -35,44 +35,25 @@ use crate::{Code, Error, Result, value};
 /// ```
 ///
 /// # Values
-/// Values are stored as JSON. Maps are sorted by key, but a set is an array to serde, so use a
-/// `BTreeSet` if equal values need equal bytes. A write fails with [`Code::InvalidBody`] if the value
+/// Values are stored as JSON. Maps and hash sets are sorted, so equal values have equal bytes.
+/// A write fails with [`Code::InvalidBody`] if the value
 /// would not read back, such as a NaN, `Some(None)` or more than 127 levels of nesting.
 ///
 /// Reading an entry that does not match `T` or `K` fails with [`Code::UnexpectedValue`], and
 /// [`Error::key`] returns its key. [`List::stream`](crate::List::stream) continues after such errors.
 ///
-/// # Unknown fields
-/// A transaction that reads a key and then puts it keeps the stored fields that `T` ignores, at any
-/// depth. An old version of a program therefore does not erase the fields of a new one. To drop
-/// them, use [`Transaction::replace`](crate::Transaction::replace).
+/// # Updates
+/// The top-level fields of a row are its *columns*. A put replaces the row and its TTL, unless its
+/// transaction has read the row. Then it is an *update*, which keeps the TTL, each column that `T` does
+/// not know, and the stored JSON of each column that has not changed. An old version of a program
+/// therefore does not erase the columns of a new one.
 ///
-/// - Unknown fields stay with the JSON object at their path, even if another struct is assigned to
-///   it, or another variant of an enum with `#[serde(tag)]` or `#[serde(untagged)]`.
-/// - They follow a `#[serde(alias)]`, and are dropped with their object if it is removed.
-/// - A string or number that the transaction has not changed keeps its stored form. An unknown variant
-///   that `#[serde(other)]` reads as the fallback is treated like an unknown field, until another
-///   variant is assigned.
-/// - A field that `skip_serializing_if` omits is kept if it contains anything unknown. A
-///   `skip_serializing` field is dropped, as is one that a hand-written `serialize_struct` omits
-///   without calling `skip_field`.
-/// - Serde does not tell these two attributes apart within an omitted field, or in a struct or variant
-///   that is flattened or has a flattened field. There, a `skip_serializing` field may be kept.
-/// - Untagged enums with unknown fields take quadratic time. With several hundred in one value, the put
-///   may fail with [`Code::BodyTooLarge`].
-/// - An element of an array is recognized if it is unchanged, or by a unique field `id`. Without one,
-///   a changed element of a list is taken for the one that had its index, if none was moved or
-///   removed, and its first field and half of all its fields are unchanged. In a tuple, the index
-///   suffices.
+/// A changed column is stored exactly as it was given, like a `jsonb` in PostgreSQL. It loses the
+/// nested fields and variants that `T` does not know, and the process logs a warning. A column that
+/// contains a `#[serde(skip_deserializing)]` field always counts as changed. A value that is not a
+/// JSON object is one column.
 ///
-/// Rather than lose something unknown, the put fails with [`Code::UnexpectedValue`] if:
-///
-/// - Its element has no `id` and is not recognized, and the array has a new one. So give elements an
-///   `id`, or use a map.
-/// - It is all that distinguishes two elements of a set, and the transaction changes them.
-/// - The transaction changes its object to a default that `skip_serializing_if` omits. `None` and an
-///   empty collection count as removal.
-/// - It is a variant that is the key of a map, and the transaction changes the map.
+/// To drop unknown columns, use [`Transaction::replace`](crate::Transaction::replace).
 pub struct Table<T, K = String> {
     prefix: Cow<'static, str>,
     types: PhantomData<fn() -> (T, K)>,

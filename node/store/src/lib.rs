@@ -84,7 +84,8 @@ pub use write::{Add, Delete, Put};
 ///
 /// # Errors
 /// Any call may fail with [`Code::NoLeader`] if no leader is reached in time, with
-/// [`Code::Overloaded`], or with [`Code::Forbidden`] if the principal may not access the key.
+/// [`Code::Overloaded`], or with [`Code::Forbidden`] if the principal may not access the key. Within
+/// the closure of a transaction, every call fails with [`Code::Internal`].
 ///
 /// A write is sent again if the leader fails, and is applied once. Only if an outage outlasts the
 /// request timeout can it fail although it was applied: see [`Error::outcome`]. A write that is

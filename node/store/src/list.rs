@@ -28,14 +28,14 @@ impl Store {
         List::new(self.clone(), rows.into())
     }
 
-    fn entries(
+    pub(crate) fn entries(
         self,
         request: PageRequest,
         limit: usize,
     ) -> impl Stream<Item = Result<Entry<Bytes>>> {
         let entries = async move {
             let request = PageRequest { limit: page_limit(limit), ..request };
-            let page = self.0.list(request.clone()).await?;
+            let page = self.backend()?.list(request.clone()).await?;
             Result::<_>::Ok(continue_list(self, request, page))
         };
         stream::once(entries).try_flatten().take(limit)
@@ -63,7 +63,7 @@ impl Source for Store {
         if request.range.index.is_some() {
             return Box::pin(self.transact(async move |tx| tx.count_range(request.range).await));
         }
-        Box::pin(async move { Ok(self.0.list(request).await?.count) })
+        Box::pin(async move { Ok(self.backend()?.list(request).await?.count) })
     }
 }
 

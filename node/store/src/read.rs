@@ -43,7 +43,7 @@ impl<T: DeserializeOwned + 'static, K: Name> IntoFuture for Get<T, K> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let prefix_bytes = self.key.prefix_bytes;
-            let entry = self.store.0.get(self.key.into_text()?, self.is_local).await?;
+            let entry = self.store.backend()?.get(self.key.into_text()?, self.is_local).await?;
             entry.map(|entry| entry.decode(prefix_bytes)).transpose()
         })
     }
@@ -88,7 +88,7 @@ pub(crate) fn continue_list(
             if request.after.is_none() {
                 return Ok(None);
             }
-            let page = store.0.list(request).await?;
+            let page = store.backend()?.list(request).await?;
             let next = cursor(&page);
             Result::<_>::Ok(Some((stream::iter(page.entries).map(Ok), next)))
         }

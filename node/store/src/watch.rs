@@ -131,7 +131,7 @@ impl<T: DeserializeOwned + Send + 'static, K: Name> IntoFuture for Watch<T, K> {
                 })
             };
             let changes = match (self.has_current, self.after) {
-                (false, after) => self.store.0.watch(prefix, after).await?,
+                (false, after) => self.store.backend()?.watch(prefix, after).await?,
                 (true, None) => open_with_current(self.store, prefix).await?,
                 (true, Some(_)) => return Err(Error::exclusive("with_current and after")),
             };
@@ -142,9 +142,9 @@ impl<T: DeserializeOwned + Send + 'static, K: Name> IntoFuture for Watch<T, K> {
 
 async fn open_with_current(store: Store, prefix: String) -> Result<Changes> {
     let request = first_page(KeyRange::prefix(prefix.clone()));
-    let page = store.0.list(request.clone()).await?;
+    let page = store.backend()?.list(request.clone()).await?;
     let revision = page.revision;
-    let changes = store.0.watch(prefix, Some(revision)).await?;
+    let changes = store.backend()?.watch(prefix, Some(revision)).await?;
     let contents = continue_list(store, request, page).map_ok(Event::Put);
     let events = contents.chain(stream::iter([Ok(Event::Synced { revision })])).chain(changes);
     // After an incomplete list, `Synced` would be false.

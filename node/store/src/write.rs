@@ -10,7 +10,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::backend::{Condition, Expiry, Write, Written};
-use crate::transaction::run::check_outside_closure;
 use crate::value::encode;
 use crate::{Code, Error, Key, Outcome, Result, Store};
 
@@ -18,7 +17,7 @@ impl Store {
     /// Sets a key to a value of up to 1.5 MiB of JSON, and removes any earlier TTL. The result is
     /// the revision of the write, a `u64`.
     ///
-    /// This replaces the whole value. To change a part of it, use [`Store::update`].
+    /// This replaces the whole row. To change a part of it, use [`Store::update`].
     ///
     /// Fails with [`Code::InvalidBody`] if the value would not read back, such as a NaN.
     pub fn put<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> Put
@@ -43,8 +42,7 @@ impl Store {
     }
 
     async fn write(&self, write: Write) -> Result<Written> {
-        check_outside_closure()?;
-        self.0.write(write).await
+        self.backend()?.write(write).await
     }
 
     /// Applies a write of `key`, whose condition must hold.

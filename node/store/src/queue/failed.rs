@@ -17,7 +17,7 @@ impl Store {
         let (store, prefix) = (self.clone(), QueueKeys(queue).failed_prefix());
         let (prefix_bytes, request) = (prefix.len(), first_page(KeyRange::prefix(prefix)));
         let rows = stream::once(async move {
-            let page = store.0.list(request.clone()).await?;
+            let page = store.backend()?.list(request.clone()).await?;
             Result::<_>::Ok(continue_list(store, request, page))
         });
         let jobs = rows.try_flatten().map(move |row| {

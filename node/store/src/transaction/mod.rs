@@ -6,12 +6,14 @@
 
 pub(crate) mod enqueue;
 mod index_scan;
+mod loss;
 mod once;
 pub(crate) mod run;
 mod scan;
 mod snapshot;
 mod write_set;
 
+use std::any::type_name;
 use std::borrow::Borrow;
 use std::fmt;
 use std::time::Duration;
@@ -23,9 +25,11 @@ use serde::de::DeserializeOwned;
 
 use crate::backend::{Expiry, KeyRange};
 use crate::name::bounded;
+use crate::transaction::loss::Loss;
 use crate::transaction::snapshot::Snapshot;
 use crate::transaction::write_set::{Change, WriteSet};
-use crate::value::{decode, encode, keep_unknown_fields};
+use crate::value::update::update;
+use crate::value::{decode, encode};
 use crate::write::ttl_ms;
 use crate::{Bounds, Key, List, Name, Result, Selection, Table, ToName};
 
@@ -48,10 +52,10 @@ impl Transaction {
         key: impl Into<Key<T, K>>,
     ) -> Result<Option<T>> {
         let key = key.into().into_text()?;
-        let Some(json) = self.get_json(&key).await? else { return Ok(None) };
-        let value = decode(&key, &json);
+        let json = self.get_json(&key).await?;
+        let value = json.as_ref().map(|json| decode(&key, json));
         self.writes.lock().record_reads([(key, json)]);
-        value.map(Some)
+        value.transpose()
     }
 
     /// Like [`Store::list`](crate::Store::list). An entry that this transaction has written has the
@@ -63,26 +67,32 @@ impl Transaction {
         List::new(self, rows.into())
     }
 
-    /// Sets a key, which keeps its TTL.
+    /// Sets a key. Like [`Store::put`](crate::Store::put), this replaces the row and its TTL, unless
+    /// the transaction has read the row.
     ///
-    /// If this transaction has read this key, the fields that `T` does not know are kept too. An
-    /// old version of an application then does not erase the fields of a new one.
+    /// After a read, it is an update: it keeps the TTL, the columns that `T` does not know, and those
+    /// that have not changed. See [`Table`](Table#updates).
     pub fn put<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> TransactionPut<'_>
     where
         T: Borrow<V> + Serialize + DeserializeOwned,
         V: Serialize + ?Sized,
     {
         let key = key.into();
-        let old = self.writes.lock().read_value(key.as_str());
-        let json = encode::<T, V>(value).and_then(|json| match old {
-            Some(old) => keep_unknown_fields::<T>(&old, json),
-            None => Ok(json),
+        let Some(stored) = self.writes.lock().read_value(key.as_str()) else {
+            return self.replace(key, value);
+        };
+        let json = update::<T, V>(&stored, value).map(|update| {
+            if let Some(column) = update.lossy_column {
+                let loss = Loss { key: key.to_string(), column, type_name: type_name::<T>() };
+                self.writes.lock().loss.get_or_insert(loss);
+            }
+            update.json
         });
         self.put_json(key.into_text(), json)
     }
 
-    /// Like [`Transaction::put`], but drops the fields that `T` does not know. Use it to remove a
-    /// field once no running version of the application needs it.
+    /// Like [`Transaction::put`], but an update keeps only the TTL. Use it to remove a column once no
+    /// running version of the application needs it.
     pub fn replace<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> TransactionPut<'_>
     where
         T: Borrow<V> + DeserializeOwned,
@@ -132,8 +142,14 @@ impl Transaction {
     }
 
     fn put_json(&self, key: Result<String>, json: Result<Bytes>) -> TransactionPut<'_> {
-        self.write(|writes| writes.push(key.clone()?, Change::Put(json?, Expiry::Keep)));
-        TransactionPut { tx: self, key: key.unwrap_or_default() }
+        let mut previous_expiry = Expiry::Keep;
+        self.write(|writes| {
+            let key = key.clone()?;
+            previous_expiry = writes.expiry(&key);
+            let expiry = if writes.has_read(&key) { previous_expiry } else { Expiry::Never };
+            writes.push(key, Change::Put(json?, expiry))
+        });
+        TransactionPut { tx: self, key: key.unwrap_or_default(), previous_expiry }
     }
 
     fn write(&self, write: impl FnOnce(&mut WriteSet) -> Result<()>) {
@@ -153,6 +169,8 @@ impl fmt::Debug for Transaction {
 pub struct TransactionPut<'a> {
     tx: &'a Transaction,
     key: String,
+    /// The expiry of the key before this put.
+    previous_expiry: Expiry,
 }
 
 impl TransactionPut<'_> {
@@ -162,7 +180,12 @@ impl TransactionPut<'_> {
             .write(|writes| ttl_ms(ttl).map(|ms| writes.set_expiry(&self.key, Expiry::TtlMs(ms))));
     }
 
-    /// Removes the key's TTL.
+    /// Keeps the time at which the key expires, even if the transaction has not read the key.
+    pub fn keep_ttl(self) {
+        self.tx.writes.lock().set_expiry(&self.key, self.previous_expiry);
+    }
+
+    /// Removes the key's TTL, even if the transaction has read the key.
     pub fn no_ttl(self) {
         self.tx.writes.lock().set_expiry(&self.key, Expiry::Never);
     }

@@ -1,14 +1,15 @@
 //! Runs the closure of a transaction until an attempt is valid.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backend::Progress;
+use crate::backend::{Backend, Progress};
 use crate::transaction::Transaction;
 use crate::transaction::snapshot::Snapshot;
-use crate::{Code, Error, Key, Result, Store};
+use crate::{Code, Error, Key, Outcome, Result, Store};
 
 /// Maximum time for one run of a closure. Its snapshot keeps overwritten values in memory.
 const RUN_TIME_MAX: Duration = Duration::from_secs(5);
@@ -21,14 +22,19 @@ tokio::task_local! {
     static IN_CLOSURE: ();
 }
 
-/// Fails within a closure, where a write would be repeated by every attempt, and never rolled back.
-pub(crate) fn check_outside_closure() -> Result<()> {
-    let detail = "the closure of a transaction cannot write through a Store, or begin another \
-        transaction. Use its argument instead";
-    IN_CLOSURE.try_with(|()| Err(Error::new(Code::Internal, detail))).unwrap_or(Ok(()))
-}
-
 impl Store {
+    /// Returns the backend, except within a closure. There a read would escape the detection of
+    /// conflicts, and a write would be repeated by every attempt and never rolled back.
+    pub(crate) fn backend(&self) -> Result<&Arc<dyn Backend>> {
+        if IN_CLOSURE.try_with(|()| ()).is_err() {
+            return Ok(&self.0);
+        }
+        let detail = "a Store was used within the closure of a transaction, where its calls would \
+            not be part of that transaction. Use the closure's argument `tx` instead, and give \
+            helper functions the argument `tx: &Transaction`";
+        Err(Error::new(Code::Internal, detail))
+    }
+
     /// Runs `body` as a strictly serializable transaction: as if it ran alone in the cluster, at one
     /// moment during this call. Its writes are applied atomically if it returns `Ok`, and discarded
     /// if it returns an error.
@@ -63,7 +69,7 @@ impl Store {
     ///
     /// After a conflict, `body` runs again, and it may be cancelled at any `await`. It must therefore
     /// have no effect outside the transaction. A closure that writes nothing has no conflicts and
-    /// adds no log entry.
+    /// adds no log entry. Every call on a `Store` fails within it.
     ///
     /// Each run uses a clone of `body`, so it cannot change outer variables, and what it moves must
     /// be `Clone`.
@@ -111,7 +117,7 @@ impl Store {
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
         E: From<Error>,
     {
-        check_outside_closure()?;
+        let backend = self.backend()?;
         let mut progress = Progress {
             started: Instant::now(),
             conflicts: 0,
@@ -121,7 +127,7 @@ impl Store {
         };
         let mut deadline = None;
         loop {
-            let snapshot = Snapshot::new(self.0.clone().begin(progress.clone()).await?);
+            let snapshot = Snapshot::new(Arc::clone(backend).begin(progress.clone()).await?);
             let (tx, started) = (Transaction { snapshot, writes: <_>::default() }, Instant::now());
             let result = tokio::select! {
                 biased;
@@ -153,11 +159,20 @@ impl Transaction {
         let Self { snapshot, writes } = self;
         let mut writes = writes.into_inner();
         let enqueued = std::mem::take(&mut writes.enqueued);
+        let loss = writes.loss.take();
         match writes.into_operations() {
             Ok(operations)
                 if should_commit && (!operations.is_empty() || snapshot.has_once_record()) =>
             {
-                snapshot.commit(operations, enqueued).await
+                let result = snapshot.commit(operations, enqueued).await;
+                let may_have_committed = match &result {
+                    Ok(is_committed) => *is_committed,
+                    Err(error) => error.outcome() == Outcome::Unknown,
+                };
+                if let Some(loss) = loss.filter(|_| may_have_committed) {
+                    loss.warn();
+                }
+                result
             }
             Ok(_) => snapshot.validate().await,
             Err(error) => match snapshot.validate().await? {

@@ -90,7 +90,8 @@ impl Source for &Transaction {
             let has_values = request.projection == Projection::Entries;
             let entries = self.scan_range(request, limit).await?;
             if has_values {
-                let values = entries.iter().map(|entry| (entry.name.clone(), entry.value.clone()));
+                let values =
+                    entries.iter().map(|entry| (entry.name.clone(), Some(entry.value.clone())));
                 self.writes.lock().record_reads(values);
             }
             Ok(entries)

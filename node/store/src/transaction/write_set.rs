@@ -10,6 +10,7 @@ use hearth_api::limits::{
 };
 
 use crate::backend::{self, Expiry, KeyRange, Operation};
+use crate::transaction::loss::Loss;
 use crate::{Code, Entry, Error, Result};
 
 /// The combined effect of the writes of one key.
@@ -54,8 +55,10 @@ pub(super) struct WriteSet {
     value_bytes: usize,
     /// The keys whose only change is an enqueue.
     pub(super) enqueued: BTreeSet<String>,
-    /// The values that the closure has read, whose unknown fields a put keeps.
-    read_values: HashMap<String, Bytes>,
+    /// The keys that the closure has read, with their values. A put of one is an update.
+    read_values: HashMap<String, Option<Bytes>>,
+    /// The first update that drops something which its type does not know.
+    pub(super) loss: Option<Loss>,
     /// The first invalid write, which fails the transaction.
     error: Option<Error>,
 }
@@ -90,15 +93,31 @@ impl WriteSet {
         })
     }
 
-    pub(super) fn record_reads(&mut self, values: impl IntoIterator<Item = (String, Bytes)>) {
+    pub(super) fn record_reads(
+        &mut self,
+        values: impl IntoIterator<Item = (String, Option<Bytes>)>,
+    ) {
         self.read_values.extend(values);
+    }
+
+    pub(super) fn has_read(&self, key: &str) -> bool {
+        self.read_values.contains_key(key)
+    }
+
+    /// Returns the expiry of `key` after the writes so far.
+    pub(super) fn expiry(&self, key: &str) -> Expiry {
+        match self.change(key) {
+            Some(Change::Put(_, expiry)) => expiry,
+            Some(Change::Delete) => Expiry::Never,
+            Some(Change::Add(_)) | None => Expiry::Keep,
+        }
     }
 
     /// Returns the current value of `key`, if the closure has read the key.
     pub(super) fn read_value(&self, key: &str) -> Option<Bytes> {
         let read = self.read_values.get(key)?;
         match self.change(key) {
-            None => Some(read.clone()),
+            None => read.clone(),
             Some(Change::Put(value, _)) => Some(value),
             Some(Change::Delete | Change::Add(_)) => None,
         }
@@ -110,8 +129,6 @@ impl WriteSet {
 
         self.check()?;
         let change = match (self.change(&key), change) {
-            (Some(Put(_, expiry)), Put(value, Expiry::Keep)) => Put(value, expiry),
-            (Some(Delete), Put(value, Expiry::Keep)) => Put(value, Expiry::Never),
             (Some(Put(value, expiry)), Add(by)) => Put(add(&key, Some(&value), by)?, expiry),
             (Some(Delete), Add(by)) => Put(add(&key, None, by)?, Expiry::Never),
             (Some(Add(earlier)), Add(by)) => Add(checked_sum(&key, earlier, by)?),

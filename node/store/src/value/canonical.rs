@@ -1,4 +1,5 @@
-//! An adapter for the serializer of `serde_json` that sorts maps, and detects what JSON would lose.
+//! An adapter for the serializer of `serde_json` that sorts maps and hash sets, and detects what JSON
+//! would lose.
 //!
 //! Converting to `serde_json::Value` would not do: it turns NaN into null, merges duplicate keys,
 //! widens `f32`, refuses large integers, and sorts only without the feature `preserve_order`.
@@ -8,33 +9,41 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::mem;
 
-use serde::ser::{self, Error, Serialize, Serializer};
+use serde::ser::{self, Error, Serialize, SerializeSeq as _, Serializer};
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::DEPTH_MAX;
 
-/// The field that [`encode_marked`] adds to a struct.
+/// The field that [`encode_marked`] adds to a struct. It is `true` if `flatten` hides which of
+/// the struct's fields are omitted.
 pub(super) const STRUCT_MARK: &str = "\0struct";
 
-pub(super) struct Encoded {
+pub(crate) struct Encoded {
     pub json: String,
     /// The number of values such as `Some(None)`, which have the same JSON as `None`.
     pub nulls_in_some: usize,
+    /// Whether the value contains a struct with a flattened field.
+    pub has_flatten: bool,
 }
 
-pub(super) fn encode<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<Encoded> {
-    let nulls_in_some = &Cell::new(0);
-    let context = Context { depth: 0, is_in_some: false, is_marking: false, nulls_in_some };
-    let json = serde_json::to_string(&Canonical(value, context))?;
-    Ok(Encoded { json, nulls_in_some: nulls_in_some.get() })
+pub(crate) fn encode<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<Encoded> {
+    let totals = Totals::default();
+    let json = serde_json::to_string(&Canonical(value, Context::new(&totals)))?;
+    let nulls_in_some = totals.nulls_in_some.get();
+    Ok(Encoded { json, nulls_in_some, has_flatten: totals.has_flatten.get() })
 }
 
-/// Also writes a null for each field that `skip_serializing_if` omits, and [`STRUCT_MARK`] in each
-/// object for which serde reports such fields. With `flatten` it does not.
-pub(super) fn encode_marked<V: Serialize>(value: &V) -> serde_json::Result<String> {
-    let nulls_in_some = &Cell::new(0);
-    let context = Context { depth: 0, is_in_some: false, is_marking: true, nulls_in_some };
-    serde_json::to_string(&Canonical(value, context))
+/// Also writes [`STRUCT_MARK`] in each struct, and a null for each field that `skip_serializing_if`
+/// omits.
+pub(super) fn encode_marked<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<String> {
+    let totals = Totals::default();
+    serde_json::to_string(&Canonical(value, Context { is_marking: true, ..Context::new(&totals) }))
+}
+
+#[derive(Default)]
+struct Totals {
+    nulls_in_some: Cell<usize>,
+    has_flatten: Cell<bool>,
 }
 
 #[derive(Clone, Copy)]
@@ -42,10 +51,16 @@ struct Context<'a> {
     depth: usize,
     is_in_some: bool,
     is_marking: bool,
-    nulls_in_some: &'a Cell<usize>,
+    /// Whether this is within a flattened variant.
+    is_buffered: bool,
+    totals: &'a Totals,
 }
 
-impl Context<'_> {
+impl<'a> Context<'a> {
+    fn new(totals: &'a Totals) -> Self {
+        Self { depth: 0, is_in_some: false, is_marking: false, is_buffered: false, totals }
+    }
+
     /// Protects the stack. The exact limit is enforced by reading the value back.
     fn nested<E: Error>(self) -> Result<Self, E> {
         if self.depth > DEPTH_MAX {
@@ -114,7 +129,7 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
     }
 
     fn serialize_unit(self) -> Result<S::Ok, S::Error> {
-        self.1.nulls_in_some.update(|count| count + usize::from(self.1.is_in_some));
+        self.1.totals.nulls_in_some.update(|count| count + usize::from(self.1.is_in_some));
         self.0.serialize_unit()
     }
 
@@ -156,9 +171,35 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
         )
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
+    fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
         let context = self.1.nested::<S::Error>()?;
-        Ok(SortedMap { serializer: self.0, context, key: String::new(), entries: BTreeMap::new() })
+        let mut entries = BTreeMap::new();
+        // A struct with a flattened field is a map of unknown length.
+        if len.is_none() {
+            context.totals.has_flatten.set(true);
+            if context.is_marking {
+                entries.insert(STRUCT_MARK.to_owned(), RawValue::TRUE.to_owned());
+            }
+        }
+        Ok(SortedMap { serializer: self.0, context, key: String::new(), entries })
+    }
+
+    fn collect_seq<I>(self, elements: I) -> Result<S::Ok, S::Error>
+    where
+        I: IntoIterator<Item: Serialize>,
+    {
+        // To serde a set is a list, so only its name reveals that its order is random.
+        let collection = type_name::<I>().split('<').next().unwrap_or_default();
+        if !collection.ends_with("HashSet") {
+            let mut list = self.serialize_seq(None)?;
+            elements.into_iter().try_for_each(|element| list.serialize_element(&element))?;
+            return list.end();
+        }
+        let context = self.1.nested::<S::Error>()?;
+        let set = elements.into_iter().map(|element| to_raw_value(&Canonical(&element, context)));
+        let mut set = set.collect::<Result<Vec<_>, _>>().map_err(S::Error::custom)?;
+        set.sort_unstable_by(|a, b| a.get().cmp(b.get()));
+        self.0.collect_seq(set)
     }
 }
 
@@ -184,7 +225,9 @@ macro_rules! impl_container {
             #[allow(unused_mut, reason = "only structs are marked")]
             fn end(mut self) -> Result<S::Ok, S::Error> {
                 $(let $name = STRUCT_MARK;
-                ser::$container::skip_field(&mut self, $name)?;)?
+                if self.1.is_marking {
+                    self.0.$method($name, &self.1.is_buffered)?;
+                })?
                 self.0.end()
             }
         }
@@ -219,10 +262,10 @@ impl<S: Serializer> ser::SerializeMap for SortedMap<'_, S> {
     }
 
     fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), S::Error> {
-        // serde buffers a flattened variant in its private `Content`, which forgets skipped fields.
-        let is_marking =
-            self.context.is_marking && !type_name::<V>().ends_with("::content::Content");
-        let context = Context { is_marking, ..self.context };
+        // Serde buffers a flattened variant in its private `Content`, which forgets omitted fields.
+        let mut context = self.context;
+        context.is_buffered |=
+            context.is_marking && type_name::<V>().ends_with("::content::Content");
         let json = to_raw_value(&Canonical(value, context)).map_err(S::Error::custom)?;
         self.entries.insert(mem::take(&mut self.key), json);
         Ok(())

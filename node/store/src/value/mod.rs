@@ -1,13 +1,10 @@
 //! The encoding of values. [`Table`](crate::Table) documents the rules.
 
-mod canonical;
-mod elements;
-mod probe;
-mod skipped;
+pub(crate) mod canonical;
+mod difference;
 #[cfg(test)]
 mod tests;
-mod tree;
-mod unknown_fields;
+pub(crate) mod update;
 
 use std::any::type_name;
 use std::borrow::Borrow;
@@ -17,8 +14,8 @@ use hearth_api::limits::VALUE_BYTES_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde::ser::Error as _;
-pub(crate) use unknown_fields::keep_unknown_fields;
 
+use crate::value::difference::{Difference, differences};
 use crate::{Code, Error, Result};
 
 /// The deepest nesting that `serde_json` reads.
@@ -49,7 +46,33 @@ where
     {
         return Err(refuse(serde_json::Error::custom("a null within Some is read as None")));
     }
+    if written.has_flatten {
+        let given = canonical::encode_marked(value).map_err(refuse)?;
+        let known = canonical::encode_marked::<V>(read.borrow()).map_err(refuse)?;
+        check_flattened_fields(type_name::<T>(), &given, &known)?;
+    }
     Ok(json)
+}
+
+/// Refuses a field that the type writes only sometimes, and never reads. With `flatten`, nothing would
+/// reveal that a later value omits it, so an update would keep it as an unknown column.
+fn check_flattened_fields(type_name: &str, given: &str, known: &str) -> Result<()> {
+    for difference in differences(given, known, None) {
+        if let Difference::Unknown { name, is_flattened: true, .. } = difference {
+            let detail = format!(
+                "value: the field {name:?} of this {type_name} would not read back. In a struct with \
+                 flatten, a field must not have both skip_deserializing and skip_serializing_if. \
+                 Remove one of them"
+            );
+            return Err(Error::new(Code::InvalidBody, detail));
+        }
+    }
+    Ok(())
+}
+
+/// Decodes JSON as a `T`, and encodes it again.
+pub(crate) fn round_trip<T: DeserializeOwned + Serialize>(json: &[u8]) -> Option<String> {
+    Some(canonical::encode(&serde_json::from_slice::<T>(json).ok()?).ok()?.json)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T> {

@@ -3,13 +3,39 @@
 use axum::Router;
 use axum::extract::Path;
 use axum::routing::post;
+use futures_util::StreamExt;
 use hearth::{Code, Error, Id, Result, Store, Table};
 
 use super::{GROUPS, ROWS, fill};
-use crate::backends::{on_both, remote};
+use crate::backends::{assert_fails, on_both, remote};
 use crate::{api, client, empty_app, serving, start};
 
-on_both!(own_error_type, cascading_delete);
+on_both!(own_error_type, cascading_delete, store_in_a_closure);
+
+/// A read through the store would not be validated, so concurrent increments would be lost.
+async fn store_in_a_closure(store: Store) -> Result<()> {
+    let results = store.transact(async |_| -> Result<_> {
+        Ok([
+            store.get(ROWS.key(0)).await.map(drop),
+            store.get(ROWS.key(0)).local().await.map(drop),
+            store.list(ROWS).await.map(drop),
+            store.list(ROWS).names().await.map(drop),
+            store.list(ROWS).count().await.map(drop),
+            store.list(ROWS).stream().next().await.transpose().map(drop),
+            store.list(ROWS.index::<i64>(&["a"])).await.map(drop),
+            store.watch(ROWS).await.map(drop),
+            store.watch(ROWS).with_current().await.map(drop),
+            store.put(ROWS.key(0), &1).await.map(drop),
+            store.delete(ROWS.key(0)).await.map(drop),
+            store.add(ROWS.key(0), 1).await.map(drop),
+            store.update(ROWS.key(0), |_| Ok(1)).await.map(drop),
+        ])
+    });
+    for result in results.await? {
+        assert_fails(result, Code::Internal, "argument `tx`");
+    }
+    Ok(())
+}
 
 async fn own_error_type(store: Store) -> Result<()> {
     #[derive(Debug, PartialEq)]

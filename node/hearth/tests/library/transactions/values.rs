@@ -15,26 +15,36 @@ const HOUR: Duration = Duration::from_secs(3600);
 on_both!(ttls, unknown_fields, undecodable_value);
 
 async fn ttls(store: Store) -> Result<()> {
-    write(&store, |tx| (0..8_u64).for_each(|row| tx.put(ROWS.key(row), &0).ttl(HOUR))).await?;
+    write(&store, |tx| (0..12_u64).for_each(|row| tx.put(ROWS.key(row), &0).ttl(HOUR))).await?;
     let changed = store.transact(async |tx| -> Result<_> {
+        // Updates.
         tx.put(ROWS.key(0), &(tx.get(ROWS.key(0)).await?.unwrap() + 1));
+        tx.list(ROWS).range(1..7).await?;
         tx.put(ROWS.key(1), &1);
         tx.replace(ROWS.key(2), &1);
+        tx.put(ROWS.key(3), &0).ttl(2 * HOUR);
+        tx.put(ROWS.key(3), &0);
         tx.add(ROWS.key(3), 1);
-        tx.put(ROWS.key(4), &0).ttl(2 * HOUR);
-        tx.put(ROWS.key(4), &0);
-        tx.add(ROWS.key(4), 1);
-        tx.put(ROWS.key(5), &1).no_ttl();
-        tx.delete(ROWS.key(6));
-        tx.delete_range(ROWS, 7..8).await?;
-        (6..9_u64).for_each(|row| _ = tx.put(ROWS.key(row), &1));
+        tx.put(ROWS.key(4), &1).no_ttl();
+        tx.delete(ROWS.key(5));
+        tx.delete_range(ROWS, 6..7).await?;
+        (5..7_u64).for_each(|row| _ = tx.put(ROWS.key(row), &1));
+
+        // Writes without a read of the value.
+        tx.list(ROWS).names().await?;
+        tx.put(ROWS.key(7), &1);
+        tx.replace(ROWS.key(8), &1);
+        tx.add(ROWS.key(9), 1);
+        tx.put(ROWS.key(10), &1).keep_ttl();
+        tx.put(ROWS.key(11), &0).ttl(2 * HOUR);
+        tx.put(ROWS.key(11), &1).keep_ttl();
         Ok(())
     });
     changed.await?;
     let entries = store.list(ROWS).await?;
     assert!(entries.iter().all(|it| it.value == 1), "{entries:?}");
     let hours = entries.iter().map(|it| it.expires_in.map_or(0, |it| (it.as_secs() + 1800) / 3600));
-    assert_eq!(Vec::from_iter(hours), [1, 1, 1, 1, 2, 0, 0, 0, 0]);
+    assert_eq!(Vec::from_iter(hours), [1, 1, 1, 2, 0, 0, 0, 0, 0, 1, 1, 2]);
     Ok(())
 }
 
@@ -69,6 +79,10 @@ async fn unknown_fields(store: Store) -> Result<()> {
     });
     replaced.await?;
     assert_eq!(stored().await, json!({"visits": 2}));
+
+    store.put(NEW, &json!({"visits": 0, "email": "unknown"})).await?;
+    write(&store, |tx| _ = tx.put(OLD.key("ann"), &User { visits: 3, bio: None })).await?;
+    assert_eq!(stored().await, json!({"visits": 3}), "a put without a read replaces the row");
     Ok(())
 }
 

@@ -1,0 +1,38 @@
+//! The warning about an update that drops something which its type does not know.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Minimum time between the warnings about one type.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The time of the last warning about each type of the program.
+static WARNED_AT: Mutex<BTreeMap<&str, Instant>> = Mutex::new(BTreeMap::new());
+
+/// A changed column that had nested fields or variants which its type does not know.
+pub(super) struct Loss {
+    pub(super) key: String,
+    pub(super) column: String,
+    pub(super) type_name: &'static str,
+}
+
+impl Loss {
+    pub(super) fn warn(self) {
+        let Self { key, column, type_name } = self;
+        let mut warned_at = WARNED_AT.lock();
+        if warned_at.get(type_name).is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
+            return;
+        }
+        warned_at.insert(type_name, Instant::now());
+        drop(warned_at);
+        tracing::warn!(
+            key,
+            column,
+            "an update dropped nested fields or variants that {type_name} does not know, and others \
+             may have too. `hearth kv history` shows the earlier value. Deploy a version that knows \
+             them to every node before any version writes them"
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! Finds the parts of *stored* JSON that its type does not reproduce. The *known* JSON is the result
+//! of decoding it, and of [encoding it with marks](super::canonical::encode_marked).
+
+use std::collections::{BTreeMap, HashSet};
+
+use hearth_index::Cast;
+use serde_json::value::RawValue;
+
+use super::canonical::STRUCT_MARK;
+
+/// The members of an object, as slices of its text.
+pub(super) type Members<'a> = BTreeMap<String, &'a RawValue>;
+
+/// Returns `None` unless `json` is an object.
+pub(super) fn members(json: &str) -> Option<Members<'_>> {
+    json.starts_with('{').then(|| serde_json::from_str(json).ok())?
+}
+
+fn elements(json: &str) -> Option<Vec<&RawValue>> {
+    json.starts_with('[').then(|| serde_json::from_str(json).ok())?
+}
+
+/// A field of a struct.
+#[derive(Clone)]
+pub(super) struct StoredField<'a> {
+    /// The names of the fields that lead to it, without indexes and the keys of maps.
+    pub path: Vec<String>,
+    /// Its value, as a slice of the row.
+    pub json: &'a str,
+}
+
+pub(super) enum Difference<'a> {
+    /// A struct has a field that its type does not write.
+    Unknown { name: String, is_null: bool, is_flattened: bool },
+    /// The type writes the same value in another notation, such as `1.1` for `1.10`.
+    Notation,
+    /// The type writes another value or none, within this innermost field.
+    Value(Option<StoredField<'a>>),
+}
+
+/// Compares two values that are within `field`. A stored null has nothing to lose.
+pub(super) fn differences<'a>(
+    stored: &'a str,
+    known: &str,
+    field: Option<&StoredField<'a>>,
+) -> Vec<Difference<'a>> {
+    let mut found = Vec::new();
+    if stored == known || stored == "null" {
+        return found;
+    }
+    if let (Some(stored), Some(known)) = (members(stored), members(known)) {
+        let mark = known.get(STRUCT_MARK).map(|mark| mark.get());
+        for (name, value) in stored {
+            let json = value.get();
+            match (known.get(&name), mark) {
+                (Some(known), Some(_)) => {
+                    let mut path = field.map(|outer| outer.path.clone()).unwrap_or_default();
+                    path.push(name);
+                    found.extend(differences(json, known.get(), Some(&StoredField { path, json })));
+                }
+                (Some(known), None) => found.extend(differences(json, known.get(), field)),
+                (None, Some(mark)) => {
+                    let is_flattened = mark == "true";
+                    found.push(Difference::Unknown { name, is_null: json == "null", is_flattened });
+                }
+                (None, None) => found.push(Difference::Value(field.cloned())),
+            }
+        }
+    } else if let (Some(stored), Some(known)) = (elements(stored), elements(known)) {
+        // A set reorders its elements.
+        let reproduced: HashSet<_> = known.iter().map(|element| element.get()).collect();
+        for (index, element) in stored.into_iter().enumerate() {
+            if !reproduced.contains(element.get()) {
+                let known = known.get(index).map_or("null", |element| element.get());
+                found.extend(differences(element.get(), known, field));
+            }
+        }
+    } else if is_same_value(stored, known) {
+        found.push(Difference::Notation);
+    } else {
+        found.push(Difference::Value(field.cloned()));
+    }
+    found
+}
+
+fn is_same_value(a: &str, b: &str) -> bool {
+    let text = |json| serde_json::from_str::<String>(json).ok();
+    let term = |cast: Cast, json: &str| {
+        let mut term = String::new();
+        cast.append_part(&mut term, json.as_bytes()).ok().map(|()| term)
+    };
+    let is_same_term = |cast| term(cast, a).is_some_and(|part| Some(part) == term(cast, b));
+    (text(a).is_some() && text(a) == text(b))
+        || is_same_term(Cast::Number)
+        || is_same_term(Cast::Time)
+}
