@@ -22,7 +22,7 @@ use crate::retry::RequestKind;
 
 const MAGIC: &str = "hearth-backup ";
 /// The newest supported backup format.
-const FORMAT_VERSION_MAX: u32 = 4;
+const FORMAT_VERSION_MAX: u32 = 5;
 /// Upper bound on the combined size of the first two lines.
 const HEADER_BYTES_MAX: usize = 8192;
 /// The start of the checksum line, including the preceding newline. It is followed by 32 hex digits

@@ -1,25 +1,34 @@
 //! Declares the application's indexes, and waits until the leader has built them.
+//!
+//! Only the application knows which fields its rows must have, so a node checks the stored rows
+//! *before* it declares a new index. An index that exists has therefore passed that check, and a
+//! restart can neither repeat the check nor evade it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use axum::BoxError;
 use hearth_node::request::declared_indexes::is_ready;
 use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_raft::{IndexState, LEVEL_10, Op, Principal, RaftStore, Submitter, WriteContext};
-use hearth_store::Index;
-use hearth_store::backend::Declaration;
+use hearth_node::request::problem::Problem;
+use hearth_raft::{
+    IndexState, IndexStatus, Op, Principal, RaftStore, State, Submitter, WriteContext, index_level,
+};
+use hearth_store::backend::{Declaration, Violations};
+use hearth_store::{Code, Error, Index};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use crate::app::App;
+use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 
 /// The local state is polled at a growing interval, so that a short build hardly delays a start.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// After a failure, the delay before the next declaration doubles, because that may restart the build.
+/// After a failure, the delay before the next attempt doubles, because that reads the whole table.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,11 +39,12 @@ impl App {
     /// outside it, and can declare more.
     ///
     /// Until its indexes are built, a node votes and serves Hearth's API, but is not ready, and runs
-    /// neither the router nor jobs. If existing rows are duplicates, it logs them, and continues once
-    /// they have been corrected. `docs/concepts/indexes.md` has the details.
+    /// neither the router nor jobs. If stored rows are duplicates or lack a field, it logs them, and
+    /// continues once they have been corrected. `docs/concepts/indexes.md` has the details.
     ///
-    /// The node does not start if `T` lacks one of the fields, or `V` does not match them.
-    pub fn index<T: DeserializeOwned, K, V: DeserializeOwned>(
+    /// The node does not start if `T` lacks one of the fields, `V` does not match them, or a new index
+    /// on a timestamp, a decimal or a float lacks its cast.
+    pub fn index<T: Serialize + DeserializeOwned, K, V: DeserializeOwned>(
         mut self,
         index: impl Into<Index<T, K, V>>,
     ) -> Self {
@@ -51,20 +61,20 @@ impl App {
     }
 
     /// Registers the new indexes with `node` at once. The result waits until they are ready, and
-    /// leaves a task that keeps them declared.
+    /// leaves a task that keeps them declared. It fails if an index must not be created.
     pub(crate) fn declare_indexes(
         &self,
         node: &Arc<NodeState>,
-    ) -> impl Future<Output = ()> + use<> {
-        let new =
-            self.indexes.iter().flatten().filter(|it| node.indexes.insert(it.definition.clone()));
-        let (indexes, node) = (Vec::from_iter(new.cloned().map(Build::new)), Arc::clone(node));
+    ) -> impl Future<Output = Result<(), BoxError>> + use<> {
+        let new = self.indexes.iter().flatten().filter(|index| node.indexes.insert(index));
+        let indexes = Vec::from_iter(new.cloned().map(Build::new));
+        let mut builds = Builds { node: Arc::clone(node), indexes };
         async move {
-            if !indexes.is_empty() && !node.store.is_compute_only {
-                let mut builds = Builds { node, indexes };
-                builds.wait().await;
+            if !builds.indexes.is_empty() && !builds.node.store.is_compute_only {
+                builds.wait().await?;
                 tokio::spawn(builds.maintain());
             }
+            Ok(())
         }
     }
 }
@@ -76,22 +86,26 @@ struct Builds {
 }
 
 impl Builds {
-    /// Waits until all are ready, unless the feature level is too low. That cannot be raised before
-    /// the rolling upgrade has finished, which waits for this node.
-    async fn wait(&mut self) {
+    /// Waits until each is ready, unless the feature level is too low for it. That cannot be raised
+    /// before the rolling upgrade has finished, which waits for this node.
+    async fn wait(&mut self) -> Result<(), String> {
         let mut interval = POLL_INTERVAL_MIN;
         loop {
-            let is_ready = self.advance().await;
-            *self.node.indexes.failure.lock() =
-                self.indexes.iter().find_map(|it| it.failure.clone());
-            if is_ready {
-                return;
-            }
-            if self.is_level_too_low().await {
-                return tracing::warn!(
-                    "indexes require feature level {LEVEL_10}. Queries of them, and puts to tables \
-                     with a unique index, fail until you run hearth cluster upgrade --commit"
-                );
+            if let Some(store) = self.node.store.get() {
+                // A program that must be corrected should leave no new index behind.
+                for index in &mut self.indexes {
+                    index.check_cast(store).await?;
+                }
+                for index in &mut self.indexes {
+                    index.advance(&self.node, store).await;
+                }
+                let failure = self.indexes.iter().find_map(|index| index.failure.clone());
+                *self.node.indexes.failure.lock() = failure;
+                let view = store.unchecked_view();
+                if self.indexes.iter().all(|index| index.lets_node_start(&view)) {
+                    self.indexes.iter().for_each(|index| index.warn_if_deferred(&view));
+                    return Ok(());
+                }
             }
             sleep(interval).await;
             interval = (interval + interval / 8).min(POLL_INTERVAL_MAX);
@@ -100,130 +114,257 @@ impl Builds {
 
     /// Declares them after an upgrade or a drop. The node stays ready, or else all would stop serving.
     async fn maintain(mut self) {
-        while !self.node.is_stopping() {
-            self.advance().await;
+        while let Some(store) = self.node.store.get().filter(|_| !self.node.is_stopping()) {
+            for index in &mut self.indexes {
+                index.advance(&self.node, store).await;
+            }
             sleep(POLL_INTERVAL_MAX).await;
         }
     }
+}
 
-    async fn is_level_too_low(&self) -> bool {
-        let Some(store) = self.node.store.get() else { return false };
-        // The local state of a new node is older than that of its cluster.
-        store.unchecked_view().feature_level() < LEVEL_10
-            && RaftStore::linearizable_view(store)
-                .await
-                .is_ok_and(|it| it.feature_level() < LEVEL_10)
+/// The checks that precede the first declaration of an index, in their order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    Cast,
+    Rows,
+    Passed,
+}
+
+/// The reason why an index has not advanced.
+enum Obstacle {
+    /// The cluster is not available, which is logged elsewhere.
+    Outage,
+    /// The cause with its remedy, and the rows that it refers to.
+    Failure(String, Violations),
+}
+
+impl From<Error> for Obstacle {
+    fn from(error: Error) -> Self {
+        match error.code() {
+            Code::NoLeader | Code::OutcomeUnknown | Code::Overloaded => Self::Outage,
+            _ => Self::Failure(error.detail().to_owned(), Violations::default()),
+        }
     }
+}
 
-    /// Returns whether all are ready. If they are in the local state, this needs no quorum.
-    async fn advance(&mut self) -> bool {
-        let Some(store) = self.node.store.get() else { return false };
-        if store.unchecked_view().feature_level() < LEVEL_10 {
-            return false;
-        }
-        for index in &mut self.indexes {
-            match index.declare(store).await {
-                Ok(()) => index.report(store),
-                // An outage is logged elsewhere.
-                Err(it)
-                    if matches!(
-                        it.code(),
-                        Code::NoLeader | Code::OutcomeUnknown | Code::Overloaded
-                    ) =>
-                {
-                    break;
-                }
-                Err(problem) => index.fail(&problem.into_parts().1),
-            }
-        }
-        let view = store.unchecked_view();
-        self.indexes.iter().all(|it| is_ready(&view, &it.declaration.definition))
+impl From<Problem> for Obstacle {
+    fn from(problem: Problem) -> Self {
+        Error::from(problem).into()
     }
 }
 
 /// The retry and logging state of one declared index.
 struct Build {
     declaration: Declaration,
-    /// Set after a failure.
-    retry_at: Option<Instant>,
+    next_check: Check,
+    /// The time before which a failure is not retried.
+    retry_at: Instant,
     retry_delay: Duration,
+    /// Whether this node has started a build since the last failure that it reported.
+    has_started: bool,
     /// Set while the index is being built.
     progress_logged_at: Option<Instant>,
     failure: Option<String>,
-    /// Whether to warn if the table has rows, but the index has none.
-    should_check_entries: bool,
+    /// Whether the ready index was last seen to lack rows.
+    lacks_rows: bool,
 }
 
 impl Build {
     fn new(declaration: Declaration) -> Self {
         Self {
-            should_check_entries: !declaration.is_partial,
             declaration,
-            retry_at: None,
+            next_check: Check::Cast,
+            retry_at: Instant::now(),
             retry_delay: RETRY_DELAY_MIN,
+            has_started: false,
             progress_logged_at: None,
             failure: None,
+            lacks_rows: false,
         }
     }
 
-    /// Declares the index if it is missing, or has failed and its rows may have been corrected.
-    async fn declare(&mut self, store: &RaftStore) -> Result<(), Problem> {
-        let name = self.declaration.definition.name();
-        let state = store.unchecked_view().index_status(name).map(|status| status.state);
-        self.retry_at.take_if(|at| *at <= Instant::now());
-        if self.retry_at.is_some()
-            || matches!(state, Some(IndexState::Ready | IndexState::Building))
-        {
+    fn name(&self) -> &str {
+        self.declaration.definition.name()
+    }
+
+    /// Returns `None` if the index does not exist, or is being dropped.
+    fn status(&self, view: &State) -> Option<IndexStatus> {
+        view.index_status(self.name()).filter(|status| status.state != IndexState::Dropping)
+    }
+
+    fn is_deferred(&self, view: &State) -> bool {
+        view.feature_level() < index_level(self.name())
+    }
+
+    fn lets_node_start(&self, view: &State) -> bool {
+        self.next_check == Check::Passed
+            && (is_ready(view, &self.declaration.definition) || self.is_deferred(view))
+    }
+
+    fn warn_if_deferred(&self, view: &State) {
+        if self.is_deferred(view) {
+            tracing::warn!(
+                index = self.name(),
+                "the index requires feature level {}. Its queries, and puts to its table if it is \
+                 unique, fail until you run hearth cluster upgrade --commit",
+                index_level(self.name())
+            );
+        }
+    }
+
+    /// Fails if the index is new, and lacks a cast. For one in the local state, this needs no quorum.
+    async fn check_cast(&mut self, store: &RaftStore) -> Result<(), String> {
+        if self.next_check != Check::Cast {
             return Ok(());
         }
-        let op = Op::CreateIndex { name: name.to_owned() };
-        let submitter = Submitter::new(Principal::Node, &op);
-        store.write_with_context(&WriteContext { submitter, ..Default::default() }, &op).await?;
-        // Until this node has applied the declaration, it would report an earlier failure.
-        store.linearizable_view().await?;
-        if !matches!(state, Some(IndexState::Failed(_))) {
-            tracing::info!(index = name, "declared an index");
+        let mut exists = self.status(&store.unchecked_view()).is_some();
+        if !exists {
+            // The local state of a node may be older than that of its cluster. An outage is logged
+            // elsewhere.
+            let Ok(view) = store.linearizable_view().await else { return Ok(()) };
+            exists = self.status(&view).is_some();
+        }
+        match &self.declaration.missing_cast {
+            Some(mistake) if exists => tracing::warn!(
+                "{mistake}. Until then, queries can return the wrong rows. If the cluster is being \
+                 upgraded, first run hearth cluster upgrade --commit"
+            ),
+            Some(mistake) => return Err(mistake.clone()),
+            None => {}
+        }
+        self.next_check = if exists { Check::Passed } else { Check::Rows };
+        Ok(())
+    }
+
+    /// Takes the next step towards a ready index, and logs the progress.
+    async fn advance(&mut self, node: &Arc<NodeState>, store: &RaftStore) {
+        let status = self.status(&store.unchecked_view());
+        let started = Instant::now();
+        let result = match status {
+            _ if self.next_check == Check::Cast => return,
+            Some(status @ IndexStatus { state: IndexState::Building | IndexState::Ready, .. }) => {
+                self.report(&status);
+                Ok(())
+            }
+            _ if started < self.retry_at => return,
+            Some(IndexStatus { state: IndexState::Failed(reason), .. }) => {
+                self.restart(node, store, reason).await
+            }
+            _ => self.create(node, store).await,
+        };
+        let violations = match result {
+            Ok(()) => {
+                self.next_check = Check::Passed;
+                self.failure = None;
+                Violations::default()
+            }
+            Err(Obstacle::Outage) => return,
+            Err(Obstacle::Failure(cause, violations)) => {
+                self.fail(&cause, &violations.examples, started.elapsed());
+                violations
+            }
+        };
+        node.indexes.set_violating_rows(&self.declaration.definition, violations.keys);
+    }
+
+    /// Declares an index that does not exist, once it would miss no stored row.
+    async fn create(&mut self, node: &Arc<NodeState>, store: &RaftStore) -> Result<(), Obstacle> {
+        if self.next_check == Check::Rows {
+            let missing = Context::new(node).store().missing_rows(&self.declaration).await?;
+            let remedy = "An index sees only the stored JSON, and no alias or default. Keep the \
+                stored name of a renamed field, or rewrite the rows before you add the index";
+            refuse(missing, "would miss", remedy)?;
+            self.next_check = Check::Passed;
+        }
+        if !self.is_deferred(&store.unchecked_view()) {
+            self.start(store).await?;
+            tracing::info!(index = self.name(), "declared an index");
         }
         Ok(())
     }
 
-    fn report(&mut self, store: &RaftStore) {
-        let index = self.declaration.definition.name();
-        let Some(status) = store.unchecked_view().index_status(index) else { return };
-        let (rows, rows_done, entries) = (status.rows, status.rows_done, status.entries);
-        match status.state {
-            IndexState::Failed(reason) => return self.fail(&reason),
-            IndexState::Dropping => {}
-            IndexState::Building => {
-                if self.progress_logged_at.is_none_or(|at| at.elapsed() >= PROGRESS_LOG_INTERVAL) {
-                    tracing::info!(index, rows_done, rows, "building an index");
-                    self.progress_logged_at = Some(Instant::now());
-                }
-            }
-            IndexState::Ready => {
-                (self.retry_at, self.retry_delay) = (None, RETRY_DELAY_MIN);
-                if self.progress_logged_at.take().is_some() {
-                    tracing::info!(index, entries, "the index is ready");
-                }
-                if self.should_check_entries && rows > 0 && entries == 0 {
-                    tracing::warn!(index, rows, "no row is in the index. Check its field names");
-                }
-                self.should_check_entries &= rows == 0;
-            }
+    /// Starts a failed build again, once no row would fail it.
+    async fn restart(
+        &mut self,
+        node: &Arc<NodeState>,
+        store: &RaftStore,
+        reason: String,
+    ) -> Result<(), Obstacle> {
+        let rows = Context::new(node).store();
+        let conflicts = rows.conflicting_rows(&self.declaration.definition).await?;
+        refuse(conflicts, "is violated by", "Change or delete the rows")?;
+        // The cause is not in the rows, so the build must not restart without a delay.
+        if self.has_started {
+            return Err(Obstacle::Failure(reason, Violations::default()));
         }
-        self.failure = None;
+        Ok(self.start(store).await?)
     }
 
-    fn fail(&mut self, reason: &str) {
-        let failure =
-            format!("the index {} cannot be built: {reason}", self.declaration.definition);
+    async fn start(&mut self, store: &RaftStore) -> Result<(), Problem> {
+        let op = Op::CreateIndex { name: self.name().to_owned() };
+        let submitter = Submitter::new(Principal::Node, &op);
+        store.write_with_context(&WriteContext { submitter, ..Default::default() }, &op).await?;
+        // Until this node has applied the declaration, it would report an earlier failure.
+        store.linearizable_view().await?;
+        self.has_started = true;
+        Ok(())
+    }
+
+    /// Logs the progress of a build, and the rows that a ready index lacks.
+    fn report(&mut self, status: &IndexStatus) {
+        let index = status.definition.name();
+        let IndexStatus { rows, rows_done, entries, .. } = *status;
+        if status.state == IndexState::Building {
+            if self.progress_logged_at.is_none_or(|at| at.elapsed() >= PROGRESS_LOG_INTERVAL) {
+                tracing::info!(index, rows_done, rows, "building an index");
+                self.progress_logged_at = Some(Instant::now());
+            }
+            return;
+        }
+        self.retry_delay = RETRY_DELAY_MIN;
+        if self.progress_logged_at.take().is_some() {
+            tracing::info!(index, entries, "the index is ready");
+        }
+        let missing = self.declaration.missing_entries(rows, entries);
+        if missing > 0 && !self.lacks_rows {
+            tracing::warn!(
+                index,
+                missing,
+                rows,
+                "rows are missing from the index, because their JSON lacks its first field. Check the \
+                 field's stored name, and rewrite those rows"
+            );
+        }
+        self.lacks_rows = missing > 0;
+    }
+
+    /// Logs a failure if it is new, and delays the next attempt by at least the time of this one.
+    fn fail(&mut self, cause: &str, examples: &[String], attempt_time: Duration) {
+        let index = self.name();
+        let summary = format!("the index {index} cannot be built: {cause}");
+        let failure = examples.iter().fold(summary.clone(), |text, line| text + "\n" + line);
         if self.failure.as_ref() != Some(&failure) {
-            tracing::error!("{failure}");
+            tracing::error!("{summary}");
+            // One message would be truncated.
+            examples.iter().for_each(|example| tracing::error!(index, "{example}"));
         }
         self.failure = Some(failure);
-        if self.retry_at.is_none() {
-            self.retry_at = Some(Instant::now() + self.retry_delay);
-            self.retry_delay = (2 * self.retry_delay).min(RETRY_DELAY_MAX);
-        }
+        self.has_started = false;
+        self.retry_at = Instant::now() + self.retry_delay.max(attempt_time);
+        self.retry_delay = (2 * self.retry_delay).min(RETRY_DELAY_MAX);
     }
+}
+
+/// Fails if there are `violations`. `verb` relates the index to their rows.
+fn refuse(violations: Violations, verb: &str, remedy: &str) -> Result<(), Obstacle> {
+    if violations.rows == 0 {
+        return Ok(());
+    }
+    let (rows, listed) = (violations.rows, violations.examples.len());
+    let cause = format!(
+        "it {verb} {rows} of the stored rows, of which {listed} are listed below. {remedy}. This node \
+         then continues"
+    );
+    Err(Obstacle::Failure(cause, violations))
 }

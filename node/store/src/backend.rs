@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
 pub use crate::index::declaration::Declaration;
+pub use crate::index::violations::Violations;
 pub use crate::range::KeyRange;
 pub use crate::sequenced_key::SequencedKey;
 use crate::{Code, Entry, Error, Event, Result};

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::json::member;
-use crate::term::{TERM_BYTES_MAX, TermError, append_part, skip_part};
+use crate::field::Field;
+use crate::term::{TERM_BYTES_MAX, TermError, skip_part};
 
 /// Maximum number of fields of an index.
 pub const FIELDS_MAX: usize = 4;
@@ -24,14 +24,13 @@ pub struct IndexDefinition {
 }
 
 impl IndexDefinition {
-    /// Creates a definition. A dot separates the parts of a nested field.
+    /// Creates a definition. Each of `fields` is the text of a [`Field`].
     ///
     /// # Errors
     /// Returns a message that names the index and the rule that it breaks.
     pub fn new(prefix: &str, fields: &[&str], is_unique: bool) -> Result<Self, String> {
         let start = format!("{prefix}:{}:", if is_unique { "unique" } else { "by" });
         let (fields_start, name) = (start.len(), start + &fields.join(","));
-        let is_invalid = |it: &&&str| it.contains([':', ',']) || it.split('.').any(str::is_empty);
         let reason = if name.len() > NAME_BYTES_MAX {
             let bytes = name.len();
             return Err(format!("index name: {bytes} bytes; the limit is {NAME_BYTES_MAX}"));
@@ -41,8 +40,8 @@ impl IndexDefinition {
             "control characters are not allowed".to_owned()
         } else if !(1..=FIELDS_MAX).contains(&fields.len()) {
             format!("{} fields; must be 1 to {FIELDS_MAX}", fields.len())
-        } else if let Some(field) = fields.iter().find(is_invalid) {
-            format!("{field:?} is not a field. Write it like \"email\" or \"address.city\"")
+        } else if let Some(mistake) = fields.iter().find_map(|field| Field::new(field).mistake()) {
+            mistake
         } else {
             return Ok(Self { name, prefix_bytes: prefix.len(), fields_start, is_unique });
         };
@@ -60,8 +59,13 @@ impl IndexDefinition {
     }
 
     /// Returns the fields, in sort order.
-    pub fn fields(&self) -> impl Iterator<Item = &str> {
-        self.name[self.fields_start..].split(',')
+    pub fn fields(&self) -> impl Iterator<Item = Field<'_>> {
+        self.name[self.fields_start..].split(',').map(Field::new)
+    }
+
+    /// Returns whether a field has a cast. Releases before 0.6.0 cannot parse such a name.
+    pub fn has_cast(&self) -> bool {
+        self.fields().any(|field| field.cast.is_some())
     }
 
     /// Returns whether rows must have different terms, except those that
@@ -78,11 +82,11 @@ impl IndexDefinition {
     pub fn term(&self, json: &[u8]) -> Result<Option<String>, TermError> {
         let mut term = String::new();
         for field in self.fields() {
-            let value = field.split('.').try_fold(json, member).unwrap_or(b"null");
+            let value = field.value(json).unwrap_or(b"null");
             if term.is_empty() && value == b"null" {
                 return Ok(None);
             }
-            append_part(&mut term, value)?;
+            field.append_part(&mut term, value)?;
         }
         if term.len() > TERM_BYTES_MAX {
             return Err(TermError::TooLong { bytes: term.len() });
@@ -101,9 +105,15 @@ impl FromStr for IndexDefinition {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let mut parts = name.rsplitn(3, ':');
-        match (parts.next(), parts.next(), parts.next()) {
-            (Some(fields), Some(kind @ ("by" | "unique")), Some(prefix)) => {
+        // The prefix may contain anything, but the colons of fields come in pairs, before a cast.
+        let fields_colon = name
+            .rmatch_indices(':')
+            .map(|(at, _)| at)
+            .find(|at| !name[..*at].ends_with(':') && !name[at + 1..].starts_with(':'));
+        let parts =
+            fields_colon.and_then(|at| Some((name[..at].rsplit_once(':')?, &name[at + 1..])));
+        match parts {
+            Some(((prefix, kind @ ("by" | "unique")), fields)) => {
                 Self::new(prefix, &Vec::from_iter(fields.split(',')), kind == "unique")
             }
             _ => Err("index name: must be PREFIX:by:FIELDS or PREFIX:unique:FIELDS, such as \

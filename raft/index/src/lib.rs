@@ -7,11 +7,15 @@
 //! The state machine uses this crate to maintain indexes, and a transaction uses it to find its own
 //! writes in them. The result for any input is therefore frozen: a change needs a feature level.
 
+mod cast;
 mod definition;
+mod field;
 mod json;
 mod term;
 #[cfg(test)]
 mod tests;
 
+pub use cast::Cast;
 pub use definition::{FIELDS_MAX, IndexDefinition, NAME_BYTES_MAX};
-pub use term::{TERM_BYTES_MAX, TermError, append_part, append_text_prefix, has_null};
+pub use field::Field;
+pub use term::{TERM_BYTES_MAX, TermError, append_text_prefix, has_null};

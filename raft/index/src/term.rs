@@ -6,9 +6,12 @@
 //! | negative integer of n digits | `-`, the character `z` - n, and the nines' complement of each digit |
 //! | other integer of n digits | the character `0` + n, and the digits |
 //! | string | `s`, the text, and NUL. The bytes 0 and 1 are escaped as 1 1 and 1 2 |
+//!
+//! A [cast](crate::cast) first converts its value to an integer or a string.
 
 use std::{fmt, iter};
 
+use crate::cast::Cast;
 use crate::json::string;
 
 /// Maximum length of a term. It bounds the memory that an index needs for a row.
@@ -21,6 +24,8 @@ const DIGITS_MAX: u8 = 39;
 pub enum TermError {
     /// A field is a float, an array or an object, or is malformed.
     UnsupportedType,
+    /// A field is not of the type of its cast.
+    InvalidCast(Cast),
     /// The term exceeds [`TERM_BYTES_MAX`].
     TooLong {
         /// The length of the term.
@@ -33,6 +38,14 @@ impl fmt::Display for TermError {
         match self {
             Self::UnsupportedType => {
                 f.write_str("an indexed field must be a string, an integer, a boolean or null")
+            }
+            Self::InvalidCast(cast) => {
+                let expected = match cast {
+                    Cast::Time => "a timestamp such as \"2027-01-31T23:30:00Z\"",
+                    Cast::Number => "a number, a string that holds one,",
+                    Cast::Lower => "a string",
+                };
+                write!(f, "a field with {cast} must be {expected} or null")
             }
             Self::TooLong { bytes } => {
                 write!(f, "the indexed fields take {bytes} bytes; the limit is {TERM_BYTES_MAX}")
@@ -47,19 +60,16 @@ impl std::error::Error for TermError {}
 ///
 /// # Errors
 /// Fails unless the value is a string, an integer of up to 39 digits, a boolean or null.
-pub fn append_part(term: &mut String, json: &[u8]) -> Result<(), TermError> {
+pub(crate) fn append_part(term: &mut String, json: &[u8]) -> Result<(), TermError> {
     match json {
         b"null" => term.push('!'),
         b"false" => term.push('#'),
         b"true" => term.push('$'),
         b"0" | b"-0" => term.push_str("10"),
-        [b'"', ..] => {
-            append_text_prefix(term, &string(json).ok_or(TermError::UnsupportedType)?);
-            term.push('\0');
-        }
+        [b'"', ..] => append_text(term, &string(json).ok_or(TermError::UnsupportedType)?),
         [b'-', digits @ ..] => {
             term.extend(['-', (b'z' - digit_count(digits)?).into()]);
-            term.extend(digits.iter().map(|digit| char::from(b'9' - digit + b'0')));
+            term.extend(nines_complement(digits));
         }
         digits => {
             term.push((b'0' + digit_count(digits)?).into());
@@ -67,6 +77,21 @@ pub fn append_part(term: &mut String, json: &[u8]) -> Result<(), TermError> {
         }
     }
     Ok(())
+}
+
+/// Appends the part for an integer, which always fits.
+pub(crate) fn append_integer(term: &mut String, integer: i128) -> Result<(), TermError> {
+    append_part(term, integer.to_string().as_bytes())
+}
+
+pub(crate) fn append_text(term: &mut String, text: &str) {
+    append_text_prefix(term, text);
+    term.push('\0');
+}
+
+/// Subtracts each decimal digit from 9, which reverses their order.
+pub(crate) fn nines_complement(digits: &[u8]) -> impl Iterator<Item = char> {
+    digits.iter().map(|digit| char::from(b'9' - digit + b'0'))
 }
 
 /// Appends the common prefix of the parts for all strings that begin with `text`.

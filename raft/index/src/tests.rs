@@ -36,10 +36,15 @@ fn terms_are_frozen() {
 
 #[test]
 fn errors_are_frozen() {
-    let errors = [TermError::UnsupportedType, TermError::TooLong { bytes: 513 }];
+    let [time, number, lower] = Cast::ALL.map(TermError::InvalidCast);
+    let errors =
+        [TermError::UnsupportedType, TermError::TooLong { bytes: 513 }, time, number, lower];
     let texts = [
         "an indexed field must be a string, an integer, a boolean or null",
         "the indexed fields take 513 bytes; the limit is 512",
+        r#"a field with ::time must be a timestamp such as "2027-01-31T23:30:00Z" or null"#,
+        "a field with ::number must be a number, a string that holds one, or null",
+        "a field with ::lower must be a string or null",
     ];
     assert_eq!(errors.map(|error| error.to_string()), texts);
 }
@@ -49,11 +54,17 @@ fn name_is_the_definition() {
     let index = IndexDefinition::new("a:by:", &["unique", "b.c"], true).unwrap();
     assert_eq!((index.name(), index.prefix()), ("a:by::unique:unique,b.c", "a:by:"));
     assert_eq!(index.name().parse(), Ok(index));
+    let index = IndexDefinition::new("a:by:b::time", &["by::lower", "b.c::time"], false).unwrap();
+    assert_eq!(index.name(), "a:by:b::time:by:by::lower,b.c::time");
+    assert_eq!(index.name().parse(), Ok(index));
     for (name, message) in [
         ("t/:email", "must be PREFIX:by:FIELDS"),
         (":by:a", "must not be empty"),
         ("\0:by:a", "control characters"),
         ("t/:by:a..b", "is not a field"),
+        ("t/:by:a::date", "unknown cast"),
+        ("t/:by:a::lower::time", "unknown cast"),
+        ("t/:by:a:::time", "is not a field"),
         ("t/:by:a,b,c,d,e", "5 fields; must be 1 to 4"),
         (&format!("t/:by:{}", "a".repeat(251)), "257 bytes; the limit is 256"),
     ] {

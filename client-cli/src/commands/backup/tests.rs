@@ -35,7 +35,7 @@ async fn inspect_matches_transcript() {
         ("good", &good[..]),
         ("flipped", &flipped),
         ("truncated", &good[..90]),
-        ("newer", &sample_backup(5)),
+        ("newer", &sample_backup(6)),
     ] {
         fs::write(dir.path().join(name), bytes).unwrap();
     }

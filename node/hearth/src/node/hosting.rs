@@ -67,11 +67,11 @@ impl Application {
         self.shutdown_hooks.append(&mut app.shutdown_hooks);
         let (indexes, node) = (app.declare_indexes(state), Arc::clone(state));
         let complete = async move {
-            indexes.await;
+            indexes.await?;
             if let Some(setup) = app.setup.take() {
                 app = setup(app, settings, Context::new(&node)).await?;
                 app.check_indexes()?;
-                app.declare_indexes(&node).await;
+                app.declare_indexes(&node).await?;
             }
             Ok(app)
         };

@@ -1,9 +1,11 @@
 //! The indexes that the application on this node has declared.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use hearth_index::IndexDefinition;
 use hearth_raft::{IndexState, RaftStore, State};
+use hearth_store::backend::Declaration;
 use parking_lot::{Mutex, RwLock};
 
 use crate::request::problem::Problem;
@@ -11,32 +13,64 @@ use crate::request::problem::Problem;
 /// The indexes that the application relies on, whatever their state in the cluster.
 #[derive(Default)]
 pub struct DeclaredIndexes {
-    definitions: RwLock<BTreeSet<IndexDefinition>>,
+    indexes: RwLock<BTreeMap<IndexDefinition, DeclaredIndex>>,
     /// Set while the node's start waits for an index that cannot be built. It may name rows.
     pub failure: Mutex<Option<String>>,
 }
 
+struct DeclaredIndex {
+    declaration: Declaration,
+    /// The keys that this node has last reported as the reason why the index cannot be built.
+    violating_rows: Vec<String>,
+}
+
 impl DeclaredIndexes {
     /// Adds an index, and returns whether it is new.
-    pub fn insert(&self, definition: IndexDefinition) -> bool {
-        self.definitions.write().insert(definition)
+    pub fn insert(&self, declaration: &Declaration) -> bool {
+        let mut indexes = self.indexes.write();
+        let Entry::Vacant(entry) = indexes.entry(declaration.definition.clone()) else {
+            return false;
+        };
+        entry
+            .insert(DeclaredIndex { declaration: declaration.clone(), violating_rows: Vec::new() });
+        true
+    }
+
+    /// Lets the application correct these rows, although `index` is not ready.
+    pub fn set_violating_rows(&self, index: &IndexDefinition, keys: Vec<String>) {
+        if let Some(index) = self.indexes.write().get_mut(index) {
+            index.violating_rows = keys;
+        }
     }
 
     /// Returns whether an index is not ready, unless the node's start has reported a failure.
     pub(crate) fn is_pending(&self, view: &State) -> bool {
         let has_failed = self.failure.lock().is_some();
-        !has_failed && !self.definitions.read().iter().all(|index| is_ready(view, index))
+        !has_failed && !self.indexes.read().keys().all(|index| is_ready(view, index))
     }
 
-    /// Fails if `key` belongs to a unique index that would not refuse a duplicate. The rows that
-    /// failed its build are exempt, so that the application can correct them.
-    pub(crate) fn check_put(&self, store: &RaftStore, key: &str) -> Result<(), Problem> {
-        let definitions = self.definitions.read();
-        let unique = definitions.iter().filter(|it| it.is_unique() && key.starts_with(it.prefix()));
-        for index in unique.filter(|index| !store.is_index_ready(index.name())) {
-            let view = store.unchecked_view();
-            if !is_ready(&view, index) && !view.has_failed_build(index.name(), key) {
-                return Err(Problem::index_unavailable(&view, index.name()));
+    /// Fails if the row would be missing from an index, or belongs to a unique index that would not
+    /// refuse a duplicate.
+    pub(crate) fn check_put(
+        &self,
+        store: &RaftStore,
+        key: &str,
+        json: &[u8],
+    ) -> Result<(), Problem> {
+        let indexes = self.indexes.read();
+        for (definition, index) in indexes.iter() {
+            if !key.starts_with(definition.prefix()) {
+                continue;
+            }
+            index.declaration.check_put(json)?;
+            if definition.is_unique()
+                && !store.is_index_ready(definition.name())
+                && !index.violating_rows.iter().any(|row| row == key)
+            {
+                let view = store.unchecked_view();
+                if !is_ready(&view, definition) {
+                    return Err(Problem::index_unavailable(&view, definition.name()));
+                }
             }
         }
         Ok(())
@@ -48,7 +82,7 @@ impl DeclaredIndexes {
             let reason = "an index cannot be built. See this node's log, or run hearth index list";
             return Some(reason.to_owned());
         }
-        self.definitions.read().iter().find_map(|index| {
+        self.indexes.read().keys().find_map(|index| {
             let status = view.index_status(index.name())?;
             let (done, rows) = (status.rows_done, status.rows);
             matches!(status.state, IndexState::Building)

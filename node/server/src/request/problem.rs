@@ -10,8 +10,8 @@ use axum::response::{IntoResponse, Response};
 pub use hearth_api::error::{Code, Outcome, ProblemDetails};
 use hearth_api::tokens::redact;
 use hearth_raft::{
-    ChangeError, IndexState, IndexViolation, LEVEL_10, ReadError, Rejection, Risk, State,
-    WatchError, WriteError,
+    ChangeError, IndexState, IndexViolation, ReadError, Rejection, Risk, State, WatchError,
+    WriteError, index_level,
 };
 
 use crate::request::rejections::Limit;
@@ -103,9 +103,10 @@ impl Problem {
     /// for a failure, which names rows, because a public route may return it.
     pub fn index_unavailable(view: &State, name: &str) -> Self {
         let (level, state) = (view.feature_level(), view.index_status(name).map(|it| it.state));
+        let required = index_level(name);
         let reason = match state {
-            _ if level < LEVEL_10 => &format!(
-                "requires feature level {LEVEL_10}, but the cluster is at level {level}. Upgrade \
+            _ if level < required => &format!(
+                "requires feature level {required}, but the cluster is at level {level}. Upgrade \
                  every member, then run hearth cluster upgrade --commit"
             ),
             None | Some(IndexState::Dropping) => {

@@ -1,88 +1,228 @@
-//! Compares an index with its types, so that a mistake does not leave it silently empty.
+//! Compares an index with its types and with rows, so that no mistake leaves it silently wrong.
 
 use std::any::type_name;
 
-use hearth_index::IndexDefinition;
+use hearth_index::{Cast, Field, IndexDefinition};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::Index;
-use crate::index::probe::{Kind, Shape, probe};
+use crate::index::probe::{INTEGER, Kind, STRING, Shape, probe};
+use crate::value::round_trip;
+use crate::{Code, Error, Index, Result};
 
-/// An index that an application declares.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// An index that an application declares, and what its types say about the rows.
+#[derive(Debug, Clone)]
 pub struct Declaration {
     /// Its table, fields and uniqueness.
     pub definition: IndexDefinition,
-    /// Whether it is normal that no row is in the index: the first field is known to be optional.
-    pub is_partial: bool,
+    /// Describes a timestamp or decimal without its cast. Release 0.5.0 has created such indexes.
+    pub missing_cast: Option<String>,
+    /// For each name in the path of each field, whether a row may omit it.
+    may_omit: Vec<Vec<bool>>,
+    coverage: Coverage,
+    round_trip: fn(&[u8]) -> Option<String>,
 }
 
-impl<T: DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
+/// The rows that belong in an index, according to the type of its first field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Coverage {
+    All,
+    /// The field is an `Option`.
+    Partial,
+    /// The probe cannot see the field.
+    Unknown,
+}
+
+impl<T: Serialize + DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
     /// Fails if the index is invalid, or cannot match `T` and `V`.
     #[doc(hidden)]
     pub fn declaration(&self) -> Result<Declaration, String> {
         let definition = self.definition()?;
-        let is_partial = self.check().map_err(|reason| format!("index {definition}: {reason}"))?;
-        Ok(Declaration { definition, is_partial })
-    }
-
-    /// Returns [`Declaration::is_partial`].
-    fn check(&self) -> Result<bool, String> {
-        let (value, fields) = (probe::<V>(&[]), self.fields.len());
-        let parts = match value.kind {
-            Kind::Tuple(parts) if parts.len() > 1 => parts,
-            Kind::Unknown => vec![value; fields],
-            _ => vec![value],
-        };
-        if parts.len() != fields {
-            let expected = match fields {
-                1 => "the type of its one field".to_owned(),
-                _ => format!("a tuple of its {fields} fields"),
+        let parts = value_parts::<V>(self.fields.len());
+        let parts = parts.map_err(|reason| format!("index {definition}: {reason}"))?;
+        let mut missing_cast = None;
+        let mut may_omit = Vec::new();
+        let mut coverage = Coverage::Unknown;
+        for (place, (field, part)) in definition.fields().zip(parts).enumerate() {
+            let names = Vec::from_iter(field.names());
+            let stored = probe::<T>(&names);
+            let describe = |reason| {
+                let row_type = type_name::<T>();
+                format!("index {definition}: the field {:?} of {row_type} {reason}", field.path)
             };
-            return Err(format!("its value must be {expected}, not {}", type_name::<V>()));
-        }
-        let mut is_partial = false;
-        for (place, (name, part)) in self.fields.iter().zip(parts).enumerate() {
-            let mut field = probe::<T>(&Vec::from_iter(name.split('.')));
-            // Rows without the first field are not in the index.
-            if place == 0 {
-                is_partial = std::mem::take(&mut field.is_optional) && field.is_found;
+            if let Some(reason) = mismatch(field, &stored, &part) {
+                return Err(describe(reason));
             }
-            if let Some(reason) = mismatch(&field, &part) {
-                return Err(format!("the field {name:?} of {} {reason}", type_name::<T>()));
+            // Rows without the first field are not in the index. For a later one, a range would
+            // include the rows with `None` unexpectedly.
+            if place > 0 && stored.is_optional() && !part.is_optional() && !is_hidden(&part) {
+                let reason = "can be None. Use an Option for it in the type of the index";
+                return Err(describe(reason.to_owned()));
+            }
+            let cast_advice =
+                [&stored, &part].into_iter().find_map(|it| needs_cast(field, &it.kind));
+            missing_cast = missing_cast.or(cast_advice.map(describe));
+
+            // Only the type of the index can tell that a hidden field is optional.
+            let is_declared_optional = is_hidden(&stored) && part.is_optional();
+            let is_option =
+                |names_left| is_declared_optional || stored.options.contains(&names_left);
+            may_omit.push((0..names.len()).rev().map(is_option).collect());
+            if place == 0 && stored.is_found && stored.is_optional() {
+                coverage = Coverage::Partial;
+            } else if place == 0 && !is_hidden(&stored) {
+                coverage = Coverage::All;
             }
         }
-        Ok(is_partial)
+        Ok(Declaration {
+            definition,
+            missing_cast,
+            may_omit,
+            coverage,
+            round_trip: round_trip::<T>,
+        })
     }
 }
 
-/// Returns the reason why a row's `field` cannot be queried by a `part` of the index's value.
-fn mismatch(field: &Shape, part: &Shape) -> Option<String> {
-    const RULE: &str = "Only strings, integers and booleans can be indexed";
-    if let Some(name) = field.alias_of {
+impl Declaration {
+    /// Fails if a row lacks a field that is not optional. The state machine would take it for null.
+    pub fn check_put(&self, json: &[u8]) -> Result<()> {
+        let Some(field) = self.omitted_field(json) else { return Ok(()) };
+        let detail = format!(
+            "value: the index {} needs the field {:?}, but the row's JSON lacks it. Check the field's \
+             stored name, and remove any skip_serializing_if. If rows may lack it, use an Option, \
+             both for the field and in the type of the index",
+            self.definition, field.path
+        );
+        Err(Error::new(Code::InvalidBody, detail).with_index(self.definition.name()))
+    }
+
+    /// Returns a field whose value the index cannot see in a stored row, although the type requires
+    /// the field or supplies a value, as with an alias or a default.
+    pub(super) fn invisible_field(&self, stored: &[u8]) -> Option<Field<'_>> {
+        let has_value = |field: Field<'_>, row| field.value(row).is_ok_and(|json| json != b"null");
+        let mut empty =
+            self.definition.fields().filter(|field| !has_value(*field, stored)).peekable();
+        empty.peek()?;
+        let Some(known) = (self.round_trip)(stored) else { return self.omitted_field(stored) };
+        let known = known.as_bytes();
+        let omitted = self.omitted_field(known).filter(|field| field.value(stored).is_err());
+        // Without its first field, the row belongs in the index only if the type supplies that.
+        let is_member =
+            self.definition.fields().next().is_some_and(|first| has_value(first, known));
+        omitted.or(empty.find(|field| is_member && has_value(*field, known)))
+    }
+
+    /// Returns the number of rows that are missing from a ready index, as far as the counts tell.
+    pub fn missing_entries(&self, rows: u64, entries: u64) -> u64 {
+        match self.coverage {
+            Coverage::All => rows.saturating_sub(entries),
+            Coverage::Unknown if entries == 0 => rows,
+            Coverage::Unknown | Coverage::Partial => 0,
+        }
+    }
+
+    fn omitted_field(&self, json: &[u8]) -> Option<Field<'_>> {
+        for (place, (field, may_omit)) in self.definition.fields().zip(&self.may_omit).enumerate() {
+            match field.value(json) {
+                Err(depth) if !may_omit[depth] => return Some(field),
+                // The row does not belong in the index.
+                Err(_) | Ok(b"null") if place == 0 => break,
+                _ => {}
+            }
+        }
+        None
+    }
+}
+
+/// Returns the shape that `V`, the value of an index, has for each of its fields.
+fn value_parts<V: DeserializeOwned>(fields: usize) -> Result<Vec<Shape>, String> {
+    let value = probe::<V>(&[]);
+    let parts = match value.kind {
+        Kind::Tuple(parts) if parts.len() > 1 => parts,
+        Kind::Unknown => vec![value; fields],
+        _ => vec![value],
+    };
+    if parts.len() == fields {
+        return Ok(parts);
+    }
+    let expected = match fields {
+        1 => "the type of its one field".to_owned(),
+        _ => format!("a tuple of its {fields} fields"),
+    };
+    Err(format!("its value must be {expected}, not {}", type_name::<V>()))
+}
+
+fn is_hidden(shape: &Shape) -> bool {
+    matches!(shape.kind, Kind::Unknown)
+}
+
+/// Returns the reason why a row's field, which is `stored`, cannot be queried by a `part` of the
+/// index's value.
+fn mismatch(field: Field<'_>, stored: &Shape, part: &Shape) -> Option<String> {
+    if let Some(name) = stored.alias_of {
         return Some(format!("uses an alias. Rows are written with the name {name:?}"));
     }
-    Some(match (&field.kind, &part.kind) {
-        (Kind::Missing(fields), _) => format!("does not exist. The fields are {fields:?}"),
-        (Kind::Scalar(_) | Kind::Other(_) | Kind::Tuple(_), _) if !field.is_found => {
-            format!("does not exist, because {} has no fields", field.kind)
+    match &stored.kind {
+        Kind::Missing(fields) => return Some(format!("does not exist. The fields are {fields:?}")),
+        Kind::Unknown => {}
+        kind if !stored.is_found => {
+            return Some(format!("does not exist, because {kind} has no fields"));
         }
-        (kind @ (Kind::Other(_) | Kind::Tuple(_)), _) => format!("is {kind}. {RULE}"),
-        (_, kind @ (Kind::Other(_) | Kind::Tuple(_))) => format!("is queried by {kind}. {RULE}"),
-        (Kind::Scalar(stored), Kind::Scalar(queried)) if stored != queried => {
-            format!("is {stored}, but is queried by {queried}. Correct the type of the index")
+        _ => {}
+    }
+    for (verb, kind) in [("is", &stored.kind), ("is queried by", &part.kind)] {
+        let rule = match (kind, field.cast) {
+            (Kind::Other(_) | Kind::Tuple(_) | Kind::Missing(_), _) => {
+                "Only strings, numbers, booleans and timestamps can be indexed".to_owned()
+            }
+            (Kind::Float, None) => return needs_cast(field, kind),
+            (_, Some(cast)) if !converts(cast, kind) => {
+                format!("Remove or correct the cast {cast}")
+            }
+            _ => continue,
+        };
+        return Some(format!("{verb} {kind}. {rule}"));
+    }
+    let is_comparable = match (&stored.kind, &part.kind) {
+        _ if field.cast.is_some() => true,
+        (Kind::Scalar(stored), Kind::Scalar(queried)) => stored == queried,
+        (Kind::Scalar(scalar), Kind::Timestamp) | (Kind::Timestamp, Kind::Scalar(scalar)) => {
+            *scalar == STRING
         }
-        // An enum is a string in JSON, so exchanging it with an ID would pass the check above.
-        (Kind::Scalar(_), _) if part.enum_name.is_some() && part.enum_name != field.enum_name => {
-            format!(
-                "is not of the type {}. Give the index the types of its fields, in their order",
-                part.enum_name?
-            )
-        }
-        // A range would otherwise include the rows with `None` unexpectedly.
-        (_, Kind::Scalar(_)) if field.is_optional && !part.is_optional => {
-            "can be None. Use an Option for it in the type of the index".to_owned()
-        }
-        _ => return None,
+        _ => true,
+    };
+    if !is_comparable {
+        let (stored, queried) = (&stored.kind, &part.kind);
+        return Some(format!(
+            "is {stored}, but is queried by {queried}. Correct the type of the index"
+        ));
+    }
+    // An enum is a string in JSON, so exchanging it with an ID would pass the check above.
+    let other_enum = part.enum_name.filter(|_| part.enum_name != stored.enum_name);
+    other_enum.filter(|_| !is_hidden(stored)).map(|name| {
+        format!("is not of the type {name}. Give the index the types of its fields, in their order")
     })
+}
+
+fn converts(cast: Cast, kind: &Kind) -> bool {
+    matches!(
+        (cast, kind),
+        (_, Kind::Unknown | Kind::Scalar(STRING))
+            | (Cast::Time, Kind::Timestamp)
+            | (Cast::Number, Kind::Decimal | Kind::Float | Kind::Scalar(INTEGER))
+    )
+}
+
+/// Returns the reason and the remedy if `field` has no cast, but a value of this `kind` needs one.
+fn needs_cast(field: Field<'_>, kind: &Kind) -> Option<String> {
+    let cast = match (kind, field.cast) {
+        (Kind::Timestamp, None) => Cast::Time,
+        (Kind::Decimal | Kind::Float, None) => Cast::Number,
+        _ => return None,
+    };
+    let path = field.path;
+    Some(format!(
+        "holds {kind}, whose JSON does not compare like its value. Write \"{path}{cast}\""
+    ))
 }

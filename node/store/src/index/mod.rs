@@ -5,11 +5,12 @@ mod probe;
 pub(crate) mod term;
 #[cfg(test)]
 mod tests;
+pub(crate) mod violations;
 
 use std::fmt;
 use std::marker::PhantomData;
 
-use hearth_index::{IndexDefinition, append_text_prefix};
+use hearth_index::IndexDefinition;
 use serde::Serialize;
 
 use crate::backend::KeyRange;
@@ -54,12 +55,21 @@ use crate::{Argument, ByName, ByValue, Code, Error, Result, Selection, Table};
 /// be a string, an integer, a boolean or null in JSON, as are an [`Id`](crate::Id), an enum without
 /// data, and a newtype or `Option` of these. Strings sort by their bytes, and so do enums.
 ///
-/// A row whose first field is `None` or missing is not in the index, so `V` needs no `Option` for
-/// that field. In later fields, `None` sorts first, and the row is never a duplicate.
+/// Other types need a cast, as in `"created::time"`. It applies to rows and to queries.
+///
+/// | Cast | For | Order and equality |
+/// |---|---|---|
+/// | `::time` | the timestamps of chrono, time and jiff, and RFC 3339 text | by instant; no offset means UTC |
+/// | `::number` | floats, decimals, and strings that hold a number | by exact decimal value |
+/// | `::lower` | strings | ignores the case of ASCII letters only |
+///
+/// A row whose first field is `None` is not in the index, so `V` needs no `Option` for that field. In
+/// later fields, `None` sorts first, and the row is never a duplicate.
 ///
 /// # Errors
 /// A query fails with [`Code::IndexUnavailable`] unless the index has been declared and built. A write
-/// fails with [`Code::InvalidBody`] if a field has another type, or all take more than 512 bytes.
+/// fails with [`Code::InvalidBody`] if a field has another type, or all take more than 512 bytes. On a
+/// node that declares the index, so does a put that lacks a field which is not an `Option`.
 #[must_use = "pass it to `App::index` or `list`"]
 pub struct Index<T, K, V> {
     table: Table<T, K>,
@@ -73,7 +83,7 @@ pub struct Index<T, K, V> {
 impl<T, K> Table<T, K> {
     /// Returns the [`Index`] on 1 to 4 `fields`.
     pub const fn index<V>(self, fields: &'static [&'static str]) -> Index<T, K, V> {
-        let term = Ok(Term { text: String::new(), fields_left: fields.len() });
+        let term = Ok(Term { text: String::new(), fields_left: fields });
         Index { table: self, fields, is_unique: false, term, value: PhantomData }
     }
 
@@ -119,13 +129,9 @@ impl<T, K, V> Index<T, K, V> {
 }
 
 impl<T, K> Index<T, K, String> {
-    /// Selects the rows whose value begins with `text`. The comparison is case-sensitive.
+    /// Selects the rows whose value begins with `text`. Case matters unless the field has `::lower`.
     pub fn starts_with(&self, text: &str) -> Selection<T, K, ByValue<String>> {
-        self.select(|term| {
-            let mut prefix = term.text.clone();
-            append_text_prefix(&mut prefix, text);
-            Ok(prefix)
-        })
+        self.select(|term| term.text_prefix(text))
     }
 }
 

@@ -4,6 +4,7 @@
 //! A type that accepts any input reveals nothing. That includes `serde_json::Value`, the keys of maps,
 //! structs with `#[serde(flatten)]`, and untagged and internally tagged enums.
 
+use std::any::type_name;
 use std::fmt;
 
 use serde::de::value::StrDeserializer;
@@ -13,7 +14,8 @@ use serde::de::{
 
 /// Valid as a string and as an ID. A type that rejects it hides the later parts of its tuple.
 const SAMPLE_TEXT: &str = "00000000-0000-0000-0000-000000000000";
-const STRING: Kind = Kind::Scalar("a string");
+pub(super) const STRING: &str = "a string";
+pub(super) const INTEGER: &str = "an integer";
 const ARRAY: Kind = Kind::Other("an array");
 const OBJECT: Kind = Kind::Other("an object");
 
@@ -23,10 +25,24 @@ pub(super) struct Shape {
     /// The value at the end of the path if `is_found`, or else the one at which the probe stopped.
     pub(super) kind: Kind,
     pub(super) is_found: bool,
-    pub(super) is_optional: bool,
+    /// For each `Option` on the path, the number of names that follow it.
+    pub(super) options: Vec<usize>,
     /// The real name of a field that the path names by an alias.
     pub(super) alias_of: Option<&'static str>,
     pub(super) enum_name: Option<&'static str>,
+}
+
+impl Shape {
+    pub(super) fn is_optional(&self) -> bool {
+        !self.options.is_empty()
+    }
+
+    /// Returns what the name of a type reveals, for a part of a tuple that the probe has not reached.
+    fn of_type_name(name: &str) -> Self {
+        let inner = name.strip_prefix("core::option::Option<");
+        let kind = Kind::Unknown.refine(inner.unwrap_or(name));
+        Self { kind, is_found: true, options: Vec::from_iter(inner.map(|_| 0)), ..Self::default() }
+    }
 }
 
 #[derive(Clone, Default)]
@@ -35,11 +51,40 @@ pub(super) enum Kind {
     Unknown,
     /// A type that can be indexed, and its description.
     Scalar(&'static str),
-    /// A type that cannot.
+    /// Types that need a cast.
+    Timestamp,
+    Decimal,
+    Float,
+    /// A type that cannot be indexed.
     Other(&'static str),
     Tuple(Vec<Shape>),
     /// An object that has only these fields.
     Missing(&'static [&'static str]),
+}
+
+impl Kind {
+    /// Recognizes timestamps and decimals by the name of their type. Serde sees only their notation.
+    fn refine(self, type_name: &str) -> Self {
+        let path = type_name.split(['<', '>']).next().unwrap_or_default();
+        let library = path.split("::").next().unwrap_or_default();
+        let name = path.rsplit("::").next().unwrap_or_default();
+        match (&self, library, name) {
+            // A timestamp that is stored as an integer needs no cast.
+            (Self::Scalar(INTEGER), ..) => self,
+            // Without its feature `serde-human-readable`, the crate time writes arrays.
+            (Self::Tuple(_), "time", "Date") => Self::Timestamp,
+            // `Zoned` is the name in jiff 0.2.
+            (_, "chrono" | "time" | "jiff", _)
+                if name.ends_with("DateTime") || matches!(name, "Timestamp" | "Zoned") =>
+            {
+                Self::Timestamp
+            }
+            (_, "rust_decimal" | "bigdecimal" | "fastnum", _) if name.ends_with("Decimal") => {
+                Self::Decimal
+            }
+            _ => self,
+        }
+    }
 }
 
 impl fmt::Display for Kind {
@@ -47,6 +92,9 @@ impl fmt::Display for Kind {
         f.write_str(match self {
             Self::Unknown => "any value",
             Self::Scalar(text) | Self::Other(text) => text,
+            Self::Timestamp => "a timestamp",
+            Self::Decimal => "a decimal",
+            Self::Float => "a float",
             Self::Tuple(_) => "an array",
             Self::Missing(_) => "an object",
         })
@@ -57,7 +105,24 @@ pub(super) fn probe<T: DeserializeOwned>(path: &[&str]) -> Shape {
     let mut shape = Shape::default();
     // The input is incomplete, so an error is expected.
     drop(T::deserialize(Probe::new(path, &mut shape)));
+    if let (Kind::Tuple(parts), []) = (&mut shape.kind, path) {
+        let unreached = parts.iter_mut().zip(part_names(type_name::<T>()));
+        for (part, name) in unreached.filter(|(part, _)| !part.is_found) {
+            *part = Shape::of_type_name(name);
+        }
+    }
     shape
+}
+
+/// Splits the name of a tuple type into those of its parts. Any other type has none.
+fn part_names(tuple: &str) -> impl Iterator<Item = &str> {
+    let parts = tuple.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
+    let mut depth = 0;
+    let is_separator = move |character| {
+        depth += i32::from("<([".contains(character)) - i32::from(">)]".contains(character));
+        depth == 0 && character == ','
+    };
+    parts.unwrap_or_default().split_terminator(is_separator).map(str::trim)
 }
 
 /// The error that ends a probe.
@@ -107,7 +172,7 @@ impl<'a> Probe<'a> {
 macro_rules! record {
     ($kind:expr, $visit:ident $sample:tt: $($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
-            self.shape.kind = $kind;
+            self.shape.kind = $kind.refine(type_name::<V::Value>());
             visitor.$visit $sample
         }
     )*};
@@ -117,19 +182,19 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     type Error = Stop;
 
     record!(Kind::Scalar("a boolean"), visit_bool(true): deserialize_bool);
-    record!(Kind::Scalar("an integer"), visit_u64(1):
+    record!(Kind::Scalar(INTEGER), visit_u64(1):
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128);
-    record!(STRING, visit_char('a'): deserialize_char);
-    record!(STRING, visit_str(SAMPLE_TEXT): deserialize_str deserialize_string);
-    record!(Kind::Other("a float"), visit_f64(1.0): deserialize_f32 deserialize_f64);
+    record!(Kind::Scalar(STRING), visit_char('a'): deserialize_char);
+    record!(Kind::Scalar(STRING), visit_str(SAMPLE_TEXT): deserialize_str deserialize_string);
+    record!(Kind::Float, visit_f64(1.0): deserialize_f32 deserialize_f64);
     record!(ARRAY, visit_unit(): deserialize_seq);
     record!(Kind::Unknown, visit_unit(): deserialize_any);
 
     serde::forward_to_deserialize_any!(bytes byte_buf unit unit_struct identifier ignored_any);
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
-        self.shape.is_optional = true;
+        self.shape.options.push(self.path.len());
         visitor.visit_some(self)
     }
 
@@ -140,7 +205,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Visited<'de, V> {
         let mut parts = vec![Shape::default(); length];
         let result = visitor.visit_seq(Parts(parts.iter_mut()));
-        self.shape.kind = Kind::Tuple(parts);
+        self.shape.kind = Kind::Tuple(parts).refine(type_name::<V::Value>());
         result
     }
 
@@ -185,7 +250,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             Some(variant) if variants.contains(variant) => self.stop(Kind::Unknown),
             Some(_) => self.stop(Kind::Missing(variants)),
             None => {
-                self.shape.kind = STRING;
+                self.shape.kind = Kind::Scalar(STRING);
                 self.shape.enum_name = Some(name);
                 visitor.visit_enum(StrDeserializer::new(variants.first().unwrap_or(&"")))
             }

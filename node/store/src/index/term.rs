@@ -3,43 +3,59 @@
 use std::fmt::Display;
 use std::ops::{Bound, RangeBounds};
 
-use hearth_index::append_part;
+use hearth_index::{Cast, Field, append_text_prefix};
 use serde::Serialize;
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::RawValue;
 
 use crate::backend::KeyRange;
 use crate::key::validate;
 use crate::range::text_after_prefix;
+use crate::value::canonical;
 use crate::{Code, Error, Result};
 
 /// The beginning of a term: the parts for the leading fields of an index.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Term {
     pub(super) text: String,
-    pub(super) fields_left: usize,
+    /// The fields that have no part yet.
+    pub(super) fields_left: &'static [&'static str],
 }
 
 impl Term {
     /// Appends the value of the next field.
     pub(super) fn with_part(mut self, value: &impl Serialize) -> Result<Self> {
-        let json = serde_json::to_vec(value).map_err(invalid)?;
-        if self.text.is_empty() && json == b"null" {
+        let json = to_json(value)?;
+        if self.text.is_empty() && json == "null" {
             return Err(invalid("a row whose first indexed field is None is not in the index"));
         }
-        append_part(&mut self.text, &json).map_err(invalid)?;
-        let fields_left = self.fields_left.checked_sub(1).ok_or_else(wrong_length)?;
+        let (field, fields_left) = self.fields_left.split_first().ok_or_else(wrong_length)?;
+        Field::new(field).append_part(&mut self.text, json.as_bytes()).map_err(invalid)?;
         Ok(Self { text: validate("index query", self.text.into())?, fields_left })
     }
 
     /// Returns the term that ends with `value`, which is a tuple if several fields are left.
     pub(crate) fn complete(&self, value: &impl Serialize) -> Result<String> {
-        if self.fields_left == 1 {
+        if self.fields_left.len() == 1 {
             return Ok(self.clone().with_part(value)?.text);
         }
-        let json = to_raw_value(value).map_err(invalid)?;
-        let parts: Vec<&RawValue> = serde_json::from_str(json.get()).map_err(|_| wrong_length())?;
+        let json = to_json(value)?;
+        let parts: Vec<&RawValue> = serde_json::from_str(&json).map_err(|_| wrong_length())?;
         let term = parts.iter().try_fold(self.clone(), Self::with_part)?;
-        if term.fields_left == 0 { Ok(term.text) } else { Err(wrong_length()) }
+        if term.fields_left.is_empty() { Ok(term.text) } else { Err(wrong_length()) }
+    }
+
+    /// Returns the common prefix of the terms whose next field begins with `text`.
+    pub(super) fn text_prefix(&self, text: &str) -> Result<String> {
+        let field = Field::new(self.fields_left.first().ok_or_else(wrong_length)?);
+        let mut prefix = self.text.clone();
+        match field.cast {
+            None => append_text_prefix(&mut prefix, text),
+            Some(Cast::Lower) => append_text_prefix(&mut prefix, &text.to_ascii_lowercase()),
+            Some(cast @ (Cast::Time | Cast::Number)) => {
+                return Err(invalid(format!("a field with {cast} has no starts_with. Use range")));
+            }
+        }
+        Ok(prefix)
     }
 
     /// Returns the part of `range` whose remaining fields are within `bounds`.
@@ -61,6 +77,11 @@ impl Term {
             Bound::Unbounded => range,
         })
     }
+}
+
+/// Unlike `serde_json`, this refuses a NaN or an infinity, instead of writing null.
+fn to_json(value: &impl Serialize) -> Result<String> {
+    canonical::encode(value).map(|encoded| encoded.json).map_err(invalid)
 }
 
 fn invalid(reason: impl Display) -> Error {

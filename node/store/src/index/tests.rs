@@ -1,10 +1,14 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use chrono::{DateTime, NaiveDate, NaiveDateTime, Utc};
+use rust_decimal::Decimal;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use time::OffsetDateTime;
 
+use super::declaration::Declaration;
 use crate::{Id, Index, Table};
 
 #[derive(Serialize, Deserialize)]
@@ -24,7 +28,20 @@ struct User {
     flat: Flat,
     #[serde(rename(serialize = "written"))]
     unwritten: u8,
+    joined: DateTime<Utc>,
+    local: Option<NaiveDateTime>,
+    born: NaiveDate,
+    #[serde(with = "chrono::serde::ts_seconds")]
+    seconds: DateTime<Utc>,
+    #[serde(with = "time::serde::rfc3339::option")]
+    seen: Option<OffsetDateTime>,
+    array: OffsetDateTime,
+    zoned: Meeting,
+    balance: Decimal,
 }
+
+#[derive(Serialize, Deserialize)]
+struct Meeting(jiff::ZonedDateTime);
 
 #[derive(Serialize, Deserialize)]
 struct Email(String);
@@ -51,7 +68,9 @@ const USERS: Table<User> = Table::new("users/");
 
 fn check<V: DeserializeOwned>(fields: &'static [&'static str]) -> String {
     match USERS.index::<V>(fields).declaration() {
-        Ok(declaration) => if declaration.is_partial { "partial" } else { "accepted" }.to_owned(),
+        Ok(Declaration { missing_cast: Some(mistake), .. }) => format!("if new: {mistake}"),
+        Ok(index) if index.missing_entries(1, 0) == 0 => "partial".to_owned(),
+        Ok(_) => "accepted".to_owned(),
         Err(reason) => reason,
     }
 }
@@ -62,7 +81,7 @@ fn declarations_are_compared_with_the_types() {
         (check::<(Id, Email, Plan, u64)>(&["teamId", "email", "plan", "age"]), "accepted"),
         (check::<(String, Option<u32>)>(&["address.city", "address.zip"]), "partial"),
         (check::<(u8, Option<u32>)>(&["age", "address.zip"]), "accepted"),
-        // Only the warning about an empty index can reveal this mistake.
+        // Only a put can reveal this mistake.
         (check::<u8>(&["unwritten"]), "accepted"),
         (check::<(Ipv4Addr, u8)>(&["host", "age"]), "accepted"),
         (check::<Value>(&["email", "extra"]), "accepted"),
@@ -79,8 +98,6 @@ fn declarations_are_compared_with_the_types() {
         (check::<(Id, Plan, bool)>(&["teamId", "plan", "age"]), "queried by a boolean"),
         (check::<(u8, u32)>(&["age", "address.zip"]), "Use an Option"),
         (check::<(Plan, Id)>(&["teamId", "plan"]), "is not of the type Plan"),
-        (check::<f64>(&["score"]), "is a float"),
-        (check::<f64>(&["extra"]), "is queried by a float"),
         (check::<String>(&["tags"]), "is an array"),
         (check::<String>(&["address"]), "is an object"),
         (check::<u8>(&["age", "email"]), "a tuple of its 2 fields, not u8"),
@@ -88,6 +105,86 @@ fn declarations_are_compared_with_the_types() {
         (check::<u8>(&[]), "must be 1 to 4"),
     ] {
         assert!(result.contains(expected), "{result}; expected {expected}");
+    }
+}
+
+#[test]
+fn timestamps_decimals_and_floats_need_their_casts() {
+    type Time = DateTime<Utc>;
+    for (result, start, end) in [
+        (check::<Time>(&["joined"]), "if new", r#"Write "joined::time""#),
+        (check::<String>(&["joined"]), "if new", r#"Write "joined::time""#),
+        (check::<NaiveDateTime>(&["local"]), "if new", r#"Write "local::time""#),
+        (check::<Value>(&["seen"]), "if new", r#"Write "seen::time""#),
+        (check::<OffsetDateTime>(&["array"]), "if new", r#"Write "array::time""#),
+        (check::<Meeting>(&["zoned"]), "if new", r#"Write "zoned::time""#),
+        (check::<jiff::Timestamp>(&["flat.at"]), "if new", r#"Write "flat.at::time""#),
+        (check::<Decimal>(&["balance"]), "if new", r#"Write "balance::number""#),
+        (check::<(Time, Decimal)>(&["joined::time", "extra"]), "if new", r#""extra::number""#),
+        (check::<f64>(&["score"]), "index", r#"Write "score::number""#),
+        (check::<f32>(&["extra"]), "index", r#"Write "extra::number""#),
+        (check::<(Time, NaiveDateTime)>(&["joined::time", "local::time"]), "index", "index"),
+        (check::<Time>(&["seconds"]), "index", "Correct the type of the index"),
+        (check::<Time>(&["seconds::time"]), "index", "the cast ::time"),
+        (check::<Time>(&["joined::number"]), "index", "the cast ::number"),
+        (check::<u8>(&["age::lower"]), "index", "the cast ::lower"),
+        (check::<String>(&["email::upper"]), "index", "::number and ::lower"),
+        (check::<NaiveDate>(&["born"]), "accepted", ""),
+        (check::<i64>(&["seconds"]), "accepted", ""),
+        (check::<Email>(&["email::lower"]), "accepted", ""),
+        (check::<OffsetDateTime>(&["seen::time"]), "partial", ""),
+        (check::<(OffsetDateTime, f64)>(&["array::time", "score::number"]), "accepted", ""),
+        (check::<(Decimal, Option<Time>)>(&["balance::number", "local::time"]), "accepted", ""),
+    ] {
+        assert!(result.starts_with(start) && result.ends_with(end), "{result}; expected {end}");
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Task {
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_done: bool,
+    #[serde(alias = "owner", skip_serializing_if = "Option::is_none")]
+    user: Option<String>,
+    #[serde(default)]
+    rank: u8,
+    address: Option<Address>,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+}
+
+/// Returns whether a put of `row` fails, and whether the check of the stored rows reports it.
+fn is_missing<V: DeserializeOwned>(fields: &'static [&'static str], row: Value) -> [bool; 2] {
+    let index = Table::<Task>::new("tasks/").index::<V>(fields).declaration().unwrap();
+    let row = row.to_string().into_bytes();
+    [index.check_put(&row).is_err(), index.invisible_field(&row).is_some()]
+}
+
+#[test]
+fn a_row_may_lack_only_an_optional_field() {
+    const NEITHER: [bool; 2] = [false, false];
+    const BOTH: [bool; 2] = [true, true];
+    const ONLY_STORED: [bool; 2] = [false, true];
+    type Hidden = (Ipv4Addr, Option<String>);
+    for (case, (actual, expected)) in [
+        (is_missing::<bool>(&["is_done"], json!({"is_done": false})), NEITHER),
+        (is_missing::<bool>(&["is_done"], json!({})), BOTH),
+        (is_missing::<u8>(&["rank"], json!({})), BOTH),
+        (is_missing::<u8>(&["rank"], json!("not a task")), BOTH),
+        (is_missing::<String>(&["user"], json!({})), NEITHER),
+        (is_missing::<String>(&["user"], json!({"owner": "ann"})), ONLY_STORED),
+        (is_missing::<(String, u8)>(&["user", "rank"], json!({})), NEITHER),
+        (is_missing::<(String, u8)>(&["user", "rank"], json!({"user": "ann"})), BOTH),
+        (is_missing::<u32>(&["address.zip"], json!({"address": null})), NEITHER),
+        (is_missing::<u32>(&["address.zip"], json!({"address": {"city": "Oslo"}})), BOTH),
+        (is_missing::<String>(&["labels.team"], json!({"labels": {}})), BOTH),
+        (is_missing::<Option<String>>(&["labels.team"], json!({"labels": {}})), NEITHER),
+        (is_missing::<Hidden>(&["user", "labels.team"], json!({"user": "192.0.2.1"})), NEITHER),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        assert_eq!(actual, expected, "case {case}");
     }
 }
 
@@ -115,6 +212,8 @@ fn queries_that_cannot_match_are_errors() {
     for (selection, expected) in [
         (USERS.index::<Option<u8>>(&["a"]).equal(None), "not in the index"),
         (USERS.index::<f64>(&["a"]).equal(1.5), "must be a string"),
+        (USERS.index::<String>(&["a::time"]).equal("noon"), "must be a timestamp"),
+        (USERS.index::<(u8, f64)>(&["a", "b::number"]).equal((1, f64::NAN)), "represent NaN"),
         (USERS.index::<u8>(&["a", "b"]).equal(1), "one part for each field"),
         (USERS.index::<(u8, u8)>(&["a", "b", "c"]).equal((1, 2)), "one part for each field"),
         (USERS.index::<(u8, u8)>(&["a"]).within(1).equal(2), "one part for each field"),
@@ -122,4 +221,6 @@ fn queries_that_cannot_match_are_errors() {
         let error = selection.rows.unwrap_err();
         assert!(error.detail().contains(expected), "{error}");
     }
+    let prefix = USERS.index::<String>(&["a::time"]).starts_with("2027");
+    assert!(prefix.rows.unwrap_err().detail().contains("Use range"));
 }

@@ -26,7 +26,7 @@ const FIRST_RELEASED_VERSION: u16 = 10;
 /// The oldest supported peer protocol version, which is that of the previous release.
 pub(crate) const PROTOCOL_VERSION_MIN: u16 = 12;
 /// Peer protocol versions that this build supports.
-pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=13;
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=14;
 
 /// Time after which a connection is closed if the handshake or its response has not arrived.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -344,15 +344,15 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version { supported_min: 12, supported_max: 13 });
+        let unsupported = Rejected(Version { supported_min: 12, supported_max: 14 });
         let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
-            (append(7, "n1", 2), Accepted { version: 13 }),
+            (append(7, "n1", 2), Accepted { version: 14 }),
             (versions(10, 12), Accepted { version: 12 }),
-            (versions(10, 14), Accepted { version: 13 }),
+            (versions(10, 15), Accepted { version: 14 }),
             (versions(10, 11), unsupported.clone()),
-            (versions(14, 14), unsupported.clone()),
+            (versions(15, 15), unsupported.clone()),
             (versions(2, 9), unsupported),
             (append(8, "n1", 2), Rejected(ClusterMismatch)),
             (append(7, "n1", 3), Rejected(NodeMismatch { name: name(), id: 2 })),
@@ -365,7 +365,7 @@ mod tests {
 
         // An empty node accepts only the bootstrap channel.
         let bootstrap = HandshakeV1::new(Channel::Bootstrap, 0, 1, "n1", 0);
-        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 13 });
+        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 14 });
         assert_eq!(append(7, "n1", 2).validate(&local(0, 0)), Rejected(EmptyNode { name: name() }));
     }
 

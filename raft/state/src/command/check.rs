@@ -15,7 +15,7 @@ use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX};
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
-use crate::command::level::{LEVEL_10, LEVEL_OLDEST};
+use crate::command::level::{LEVEL_10, LEVEL_OLDEST, index_level};
 use crate::command::op::{
     AGE_YEARS_MAX, Attachment, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX,
     IDEMPOTENCY_KEY_BYTES_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey,
@@ -152,10 +152,10 @@ impl OpV1<'_> {
             | Self::SetAccounts(_)
             | Self::CreateLogin { .. } => LEVEL_OLDEST,
             Self::Txn(txn) => txn.required_level(),
-            Self::SetApplication { .. }
-            | Self::CreateIndex { .. }
-            | Self::DropIndex { .. }
-            | Self::AdvanceIndex { .. } => LEVEL_10,
+            Self::SetApplication { .. } => LEVEL_10,
+            Self::CreateIndex { name }
+            | Self::DropIndex { name }
+            | Self::AdvanceIndex { name, .. } => index_level(name),
         }
     }
 }

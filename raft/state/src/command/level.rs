@@ -1,6 +1,8 @@
 //! Feature levels: the set of features that every member of a cluster supports, see
 //! `hearth_raft::membership`.
 
+use hearth_index::IndexDefinition;
+
 /// The level of release 0.2.0. Levels 1 to 6 belonged to unreleased builds and must not be reused.
 pub const LEVEL_7: u16 = 7;
 
@@ -17,6 +19,9 @@ pub const LEVEL_9: u16 = 9;
 /// ranges, puts in transactions that keep the expiry, indexes, and sequenced idempotency keys.
 pub const LEVEL_10: u16 = 10;
 
+/// Adds indexes with casts.
+pub const LEVEL_11: u16 = 11;
+
 /// The oldest level at which this build serves, which is that of the previous release. A log may
 /// begin at a lower level, so the state machine still applies the entries of every level.
 pub const LEVEL_OLDEST: u16 = LEVEL_9;
@@ -26,4 +31,10 @@ pub const UPGRADE_ADVICE: &str = "Upgrade every member to Hearth 0.4.0, one rele
     run `hearth cluster upgrade --commit` with each release";
 
 /// The newest level that this build supports.
-pub const LEVEL_LATEST: u16 = LEVEL_10;
+pub const LEVEL_LATEST: u16 = LEVEL_11;
+
+/// Returns the level that every command on the index `name` requires.
+pub fn index_level(name: &str) -> u16 {
+    let has_cast = name.parse::<IndexDefinition>().is_ok_and(|index| index.has_cast());
+    if has_cast { LEVEL_11 } else { LEVEL_10 }
+}

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::key::{Key, KeyRange};
-use crate::command::level::{LEVEL_10, LEVEL_OLDEST};
+use crate::command::level::{LEVEL_10, LEVEL_OLDEST, index_level};
 use crate::command::nesting;
 use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, RangeQuery};
@@ -146,7 +146,8 @@ impl TxnV1<'_> {
             | ConditionV1::Value { .. }
             | ConditionV1::Version { .. }
             | ConditionV1::Compare { .. } => LEVEL_OLDEST,
-            ConditionV1::Unchanged { .. } | ConditionV1::IndexUnchanged { .. } => LEVEL_10,
+            ConditionV1::Unchanged { .. } => LEVEL_10,
+            ConditionV1::IndexUnchanged { index, .. } => index_level(index),
         });
         let ops = self.then.iter().chain(&self.or_else).map(|op| match op {
             TxnOpV1::Put { key, .. } if is_once_key(key) => LEVEL_10,

@@ -52,7 +52,7 @@ use crate::disk::files::sync_directory;
 /// Prefix of the first line, which is followed by the format version.
 const MAGIC: &str = "hearth-backup ";
 /// The newest format. See [`oldest_format`]. Format 1 belonged to unreleased builds.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 /// Maximum length of each of the first two lines.
 const LINE_BYTES_MAX: u64 = 4096;
 /// The part of the second line that lists omitted keys.
@@ -314,11 +314,13 @@ impl Backup {
 fn oldest_format(state: &State) -> u32 {
     // An older release would silently drop even an empty index, and miscount exactly-once records. A refusal can outlast its index.
     let mut replies = state.cached_responses.iter().map(IdempotencyEntry::reply);
-    if state.count_prefix(INDEX_PREFIX) > 0
+    if state.indexes.iter().any(|index| index.definition.has_cast()) {
+        FORMAT
+    } else if state.count_prefix(INDEX_PREFIX) > 0
         || state.once_count() > 0
         || replies.any(|reply| matches!(reply, Ok(Reply::IndexViolated(_))))
     {
-        FORMAT
+        4
     } else if state.keys.iter().any(|(_, record)| record.is_small_but_stored()) {
         3
     } else {
@@ -588,6 +590,9 @@ mod tests {
             round_trip(&state);
         }
         assert_eq!((state.count_prefix(INDEX_PREFIX), state.term_bytes), (0, 0));
+
+        apply_next(&mut state, Op::CreateIndex { name: "t/:by:a::number".into() });
+        assert_eq!(oldest_format(&state), 5);
     }
 
     #[test]
@@ -626,7 +631,7 @@ mod tests {
         for (bytes, fragment) in [
             (&b""[..], "is not a Hearth backup"),
             (b"\xff\x00\x12", "is not a Hearth backup"),
-            (&newer, "has backup format 7, but this release supports only formats up to 4"),
+            (&newer, "has backup format 7, but this release supports only formats up to 5"),
             (&older, "Restore it with Hearth 0.2.0"),
             (&good[..good.len() - 1], "is truncated"),
             (&good[..good.len() / 2], "is truncated"),

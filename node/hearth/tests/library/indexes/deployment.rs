@@ -18,22 +18,21 @@ use crate::backends::{assert_fails, remote, write};
 use crate::roles::{TOKENS, token};
 use crate::{PATIENT, address, api, config, empty_app, start, wait_until};
 
-const DATA: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../../raft/tests/fixtures/0.4.0/data.tar.gz");
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../raft/tests/fixtures");
 const ANY_PORTS: [&str; 2] = ["--http-listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"];
 
-/// Returns an application without indexes, and a function that adds them for later starts.
-fn two_versions() -> (impl Fn() -> App + Send + Sync, impl Fn()) {
+/// Returns an application without indexes, and a function that makes later starts run `new`.
+pub(super) fn two_versions(new: fn() -> App) -> (impl Fn() -> App + Send + Sync, impl Fn()) {
     let is_new = Arc::new(AtomicBool::new(false));
     let release = Arc::clone(&is_new);
     let versions = move || {
-        let app = if is_new.load(Ordering::Relaxed) { app() } else { empty_app() };
+        let app = if is_new.load(Ordering::Relaxed) { new() } else { empty_app() };
         app.serve(Router::new().route("/", get("")))
     };
     (versions, move || release.store(true, Ordering::Relaxed))
 }
 
-async fn is_serving(cluster: &Cluster, node: usize) -> bool {
+pub(super) async fn is_serving(cluster: &Cluster, node: usize) -> bool {
     TcpStream::connect(address(cluster, node)).await.is_ok()
 }
 
@@ -44,7 +43,7 @@ async fn wait_for_entries(store: &Store, count: u64) {
 
 #[tokio::test]
 async fn a_deployment_outlasts_duplicates_and_a_failover() -> Result<()> {
-    let (versions, release) = two_versions();
+    let (versions, release) = two_versions(app);
     let config = config(["--request-timeout=50s", "--storage-stall-timeout=50s"]);
     let mut cluster = Cluster::start_with(3, versions, config).await.unwrap();
     fill(&cluster.store(0), 1200).await?;
@@ -80,6 +79,30 @@ async fn a_deployment_outlasts_duplicates_and_a_failover() -> Result<()> {
     cluster.kill(old);
     cluster.restart(new).await.unwrap();
     wait_until("it serves without a quorum", async || is_serving(&cluster, new).await).await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_failed_build_lists_its_violations_together() -> Result<()> {
+    let (versions, release) = two_versions(app);
+    let mut cluster = start(1, versions, &[]).await;
+    let store = cluster.store(0);
+    fill(&store, 1000).await?;
+    let duplicate = |name: u64| coded(format!("{:04}", name - 1000));
+    write(&store, |tx| (1000..2000).for_each(|it| _ = tx.put(TICKETS.key(it), &duplicate(it))))
+        .await?;
+    store.put(TICKETS.key(2000), &coded("x".repeat(600))).await?;
+
+    release();
+    let error = cluster.restart(0).await.unwrap_err().to_string();
+    assert!(error.contains("violated by 1001 of the stored rows, of which 100 are"), "{error}");
+    assert!(error.contains(r#"2000" cannot be indexed: the indexed fields take 602 bytes"#));
+    let pair = format!("{:?} has the same value as {:?}", TICKETS.key(1098), TICKETS.key(98));
+    assert!(error.contains(&pair), "{error}");
+
+    let store = cluster.store(0);
+    store.transact(async |tx| tx.delete_range(TICKETS, 1000..).await).await?;
+    wait_for_entries(&store, 1000).await;
     Ok(())
 }
 
@@ -120,16 +143,18 @@ async fn a_compute_only_node_does_not_wait() {
     node.shutdown().await.unwrap();
 }
 
-async fn start_at_level_9(app: App) -> (TempDir, Node) {
+/// Starts a node on a data directory that `release` has written.
+pub(super) async fn start_after(release: &str, app: App) -> (TempDir, Node) {
     let directory = tempfile::tempdir().unwrap();
-    let unpacked = Command::new("tar").args(["-xzof", DATA]).current_dir(&directory).status();
+    let data = format!("{FIXTURES}/{release}/data.tar.gz");
+    let unpacked = Command::new("tar").args(["-xzof", &data]).current_dir(&directory).status();
     assert!(unpacked.unwrap().success());
     let config = config([&PATIENT[..], &ANY_PORTS, &[TOKENS]].concat());
     let node = app.start(config.name("n1").data_dir(&directory)).await.unwrap();
     (directory, node)
 }
 
-async fn commit_upgrade(node: &Node) {
+pub(super) async fn commit_upgrade(node: &Node) {
     let admin = Client::new(node.http_address()).patient().with_token(Some(&token("3")));
     let upgrade =
         async || admin.status("POST /v1/cluster/upgrade?accept=no-downgrade").await == 200;
@@ -138,7 +163,7 @@ async fn commit_upgrade(node: &Node) {
 
 #[tokio::test]
 async fn indexes_are_declared_after_the_upgrade() {
-    let (_directory, node) = start_at_level_9(app()).await;
+    let (_directory, node) = start_after("0.4.0", app()).await;
     node.ready().await.unwrap();
     let store = node.store();
     for result in [fill(&store, 1).await, store.list(BY_CODE).await.map(drop)] {
@@ -166,7 +191,7 @@ async fn a_setup_that_needs_an_index_waits_for_the_upgrade() {
         assert_fails(undeclared.map(drop), Code::IndexUnavailable, "does not exist");
         Ok(app)
     });
-    let (_directory, node) = start_at_level_9(app.single_address()).await;
+    let (_directory, node) = start_after("0.4.0", app.single_address()).await;
     has_started.await.unwrap();
     commit_upgrade(&node).await;
     node.ready().await.unwrap();

@@ -1,8 +1,10 @@
 //! Typed indexes, in a node and through the remote client.
 
 mod access;
+mod casts;
 mod concurrency;
 mod deployment;
+mod missing_rows;
 mod model;
 mod usage;
 

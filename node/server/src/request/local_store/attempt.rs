@@ -193,7 +193,9 @@ impl LocalAttempt {
         let (node, store) = (&self.caller.node, self.caller.store().await?);
         let check_puts = || {
             commit.operations.iter().try_for_each(|operation| match operation {
-                backend::Operation::Put { key, .. } => node.indexes.check_put(store, key),
+                backend::Operation::Put { key, value, .. } => {
+                    node.indexes.check_put(store, key, value)
+                }
                 _ => Ok(()),
             })
         };

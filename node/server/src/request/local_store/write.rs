@@ -26,9 +26,9 @@ impl LocalStore {
         caller.authorize_update("key", &effect.range).await?;
         if let Write::Put { key, value, .. } = &write {
             let store = caller.store().await?;
-            if caller.node.indexes.check_put(store, key).is_err() {
+            if caller.node.indexes.check_put(store, key, value).is_err() {
                 wait_for_indexes(&caller.node).await;
-                caller.node.indexes.check_put(store, key)?;
+                caller.node.indexes.check_put(store, key, value)?;
             }
             caller.pace(Cost::of_bytes(value.len())).await?;
         }

@@ -60,12 +60,6 @@ impl State {
         IndexStatus { definition: index.definition.clone(), state, rows, rows_done, entries }
     }
 
-    /// Returns whether `row_key` is one of the rows that failed the build of the index `name`.
-    pub fn has_failed_build(&self, name: &str, row_key: &str) -> bool {
-        let phase = self.indexes.get(name).map(|index| &index.phase);
-        matches!(phase, Some(Phase::Failed { rows, .. }) if rows.contains(&row_key.into()))
-    }
-
     /// Returns the ID of the index `name`, if it is ready.
     pub(crate) fn ready_index(&self, name: &str) -> Option<IndexId> {
         self.indexes.get(name).filter(|index| index.phase == Phase::Ready).map(|index| index.id)

@@ -10,7 +10,7 @@ use super::validation::holds;
 use super::*;
 use crate::command::index::{IndexStep, IndexViolation};
 use crate::command::key::KeyRange;
-use crate::command::level::LEVEL_10;
+use crate::command::level::{LEVEL_10, LEVEL_11};
 use crate::command::op::Attachment;
 use crate::command::principal::{Grant, Principal};
 use crate::mvcc::range::RangeRequest;
@@ -253,6 +253,16 @@ fn number_of_indexes_is_limited() {
     for (name, limit) in [("t/:by:a", 8), ("t:by:a", 8), ("t/1:by:a", 8), ("u/:by:a", 256)] {
         let violation = IndexViolation::TooManyIndexes { index: name.into(), limit };
         assert_eq!(apply_next(&mut state, create(name)), Reply::IndexViolated(violation.into()));
+    }
+}
+
+#[test]
+fn commands_on_an_index_with_a_cast_need_level_11() {
+    for (name, level) in [("t/:by:a,b::time", LEVEL_11), ("t::time:by:a", LEVEL_10)] {
+        let read = txn(vec![index_unchanged(name, KeyRange::all(), 0, 0)], vec![], vec![]);
+        for op in [create(name), drop_index(name), next_step(&State::default(), name), read] {
+            assert_eq!(plain(&op).check().unwrap().0, level, "{op:?}");
+        }
     }
 }
 
