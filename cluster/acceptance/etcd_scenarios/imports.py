@@ -161,11 +161,15 @@ def from_postgres(sandbox, cluster):
 
     guide = pathlib.Path(__file__).resolve().parents[3] / "docs/coming-from-sql.md"
     name = 'a "b" \\ \x01\x02\né'
-    run(*psql, f"CREATE TABLE users AS SELECT 7 AS id, $${name}$$ AS name, NULL AS email")
+    # The last column has the name of the table.
+    run(*psql, f"CREATE TABLE users AS SELECT 7 AS id, $${name}$$ AS name, NULL AS email, "
+        "'2027-01-31 23:30Z'::timestamptz AS joined, '{}'::jsonb AS users")
     query = re.search("```sql\n(.*?)```", guide.read_text(), re.DOTALL)[1]
-    hearth(cluster, "kv", "import", stdin=run(*psql, query).strip() + "\n")
+    in_berlin = ["env", "PGTZ=Europe/Berlin", psql[0], "--quiet", *psql[1:]]
+    hearth(cluster, "kv", "import", stdin=run(*in_berlin, query).strip() + "\n")
     row = json.loads(hearth(cluster, "kv", "get", "users/7"))
-    ensure_equal("the row from PostgreSQL", {"name": name, "email": None}, row)
+    expected = {"name": name, "email": None, "joined": "2027-01-31T23:30:00+00:00", "users": {}}
+    ensure_equal("the row from PostgreSQL", expected, row)
     hearth(cluster, "kv", "delete", "users/7")
     sandbox.passed("the export in Coming from SQL")
 
