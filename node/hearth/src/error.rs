@@ -71,7 +71,11 @@ impl NodeError {
         #[error("the setup failed")]
         struct SetupFailure(#[source] BoxError);
 
-        Self::new(NodeErrorKind::Application, SetupFailure(cause.into()))
+        match cause.into().downcast::<Self>() {
+            // An index was refused, and the program may have no setup.
+            Ok(error) => *error,
+            Err(cause) => Self::new(NodeErrorKind::Application, SetupFailure(cause)),
+        }
     }
 
     pub(crate) fn of_open(error: anyhow::Error) -> Self {

@@ -1,8 +1,8 @@
 //! Declares the application's indexes, and waits until the leader has built them.
 //!
 //! Only the application knows which fields its rows must have, so a node checks the stored rows
-//! *before* it declares a new index. An index that exists has therefore passed that check, and a
-//! restart can neither repeat the check nor evade it.
+//! *before* it starts a build. An index that is being built or is ready has therefore passed that
+//! check, and a restart can neither repeat the check nor evade it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +55,7 @@ impl App {
     /// Fails if an index does not match its types.
     pub(crate) fn check_indexes(&self) -> Result<(), NodeError> {
         match self.indexes.iter().find_map(|index| index.as_ref().err()) {
-            Some(reason) => Err(NodeError::new(NodeErrorKind::Application, anyhow!("{reason}"))),
+            Some(reason) => Err(refusal(reason.clone())),
             None => Ok(()),
         }
     }
@@ -71,12 +71,16 @@ impl App {
         let mut builds = Builds { node: Arc::clone(node), indexes };
         async move {
             if !builds.indexes.is_empty() && !builds.node.store.is_compute_only {
-                builds.wait().await?;
+                builds.wait().await.map_err(refusal)?;
                 tokio::spawn(builds.maintain());
             }
             Ok(())
         }
     }
+}
+
+fn refusal(reason: String) -> NodeError {
+    NodeError::new(NodeErrorKind::Application, anyhow!(reason))
 }
 
 /// Indexes that are declared together.
@@ -132,14 +136,14 @@ enum Check {
 }
 
 /// The reason why an index has not advanced.
-enum Obstacle {
+enum BuildError {
     /// The cluster is not available, which is logged elsewhere.
     Outage,
     /// The cause with its remedy, and the rows that it refers to.
     Failure(String, Violations),
 }
 
-impl From<Error> for Obstacle {
+impl From<Error> for BuildError {
     fn from(error: Error) -> Self {
         match error.code() {
             Code::NoLeader | Code::OutcomeUnknown | Code::Overloaded => Self::Outage,
@@ -148,7 +152,7 @@ impl From<Error> for Obstacle {
     }
 }
 
-impl From<Problem> for Obstacle {
+impl From<Problem> for BuildError {
     fn from(problem: Problem) -> Self {
         Error::from(problem).into()
     }
@@ -226,11 +230,11 @@ impl Build {
             exists = self.status(&view).is_some();
         }
         match &self.declaration.missing_cast {
-            Some(mistake) if exists => tracing::warn!(
-                "{mistake}. Until then, queries can return the wrong rows. If the cluster is being \
+            Some(error) if exists => tracing::warn!(
+                "{error}. Until then, queries can return the wrong rows. If the cluster is being \
                  upgraded, first run hearth cluster upgrade --commit"
             ),
-            Some(mistake) => return Err(mistake.clone()),
+            Some(error) => return Err(error.clone()),
             None => {}
         }
         self.next_check = if exists { Check::Passed } else { Check::Rows };
@@ -249,9 +253,9 @@ impl Build {
             }
             _ if started < self.retry_at => return,
             Some(IndexStatus { state: IndexState::Failed(reason), .. }) => {
-                self.restart(node, store, reason).await
+                self.build(node, store, Some(reason)).await
             }
-            _ => self.create(node, store).await,
+            _ => self.build(node, store, None).await,
         };
         let violations = match result {
             Ok(()) => {
@@ -259,8 +263,8 @@ impl Build {
                 self.failure = None;
                 Violations::default()
             }
-            Err(Obstacle::Outage) => return,
-            Err(Obstacle::Failure(cause, violations)) => {
+            Err(BuildError::Outage) => return,
+            Err(BuildError::Failure(cause, violations)) => {
                 self.fail(&cause, &violations.examples, started.elapsed());
                 violations
             }
@@ -268,37 +272,30 @@ impl Build {
         node.indexes.set_violating_rows(&self.declaration.definition, violations.keys);
     }
 
-    /// Declares an index that does not exist, once it would miss no stored row.
-    async fn create(&mut self, node: &Arc<NodeState>, store: &RaftStore) -> Result<(), Obstacle> {
-        if self.next_check == Check::Rows {
-            let missing = Context::new(node).store().missing_rows(&self.declaration).await?;
-            let remedy = "An index sees only the stored JSON, and no alias or default. Keep the \
-                stored name of a renamed field, or rewrite the rows before you add the index";
-            refuse(missing, "would miss", remedy)?;
-            self.next_check = Check::Passed;
+    /// Starts a build, once no row violates the index. `failure` is the reason why the last one failed.
+    async fn build(
+        &mut self,
+        node: &Arc<NodeState>,
+        store: &RaftStore,
+        failure: Option<String>,
+    ) -> Result<(), BuildError> {
+        let is_deferred = self.is_deferred(&store.unchecked_view());
+        if is_deferred && self.next_check == Check::Passed {
+            return Ok(());
         }
-        if !self.is_deferred(&store.unchecked_view()) {
+        let violations = Context::new(node).store().violating_rows(&self.declaration).await?;
+        if violations.rows > 0 {
+            return Err(BuildError::Failure(describe(&violations), violations));
+        }
+        // The cause is not in the rows, so the build must not restart without a delay.
+        if let Some(reason) = failure.filter(|_| self.has_started) {
+            return Err(BuildError::Failure(reason, Violations::default()));
+        }
+        if !is_deferred {
             self.start(store).await?;
             tracing::info!(index = self.name(), "declared an index");
         }
         Ok(())
-    }
-
-    /// Starts a failed build again, once no row would fail it.
-    async fn restart(
-        &mut self,
-        node: &Arc<NodeState>,
-        store: &RaftStore,
-        reason: String,
-    ) -> Result<(), Obstacle> {
-        let rows = Context::new(node).store();
-        let conflicts = rows.conflicting_rows(&self.declaration.definition).await?;
-        refuse(conflicts, "is violated by", "Change or delete the rows")?;
-        // The cause is not in the rows, so the build must not restart without a delay.
-        if self.has_started {
-            return Err(Obstacle::Failure(reason, Violations::default()));
-        }
-        Ok(self.start(store).await?)
     }
 
     async fn start(&mut self, store: &RaftStore) -> Result<(), Problem> {
@@ -356,15 +353,16 @@ impl Build {
     }
 }
 
-/// Fails if there are `violations`. `verb` relates the index to their rows.
-fn refuse(violations: Violations, verb: &str, remedy: &str) -> Result<(), Obstacle> {
-    if violations.rows == 0 {
-        return Ok(());
-    }
-    let (rows, listed) = (violations.rows, violations.examples.len());
-    let cause = format!(
-        "it {verb} {rows} of the stored rows, of which {listed} are listed below. {remedy}. This node \
-         then continues"
+fn describe(violations: &Violations) -> String {
+    let rows = violations.rows;
+    let listed = violations.examples.len();
+    let mut cause = format!(
+        "stored rows violate it ({rows} in all, {listed} listed below). Change or delete them, and \
+         this node continues"
     );
-    Err(Obstacle::Failure(cause, violations))
+    if violations.has_missing_field {
+        cause += ". An index sees only the stored JSON, and no alias or default. Keep the stored name \
+                  of a renamed field, and rewrite the table to store a default";
+    }
+    cause
 }

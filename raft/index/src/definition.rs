@@ -40,8 +40,8 @@ impl IndexDefinition {
             "control characters are not allowed".to_owned()
         } else if !(1..=FIELDS_MAX).contains(&fields.len()) {
             format!("{} fields; must be 1 to {FIELDS_MAX}", fields.len())
-        } else if let Some(mistake) = fields.iter().find_map(|field| Field::new(field).mistake()) {
-            mistake
+        } else if let Some(error) = fields.iter().find_map(|field| Field::new(field).error()) {
+            error
         } else {
             return Ok(Self { name, prefix_bytes: prefix.len(), fields_start, is_unique });
         };

@@ -54,12 +54,14 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the reason why this is not a valid field.
-    pub(crate) fn mistake(self) -> Option<String> {
+    pub(crate) fn error(self) -> Option<String> {
         let path = self.path;
         if path.contains("::") {
             Some(format!("{path:?} has an unknown cast. Use one of ::time, ::number and ::lower"))
         } else if path.contains([':', ',']) || self.names().any(str::is_empty) {
-            Some(format!("{path:?} is not a field. Write it like \"email\" or \"address.city\""))
+            Some(format!(
+                "{path:?} is not a field. Write it like \"address.city\" or \"email::lower\""
+            ))
         } else {
             None
         }

@@ -79,7 +79,7 @@ impl DeclaredIndexes {
     /// Describes the first index that is not ready. The probes are public, so this names no row.
     pub(crate) fn unready_reason(&self, view: &State) -> Option<String> {
         if self.failure.lock().is_some() {
-            let reason = "an index cannot be built. See this node's log, or run hearth index list";
+            let reason = "an index cannot be built. See this node's log";
             return Some(reason.to_owned());
         }
         self.indexes.read().keys().find_map(|index| {

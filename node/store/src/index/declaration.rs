@@ -43,7 +43,7 @@ impl<T: Serialize + DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
         let mut missing_cast = None;
         let mut may_omit = Vec::new();
         let mut coverage = Coverage::Unknown;
-        for (place, (field, part)) in definition.fields().zip(parts).enumerate() {
+        for (position, (field, part)) in definition.fields().zip(parts).enumerate() {
             let names = Vec::from_iter(field.names());
             let stored = probe::<T>(&names);
             let describe = |reason| {
@@ -55,7 +55,7 @@ impl<T: Serialize + DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
             }
             // Rows without the first field are not in the index. For a later one, a range would
             // include the rows with `None` unexpectedly.
-            if place > 0 && stored.is_optional() && !part.is_optional() && !is_hidden(&part) {
+            if position > 0 && stored.is_optional() && !part.is_optional() && !is_opaque(&part) {
                 let reason = "can be None. Use an Option for it in the type of the index";
                 return Err(describe(reason.to_owned()));
             }
@@ -63,14 +63,14 @@ impl<T: Serialize + DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
                 [&stored, &part].into_iter().find_map(|it| needs_cast(field, &it.kind));
             missing_cast = missing_cast.or(cast_advice.map(describe));
 
-            // Only the type of the index can tell that a hidden field is optional.
-            let is_declared_optional = is_hidden(&stored) && part.is_optional();
+            // The probe misses an `Option` within an opaque type, or behind `deserialize_with`.
+            let is_declared_optional = part.is_optional() && !stored.is_optional();
             let is_option =
                 |names_left| is_declared_optional || stored.options.contains(&names_left);
             may_omit.push((0..names.len()).rev().map(is_option).collect());
-            if place == 0 && stored.is_found && stored.is_optional() {
+            if position == 0 && ((stored.is_found && stored.is_optional()) || part.is_optional()) {
                 coverage = Coverage::Partial;
-            } else if place == 0 && !is_hidden(&stored) {
+            } else if position == 0 && !is_opaque(&stored) {
                 coverage = Coverage::All;
             }
         }
@@ -99,7 +99,7 @@ impl Declaration {
 
     /// Returns a field whose value the index cannot see in a stored row, although the type requires
     /// the field or supplies a value, as with an alias or a default.
-    pub(super) fn invisible_field(&self, stored: &[u8]) -> Option<Field<'_>> {
+    pub(super) fn missing_field(&self, stored: &[u8]) -> Option<Field<'_>> {
         let has_value = |field: Field<'_>, row| field.value(row).is_ok_and(|json| json != b"null");
         let mut empty =
             self.definition.fields().filter(|field| !has_value(*field, stored)).peekable();
@@ -123,11 +123,13 @@ impl Declaration {
     }
 
     fn omitted_field(&self, json: &[u8]) -> Option<Field<'_>> {
-        for (place, (field, may_omit)) in self.definition.fields().zip(&self.may_omit).enumerate() {
+        for (position, (field, may_omit)) in
+            self.definition.fields().zip(&self.may_omit).enumerate()
+        {
             match field.value(json) {
                 Err(depth) if !may_omit[depth] => return Some(field),
                 // The row does not belong in the index.
-                Err(_) | Ok(b"null") if place == 0 => break,
+                Err(_) | Ok(b"null") if position == 0 => break,
                 _ => {}
             }
         }
@@ -153,7 +155,7 @@ fn value_parts<V: DeserializeOwned>(fields: usize) -> Result<Vec<Shape>, String>
     Err(format!("its value must be {expected}, not {}", type_name::<V>()))
 }
 
-fn is_hidden(shape: &Shape) -> bool {
+fn is_opaque(shape: &Shape) -> bool {
     matches!(shape.kind, Kind::Unknown)
 }
 
@@ -161,7 +163,10 @@ fn is_hidden(shape: &Shape) -> bool {
 /// index's value.
 fn mismatch(field: Field<'_>, stored: &Shape, part: &Shape) -> Option<String> {
     if let Some(name) = stored.alias_of {
-        return Some(format!("uses an alias. Rows are written with the name {name:?}"));
+        return Some(format!(
+            "is an alias, and rows are written with the name {name:?}. Keep the stored name of a \
+             renamed field with #[serde(rename)] instead"
+        ));
     }
     match &stored.kind {
         Kind::Missing(fields) => return Some(format!("does not exist. The fields are {fields:?}")),
@@ -178,7 +183,8 @@ fn mismatch(field: Field<'_>, stored: &Shape, part: &Shape) -> Option<String> {
             }
             (Kind::Float, None) => return needs_cast(field, kind),
             (_, Some(cast)) if !converts(cast, kind) => {
-                format!("Remove or correct the cast {cast}")
+                let advice = needs_cast(Field { cast: None, ..field }, kind);
+                return advice.or(Some(format!("{verb} {kind}. Remove the cast {cast}")));
             }
             _ => continue,
         };
@@ -200,7 +206,7 @@ fn mismatch(field: Field<'_>, stored: &Shape, part: &Shape) -> Option<String> {
     }
     // An enum is a string in JSON, so exchanging it with an ID would pass the check above.
     let other_enum = part.enum_name.filter(|_| part.enum_name != stored.enum_name);
-    other_enum.filter(|_| !is_hidden(stored)).map(|name| {
+    other_enum.filter(|_| !is_opaque(stored)).map(|name| {
         format!("is not of the type {name}. Give the index the types of its fields, in their order")
     })
 }

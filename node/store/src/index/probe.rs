@@ -12,8 +12,6 @@ use serde::de::{
     self, DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor,
 };
 
-/// Valid as a string and as an ID. A type that rejects it hides the later parts of its tuple.
-const SAMPLE_TEXT: &str = "00000000-0000-0000-0000-000000000000";
 pub(super) const STRING: &str = "a string";
 pub(super) const INTEGER: &str = "an integer";
 const ARRAY: Kind = Kind::Other("an array");
@@ -84,6 +82,18 @@ impl Kind {
             }
             _ => self,
         }
+    }
+}
+
+/// Returns a string that the type probably accepts. If not, it hides the later parts of its tuple.
+fn sample_text(type_name: &str) -> &'static str {
+    match Kind::Unknown.refine(type_name) {
+        _ if type_name.ends_with("Date") => "2000-01-01",
+        Kind::Timestamp if type_name.contains("::naive::") => "2000-01-01T00:00:00",
+        Kind::Timestamp => "2000-01-01T00:00:00Z",
+        Kind::Decimal => "1",
+        // This is also valid as an ID.
+        _ => "00000000-0000-0000-0000-000000000000",
     }
 }
 
@@ -186,10 +196,11 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128);
     record!(Kind::Scalar(STRING), visit_char('a'): deserialize_char);
-    record!(Kind::Scalar(STRING), visit_str(SAMPLE_TEXT): deserialize_str deserialize_string);
+    record!(Kind::Scalar(STRING), visit_str(sample_text(type_name::<V::Value>())):
+        deserialize_str deserialize_string);
     record!(Kind::Float, visit_f64(1.0): deserialize_f32 deserialize_f64);
     record!(ARRAY, visit_unit(): deserialize_seq);
-    record!(Kind::Unknown, visit_unit(): deserialize_any);
+    record!(Kind::Unknown, visit_str(sample_text(type_name::<V::Value>())): deserialize_any);
 
     serde::forward_to_deserialize_any!(bytes byte_buf unit unit_struct identifier ignored_any);
 

@@ -111,6 +111,8 @@ fn declarations_are_compared_with_the_types() {
 #[test]
 fn timestamps_decimals_and_floats_need_their_casts() {
     type Time = DateTime<Utc>;
+    #[derive(Deserialize)]
+    struct Money(#[expect(dead_code, reason = "only probed")] Decimal);
     for (result, start, end) in [
         (check::<Time>(&["joined"]), "if new", r#"Write "joined::time""#),
         (check::<String>(&["joined"]), "if new", r#"Write "joined::time""#),
@@ -121,12 +123,13 @@ fn timestamps_decimals_and_floats_need_their_casts() {
         (check::<jiff::Timestamp>(&["flat.at"]), "if new", r#"Write "flat.at::time""#),
         (check::<Decimal>(&["balance"]), "if new", r#"Write "balance::number""#),
         (check::<(Time, Decimal)>(&["joined::time", "extra"]), "if new", r#""extra::number""#),
+        (check::<(Time, Money)>(&["joined::time", "extra"]), "if new", r#""extra::number""#),
         (check::<f64>(&["score"]), "index", r#"Write "score::number""#),
         (check::<f32>(&["extra"]), "index", r#"Write "extra::number""#),
         (check::<(Time, NaiveDateTime)>(&["joined::time", "local::time"]), "index", "index"),
         (check::<Time>(&["seconds"]), "index", "Correct the type of the index"),
         (check::<Time>(&["seconds::time"]), "index", "the cast ::time"),
-        (check::<Time>(&["joined::number"]), "index", "the cast ::number"),
+        (check::<Time>(&["joined::number"]), "index", r#"Write "joined::time""#),
         (check::<u8>(&["age::lower"]), "index", "the cast ::lower"),
         (check::<String>(&["email::upper"]), "index", "::number and ::lower"),
         (check::<NaiveDate>(&["born"]), "accepted", ""),
@@ -151,13 +154,19 @@ struct Task {
     address: Option<Address>,
     #[serde(default)]
     labels: BTreeMap<String, String>,
+    #[serde(default, deserialize_with = "some")]
+    code: Option<String>,
+}
+
+fn some<'de, D: serde::Deserializer<'de>>(json: D) -> Result<Option<String>, D::Error> {
+    String::deserialize(json).map(Some)
 }
 
 /// Returns whether a put of `row` fails, and whether the check of the stored rows reports it.
 fn is_missing<V: DeserializeOwned>(fields: &'static [&'static str], row: Value) -> [bool; 2] {
     let index = Table::<Task>::new("tasks/").index::<V>(fields).declaration().unwrap();
     let row = row.to_string().into_bytes();
-    [index.check_put(&row).is_err(), index.invisible_field(&row).is_some()]
+    [index.check_put(&row).is_err(), index.missing_field(&row).is_some()]
 }
 
 #[test]
@@ -179,6 +188,7 @@ fn a_row_may_lack_only_an_optional_field() {
         (is_missing::<u32>(&["address.zip"], json!({"address": {"city": "Oslo"}})), BOTH),
         (is_missing::<String>(&["labels.team"], json!({"labels": {}})), BOTH),
         (is_missing::<Option<String>>(&["labels.team"], json!({"labels": {}})), NEITHER),
+        (is_missing::<Option<String>>(&["code"], json!({})), NEITHER),
         (is_missing::<Hidden>(&["user", "labels.team"], json!({"user": "192.0.2.1"})), NEITHER),
     ]
     .into_iter()

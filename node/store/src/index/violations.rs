@@ -19,6 +19,8 @@ const EXAMPLES_MAX: usize = 100;
 pub struct Violations {
     /// The number of rows that must be changed or deleted.
     pub rows: u64,
+    /// Whether one of them lacks a field.
+    pub has_missing_field: bool,
     /// Descriptions of the first hundred, with their keys.
     pub examples: Vec<String>,
     /// The keys in `examples`.
@@ -36,36 +38,33 @@ impl Violations {
 
 #[doc(hidden)]
 impl Store {
-    /// Finds the rows that `index` would omit or misplace, because their JSON lacks a field.
-    pub async fn missing_rows(&self, index: &Declaration) -> Result<Violations> {
-        let mut found = Violations::default();
-        let check = |key: &str, json: &[u8]| {
-            if let Some(field) = index.invisible_field(json) {
-                found.rows += 1;
-                found.add_example(&[key], || format!("{key:?} lacks the field {:?}", field.path));
-            }
-        };
-        self.for_each_row(&index.definition, check).await?;
-        Ok(found)
-    }
-
-    /// Finds the rows that fail a build of `index`: duplicates, and values that cannot be indexed.
+    /// Finds the rows that an index would omit or misplace because their JSON lacks a field, and those
+    /// that fail its build: duplicates, and values that cannot be indexed.
     ///
     /// It needs 8 bytes for each row of a unique index, because it first compares only hashes.
-    pub async fn conflicting_rows(&self, index: &IndexDefinition) -> Result<Violations> {
+    pub async fn violating_rows(&self, declaration: &Declaration) -> Result<Violations> {
+        let index = &declaration.definition;
         let mut found = Violations::default();
         let hasher = RandomState::new();
         let mut hashes = Vec::new();
-        let check = |key: &str, json: &[u8]| match index.term(json) {
-            Ok(Some(term)) if index.is_unique() && !has_null(term.as_bytes()) => {
-                hashes.push(hasher.hash_one(term));
-            }
-            Ok(_) => {}
-            Err(error) => {
-                found.rows += 1;
-                found.add_example(&[key], || format!("{key:?} cannot be indexed: {error}"));
-            }
-        };
+        let check =
+            |key: &str, json: &[u8]| match (declaration.missing_field(json), index.term(json)) {
+                (Some(field), _) => {
+                    found.rows += 1;
+                    found.has_missing_field = true;
+                    found.add_example(&[key], || {
+                        format!("{key:?} lacks the field {:?}", field.path)
+                    });
+                }
+                (None, Err(error)) => {
+                    found.rows += 1;
+                    found.add_example(&[key], || format!("{key:?} cannot be indexed: {error}"));
+                }
+                (None, Ok(Some(term))) if index.is_unique() && !has_null(term.as_bytes()) => {
+                    hashes.push(hasher.hash_one(term));
+                }
+                (None, Ok(_)) => {}
+            };
         self.for_each_row(index, check).await?;
 
         let repeated = repeated_hashes(hashes);

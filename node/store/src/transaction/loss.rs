@@ -8,17 +8,17 @@ use parking_lot::Mutex;
 /// Minimum time between the warnings about one type.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time of the last warning about each type of the program.
+/// The time of the last warning about each type. A client has no `LogThrottle`, which is a server's.
 static WARNED_AT: Mutex<BTreeMap<&str, Instant>> = Mutex::new(BTreeMap::new());
 
 /// A changed column that had nested fields or variants which its type does not know.
-pub(super) struct Loss {
+pub(super) struct DroppedFields {
     pub(super) key: String,
     pub(super) column: String,
     pub(super) type_name: &'static str,
 }
 
-impl Loss {
+impl DroppedFields {
     pub(super) fn warn(self) {
         let Self { key, column, type_name } = self;
         let mut warned_at = WARNED_AT.lock();
@@ -31,8 +31,8 @@ impl Loss {
             key,
             column,
             "an update dropped nested fields or variants that {type_name} does not know, and others \
-             may have too. `hearth kv history` shows the earlier value. Deploy a version that knows \
-             them to every node before any version writes them"
+             may have too. For the earlier value, run hearth kv history KEY, and then hearth kv get KEY \
+             --revision N. Deploy a version that knows them to every node before any version writes them"
         );
     }
 }

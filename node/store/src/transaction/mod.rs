@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 
 use crate::backend::{Expiry, KeyRange};
 use crate::name::bounded;
-use crate::transaction::loss::Loss;
+use crate::transaction::loss::DroppedFields;
 use crate::transaction::snapshot::Snapshot;
 use crate::transaction::write_set::{Change, WriteSet};
 use crate::value::update::update;
@@ -83,7 +83,8 @@ impl Transaction {
         };
         let json = update::<T, V>(&stored, value).map(|update| {
             if let Some(column) = update.lossy_column {
-                let loss = Loss { key: key.to_string(), column, type_name: type_name::<T>() };
+                let loss =
+                    DroppedFields { key: key.to_string(), column, type_name: type_name::<T>() };
                 self.writes.lock().loss.get_or_insert(loss);
             }
             update.json

@@ -10,7 +10,7 @@ use hearth_api::limits::{
 };
 
 use crate::backend::{self, Expiry, KeyRange, Operation};
-use crate::transaction::loss::Loss;
+use crate::transaction::loss::DroppedFields;
 use crate::{Code, Entry, Error, Result};
 
 /// The combined effect of the writes of one key.
@@ -58,7 +58,7 @@ pub(super) struct WriteSet {
     /// The keys that the closure has read, with their values. A put of one is an update.
     read_values: HashMap<String, Option<Bytes>>,
     /// The first update that drops something which its type does not know.
-    pub(super) loss: Option<Loss>,
+    pub(super) loss: Option<DroppedFields>,
     /// The first invalid write, which fails the transaction.
     error: Option<Error>,
 }

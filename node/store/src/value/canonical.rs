@@ -22,27 +22,34 @@ pub(crate) struct Encoded {
     pub json: String,
     /// The number of values such as `Some(None)`, which have the same JSON as `None`.
     pub nulls_in_some: usize,
+    /// The number of fields that `skip_serializing_if` omits, outside structs with `flatten`.
+    pub skipped_fields: usize,
     /// Whether the value contains a struct with a flattened field.
     pub has_flatten: bool,
 }
 
 pub(crate) fn encode<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<Encoded> {
-    let totals = Totals::default();
-    let json = serde_json::to_string(&Canonical(value, Context::new(&totals)))?;
-    let nulls_in_some = totals.nulls_in_some.get();
-    Ok(Encoded { json, nulls_in_some, has_flatten: totals.has_flatten.get() })
+    let stats = EncodeStats::default();
+    let json = serde_json::to_string(&Canonical(value, Context::new(&stats)))?;
+    Ok(Encoded {
+        json,
+        nulls_in_some: stats.nulls_in_some.get(),
+        skipped_fields: stats.skipped_fields.get(),
+        has_flatten: stats.has_flatten.get(),
+    })
 }
 
 /// Also writes [`STRUCT_MARK`] in each struct, and a null for each field that `skip_serializing_if`
 /// omits.
 pub(super) fn encode_marked<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<String> {
-    let totals = Totals::default();
-    serde_json::to_string(&Canonical(value, Context { is_marking: true, ..Context::new(&totals) }))
+    let stats = EncodeStats::default();
+    serde_json::to_string(&Canonical(value, Context { is_marking: true, ..Context::new(&stats) }))
 }
 
 #[derive(Default)]
-struct Totals {
+struct EncodeStats {
     nulls_in_some: Cell<usize>,
+    skipped_fields: Cell<usize>,
     has_flatten: Cell<bool>,
 }
 
@@ -53,12 +60,12 @@ struct Context<'a> {
     is_marking: bool,
     /// Whether this is within a flattened variant.
     is_buffered: bool,
-    totals: &'a Totals,
+    stats: &'a EncodeStats,
 }
 
 impl<'a> Context<'a> {
-    fn new(totals: &'a Totals) -> Self {
-        Self { depth: 0, is_in_some: false, is_marking: false, is_buffered: false, totals }
+    fn new(stats: &'a EncodeStats) -> Self {
+        Self { depth: 0, is_in_some: false, is_marking: false, is_buffered: false, stats }
     }
 
     /// Protects the stack. The exact limit is enforced by reading the value back.
@@ -129,7 +136,7 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
     }
 
     fn serialize_unit(self) -> Result<S::Ok, S::Error> {
-        self.1.totals.nulls_in_some.update(|count| count + usize::from(self.1.is_in_some));
+        self.1.stats.nulls_in_some.update(|count| count + usize::from(self.1.is_in_some));
         self.0.serialize_unit()
     }
 
@@ -176,7 +183,7 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
         let mut entries = BTreeMap::new();
         // A struct with a flattened field is a map of unknown length.
         if len.is_none() {
-            context.totals.has_flatten.set(true);
+            context.stats.has_flatten.set(true);
             if context.is_marking {
                 entries.insert(STRUCT_MARK.to_owned(), RawValue::TRUE.to_owned());
             }
@@ -219,6 +226,7 @@ macro_rules! impl_container {
             }
 
             $(fn skip_field(&mut self, $name: Label) -> Result<(), S::Error> {
+                self.1.stats.skipped_fields.update(|count| count + 1);
                 if self.1.is_marking { self.0.$method($name, &()) } else { Ok(()) }
             })?
 

@@ -29,13 +29,34 @@ pub(super) struct StoredField<'a> {
     pub json: &'a str,
 }
 
-pub(super) enum Difference<'a> {
+impl<'a> StoredField<'a> {
+    pub(super) fn new(parent: Option<&Self>, name: &str, value: &'a RawValue) -> Self {
+        let mut path = parent.map(|parent| parent.path.clone()).unwrap_or_default();
+        path.push(name.to_owned());
+        Self { path, json: value.get() }
+    }
+}
+
+pub(super) struct Difference<'a> {
+    pub kind: DifferenceKind<'a>,
+    /// The innermost field around it that the type writes.
+    pub within: Option<StoredField<'a>>,
+}
+
+pub(super) enum DifferenceKind<'a> {
     /// A struct has a field that its type does not write.
-    Unknown { name: String, is_null: bool, is_flattened: bool },
+    Unwritten { field: StoredField<'a>, is_flattened: bool },
     /// The type writes the same value in another notation, such as `1.1` for `1.10`.
     Notation,
-    /// The type writes another value or none, within this innermost field.
-    Value(Option<StoredField<'a>>),
+    /// The type writes another value, or none.
+    Value,
+}
+
+impl<'a> Difference<'a> {
+    pub(super) fn unwritten_field(&self) -> Option<&StoredField<'a>> {
+        let DifferenceKind::Unwritten { field, .. } = &self.kind else { return None };
+        Some(field)
+    }
 }
 
 /// Compares two values that are within `field`. A stored null has nothing to lose.
@@ -48,22 +69,24 @@ pub(super) fn differences<'a>(
     if stored == known || stored == "null" {
         return found;
     }
+    let difference = |kind| Difference { kind, within: field.cloned() };
     if let (Some(stored), Some(known)) = (members(stored), members(known)) {
         let mark = known.get(STRUCT_MARK).map(|mark| mark.get());
         for (name, value) in stored {
-            let json = value.get();
+            let member = StoredField::new(field, &name, value);
             match (known.get(&name), mark) {
                 (Some(known), Some(_)) => {
-                    let mut path = field.map(|outer| outer.path.clone()).unwrap_or_default();
-                    path.push(name);
-                    found.extend(differences(json, known.get(), Some(&StoredField { path, json })));
+                    found.extend(differences(member.json, known.get(), Some(&member)));
                 }
-                (Some(known), None) => found.extend(differences(json, known.get(), field)),
+                (Some(known), None) => found.extend(differences(member.json, known.get(), field)),
                 (None, Some(mark)) => {
                     let is_flattened = mark == "true";
-                    found.push(Difference::Unknown { name, is_null: json == "null", is_flattened });
+                    found.push(difference(DifferenceKind::Unwritten {
+                        field: member,
+                        is_flattened,
+                    }));
                 }
-                (None, None) => found.push(Difference::Value(field.cloned())),
+                (None, None) => found.push(difference(DifferenceKind::Value)),
             }
         }
     } else if let (Some(stored), Some(known)) = (elements(stored), elements(known)) {
@@ -76,9 +99,9 @@ pub(super) fn differences<'a>(
             }
         }
     } else if is_same_value(stored, known) {
-        found.push(Difference::Notation);
+        found.push(difference(DifferenceKind::Notation));
     } else {
-        found.push(Difference::Value(field.cloned()));
+        found.push(difference(DifferenceKind::Value));
     }
     found
 }

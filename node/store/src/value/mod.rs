@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde::ser::Error as _;
 
-use crate::value::difference::{Difference, differences};
+use crate::value::difference::{DifferenceKind, differences};
 use crate::{Code, Error, Result};
 
 /// The deepest nesting that `serde_json` reads.
@@ -39,12 +39,16 @@ where
     let written = canonical::encode(value).map_err(refuse)?;
     let json = within_limit("value", written.json)?;
     let read: T = serde_json::from_slice(&json).map_err(refuse)?;
-    // Some types do tell `Some(None)` from `None`, by omitting the latter.
-    if written.nulls_in_some > 0
-        && canonical::encode::<V>(read.borrow()).map_err(refuse)?.nulls_in_some
-            < written.nulls_in_some
-    {
-        return Err(refuse(serde_json::Error::custom("a null within Some is read as None")));
+    // Only the type knows what it makes of a null within `Some`, and of an omitted field.
+    if written.nulls_in_some + written.skipped_fields > 0 {
+        let known = canonical::encode::<V>(read.borrow()).map_err(refuse)?;
+        if known.nulls_in_some < written.nulls_in_some {
+            return Err(refuse(serde_json::Error::custom("a null within Some is read as None")));
+        }
+        if known.skipped_fields < written.skipped_fields {
+            let cause = "skip_serializing_if omits a value that is not the field's default";
+            return Err(refuse(serde_json::Error::custom(cause)));
+        }
     }
     if written.has_flatten {
         let given = canonical::encode_marked(value).map_err(refuse)?;
@@ -58,7 +62,8 @@ where
 /// reveal that a later value omits it, so an update would keep it as an unknown column.
 fn check_flattened_fields(type_name: &str, given: &str, known: &str) -> Result<()> {
     for difference in differences(given, known, None) {
-        if let Difference::Unknown { name, is_flattened: true, .. } = difference {
+        if let DifferenceKind::Unwritten { field, is_flattened: true } = difference.kind {
+            let name = field.path.join(".");
             let detail = format!(
                 "value: the field {name:?} of this {type_name} would not read back. In a struct with \
                  flatten, a field must not have both skip_deserializing and skip_serializing_if. \

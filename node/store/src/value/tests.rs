@@ -30,6 +30,16 @@ enum Variant {
     A { row: Computed },
 }
 
+#[derive(Serialize, Deserialize)]
+struct Listener {
+    #[serde(default = "default_port", skip_serializing_if = "Option::is_none")]
+    port: Option<u16>,
+}
+
+fn default_port() -> Option<u16> {
+    Some(80)
+}
+
 fn nested(levels: usize) -> Value {
     (0..levels).fold(json!(0), |value, _| Value::Array(vec![value]))
 }
@@ -48,8 +58,9 @@ fn a_value_that_would_not_read_back_is_refused() {
         (write(Flat { n: 1, rest: Computed { z: 1, a: Some(2) } }), "skip_deserializing"),
         (
             write(Flat { n: 1, rest: Variant::A { row: Computed { z: 1, a: Some(2) } } }),
-            r#"field "a""#,
+            r#"field "A.row.a""#,
         ),
+        (write(Listener { port: None }), "not the field's default"),
         (write(nested(DEPTH_MAX + 1)), "recursion limit"),
         (write(nested(1000)), "recursion limit"),
     ] {

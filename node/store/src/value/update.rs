@@ -6,27 +6,30 @@
 //! - A column is *unknown* if the type neither reads nor writes it.
 //! - A column is *unchanged* if its new JSON equals its known JSON, which is the stored JSON after
 //!   decoding and encoding. That proves nothing for a *computed* field, which the type writes but does
-//!   not read: its known JSON is always the default. A column with one is therefore written as given.
+//!   not read, nor for one that it reads but does not write. A column with either is written as given.
 //!
 //! Finally, a column is kept only if the row still decodes like the given one.
 
 use std::any::type_name;
 use std::borrow::Borrow;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use serde::de::{self, DeserializeOwned, Visitor};
-use serde::{Deserializer, Serialize};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::canonical::{self, STRUCT_MARK, encode_marked};
-use super::difference::{Difference, Members, StoredField, differences, members};
+use super::difference::{Difference, DifferenceKind, Members, StoredField, differences, members};
 use super::{encode, round_trip, within_limit};
 use crate::{Code, Error, Result};
 
 /// Maximum amount of JSON that one update decodes to learn what its type reads.
 const DECODED_BYTES_MAX: usize = 64 << 20;
+
+/// The values that `skip_serializing_if` usually omits. To keep one changes nothing.
+const EMPTY_VALUES: [&str; 5] = ["[]", "{}", "\"\"", "0", "false"];
 
 /// The result of [`update`].
 pub(crate) struct Update {
@@ -48,20 +51,14 @@ where
     if canonical::encode(&old).is_ok_and(|known| known.json.as_bytes() == stored) {
         return Ok(given);
     }
-    let texts = [stored.trim_ascii(), &given.json].map(str::from_utf8);
-    let ([Ok(stored), Ok(json)], Ok(known), Ok(new)) =
-        (texts, encode_marked(&old), encode_marked(value))
-    else {
-        return Ok(given);
-    };
-    let mut read_names = None;
-    // It only records the names, and always fails.
-    drop(T::deserialize(ReadNames(&mut read_names)));
+    let Ok(stored) = str::from_utf8(stored.trim_ascii()) else { return Ok(given) };
+    let Ok(known) = encode_marked(&old) else { return Ok(given) };
+    let new = encode_marked(value).map_err(Error::internal)?;
+    let json = str::from_utf8(&given.json).map_err(Error::internal)?;
     let mut row = StoredRow {
         json: stored,
         type_name: type_name::<T>(),
         round_trip: round_trip::<T>,
-        read_names,
         is_read: HashMap::new(),
         decoded_bytes: 0,
         lossy_column: None,
@@ -76,10 +73,7 @@ struct StoredRow<'a> {
     json: &'a str,
     type_name: &'static str,
     round_trip: fn(&[u8]) -> Option<String>,
-    /// The columns that the type reads, with their aliases. Serde has no such list for a map, a tagged
-    /// or untagged enum, or a struct with a flattened field.
-    read_names: Option<&'static [&'static str]>,
-    /// The results of [`StoredRow::reads`], by path.
+    /// Whether the type reads each path that has been probed.
     is_read: HashMap<Vec<String>, bool>,
     decoded_bytes: usize,
     lossy_column: Option<String>,
@@ -93,17 +87,18 @@ impl<'a> StoredRow<'a> {
             return Ok(if is_kept { self.json } else { given }.to_owned());
         };
         let is_struct = known.contains_key(STRUCT_MARK);
+        let stored = members(self.json).unwrap_or_default();
+        let unwritten = stored.iter().filter(|(name, _)| !known.contains_key(*name));
+        self.probe(unwritten.map(|(name, value)| StoredField::new(None, name, value)))?;
         let mut kept = Vec::new();
-        for (name, value) in members(self.json).unwrap_or_default() {
-            let column = StoredField { path: vec![name.clone()], json: value.get() };
-            let is_kept = match (known.get(&name), new.get(&name), self.read_names) {
-                (Some(known), Some(new), _) => {
+        for (name, value) in stored {
+            let column = StoredField::new(None, &name, value);
+            let is_kept = match (known.get(&name), new.get(&name)) {
+                (Some(known), Some(new)) => {
                     let found = differences(column.json, known.get(), is_struct.then_some(&column));
                     self.is_unchanged(&name, found, known.get(), new.get())?
                 }
-                (None, None, Some(names)) => !names.contains(&name.as_str()),
-                // A map may have read the key in another notation.
-                (None, None, None) => is_struct || !self.reads(&column)?,
+                (None, None) => !self.reads(&column)?,
                 _ => false,
             };
             if is_kept {
@@ -127,14 +122,17 @@ impl<'a> StoredRow<'a> {
         if differences.is_empty() || !(is_unchanged || is_nested) {
             return Ok(false);
         }
+        self.probe(differences.iter().filter_map(|it| it.unwritten_field().cloned()))?;
         let mut has_unknown = false;
         for difference in differences {
-            match difference {
-                Difference::Value(Some(field)) if !self.reads(&field)? => is_unchanged = false,
-                Difference::Value(_) | Difference::Unknown { is_null: false, .. } => {
-                    has_unknown = true
+            match (difference.kind, difference.within) {
+                (DifferenceKind::Notation, _) => {}
+                (DifferenceKind::Unwritten { field, .. }, _) if field.json == "null" => {}
+                (_, Some(computed)) if !self.reads(&computed)? => is_unchanged = false,
+                (DifferenceKind::Unwritten { field, .. }, _) if self.reads(&field)? => {
+                    is_unchanged &= EMPTY_VALUES.contains(&field.json);
                 }
-                Difference::Notation | Difference::Unknown { .. } => {}
+                _ => has_unknown = true,
             }
         }
         if has_unknown && !is_unchanged {
@@ -143,21 +141,35 @@ impl<'a> StoredRow<'a> {
         Ok(is_unchanged)
     }
 
-    /// Returns whether the type reads `field`, by repeating it with a value that nothing expects.
-    /// Observing the deserializer would miss all that serde buffers, such as flattened structs.
-    fn reads(&mut self, field: &StoredField<'_>) -> Result<bool> {
-        if let Some(is_read) = self.is_read.get(&field.path) {
-            return Ok(*is_read);
-        }
-        let end = field.json.as_ptr().addr() + field.json.len() - self.json.as_ptr().addr();
-        let (before, after) = self.json.split_at(end);
-        let name = Value::from(field.path.last().cloned());
-        let is_read = !self.decodes_like(&format!("{before},{name}:[[[]],0]{after}"), self.json)?;
-        self.is_read.insert(field.path.clone(), is_read);
-        Ok(is_read)
+    fn reads(&mut self, field: &StoredField<'a>) -> Result<bool> {
+        self.probe([field.clone()])?;
+        Ok(self.is_read[&field.path])
     }
 
-    /// Adds the `columns` that do not change the meaning of `row`. An alias of a flattened field would,
+    /// Learns which `fields` the type reads, by repeating them with a value that nothing expects.
+    /// Observing the deserializer would miss all that serde buffers, such as flattened structs.
+    fn probe(&mut self, fields: impl IntoIterator<Item = StoredField<'a>>) -> Result<()> {
+        let new = fields.into_iter().filter(|field| !self.is_read.contains_key(&field.path));
+        let by_path = BTreeMap::from_iter(new.map(|field| (field.path, field.json)));
+        let mut fields = Vec::from_iter(by_path);
+        fields.sort_by_key(|(_, value)| value.as_ptr());
+        bisect(&fields, |group| {
+            let mut json = String::new();
+            let mut copied = 0;
+            for (path, value) in group {
+                let end = value.as_ptr().addr() + value.len() - self.json.as_ptr().addr();
+                let name = Value::from(path.last().cloned());
+                json += &format!("{},{name}:[[[]],0]", &self.json[copied..end]);
+                copied = end;
+            }
+            json += &self.json[copied..];
+            let is_read = !self.decodes_like(&json, self.json)?;
+            self.is_read.extend(group.iter().map(|(path, _)| (path.clone(), is_read)));
+            Ok(!is_read)
+        })
+    }
+
+    /// Adds the `columns` that do not change the meaning of `row`. A field of its new variant would,
     /// and so might any column of a type with `#[serde(from)]`.
     fn add_columns<'b>(
         &mut self,
@@ -166,18 +178,17 @@ impl<'a> StoredRow<'a> {
         given: &str,
     ) -> Result<String> {
         let mut json = given.to_owned();
-        let mut pending = vec![&columns[..]];
-        while let Some(group) = pending.pop() {
+        bisect(&columns, |group| {
             let mut larger = row.clone();
             larger.extend(group.iter().cloned());
             let larger_json = serde_json::to_string(&larger).map_err(Error::internal)?;
-            if self.decodes_like(&larger_json, given)? {
+            let is_alike = self.decodes_like(&larger_json, given)?;
+            if is_alike {
                 row = larger;
                 json = larger_json;
-            } else if group.len() > 1 {
-                pending.extend(group.chunks(group.len().div_ceil(2)));
             }
-        }
+            Ok(is_alike)
+        })?;
         Ok(json)
     }
 
@@ -213,38 +224,13 @@ fn changed_columns(a: &str, b: &str) -> Option<BTreeSet<String>> {
     Some(names.filter(|name| text(0, name) != text(1, name)).cloned().collect())
 }
 
-/// A deserializer that records the names that a struct reads.
-struct ReadNames<'a>(&'a mut Option<&'static [&'static str]>);
-
-type Visited<'de, V> = Result<<V as Visitor<'de>>::Value, de::value::Error>;
-
-impl<'de> Deserializer<'de> for ReadNames<'_> {
-    type Error = de::value::Error;
-
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Visited<'de, V> {
-        Err(de::Error::custom("no input"))
+/// Offers all `items` to `accept`, and then the halves of each group that it refuses.
+fn bisect<T>(items: &[T], mut accept: impl FnMut(&[T]) -> Result<bool>) -> Result<()> {
+    let mut pending = vec![items];
+    while let Some(group) = pending.pop() {
+        if !group.is_empty() && !accept(group)? && group.len() > 1 {
+            pending.extend(group.chunks(group.len().div_ceil(2)));
+        }
     }
-
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
-        visitor.visit_some(self)
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Visited<'de, V> {
-        visitor.visit_newtype_struct(self)
-    }
-
-    fn deserialize_struct<V: Visitor<'de>>(
-        self,
-        _: &str,
-        names: &'static [&'static str],
-        visitor: V,
-    ) -> Visited<'de, V> {
-        *self.0 = Some(names);
-        self.deserialize_any(visitor)
-    }
-
-    serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct
-        seq tuple tuple_struct map enum identifier ignored_any
-    }
+    Ok(())
 }

@@ -56,7 +56,7 @@ async fn a_deployment_outlasts_duplicates_and_a_failover() -> Result<()> {
     assert!([7_u64, 2000].iter().all(|row| error.contains(TICKETS.key(row).as_str())), "{error}");
     assert!(is_serving(&cluster, old).await && !is_serving(&cluster, new).await);
     let readiness = api(&cluster, new).get("/readyz").await.unwrap().text();
-    assert!(readiness.contains("hearth index list") && !readiness.contains("0007"), "{readiness}");
+    assert!(readiness.contains("this node's log") && !readiness.contains("0007"), "{readiness}");
     let store = cluster.store(new);
     for result in [
         store.put(TICKETS.key(0), &coded("A")).await.map(drop),
@@ -95,7 +95,7 @@ async fn a_failed_build_lists_its_violations_together() -> Result<()> {
 
     release();
     let error = cluster.restart(0).await.unwrap_err().to_string();
-    assert!(error.contains("violated by 1001 of the stored rows, of which 100 are"), "{error}");
+    assert!(error.contains("(1001 in all, 100 listed below)"), "{error}");
     assert!(error.contains(r#"2000" cannot be indexed: the indexed fields take 602 bytes"#));
     let pair = format!("{:?} has the same value as {:?}", TICKETS.key(1098), TICKETS.key(98));
     assert!(error.contains(&pair), "{error}");

@@ -1,12 +1,13 @@
 //! No row is silently missing from an index.
 
 use hearth::{Code, Index, Result, Table};
+use hearth_testing::http::encode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::deployment::{is_serving, two_versions};
 use crate::backends::{assert_fails, remote, write};
-use crate::{empty_app, logs, start, wait_until};
+use crate::{api, empty_app, logs, start, wait_until};
 
 #[tokio::test]
 async fn a_put_that_lacks_a_field_fails() -> Result<()> {
@@ -54,7 +55,9 @@ async fn a_release_whose_new_index_would_miss_rows_is_not_ready() -> Result<()> 
     for _ in 0..2 {
         let error = cluster.restart(0).await.unwrap_err().to_string();
         assert!(
-            error.contains("renamed/:unique:email cannot be built: it would miss 1 "),
+            error.contains(
+                "renamed/:unique:email cannot be built: stored rows violate it (1 in all"
+            ),
             "{error}"
         );
         assert!(error.ends_with(r#""renamed/ann" lacks the field "email""#), "{error}");
@@ -70,5 +73,33 @@ async fn a_release_whose_new_index_would_miss_rows_is_not_ready() -> Result<()> 
     assert!(!is_reported());
     remote(&cluster, 0).put(JSON.key("eve"), &old_row).await?;
     wait_until("the node warns", async || is_reported()).await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_rows_are_checked_again_before_a_failed_build_restarts() -> Result<()> {
+    #[derive(Serialize, Deserialize)]
+    struct User {
+        #[serde(alias = "nick")]
+        handle: Option<String>,
+    }
+    const JSON: Table<Value> = Table::new("handles/");
+    const BY_HANDLE: Index<User, String, String> = Table::new("handles/").unique(&["handle"]);
+    let (versions, release) = two_versions(|| empty_app().index(BY_HANDLE));
+    let mut cluster = start(1, versions, &[]).await;
+    let store = cluster.store(0);
+    for name in ["a", "b"] {
+        store.put(JSON.key(name), &json!({"handle": "same"})).await?;
+    }
+    let request = format!("PUT /v1/indexes/{}", encode(&BY_HANDLE.to_string()));
+    api(&cluster, 0).request_ok(&request, "").await.unwrap();
+    let has_failed =
+        async || api(&cluster, 0).get("/v1/indexes").await.unwrap().text().contains(r#""failed""#);
+    wait_until("the build fails", has_failed).await;
+    store.put(JSON.key("b"), &json!({"nick": "same"})).await?;
+
+    release();
+    let error = cluster.restart(0).await.unwrap_err().to_string();
+    assert!(error.ends_with(r#""handles/b" lacks the field "handle""#), "{error}");
     Ok(())
 }

@@ -70,6 +70,11 @@ async fn unknown_columns_are_kept_and_known_ones_do_not_return() {
         ]),
         cases::<Internal<u8>>(&[["{t:A,inner:1,x:1}", "{t:B,c:1}", "{c:1,t:B,x:1}"]]),
         cases::<Legacy>(&[["{old:1,x:1}", "{}", "{x:1}"]]),
+        cases::<Flat<Legacy>>(&[["{id:1,old:1,x:1}", "{id:1}", "{id:1,x:1}"]]),
+        cases::<Nested<Legacy>>(&[
+            ["{a:1,b:{old:1}}", "{a:2,b:{}}", "{a:2,b:{}}"],
+            ["{a:1,b:{old:0,x:1}}", "{a:2,b:{}}", "{a:2,b:{old:0,x:1}}"],
+        ]),
         cases::<Value>(&[["{b:1, a:1}", "{a:1}", "{a:1}"]]),
         cases::<HashMap<Ipv6Addr, u8>>(&[
             [r#"{"::01":1}"#, "{}", "{}"],
@@ -115,7 +120,9 @@ async fn an_unchanged_column_keeps_its_json_and_a_changed_one_is_stored_as_given
             "{a:2,b:[Paid,Gold,Free]}",
         ]]),
         cases::<Nested<Sparse<u8>>>(&[
-            ["{a:1,b:{n:1,was:1,x:1}}", "{a:2,b:{n:1,v:1}}", "{a:2,b:{n:1,was:1,x:1}}"],
+            ["{a:1,b:{n:1,x:1}}", "{a:2,b:{n:1}}", "{a:2,b:{n:1,x:1}}"],
+            // An index would not see the alias.
+            ["{a:1,b:{n:1,was:1}}", "{a:2,b:{n:1,v:1}}", "{a:2,b:{n:1,v:1}}"],
             ["{a:1,b:{n:1,x:1}}", "{a:1,b:{n:2}}", "{a:1,b:{n:2}}"],
         ]),
         cases::<Nested<Vec<Sparse<u8>>>>(&[
@@ -129,7 +136,19 @@ async fn an_unchanged_column_keeps_its_json_and_a_changed_one_is_stored_as_given
 
 #[tokio::test]
 async fn a_computed_field_is_stored_even_if_it_returns_to_its_default() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Due {
+        Owes { owes: u8 },
+        Nothing {},
+    }
+    impl Default for Due {
+        fn default() -> Self {
+            Self::Nothing {}
+        }
+    }
     assert_cases(&[
+        cases::<Computed<Due>>(&[["{n:1,sum:{owes:50}}", "{n:1}", "{n:1,sum:{}}"]]),
         cases::<Computed<u8>>(&[["{n:1,sum:50,x:1}", "{n:1}", "{n:1,sum:0,x:1}"]]),
         cases::<SparseComputed<u8>>(&[["{n:1,sum:50}", "{n:1}", "{n:1}"]]),
         cases::<Flat<Computed<u8>>>(&[["{id:1,n:1,sum:50}", "{id:1,n:1}", "{id:1,n:1,sum:0}"]]),
@@ -162,6 +181,9 @@ async fn large_and_deep_rows_are_kept_within_the_limits() {
     let store = cluster.store(0);
     let list = json!({"a": 1, "b": vec![json!({"n": 1, "v": "Gold", "x": 1}); 5000]}).to_string();
     assert_eq!(touch::<Nested<Vec<Sparse<Plan>>>>(&store, &list).await.unwrap(), list);
+    let unknown = String::from_iter((0..5000).map(|n| format!(r#","x{n:04}":1"#)));
+    let wide = format!(r#"{{"a":1,"b":{{"n":1{unknown}}}{unknown}}}"#);
+    assert_eq!(touch::<Nested<Sparse<u8>>>(&store, &wide).await.unwrap(), wide);
     let deep = format!(r#"{{"n":1,"x":{}{}}}"#, "[".repeat(5000), "]".repeat(5000));
     assert_eq!(touch::<Sparse<u8>>(&store, &deep).await.unwrap(), deep);
 
