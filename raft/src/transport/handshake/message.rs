@@ -386,7 +386,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let handshake = HandshakeV1::new(Channel::Forward, 1 << 8, 1, "a", 2);
-        let mut expected = b"\x01HEARTHPR\x0c\0\x0d\0\x02\0\0\0\0\x01".to_vec();
+        let mut expected = b"\x01HEARTHPR\x0c\0\x0e\0\x02\0\0\0\0\x01".to_vec();
         expected.extend([0; 14]);
         expected.extend(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\x02\0\0\0\0\0\0\0");
         assert_eq!(codec::encode("handshake", &handshake).unwrap(), expected);

@@ -177,7 +177,7 @@ async fn counts_of_a_busy_range_are_exact() -> Result<()> {
 
     let store = cluster.store(0);
     let error = store.transact(async |_| store.add(BUSY, 1).await).await.unwrap_err();
-    assert!(error.detail().contains("Use its argument"), "{error}");
+    assert!(error.detail().contains("Use the closure's argument `tx`"), "{error}");
     Ok(())
 }
 

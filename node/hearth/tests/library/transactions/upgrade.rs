@@ -77,7 +77,7 @@ async fn only_ranges_and_workers_need_the_upgrade() {
     node.ready().await.unwrap();
     // The client needs a condition for each of these keys.
     let too_large = stores[1].transact(async |tx| {
-        (0..1000_u64).for_each(|row| _ = tx.put(ROWS.key(row), &0));
+        (0..1000_u64).for_each(|row| _ = tx.put(ROWS.key(row), &0).keep_ttl());
         tx.get(COUNTER).await
     });
     assert_fails(too_large.await, Code::InvalidBody, "hearth cluster upgrade --commit");
