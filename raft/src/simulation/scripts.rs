@@ -18,6 +18,8 @@
 //! - `checkpoint_unreported NODE`: writes a checkpoint without telling openraft.
 //! - `remove NODE MEMBER`: makes the node append the member's removal, without any safety check.
 //! - `claim NODE MEMBER`: repeats the member's claim of its ID, as `--rejoin` does.
+//! - `create_token NODE NAME`, `revoke_token NODE NAME`: writes that operation through the node.
+//! - `tokens`: reports the tokens that each node accepts.
 //! - `term`: reports whether the term of `follower` has changed since `elect`.
 //! - `hold NODE NODE`, `release NODE NODE`: holds or releases the messages between two nodes.
 //! - `block FROM TO`, `unblock FROM TO`: blocks or unblocks the connections that one node opens.
@@ -367,6 +369,24 @@ impl Runner for Script {
                     }
                 }
             }
+            "create_token" | "revoke_token" => {
+                let node = self.node(arguments.next_pos())?;
+                let name = arguments.next_pos().ok_or("missing name argument")?.to_owned();
+                let op = match command.name.as_str() {
+                    "revoke_token" => Op::RevokeToken { name_or_id: name },
+                    _ => {
+                        Op::CreateToken { id: name.clone(), name, ttl_ms: None, data: "{}".into() }
+                    }
+                };
+                self.run_on_node(node, async move |store| store.write(&op).await)??;
+            }
+            "tokens" => {
+                for (role, node) in ["leader", "follower", "other"].into_iter().zip(self.roles) {
+                    let ids =
+                        |store: &RaftStore| Vec::from_iter(store.policy().tokens.keys().cloned());
+                    output.push(format!("{role}: {:?}", self.inspect(node, ids)?));
+                }
+            }
             "wait" => self.wait(parse_duration(arguments.next_pos())?)?,
             other => return Err(format!("unknown command {other}").into()),
         }
@@ -427,6 +447,7 @@ fn run_each_in_a_child() {
         "../storage/src/spare.txt",
         "../state/src/state/idempotency.txt",
         "membership/join/slow_replacement.txt",
+        "store/api/access.txt",
         "store/background/slow_disks.txt",
         "store/background/slow_links.txt",
         "store/background/failure_detector.txt",

@@ -178,7 +178,7 @@ async fn next_waiter_acquires_lock_when_holder_expires() {
         let holder = client.open_session(&NewSession { ttl: TTL, name: "dies".to_owned() }).await?;
         let held =
             client.acquire_lock(&lock, holder, &LockRequest::default(), Duration::ZERO).await?;
-        ensure!(held.is_some(), "a new lock is already held");
+        assert!(held.is_some(), "a new lock is already held");
         ensure!(
             next.lock(&lock, &LockRequest::default(), None).await?.is_some(),
             "the waiter did not acquire the lock"

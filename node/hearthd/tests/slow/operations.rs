@@ -319,10 +319,10 @@ async fn run_section(setup: &Section, section: &Section) -> Result<()> {
             .context("write the initial keys")?;
     }
     machines.run_commands(section).await?;
-    machines
-        .run_shell("hearth kv get KEY && hearth kv put KEY new")
-        .await
-        .context(section.title.clone())
+    // The caller would retry an error on a new cluster, and so hide a loss of data.
+    let check = "hearth kv get KEY && hearth kv put KEY new";
+    retry(async |_| machines.run_shell(check).await.context(section.title.clone())).await;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -331,7 +331,7 @@ async fn enables_peer_secret_by_rolling_restart() {
 }
 
 /// Poses as the leader of the term after `term` towards node `i`, as the non-member n4 with a newer
-/// membership. Fails if the node responds.
+/// membership. Panics if the node responds, so that no caller can retry that.
 async fn claim_leadership(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     cluster_id: u128,
@@ -344,6 +344,6 @@ async fn claim_leadership(
         PeerConnection::handshake(stream, &handshake.encode(), &forged_node_info).await?;
     intruder.send(&append_request(4, term + 1)).await?;
     let response = intruder.receive(WAIT_TIMEOUT).await;
-    ensure!(response.is_err(), "a non-member was accepted as leader: {response:?}");
+    assert!(response.is_err(), "a non-member was accepted as leader: {response:?}");
     Ok(())
 }

@@ -112,7 +112,8 @@ async fn keys_expire_on_time_on_every_node() {
         ensure!(reply.status == 200, "{reply}");
         let expires_in = reply.header("hearth-expires-in");
         let ms: u128 = expires_in.strip_suffix("ms").unwrap().parse().unwrap();
-        ensure!((1..=ttl.as_millis()).contains(&ms), "{expires_in} of {ttl:?}");
+        assert!(ms <= ttl.as_millis(), "{expires_in} of {ttl:?}");
+        ensure!(ms > 0, "the key has expired");
         short_lived.wait_for_expiry(&client).await;
         for expiring in kept {
             assert!(expiring.deadline < Instant::now());
