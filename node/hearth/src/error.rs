@@ -102,6 +102,7 @@ fn open_kind(error: &OpenError) -> NodeErrorKind {
         | OpenError::ClusterMismatch { .. }
         | OpenError::ApplicationMismatch { .. }
         | OpenError::Superseded { .. }
+        | OpenError::RefusedCopy { .. }
         | OpenError::DuplicateNode { .. } => NodeErrorKind::Membership,
         _ => NodeErrorKind::Store,
     }

@@ -28,7 +28,7 @@ use hearth_storage::quarantine;
 
 use crate::membership::join::client::JoinClient;
 use crate::recovery::error::RecoveryError;
-use crate::store::background::{log_regression, superseded};
+use crate::store::background::{refusal, superseded};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage;
@@ -174,7 +174,7 @@ async fn find_corruption(
     }
     let dir = DataDir::open(data_dir, &identity.name)?.0;
     // The on-disk state may be intact and still differ from that of the other members.
-    match log_regression::check_marker(data_dir) {
+    match refusal::check_marker(data_dir) {
         Err(OpenError::Corrupt(error)) => return Ok(Some(error.to_string())),
         checked => checked?,
     }

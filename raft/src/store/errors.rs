@@ -73,6 +73,17 @@ pub enum OpenError {
         /// The reason for the rejection.
         rejection: HandshakeRejection,
     },
+    /// The data directory has been refused as a [duplicate](Self::DuplicateNode).
+    #[error(
+        "data_dir {path}: the cluster refused this as a copied data directory, because another \
+         process was running as the same member. To start a separate cluster with its data, restore \
+         a backup. Only if this is the real member, and the other process will never run again, \
+         delete {path}/shortened"
+    )]
+    RefusedCopy {
+        /// The data directory.
+        path: String,
+    },
     /// The disk cannot be read or written.
     #[error("{0}")]
     Storage(std::io::Error),

@@ -29,6 +29,7 @@ pub(crate) mod startup;
 pub(crate) mod status;
 pub(crate) mod verification;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -92,6 +93,7 @@ pub struct RaftStore {
     caught_up: watch::Receiver<bool>,
     /// Whether the cluster is known to accept this node's application. Writes wait for it.
     is_application_checked: Arc<AtomicBool>,
+    has_crashed: bool,
     failure: watch::Receiver<Option<String>>,
     tasks: Vec<JoinHandle<()>>,
     /// Declared last, so that the directory lock is released after everything else is closed.
@@ -130,6 +132,23 @@ impl RaftStore {
     /// Returns this node's identity and cluster ID.
     pub fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    /// Returns the random number that identifies this start of the node.
+    pub fn incarnation(&self) -> u64 {
+        self.router.peers.registry.local_process.incarnation
+    }
+
+    /// Returns whether the previous process on this data directory ended without closing its store.
+    pub fn has_crashed(&self) -> bool {
+        self.has_crashed
+    }
+
+    /// Returns the [incarnation](Self::incarnation) of each member's last handshake, by ID. It is `None` if
+    /// the member has since closed or refused a connection. The kernel does that for a process that has
+    /// ended, whereas a partition or a power loss is silent.
+    pub fn peer_incarnations(&self) -> BTreeMap<u64, Option<u64>> {
+        self.router.peers.registry.incarnations()
     }
 
     /// Returns whether the name of another application is recorded, as during a rename.

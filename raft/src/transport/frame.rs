@@ -235,6 +235,12 @@ pub(crate) fn coalesce_frames(
     }
 }
 
+/// Returns whether a connection failed because the peer closed it, and not because it fell silent.
+pub(crate) fn is_closed_by_peer(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
+}
+
 /// Builds an `InvalidData` error for unexpected data from a peer.
 pub(crate) fn invalid_data(
     message: impl Into<Box<dyn std::error::Error + Send + Sync>>,

@@ -145,6 +145,14 @@ async fn rejects_cloned_node_and_names_original() {
     }
     // The original node is still a working member.
     cluster.restart_all().await.unwrap();
+
+    // The copy stays refused while the original is down, also with --rejoin.
+    cluster.terminate(2).await.unwrap();
+    let rejoining = [&arguments[..], &["--rejoin".to_owned()]].concat();
+    for arguments in [&arguments, &rejoining] {
+        let output = run_to_exit(arguments, WAIT_TIMEOUT).await.unwrap();
+        assert_contains(&String::from_utf8_lossy(&output.stderr), ["refused this as a copied"]);
+    }
 }
 
 /// The members keep connecting to the misconfigured node from the moment they start.

@@ -83,9 +83,10 @@ impl RaftStore {
             // openraft's tasks can outlive its shutdown by seconds, and must not write anything then.
             let checkpoints = Arc::clone(&self.checkpoints);
             let log = self.log.clone();
+            let data_dir = Arc::clone(&self.data_dir);
             let closing = blocking(move || {
                 checkpoints.close();
-                if let Err(error) = log.mark_closed() {
+                if let Err(error) = data_dir.replace_running(false).and(log.mark_closed()) {
                     tracing::warn!(%error, "failed to record that the log was closed");
                 }
             });

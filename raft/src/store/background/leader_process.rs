@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::consensus::state_machine::Raft;
 use crate::store::background::leader_delays::tolerated_silence;
 use crate::transport::frame;
-use crate::transport::frame::KEEPALIVE;
+use crate::transport::frame::{KEEPALIVE, is_closed_by_peer};
 use crate::transport::handshake::client::{ConnectError, Connection};
 use crate::transport::handshake::message::{Channel, ProcessV1};
 use crate::transport::peers::Peers;
@@ -150,11 +150,6 @@ fn is_refused(error: &io::Error) -> bool {
 fn is_not_listening(error: &ConnectError) -> bool {
     matches!(error, ConnectError::Io { source, .. }
         if is_refused(source) || is_closed_by_peer(source))
-}
-
-fn is_closed_by_peer(error: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-    matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::StateHandle;
-use crate::store::background::log_regression::allow_downgrade;
+use crate::store::background::refusal::allow_downgrade;
 
 /// Interval between syncs of the metadata, and so its maximum age after a power loss.
 const METADATA_SYNC_INTERVAL: Duration = Duration::from_secs(1);

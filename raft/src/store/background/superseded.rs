@@ -5,7 +5,7 @@
 //!
 //! 1. A member that finds another cluster in place of a current member *claims* the node there.
 //! 2. That node is *superseded* if the caller is authenticated and its cluster is older, the claim
-//!    has the node's name, the node is an initial member, and its own cluster is
+//!    has the names of the node and its application, the node is an initial member, and its own cluster is
 //!    [on probation](cluster_id::is_on_probation). Any other call at most raises an alert, so a retired
 //!    disk never stops an established cluster.
 //! 3. A superseded node writes a marker, tells the other members, which do the same, and stops. It
@@ -34,6 +34,7 @@ use tokio::time::Instant;
 
 use crate::clock::cluster_clock::wall_clock_ms;
 use crate::consensus::state_machine::{Raft, latest_membership};
+use crate::membership::application::Application;
 use crate::membership::cluster_id;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
@@ -52,6 +53,7 @@ pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(4);
 /// This node's part in the protocol of the module documentation.
 pub(crate) struct ClusterPrecedence {
     identity: Identity,
+    application: Option<Application>,
     is_initial_member: bool,
     data_dir: PathBuf,
     registry: Arc<PeerRegistry>,
@@ -80,6 +82,7 @@ impl ClusterPrecedence {
     ) -> Self {
         Self {
             identity: identity.clone(),
+            application: options.application.clone(),
             // The listed nodes join the one that restores `bootstrap_backup`.
             is_initial_member: !identity.joined_after_bootstrap() || options.may_bootstrap(),
             data_dir: options.data_dir.clone(),
@@ -147,8 +150,7 @@ impl ClusterPrecedence {
         let claims = members.iter().map(|(id, member)| async move {
             // No node has used the address of a reserved member yet, so it may be mistyped.
             let address = addresses.get(id).filter(|_| is_member && !member.reserved)?;
-            let claim = RequestV1::ClaimMember { name: &member.name };
-            match self.call(address, &claim, timeout).await {
+            match self.claim(address, &member.name, timeout).await {
                 Ok(PrecedenceV1::Yields) => None,
                 Ok(_) | Err(CallError::UnsupportedByPeer(_)) => Some(member),
                 // Another claim may have stopped the node.
@@ -156,6 +158,27 @@ impl ClusterPrecedence {
             }
         });
         join_all(Vec::from_iter(claims)).await.into_iter().flatten().collect()
+    }
+
+    async fn claim(
+        &self,
+        address: &str,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<PrecedenceV1, CallError> {
+        if let Some(Application { name: application, .. }) = &self.application {
+            let claim = RequestV1::ClaimApplicationMember { name, application };
+            match self.call(address, &claim, timeout).await {
+                Err(CallError::UnsupportedByPeer(_)) => {}
+                response => return response,
+            }
+        }
+        self.call(address, &RequestV1::ClaimMember { name }, timeout).await
+    }
+
+    /// Returns whether this node could be a member of a cluster of `application`.
+    pub(crate) fn accepts(&self, application: &str) -> bool {
+        self.application.as_ref().is_none_or(|own| own.check(Some(application)).is_ok())
     }
 
     /// Handles the claim of an authenticated `caller` that this node is a member of `cluster_id`.
@@ -222,6 +245,7 @@ impl ClusterPrecedence {
                 Ok((other, _)) => {
                     return Err(CallError::NoResponse(format!("unexpected response: {other:?}")));
                 }
+                Err(error @ CallError::UnsupportedByPeer(_)) => return Err(error),
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }

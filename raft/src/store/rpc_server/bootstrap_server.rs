@@ -50,16 +50,23 @@ impl RpcServer {
             RequestV1::Policy { .. } => return self.serve_policy(frame, reader, writer).await,
             RequestV1::Application if is_foreign => ResponseV1::Failed(OTHER_CLUSTER.to_owned()),
             RequestV1::Application => self.report_application(),
-            RequestV1::ClaimMember { name } if is_authenticated && is_foreign => {
+            RequestV1::ClaimApplicationMember { application, .. }
+                if !self.precedence.accepts(application) =>
+            {
+                ResponseV1::Precedence(PrecedenceV1::Continues)
+            }
+            RequestV1::ClaimMember { name } | RequestV1::ClaimApplicationMember { name, .. }
+                if is_authenticated && is_foreign =>
+            {
                 let caller = format!("{} ({})", handshake.from_name, writer.peer_address.ip());
                 ResponseV1::Precedence(self.precedence.handle_claim(&caller, caller_id, name))
             }
             RequestV1::Superseded { caller } if is_authenticated && caller_id == own_id => {
                 ResponseV1::Precedence(self.precedence.supersede(caller))
             }
-            RequestV1::ClaimMember { .. } | RequestV1::Superseded { .. } => {
-                ResponseV1::Precedence(PrecedenceV1::Continues)
-            }
+            RequestV1::ClaimMember { .. }
+            | RequestV1::ClaimApplicationMember { .. }
+            | RequestV1::Superseded { .. } => ResponseV1::Precedence(PrecedenceV1::Continues),
             _ => return Err(invalid_data("unexpected request type on the bootstrap channel")),
         };
         writer.write_all(&frame::encode("response", frame.id, &response)?).await

@@ -166,6 +166,7 @@ impl RpcServer {
             | RequestV1::Join(_)
             | RequestV1::Policy { .. }
             | RequestV1::ClaimMember { .. }
+            | RequestV1::ClaimApplicationMember { .. }
             | RequestV1::Superseded { .. }
             | RequestV1::FetchCheckpoint { .. }
             | RequestV1::SnapshotBegin { .. }

@@ -9,6 +9,7 @@ use hearth_state::types::member_change::quorum;
 use hearth_storage::disk::data_dir::{DataDir, Identity, LOG_DIR};
 use hearth_storage::log::LogStore;
 
+use crate::store::background::refusal;
 use crate::store::background::superseded::{self, ClusterPrecedence, STARTUP_TIMEOUT};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
@@ -17,7 +18,7 @@ use crate::transport::handshake::client::{ConnectError, is_same_cluster};
 use crate::transport::handshake::message::{
     Channel, HandshakeRejection, HandshakeV1, LocalIdentity,
 };
-use crate::transport::handshake::registry::PeerRegistry;
+use crate::transport::handshake::registry::{PeerRegistry, Refusal};
 use crate::transport::handshake::server::serve_handshakes;
 use crate::transport::socket::tcp::TcpListener;
 
@@ -56,7 +57,12 @@ pub(crate) async fn check(
             foreign = probe_peers(options, identity, &members, registry).await?;
         }
         let Some(ForeignPeers { members: addresses, mut others }) = foreign else { return Ok(()) };
-        let displaced = precedence.claim_members(&members, &addresses, STARTUP_TIMEOUT).await;
+        let mut displaced = precedence.claim_members(&members, &addresses, STARTUP_TIMEOUT).await;
+        // Any cluster may use the former address of a member that has moved.
+        displaced.retain(|member| {
+            let configured = options.initial_cluster.iter().find(|it| it.name == member.name);
+            configured.is_none_or(|it| addresses.values().any(|foreign| *foreign == it.peer))
+        });
         let is_voter = |member: &Member| member.role == MemberRole::Voter && !member.reserved;
         let voters = members.iter().filter(|(_, member)| is_voter(member)).count();
         if may_start(voters, displaced.iter().filter(|it| is_voter(it)).count(), others.len()) {
@@ -115,6 +121,7 @@ async fn probe_peers(
             ..
         }) = response
         {
+            refusal::write_marker(&options.data_dir, Refusal::Copy { by: id }).await;
             return Err(OpenError::DuplicateNode { path, by: peer, rejection });
         }
         match is_same_cluster(&response) {

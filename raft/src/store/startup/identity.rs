@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::membership::bootstrap::policy::{BootstrapError, assign_ids};
 use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::client::JoinClient;
-use crate::store::background::log_regression;
+use crate::store::background::refusal;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::{cluster_id_check, storage};
@@ -74,7 +74,7 @@ impl LocalNode {
     ) -> Result<Self, OpenError> {
         let peer_registry = options.new_peer_registry();
         if let StoredIdentity::Joined(identity) = &stored {
-            log_regression::check_marker(data_dir.path())?;
+            refusal::check_marker(data_dir.path())?;
             cluster_id_check::check(options, identity, &data_dir, &peer_registry, listener).await?;
         }
         // Before any storage is opened, which may need the space of the ballast file.

@@ -121,7 +121,22 @@ impl RaftStore {
         let mut store = Self::assemble(options, node, replica, metrics, &context);
         store.spawn_tasks(&context, listener, replica_calls);
         store.check_log_can_be_refilled().await?;
+        store.detect_crash().await;
         Ok(store)
+    }
+
+    async fn detect_crash(&mut self) {
+        let data_dir = Arc::clone(&self.data_dir);
+        match storage::run_blocking(move || data_dir.replace_running(true)).await {
+            Ok(was_running) => self.has_crashed = was_running,
+            Err(error) => tracing::warn!(%error, "failed to record that the store is running"),
+        }
+        if self.has_crashed {
+            tracing::warn!(
+                "the previous process crashed, was killed or lost power. No acknowledged write is \
+                 lost. For the cause, see its standard error and the kernel's log"
+            );
+        }
     }
 
     /// Fails if the log of the only member has lost entries. Those may have added members, so a

@@ -24,7 +24,7 @@ use crate::store::background::repair::Repairer;
 use crate::store::background::superseded::ClusterPrecedence;
 use crate::store::background::{
     catch_up, checkpoint_schedule, clock_sync, disk_stall, election_backoff, file_scrub,
-    key_expiry, log_recovery, log_regression, purge_log, raft_failure, scrub, staleness,
+    key_expiry, log_recovery, purge_log, raft_failure, refusal, scrub, staleness,
 };
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::options::StoreOptions;
@@ -258,7 +258,7 @@ impl RaftStore {
             };
             self.spawn(monitor.run(context.failure.clone()));
         }
-        self.spawn(log_regression::run(
+        self.spawn(refusal::run(
             Arc::clone(&self.router.peers.registry),
             self.options.data_dir.clone(),
             context.failure.clone(),

@@ -322,7 +322,8 @@ impl Link {
             (self.address.clone(), self.handshake.clone(), Arc::clone(&self.registry));
         Box::pin(async move {
             let connection = registry.connect(&address, &handshake).await?;
-            Ok(Arc::new(LiveConnection::start(connection, handshake.channel)))
+            let on_close = move || registry.record_disconnect(handshake.to);
+            Ok(Arc::new(LiveConnection::start(connection, handshake.channel, on_close)))
         })
     }
 }
@@ -337,7 +338,12 @@ impl LiveConnection {
         self.pending.is_open() && !self.frames.is_closed()
     }
 
-    fn start(connection: Connection, channel: Channel) -> Self {
+    /// Calls `on_close` if it is the peer that closes the connection.
+    fn start(
+        connection: Connection,
+        channel: Channel,
+        on_close: impl FnOnce() + Send + 'static,
+    ) -> Self {
         let Connection { mut reader, mut writer, version, .. } = connection;
         let pending = Arc::new(PendingRequests::new());
         let (frames, mut queue) = mpsc::channel::<Bytes>(QUEUE_FRAMES_MAX);
@@ -386,6 +392,9 @@ impl LiveConnection {
                     },
                 }
             };
+            if failure.as_ref().is_none_or(frame::is_closed_by_peer) {
+                on_close();
+            }
             if let Some(error) = failure {
                 tracing::debug!(%error, "peer connection lost");
             }

@@ -25,7 +25,7 @@ use hearth_state::fs::{self, remove_if_exists};
 
 use crate::disk::data_dir::{
     BOOT_CLOCK_FILE, CLOCK_FILE, CONFIRMED_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,
-    LOG_REGRESSION_FILE, QUARANTINE_FILE, SPARE_DIR, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE,
+    QUARANTINE_FILE, REFUSAL_FILE, SPARE_DIR, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE,
     read_identity,
 };
 use crate::disk::files::sync_directory;
@@ -44,7 +44,7 @@ const NODE_FILES: [&str; 13] = [
     CLOCK_FILE,
     BOOT_CLOCK_FILE,
     QUARANTINE_FILE,
-    LOG_REGRESSION_FILE,
+    REFUSAL_FILE,
     SUPERSEDED_FILE,
     CONFIRMED_FILE,
 ];

@@ -35,14 +35,14 @@
 //! listens there, the caller is admitted once the previous process's connections have closed or
 //! timed out. If the probe times out, the caller is admitted after a delay that exceeds a typical
 //! process pause. A restart therefore succeeds, while a copy is rejected as long as the original is
-//! running.
+//! running. The copy records that and exits, so that it cannot take over when the original restarts.
 //!
 //! **Log regression.** A process that is missing entries that its member had acknowledged to this
 //! node is rejected from then on, with [`HandshakeRejection::EmptyNode`] carrying the caller's own
 //! name. That rejection has no other use at the admission stage. The process records it and exits;
-//! see [`crate::store::background::log_regression`].
+//! see [`crate::store::background::refusal`].
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -108,12 +108,21 @@ pub(crate) struct PeerRegistry {
     unresponsive_since: Mutex<HashMap<u64, Instant>>,
     /// Processes that are missing log entries that their member had acknowledged to this node.
     regressed_processes: Mutex<HashMap<u64, ProcessV1>>,
-    /// The member that detected a log regression in this process, if any.
-    regression_reported_by: watch::Sender<Option<u64>>,
+    /// The reason why a member has refused this process for good, if any.
+    refusal: watch::Sender<Option<Refusal>>,
+    /// The members that have closed or refused a connection since their last handshake.
+    disconnected: Mutex<BTreeSet<u64>>,
     /// The last call from a cluster that this process does not belong to.
     pub(crate) foreign_call: watch::Sender<Option<ForeignCall>>,
     /// For each member that could not be reached, an address at which another cluster responded.
     foreign_addresses: Mutex<BTreeMap<u64, String>>,
+}
+
+/// The finding of the member with this ID that a data directory must not be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    LogRegression { by: u64 },
+    Copy { by: u64 },
 }
 
 /// A rejected connection from a node of another cluster, which expected a member at this address.
@@ -201,6 +210,7 @@ impl PeerRegistry {
         admission?;
         if let Some(remote) = &connection.node_info {
             self.set_process(handshake.to, remote.process);
+            self.disconnected.lock().remove(&handshake.to);
             self.record_advertised_addresses(handshake.to, remote);
         }
         Ok(connection)
@@ -247,6 +257,13 @@ impl PeerRegistry {
         }
         if let Some(error) = errors.iter().find(|error| error.is_cluster_mismatch()) {
             self.foreign_addresses.lock().insert(handshake.to, error.address().to_owned());
+        }
+        let is_refused = |error: &ConnectError| {
+            matches!(error, ConnectError::Io { source, .. }
+                if source.kind() == io::ErrorKind::ConnectionRefused)
+        };
+        if errors.iter().all(is_refused) {
+            self.record_disconnect(handshake.to);
         }
         // Report the error for the listed address, which is the one that operators see.
         let listed_position = errors.iter().position(|error| error.address() == address);
@@ -313,7 +330,13 @@ impl PeerRegistry {
                 rejection: HandshakeRejection::EmptyNode { .. },
                 ..
             }) => {
-                self.regression_reported_by.send_replace(Some(id));
+                self.refusal.send_replace(Some(Refusal::LogRegression { by: id }));
+            }
+            Some(ConnectError::Rejected {
+                rejection: HandshakeRejection::DuplicateProcess { .. },
+                ..
+            }) => {
+                self.refusal.send_replace(Some(Refusal::Copy { by: id }));
             }
             Some(_) => {}
         }
@@ -335,16 +358,31 @@ impl PeerRegistry {
         }
     }
 
-    /// Waits until a member reports a log regression in this process, and returns that member's ID.
-    pub(crate) async fn wait_for_regression_report(&self) -> u64 {
-        let mut reporter = self.regression_reported_by.subscribe();
+    /// Waits until a member refuses this process for good.
+    pub(crate) async fn wait_for_refusal(&self) -> Refusal {
+        let mut refusals = self.refusal.subscribe();
         loop {
-            if let Some(id) = *reporter.borrow_and_update() {
-                return id;
+            if let Some(refusal) = *refusals.borrow_and_update() {
+                return refusal;
             }
             // This cannot fail, because `self` owns the sender.
-            drop(reporter.changed().await);
+            drop(refusals.changed().await);
         }
+    }
+
+    /// Records that member `id` has closed or refused a connection from this node.
+    pub(crate) fn record_disconnect(&self, id: u64) {
+        self.disconnected.lock().insert(id);
+    }
+
+    /// See [`RaftStore::peer_incarnations`](crate::RaftStore::peer_incarnations).
+    pub(crate) fn incarnations(&self) -> BTreeMap<u64, Option<u64>> {
+        let processes = self.processes.lock();
+        let known = processes.iter().filter_map(|(id, it)| Some((*id, (*it.borrow())?)));
+        let mut all = BTreeMap::from_iter(known.map(|(id, it)| (id, Some(it.incarnation))));
+        drop(processes);
+        all.extend(self.disconnected.lock().iter().map(|id| (*id, None)));
+        all
     }
 
     /// Returns the names of the members whose latest response rejected this node as a non-member.
@@ -481,6 +519,7 @@ impl PeerRegistry {
             }
             self.set_process(id, process);
         }
+        self.disconnected.lock().remove(&id);
         self.record_advertised_addresses(id, node_info);
         let permit = self.with_process_watch(id, |known| {
             (known.receiver_count() < CONNECTIONS_PER_MEMBER_MAX)

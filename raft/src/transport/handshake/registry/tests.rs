@@ -74,7 +74,7 @@ async fn rejects_regressed_process_but_admits_its_successor() {
         1,
         Some(&ConnectError::Rejected { address: String::new(), rejection }),
     );
-    assert_eq!(rejected_node.wait_for_regression_report().await, 1);
+    assert_eq!(rejected_node.wait_for_refusal().await, Refusal::LogRegression { by: 1 });
 
     let (peer, _task) = spawn_member(6).await;
     assert!(admit(&registry, &peer, 6).await.unwrap().is_ok());

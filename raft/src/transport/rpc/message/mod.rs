@@ -144,6 +144,11 @@ pub(crate) enum RequestV1<'a> {
     Policy {
         known_digest: u64,
     },
+    /// A [`RequestV1::ClaimMember`] with the name of the caller's application. Since protocol version 14.
+    ClaimApplicationMember {
+        name: &'a str,
+        application: &'a str,
+    },
 }
 
 impl RequestV1<'_> {
@@ -181,6 +186,7 @@ impl RequestV1<'_> {
             | Self::AsideDirectories
             | Self::Application
             | Self::Policy { .. } => 13,
+            Self::ClaimApplicationMember { .. } => 14,
         }
     }
 }

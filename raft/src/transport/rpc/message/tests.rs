@@ -160,6 +160,10 @@ fn requests() -> Samples<RequestV1<'static>> {
         ("capacity", RequestV1::Capacity),
         ("connectivity", RequestV1::Connectivity),
         ("claim member", RequestV1::ClaimMember { name: "n1" }),
+        (
+            "claim application member",
+            RequestV1::ClaimApplicationMember { name: "n1", application: "shop" },
+        ),
         ("superseded", RequestV1::Superseded { caller: "n4" }),
         (
             "compare log",

@@ -17,8 +17,8 @@ pub const BOOT_CLOCK_FILE: &str = "clock-boot";
 
 /// File that records why this node is out of service. See [`crate::quarantine`].
 pub const QUARANTINE_FILE: &str = "quarantine";
-/// File that records a log regression, with the ID of the member that detected it.
-pub const LOG_REGRESSION_FILE: &str = "shortened";
+/// File that records a log regression or a copied directory, with the ID of the member that detected it.
+pub const REFUSAL_FILE: &str = "shortened";
 /// Marks a cluster that was bootstrapped by mistake; see
 /// `hearth_raft::store::background::superseded`.
 pub const SUPERSEDED_FILE: &str = "superseded";

@@ -1,7 +1,7 @@
 //! The data directory and the identity of the node that owns it.
 //!
 //! ```text
-//! DIR/LOCK           locked while a process uses the directory
+//! DIR/LOCK           locked while a process uses the directory; not empty until a store closes
 //! DIR/identity.json  cluster ID, node ID and name; written on invitation and on joining
 //! DIR/log/           Raft log and vote, and a copy of the identity
 //! DIR/log-newest     marker that names the newest log segment
@@ -53,8 +53,8 @@ pub use crate::disk::data_dir::identity::{
 };
 pub use crate::disk::data_dir::layout::{
     BACKUP_DOWNLOAD_FILE, BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE, CONFIRMED_FILE,
-    IDENTITY_FILE, LOCK_FILE, LOG_DIR, LOG_REGRESSION_FILE, QUARANTINE_FILE, STATE_COPY_DIR,
-    STATE_DIR, SUPERSEDED_FILE, is_system_entry,
+    IDENTITY_FILE, LOCK_FILE, LOG_DIR, QUARANTINE_FILE, REFUSAL_FILE, STATE_COPY_DIR, STATE_DIR,
+    SUPERSEDED_FILE, is_system_entry,
 };
 pub(crate) use crate::disk::data_dir::layout::{IDENTITY_COPY_FILE, SPARE_DIR};
 pub use crate::disk::data_dir::operator::{confirm_cluster, request_bootstrap};
@@ -155,6 +155,15 @@ impl DataDir {
         // would not be recognized as Hearth's.
         sync_directory(path).map_err(DataDirError::io_in(path))?;
         Ok(Self { path: path.to_owned(), lock, pinned, checked: Arc::default() })
+    }
+
+    /// Records whether a store is running, and returns the previous answer. Only a diagnosis depends on
+    /// it, so it is not synced. Blocks on disk I/O.
+    pub fn replace_running(&self, is_running: bool) -> io::Result<bool> {
+        let was_running = self.lock.metadata()?.len() > 0;
+        // A length needs no space on a full disk.
+        self.lock.set_len(is_running.into())?;
+        Ok(was_running)
     }
 
     /// Checks that the path still leads to the locked directory, and that no files of a cluster
